@@ -3,10 +3,10 @@
 use std::cell::Cell;
 
 /// A function that decides whether the injection point with the given name fires.
-pub type Decide = fn(&'static str) -> bool;
+pub type BuggifyHook = fn(&'static str) -> bool;
 
 thread_local! {
-    static DECIDE: Cell<Option<Decide>> = const { Cell::new(None) };
+    static HOOK: Cell<Option<BuggifyHook>> = const { Cell::new(None) };
 }
 
 /// Returns whether the application should take a rare code path at the injection point `point`.
@@ -26,11 +26,11 @@ thread_local! {
 /// ```
 #[must_use]
 pub fn buggify(point: &'static str) -> bool {
-    DECIDE.get().is_some_and(|decide| decide(point))
+    HOOK.get().is_some_and(|decide| decide(point))
 }
 
 /// Sets the decision function of this thread, and returns the previous one. `None` disables all
 /// points. This function is intended for simulators.
-pub fn decide_by(decide: Option<Decide>) -> Option<Decide> {
-    DECIDE.replace(decide)
+pub fn set_hook(decide: Option<BuggifyHook>) -> Option<BuggifyHook> {
+    HOOK.replace(decide)
 }

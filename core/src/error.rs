@@ -227,12 +227,12 @@ classify! {
     }
 
     type LinkError {
-        Self::Refused { .. } | Self::Unproved { .. } => PermissionDenied,
+        Self::Refused { .. } | Self::Unauthenticated { .. } => PermissionDenied,
         Self::Hello { .. }
         | Self::Frame(_)
         | Self::Decode(_)
         | Self::Violation { .. } => Incompatible,
-        Self::HelloTimeout { .. } | Self::Unanswered { .. } => TimedOut,
+        Self::HelloTimeout { .. } | Self::NoResponse { .. } => TimedOut,
         Self::LocalPeer => InvalidInput,
         Self::Dial(_)
         | Self::Unstable { .. }
@@ -392,7 +392,7 @@ classify! {
         | Self::MissingTicket
         | Self::ReadOnly => PermissionDenied,
         Self::NotAMember
-        | Self::NotTheLeader
+        | Self::NotLeader
         | Self::HasQuorum
         | Self::NoConflict
         | Self::NotInConflict
@@ -408,13 +408,13 @@ classify! {
         Self::Refused(error) => error.kind(),
         Self::Backup(error) => error.kind(),
         Self::Link(error) => error.kind(),
-        Self::Unproved => PermissionDenied,
+        Self::Unauthenticated => PermissionDenied,
         Self::InvalidBackup(_) => Incompatible,
     } applied if |error| match error {
         Self::Refused(error) => error.may_have_applied(),
         Self::Backup(error) => error.may_have_applied(),
         Self::Link(_) => true,
-        Self::Unproved | Self::InvalidBackup(_) => false,
+        Self::Unauthenticated | Self::InvalidBackup(_) => false,
     };
 
     type OpenError {

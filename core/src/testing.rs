@@ -14,15 +14,15 @@ pub use crate::streams::archive::testing::StoredHistory;
 pub type Transcoder = fn(&[u8]) -> Option<Vec<u8>>;
 
 /// The transcoder for admin commands and their responses.
-pub const ADMIN: Transcoder = transcode::<operations::Message>;
+pub const ADMIN: Transcoder = transcode::<operations::AdminMessage>;
 /// The transcoder for inspection requests and reports.
-pub const INSPECTION: Transcoder = transcode::<inspection::Message>;
+pub const INSPECTION: Transcoder = transcode::<inspection::InspectionMessage>;
 /// The transcoder for requests to read a collection.
-pub const READ_REQUEST: Transcoder = transcode::<reads::Request>;
+pub const READ_REQUEST: Transcoder = transcode::<reads::ReadRequest>;
 /// The transcoder for the responses to a request to read a collection.
 pub const READ_RESPONSE: Transcoder = transcode::<reads::Response>;
 /// The transcoder for the messages between a relay and its clients.
-pub const RELAY: Transcoder = transcode::<relays::Message>;
+pub const RELAY: Transcoder = transcode::<relays::RelayMessage>;
 
 /// The [`Transcoder`] for `T`.
 ///

@@ -9,7 +9,7 @@ use std::process::Command;
 const LINES_MAX: usize = 800;
 
 /// Directories with generated contents.
-const MADE: [&str; 6] = [".git", "target", "corpus", "artifacts", "coverage", "book"];
+const GENERATED: [&str; 6] = [".git", "target", "corpus", "artifacts", "coverage", "book"];
 
 /// The suffixes of source file names.
 const SOURCES: [&str; 4] = [".rs", ".toml", ".md", ".ci/run"];
@@ -44,7 +44,7 @@ fn files(folder: &str, endings: &[&str]) -> Vec<File> {
                 .path();
             let name = file.file_name().expect("the entry should have a name");
             let name = name.to_string_lossy();
-            if file.is_dir() && !MADE.contains(&&*name) && !name.starts_with("target-") {
+            if file.is_dir() && !GENERATED.contains(&&*name) && !name.starts_with("target-") {
                 folders.push(file);
                 continue;
             }
@@ -196,8 +196,8 @@ fn raft_module_table_names_existing_functions_and_scripts() {
     for row in &rows[2..] {
         for function in names(row[3]) {
             let definition = format!("fn {function}(");
-            let is_there = sources.iter().any(|file| file.text.contains(&definition));
-            assert!(is_there, "the table names {function}, which does not exist");
+            let exists = sources.iter().any(|file| file.text.contains(&definition));
+            assert!(exists, "the table names {function}, which does not exist");
         }
         for script in names(row[4]) {
             let path = format!("core/consensus/tests/raft/scripts/{script}.txt");
@@ -351,8 +351,8 @@ fn messages_that_the_book_explains_exist() {
     let messages: Vec<&str> = headings.flat_map(names).collect();
     assert!(messages.len() > 5, "the headings should quote messages");
     for message in messages {
-        let is_there = sources.iter().any(|file| file.text.contains(message));
-        assert!(is_there, "no source file contains '{message}'");
+        let exists = sources.iter().any(|file| file.text.contains(message));
+        assert!(exists, "no source file contains '{message}'");
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct Chat {
     user: User,
     /// The online users. Each user holds a lease, which expires if the user's node fails.
     users: Leases<PeerId, User>,
-    own: Lease<PeerId>,
+    lease: Lease<PeerId>,
     messages: VecWriter<Message>,
 }
 
@@ -45,7 +45,7 @@ impl Chat {
         let config = CollectionConfig::default().with_recover_after(Duration::from_secs(2));
         let leases = LeaseConfig::default().with_collection_config(config.clone());
         let users = Leases::open_with_config(network, id("users"), leases).await?;
-        let own = users.acquire(network.local().id(), user.clone()).await?;
+        let lease = users.acquire(network.local().id(), user.clone()).await?;
         let messages = List::builder(network, id("messages"))
             .with_config(config)
             .online_writer()
@@ -53,13 +53,13 @@ impl Chat {
         Ok(Self {
             user,
             users,
-            own,
+            lease,
             messages,
         })
     }
 
     /// Appends a message to the history, which current and future participants can read.
-    pub(crate) async fn say(&self, text: String) -> Result<(), WriteError<List<Message>>> {
+    pub(crate) async fn send(&self, text: String) -> Result<(), WriteError<List<Message>>> {
         let by = self.user.clone();
         self.messages.push_back(Message { by, text }).await?;
         Ok(())
@@ -90,6 +90,6 @@ impl Chat {
 
     /// Releases the lease, so that other participants need not wait several seconds for its expiry.
     pub(crate) async fn leave(self) {
-        self.own.release().await;
+        self.lease.release().await;
     }
 }

@@ -59,7 +59,7 @@ impl Screen {
             };
             if let Event::Key(key) = event
                 && key.kind != KeyEventKind::Release
-                && !self.press(key, chat).await
+                && !self.handle_key(key, chat).await
             {
                 return Ok(());
             }
@@ -67,15 +67,15 @@ impl Screen {
     }
 
     /// Handles a key press. Returns `false` if the user quits.
-    async fn press(&mut self, key: KeyEvent, chat: &Chat) -> bool {
+    async fn handle_key(&mut self, key: KeyEvent, chat: &Chat) -> bool {
         match key.code {
             KeyCode::Esc => return false,
             KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return false,
             KeyCode::Char(letter) => self.input.push(letter),
             KeyCode::Backspace => drop(self.input.pop()),
             KeyCode::Enter if !self.input.is_empty() => {
-                let said = chat.say(self.input.clone()).await;
-                self.notice = said.err().map(|error| format!("not sent: {error}"));
+                let result = chat.send(self.input.clone()).await;
+                self.notice = result.err().map(|error| format!("not sent: {error}"));
                 if self.notice.is_none() {
                     self.input.clear();
                 }

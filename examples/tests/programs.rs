@@ -15,7 +15,7 @@ use smalti::discovery::{Config, PeerAddr};
 use crate::terminal::InTerminal;
 
 /// The timeout for every wait. A passing test takes far less time.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Returns the path of an example binary that `cargo test` has built.
 fn example(name: &str) -> PathBuf {
@@ -28,9 +28,9 @@ fn example(name: &str) -> PathBuf {
 }
 
 /// A child process that is killed when dropped.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -44,7 +44,7 @@ async fn nodes_join_through_a_bootstrap_node() {
     command.args(["--network-secret", "shared by all nodes"]);
     command.env("SMALTI_BOOTSTRAP_NETWORK_ID", "mynet");
     command.stdout(Stdio::piped());
-    let mut process = Running(
+    let mut process = ChildGuard(
         command
             .spawn()
             .expect("failed to start the example; run `cargo build --examples`"),
@@ -67,7 +67,7 @@ async fn nodes_join_through_a_bootstrap_node() {
         .unwrap();
     let mut catalog = network.discovery().catalog_watch();
     let met = catalog.wait_for(|catalog| catalog.peers_count() == 1);
-    let met = tokio::time::timeout(PATIENCE, met).await;
+    let met = tokio::time::timeout(TIMEOUT, met).await;
     let catalog = met
         .expect("the bootstrap node should be discovered")
         .unwrap();

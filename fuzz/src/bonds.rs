@@ -24,7 +24,7 @@ use crate::script::Script;
 /// The number of groups.
 const GROUPS: usize = 3;
 /// The maximum number of actions of one script. The rest of the input is ignored.
-const ACTS_MAX: usize = 300;
+const ACTIONS_MAX: usize = 300;
 /// The maximum number of outputs per step, and of timeouts per action.
 const LIMIT: usize = 4_096;
 /// The durations by which one action can advance the clock.
@@ -42,7 +42,7 @@ const STEPS: [Duration; 4] = [
 pub fn run(input: &[u8]) {
     let mut script = Script::new(input);
     let mut pair = Pair::new();
-    for _ in 0..ACTS_MAX {
+    for _ in 0..ACTIONS_MAX {
         if script.is_empty() {
             return;
         }
@@ -57,12 +57,12 @@ pub fn seeds() -> Vec<Seed> {
     let bond = [0, 0, 0, 0, 1, 0, 5, 0, 1, 5, 1, 1, 7, 0];
     let deliver = [9, 0, 9, 1, 9, 0, 9, 1];
     let speak = [6, 0, 0, 6, 1, 0, 9, 0, 9, 1];
-    let former = [1, 0, 0, 2, 0, 0, 3, 1, 0, 9, 0, 9, 1, 9, 0];
+    let departed = [1, 0, 0, 2, 0, 0, 3, 1, 0, 9, 0, 9, 1, 9, 0];
     let part = [4, 0, 0, 9, 0, 8, 0, 11, 2];
     [
         ("bonds", [&bond[..], &deliver].concat()),
         ("speaks", [&bond[..], &deliver, &speak].concat()),
-        ("answers", [&bond[..], &deliver, &former].concat()),
+        ("answers", [&bond[..], &deliver, &departed].concat()),
         ("parts", [&bond[..], &deliver, &speak, &part].concat()),
     ]
     .map(|(name, input)| (name.to_owned(), input))
@@ -70,20 +70,20 @@ pub fn seeds() -> Vec<Seed> {
 }
 
 /// A node and the messages that it has received.
-struct Node {
+struct BondedNode {
     driver: Driver<BondsNode>,
     /// The number of the last received message in each group.
-    heard: BTreeMap<GroupId, u64>,
+    last_received: BTreeMap<GroupId, u64>,
     /// The frames in flight to the other node on the current link.
     frames: VecDeque<Bytes>,
     link: Option<LinkId>,
 }
 
 struct Pair {
-    nodes: [Node; 2],
+    nodes: [BondedNode; 2],
     links: u64,
     /// The number of the last sent message.
-    said: u64,
+    last_sent: u64,
 }
 
 fn id(node: usize) -> PeerId {
@@ -101,9 +101,9 @@ impl Pair {
             let machine = BondsNode::new(id(node), Config::default(), rng);
             let mut driver = Driver::new(machine, Instant::ZERO).with_limit(LIMIT);
             driver.responder = instant_transport;
-            Node {
+            BondedNode {
                 driver,
-                heard: BTreeMap::new(),
+                last_received: BTreeMap::new(),
                 frames: VecDeque::new(),
                 link: None,
             }
@@ -111,7 +111,7 @@ impl Pair {
         Self {
             nodes,
             links: 0,
-            said: 0,
+            last_sent: 0,
         }
     }
 
@@ -131,11 +131,11 @@ impl Pair {
                     group,
                     key: key(script),
                     access,
-                    by_ticket: group == self::group(0),
+                    requires_ticket: group == self::group(0),
                 }
             }
             1 => Input::Left(of(script)),
-            2 => Input::Former {
+            2 => Input::Departed {
                 group: of(script),
                 key: key(script),
                 access,
@@ -144,7 +144,7 @@ impl Pair {
                 group: of(script),
                 peers: (0..script.below(2)).map(|_| peer).collect(),
             },
-            4 => Input::Part {
+            4 => Input::Unbond {
                 group: of(script),
                 peer,
             },
@@ -153,16 +153,16 @@ impl Pair {
                 groups: (0..script.below(GROUPS + 1)).map(group).collect(),
             },
             6 => {
-                self.said += 1;
+                self.last_sent += 1;
                 Input::Send {
                     group: of(script),
                     peer,
-                    payload: Bytes::copy_from_slice(&self.said.to_le_bytes()),
+                    payload: Bytes::copy_from_slice(&self.last_sent.to_le_bytes()),
                     can_wait: script.below(2) == 0,
                 }
             }
             7 => return self.open(node),
-            8 => return self.cut(),
+            8 => return self.close_link(),
             9 => {
                 let frame = self.nodes[node].frames.pop_front();
                 return frame.into_iter().for_each(|it| self.arrive(1 - node, it));
@@ -176,14 +176,14 @@ impl Pair {
                 peer,
                 is_admitted: [None, Some(false), Some(true)][script.below(3)],
             },
-            _ => return self.pass(STEPS[script.below(STEPS.len())]),
+            _ => return self.advance(STEPS[script.below(STEPS.len())]),
         };
         self.handle(node, input);
     }
 
     /// Opens a link from `dialer`, which both nodes see simultaneously.
     fn open(&mut self, dialer: usize) {
-        self.cut();
+        self.close_link();
         self.links += 1;
         let (link, exporter) = (LinkId(self.links), [self.links as u8; 32]);
         self.nodes
@@ -209,7 +209,7 @@ impl Pair {
     }
 
     /// Closes the link and notifies both nodes. Frames in flight are lost.
-    fn cut(&mut self) {
+    fn close_link(&mut self) {
         for node in 0..2 {
             self.nodes[node].frames.clear();
             if let Some(link) = self.nodes[node].link.take() {
@@ -224,7 +224,7 @@ impl Pair {
         }
     }
 
-    fn pass(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         let outputs = self.nodes.each_mut().map(|node| node.driver.advance(time));
         for (node, outputs) in outputs.into_iter().enumerate() {
             for (_, output) in outputs {
@@ -254,8 +254,8 @@ impl Pair {
             }
             Output::Message { group, payload, .. } => {
                 if let Ok(number) = payload[..].try_into().map(u64::from_le_bytes) {
-                    let before = node.heard.insert(group, number);
-                    let is_next = before < Some(number) || number > self.said;
+                    let before = node.last_received.insert(group, number);
+                    let is_next = before < Some(number) || number > self.last_sent;
                     assert!(is_next, "a message is duplicated or out of order");
                 }
             }

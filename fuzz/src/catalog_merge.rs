@@ -16,8 +16,8 @@ mod pool;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use nodes::Node;
-use pool::{Born, GAP, POOL, PURGE_AFTER};
+use nodes::CatalogNode;
+use pool::{GAP, POOL, PURGE_AFTER, TimedEntry};
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 use smalti_discovery::{Command, EntryRefusal, RequestError, Status, SyncMessage, VerifiedEntry};
@@ -28,9 +28,9 @@ use crate::script::Script;
 /// The number of nodes whose catalogs are checked.
 const NODES: usize = 3;
 /// The maximum number of actions of one script. The rest of the input is ignored.
-const ACTS_MAX: usize = 64;
+const ACTIONS_MAX: usize = 64;
 /// The maximum transit time of an entry, which its age does not include.
-const UNDER_WAY_MAX: Duration = Duration::from_secs(10);
+const TRANSIT_MAX: Duration = Duration::from_secs(10);
 /// The maximum number of entries in one gossip message.
 const BATCH_MAX: usize = 4;
 /// The durations by which one action can advance the clock. They are whole seconds, so that ages
@@ -49,8 +49,8 @@ const STEPS: [Duration; 5] = [
 /// Panics if a merge law is violated.
 pub fn run(input: &[u8]) {
     let mut script = Script::new(input);
-    let mut stage = Stage::new();
-    for _ in 0..ACTS_MAX {
+    let mut stage = CatalogCluster::new();
+    for _ in 0..ACTIONS_MAX {
         if script.is_empty() {
             break;
         }
@@ -61,54 +61,54 @@ pub fn run(input: &[u8]) {
 }
 
 /// The nodes and their reference models.
-struct Stage {
+struct CatalogCluster {
     now: Instant,
-    nodes: Vec<Node>,
+    nodes: Vec<CatalogNode>,
     models: Vec<Model>,
 }
 
 /// The expected catalog of one node.
 #[derive(Clone, Default)]
 struct Model {
-    held: BTreeMap<PeerId, Born>,
+    held: BTreeMap<PeerId, TimedEntry>,
     /// The removed or purged entries. An entry with the same or a lower version is rejected, unless
     /// it is from a later run.
-    floor: BTreeMap<PeerId, Born>,
+    floor: BTreeMap<PeerId, TimedEntry>,
 }
 
 impl Model {
-    fn accept(&mut self, now: Instant, born: &Born) -> Result<(), EntryRefusal> {
-        let peer = *born.entry.id();
+    fn accept(&mut self, now: Instant, timed: &TimedEntry) -> Result<(), EntryRefusal> {
+        let peer = *timed.entry.id();
         if let Some(held) = self.held.get(&peer) {
-            match born.entry.precedence(&held.entry) {
-                Ordering::Less => return Err(EntryRefusal::Outranked),
+            match timed.entry.precedence(&held.entry) {
+                Ordering::Less => return Err(EntryRefusal::LowerPrecedence),
                 Ordering::Equal => return Ok(()),
                 Ordering::Greater => {}
             }
         }
         let floor = self.floor.get(&peer);
-        let is_barred = |floor: &Born| {
-            let is_later_run = born.entry.incarnation() != floor.entry.incarnation()
-                && born.at > floor.at + UNDER_WAY_MAX;
-            born.entry.version() <= floor.entry.version() && !is_later_run
+        let is_barred = |floor: &TimedEntry| {
+            let is_later_run = timed.entry.incarnation() != floor.entry.incarnation()
+                && timed.at > floor.at + TRANSIT_MAX;
+            timed.entry.version() <= floor.entry.version() && !is_later_run
         };
-        if born.has_expired(now) || floor.is_some_and(is_barred) {
+        if timed.has_expired(now) || floor.is_some_and(is_barred) {
             return Err(EntryRefusal::Stale);
         }
-        self.held.insert(peer, born.clone());
+        self.held.insert(peer, timed.clone());
         Ok(())
     }
 
     fn remove(&mut self, peer: &PeerId) {
-        if let Some(born) = self.held.remove(peer) {
-            self.floor.insert(*peer, born);
+        if let Some(timed) = self.held.remove(peer) {
+            self.floor.insert(*peer, timed);
         }
     }
 
     fn purge(&mut self, now: Instant) {
-        let expired = |born: &&Born| born.has_expired(now);
+        let expired = |timed: &&TimedEntry| timed.has_expired(now);
         let expired = self.held.values().filter(expired);
-        for peer in expired.map(|born| *born.entry.id()).collect::<Vec<_>>() {
+        for peer in expired.map(|timed| *timed.entry.id()).collect::<Vec<_>>() {
             self.remove(&peer);
         }
     }
@@ -119,11 +119,11 @@ impl Model {
     }
 }
 
-impl Stage {
+impl CatalogCluster {
     fn new() -> Self {
         Self {
             now: Instant::ZERO,
-            nodes: (0..NODES).map(Node::new).collect(),
+            nodes: (0..NODES).map(CatalogNode::new).collect(),
             models: vec![Model::default(); NODES],
         }
     }
@@ -146,28 +146,28 @@ impl Stage {
                 assert_eq!(done, Ok(()));
                 self.models[node].remove(&peer);
             }
-            _ => self.hear_what_is_wrong(node, script),
+            _ => self.deliver_invalid_entries(node, script),
         }
     }
 
     /// Delivers the entries of `batch` that already exist, with their current age.
-    fn gossip(&mut self, node: usize, batch: &[&Born]) {
-        let born: Vec<_> = batch.iter().filter(|born| born.at <= self.now).collect();
-        let records = born.iter().map(|born| born.aged(self.now)).collect();
+    fn gossip(&mut self, node: usize, batch: &[&TimedEntry]) {
+        let timed: Vec<_> = batch.iter().filter(|timed| timed.at <= self.now).collect();
+        let records = timed.iter().map(|timed| timed.aged(self.now)).collect();
         self.nodes[node].gossip(records);
-        for born in born {
+        for timed in timed {
             // A rejected entry changes nothing, which `check` verifies.
-            let _refused = self.models[node].accept(self.now, born);
+            let _refused = self.models[node].accept(self.now, timed);
         }
     }
 
     /// Feeds an entry manually if its age is zero, and otherwise delivers it by gossip.
-    fn feed(&mut self, node: usize, born: &Born) {
-        if born.at != self.now {
-            return self.gossip(node, &[born]);
+    fn feed(&mut self, node: usize, timed: &TimedEntry) {
+        if timed.at != self.now {
+            return self.gossip(node, &[timed]);
         }
-        let done = self.nodes[node].request(Command::Feed(born.entry.clone()));
-        let expected = self.models[node].accept(self.now, born);
+        let done = self.nodes[node].request(Command::Feed(timed.entry.clone()));
+        let expected = self.models[node].accept(self.now, timed);
         assert_eq!(done, expected.map_err(RequestError::Refused));
     }
 
@@ -191,20 +191,20 @@ impl Stage {
         assert!(b.catalog().get_signed(&a.id).is_some());
         let before = self.models.clone();
         for (to, from) in [(dialer, acceptor), (acceptor, dialer)] {
-            for born in before[from].held.values() {
-                let _refused = self.models[to].accept(self.now, born);
+            for timed in before[from].held.values() {
+                let _refused = self.models[to].accept(self.now, timed);
             }
         }
     }
 
     /// Delivers an entry that every node must reject, and an entry from another run of the node
     /// itself.
-    fn hear_what_is_wrong(&mut self, node: usize, script: &mut Script<'_>) {
+    fn deliver_invalid_entries(&mut self, node: usize, script: &mut Script<'_>) {
         let done = self.nodes[node].request(Command::Feed(POOL.refused.clone()));
         // If the entry is also outranked, it may be rejected for that reason.
         assert!(matches!(done, Err(RequestError::Refused(_))), "{done:?}");
         let own = &POOL.own[node][script.below(POOL.own[node].len())];
-        self.nodes[node].hear_of_oneself(own);
+        self.nodes[node].receive_own_entry(own);
     }
 
     /// Delivers all entries to all nodes, in a different order for each node.
@@ -214,10 +214,10 @@ impl Stage {
             match node {
                 0 => {}
                 1 => all.reverse(),
-                _ => all.sort_by_key(|born| *born.entry.digest()),
+                _ => all.sort_by_key(|timed| *timed.entry.digest()),
             }
-            for born in all {
-                self.gossip(node, &[born]);
+            for timed in all {
+                self.gossip(node, &[timed]);
             }
             self.check();
         }
@@ -226,7 +226,9 @@ impl Stage {
         // By then, a node that received a higher entry under its own id has published a newer one.
         self.advance(nodes::RAISE_TIME_MAX);
         self.check();
-        self.nodes.iter().for_each(Node::check_own_is_above);
+        self.nodes
+            .iter()
+            .for_each(CatalogNode::check_own_entry_wins);
     }
 
     fn check(&self) {
@@ -247,9 +249,9 @@ impl Stage {
 
 /// Returns the messages of a synchronization between two nodes with many differences.
 pub(crate) fn session() -> Vec<SyncMessage> {
-    let mut nodes = [Node::new(0), Node::new(1)];
+    let mut nodes = [CatalogNode::new(0), CatalogNode::new(1)];
     for (i, newcomer) in (NODES..NODES + 40).enumerate() {
-        let entry = Node::new(newcomer).own().clone();
+        let entry = CatalogNode::new(newcomer).own().clone();
         for (_, node) in nodes.iter_mut().enumerate().filter(|(n, _)| i % 20 != *n) {
             let done = node.request(Command::Feed(entry.clone()));
             assert_eq!(done, Ok(()));

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use smalti_base::id::Digest;
-use smalti_collections::{Collection, Command, Machine};
+use smalti_collections::{Collection, CollectionMachine, Command};
 use smalti_consensus::Index;
 use smalti_core::collections::{Cell, Map, Once, PriorityQueue, Set, Vec as List};
 
@@ -52,7 +52,7 @@ pub fn seeds() -> Vec<Seed> {
 }
 
 fn act<C: Collection>(script: &mut Script<'_>) {
-    let (mut one, mut other) = (Machine::new::<C>(), Machine::new::<C>());
+    let (mut one, mut other) = (CollectionMachine::new::<C>(), CollectionMachine::new::<C>());
     for index in 1..=COMMANDS_MAX {
         if script.is_empty() {
             break;
@@ -66,7 +66,7 @@ fn act<C: Collection>(script: &mut Script<'_>) {
             }
             2 => {
                 let chunk = Bytes::copy_from_slice(script.take(CHUNK_LEN_MAX));
-                let mut third = Machine::new::<C>();
+                let mut third = CollectionMachine::new::<C>();
                 if third.restore(&[chunk]).is_ok() {
                     let chunks = third.freeze().chunks(CHUNK_LEN_MAX);
                     third
@@ -93,7 +93,7 @@ fn act<C: Collection>(script: &mut Script<'_>) {
     }
 }
 
-fn digest(machine: &Machine) -> Digest {
+fn digest(machine: &CollectionMachine) -> Digest {
     let chunks = machine.freeze().chunks(CHUNK_LEN_MAX);
     let parts: Vec<&[u8]> = chunks.iter().map(|chunk| &**chunk).collect();
     Digest::of("state", &parts)

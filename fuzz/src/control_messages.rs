@@ -13,8 +13,8 @@ use smalti_core::streams::{IncompatibleConsumer, StreamReport};
 use smalti_core::testing::{
     ADMIN, INSPECTION, READ_REQUEST, READ_RESPONSE, RELAY, Transcoder, transcode,
 };
-use smalti_discovery::paths::{HEADER_LEN, Incoming, RelayedPath, Table, is_made_up};
-use smalti_messaging::functions::{CallRefusal, Described, Message, Types};
+use smalti_discovery::paths::{HEADER_LEN, PacketAction, PathTable, RelayedPath, is_synthetic};
+use smalti_messaging::functions::{CallRefusal, Described, Message, ReplyTypes};
 
 use crate::script::Script;
 use crate::{Body, Seed, small_stack};
@@ -109,21 +109,21 @@ fn call(message: &[u8]) {
 /// that the script can obtain probes with a valid proof.
 fn relay_packets(mut script: Script<'_>) {
     let address = |script: &mut Script<'_>| SocketAddr::from(([10, 0, 0, script.byte() % 4], 7));
-    let (mut tables, mut now) = ([Table::default(), Table::default()], Instant::ZERO);
+    let (mut tables, mut now) = ([PathTable::default(), PathTable::default()], Instant::ZERO);
     let (mut in_flight, mut ends) = (Vec::new(), Vec::new());
     while !script.is_empty() {
         let action = script.byte();
         let table = &mut tables[usize::from(action & 1)];
         let packet = match (action >> 1) % 6 {
             0 => {
-                let way = RelayedPath {
+                let path = RelayedPath {
                     relay: address(&mut script),
                     to_peer: script.byte().into(),
                     from_peer: script.byte().into(),
                     secret: [1; 32],
                     candidates: vec![address(&mut script)],
                 };
-                let made_up = table.open(now, way);
+                let made_up = table.open(now, path);
                 assert!(table.send(now, &made_up).is_some());
                 continue;
             }
@@ -155,9 +155,9 @@ fn relay_packets(mut script: Script<'_>) {
         let (from, before) = (address(&mut script), in_flight.len());
         let _ = table.knows(&packet);
         match table.take(now, from, &packet, None, || 1, &mut in_flight) {
-            Incoming::Quic(peer) => assert!(is_made_up(&peer) && packet.len() > HEADER_LEN),
-            Incoming::Forward(to, _) => assert!(ends.contains(&to)),
-            Incoming::Done => {}
+            PacketAction::Quic(peer) => assert!(is_synthetic(&peer) && packet.len() > HEADER_LEN),
+            PacketAction::Forward(to, _) => assert!(ends.contains(&to)),
+            PacketAction::Done => {}
         }
         // A packet cannot direct traffic at a third party.
         let replies = &in_flight[before..];
@@ -182,7 +182,7 @@ pub fn seeds() -> Vec<Seed> {
             }
         }
     }
-    let types = Types {
+    let types = ReplyTypes {
         reply: Described::of::<(Option<u64>, Vec<String>)>(),
         error: Described::of::<CallRefusal>(),
     };

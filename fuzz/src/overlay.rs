@@ -19,7 +19,7 @@ use crate::script::Script;
 /// The number of other peers.
 const PEERS: usize = 12;
 /// The maximum number of actions of one script. The rest of the input is ignored.
-const ACTS_MAX: usize = 200;
+const ACTIONS_MAX: usize = 200;
 /// The maximum number of outputs per step, and of timeouts per action.
 const LIMIT: usize = 4_096;
 /// The bound on the number of peers in one message.
@@ -38,8 +38,8 @@ const STEPS: [Duration; 4] = [
 /// Panics if an invariant is violated, or if the state machine does not become idle.
 pub fn run(input: &[u8]) {
     let mut script = Script::new(input);
-    let mut node = Node::new();
-    for _ in 0..ACTS_MAX {
+    let mut node = OverlayNode::new();
+    for _ in 0..ACTIONS_MAX {
         if script.is_empty() {
             return;
         }
@@ -52,25 +52,25 @@ pub fn run(input: &[u8]) {
 pub fn seeds() -> Vec<Seed> {
     let joins: Vec<u8> = (0..6).flat_map(|peer| [0, peer, 3, peer, 0, 1]).collect();
     let kinds = 9_u8;
-    let says = (0..kinds).flat_map(|kind| [3, kind % 6, kind, 3, 1, 2, 3, 4]);
-    let says: Vec<u8> = says.collect();
+    let messages = (0..kinds).flat_map(|kind| [3, kind % 6, kind, 3, 1, 2, 3, 4]);
+    let messages: Vec<u8> = messages.collect();
     let waits = [5, 1, 5, 2, 5, 1];
     let leaves = [1, 0, 1, 1, 5, 3];
     [
         ("joins", joins.clone()),
-        ("says", [&joins[..], &says].concat()),
-        ("waits", [&joins[..], &waits, &says, &leaves].concat()),
+        ("says", [&joins[..], &messages].concat()),
+        ("waits", [&joins[..], &waits, &messages, &leaves].concat()),
     ]
     .map(|(name, input)| (name.to_owned(), input))
     .into()
 }
 
-struct Node {
+struct OverlayNode {
     driver: Driver<testing::Node>,
     peers: Vec<PeerAddr>,
 }
 
-impl Node {
+impl OverlayNode {
     fn new() -> Self {
         let mut rng = ChaCha8Rng::from_seed([3; 32]);
         let identity = identity("fuzz", "node", Incarnation::from_rng(&mut rng));

@@ -17,7 +17,7 @@ mod hostile;
 
 use group::{Group, Setup};
 use smalti_base::time::Duration;
-use smalti_consensus::testing::{Packet, Rules};
+use smalti_consensus::testing::{Packet, RegisterOptions};
 use smalti_consensus::{Config, Input, LeadershipPreference, StorageClass};
 
 use crate::Seed;
@@ -28,7 +28,7 @@ const NODES_MAX: usize = 5;
 /// The number of bytes at the start of an input that configure the group.
 pub const SETUP_LEN: usize = 8;
 /// The maximum number of actions of one script. The rest of the input is ignored.
-const ACTS_MAX: usize = 256;
+const ACTIONS_MAX: usize = 256;
 /// The maximum number of fault-free steps in one action.
 const STEPS_MAX: usize = 128;
 /// The durations by which one action can advance the clock.
@@ -47,7 +47,7 @@ const WAITS: [Duration; 5] = [
 pub fn run(input: &[u8]) {
     let mut script = Script::new(input);
     let mut group = Group::new(setup(&mut script));
-    for _ in 0..ACTS_MAX {
+    for _ in 0..ACTIONS_MAX {
         if script.is_empty() {
             break;
         }
@@ -86,7 +86,7 @@ fn setup(script: &mut Script<'_>) -> Setup {
         config,
         probed,
         preferences: (0..nodes).map(preference).collect(),
-        rules: Rules {
+        rules: RegisterOptions {
             is_honest,
             is_canonical: flags & 64 == 0,
             chunk_len: if flags & 128 == 0 { 1_024 } else { 16 },
@@ -100,19 +100,19 @@ mod acts {
     pub(super) const STEP: u8 = 1;
     pub(super) const DELIVER: u8 = 2;
     pub(super) const DROP: u8 = 3;
-    pub(super) const TWICE: u8 = 4;
+    pub(super) const DUPLICATE: u8 = 4;
     pub(super) const COMPLETE: u8 = 5;
     pub(super) const FAIL: u8 = 6;
     pub(super) const CRASH: u8 = 7;
     pub(super) const START: u8 = 8;
     pub(super) const BOND: u8 = 9;
     pub(super) const UNBOND: u8 = 10;
-    pub(super) const CUT: u8 = 11;
+    pub(super) const ISOLATE: u8 = 11;
     pub(super) const WAIT: u8 = 12;
     pub(super) const FIRE: u8 = 13;
     pub(super) const EXECUTE: u8 = 14;
     pub(super) const READ: u8 = 15;
-    pub(super) const GIVE_UP: u8 = 16;
+    pub(super) const CANCEL: u8 = 16;
     pub(super) const TRANSFER: u8 = 17;
     pub(super) const LEAVE: u8 = 18;
     pub(super) const CREATE_OR_STOP: u8 = 19;
@@ -134,11 +134,11 @@ fn act(group: &mut Group, script: &mut Script<'_>) {
     match act as u8 {
         acts::RUN => {
             for _ in 0..=script.below(STEPS_MAX) {
-                group.go_on();
+                group.make_progress();
             }
         }
         acts::STEP => {
-            group.go_on();
+            group.make_progress();
         }
         acts::DELIVER => {
             if let Some(packet) = pick(group, script) {
@@ -146,7 +146,7 @@ fn act(group: &mut Group, script: &mut Script<'_>) {
             }
         }
         acts::DROP => drop(pick(group, script)),
-        acts::TWICE => {
+        acts::DUPLICATE => {
             if let Some(packet) = pick(group, script) {
                 group::post(packet.clone(), &mut group.cluster.wire);
                 group.deliver(packet);
@@ -182,7 +182,7 @@ fn act(group: &mut Group, script: &mut Script<'_>) {
                 group.unbond(other, node);
             }
         }
-        acts::CUT => {
+        acts::ISOLATE => {
             for other in 0..group.size() {
                 group.unbond(node, other);
                 group.unbond(other, node);
@@ -202,7 +202,7 @@ fn act(group: &mut Group, script: &mut Script<'_>) {
         }
         acts::EXECUTE_MANY => group.execute_many(node, 1 + script.below(16)),
         acts::READ => group.read(node),
-        acts::GIVE_UP => group.give_up(node, script.below(8)),
+        acts::CANCEL => group.cancel(node, script.below(8)),
         acts::TRANSFER => group.cluster.input(node, Input::TransferLeadership(None)),
         acts::LEAVE => group.cluster.input(node, Input::Leave),
         acts::CREATE_OR_STOP => {
@@ -223,12 +223,12 @@ fn lie(group: &mut Group, act: u8, node: usize, script: &mut Script<'_>) {
     match act {
         acts::LIE | acts::DECODE => {
             let from = script.below(group.size());
-            let said = if act == acts::LIE {
+            let forged = if act == acts::LIE {
                 hostile::message(group, from, node, script)
             } else {
                 hostile::decoded(group, from, node, script)
             };
-            if let Some(packet) = said {
+            if let Some(packet) = forged {
                 group.deliver(packet);
             }
         }
@@ -239,28 +239,28 @@ fn lie(group: &mut Group, act: u8, node: usize, script: &mut Script<'_>) {
             }
         }
         acts::ANSWER => {
-            if let Some(asked) = pick(group, script)
-                && let Some(answer) = hostile::answer(group, &asked, script)
+            if let Some(request) = pick(group, script)
+                && let Some(answer) = hostile::answer(group, &request, script)
             {
                 group.deliver(answer);
             }
         }
         _ => {
             for _ in 0..=script.below(STEPS_MAX / 4) {
-                let is_asked = group
+                let is_addressed = group
                     .cluster
                     .wire
                     .front()
                     .is_some_and(|packet| packet.to == node);
-                let asked = if is_asked {
+                let request = if is_addressed {
                     group.cluster.wire.pop_front()
                 } else {
                     None
                 };
-                match asked.and_then(|asked| hostile::answer(group, &asked, script)) {
+                match request.and_then(|request| hostile::answer(group, &request, script)) {
                     Some(answer) => group.deliver(answer),
                     None => {
-                        group.go_on();
+                        group.make_progress();
                     }
                 }
             }
@@ -293,7 +293,7 @@ pub fn seeds() -> Vec<Seed> {
             RUN,
             0,
             LONG,
-            GIVE_UP,
+            CANCEL,
             1,
             0,
             RUN,
@@ -302,7 +302,7 @@ pub fn seeds() -> Vec<Seed> {
             EXECUTE_MANY,
             1,
             5,
-            GIVE_UP,
+            CANCEL,
             1,
             3,
             RUN,
@@ -322,7 +322,7 @@ pub fn seeds() -> Vec<Seed> {
     let network = [
         &created[..],
         &[
-            DELIVER, 0, 3, DROP, 0, 1, TWICE, 0, 2, RUN, 0, 20, CUT, 0, WAIT, 0, 3, FIRE, 1,
+            DELIVER, 0, 3, DROP, 0, 1, DUPLICATE, 0, 2, RUN, 0, 20, ISOLATE, 0, WAIT, 0, 3, FIRE, 1,
         ],
         &[
             RUN, 0, LONG, EXECUTE, 1, 2, RUN, 0, LONG, BOND, 0, 1, 1, BOND, 0, 2, 1, RUN, 0, LONG,

@@ -14,7 +14,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{decode, encode};
 use smalti_consensus::creation::{
     Bootstrap, Config, GroupInput, GroupOutput, GroupSettings, Input, ListEntry, Output, Prover,
-    Stored,
+    StoredTable,
 };
 use smalti_consensus::keys::{GroupKey, WriteAccess};
 use smalti_consensus::{Claim, Generation, Registration, StorageClass, Unconfirmed};
@@ -58,7 +58,7 @@ fn encoded(message: &impl Serialize) -> Vec<u8> {
     encode(message).expect("a message can be encoded")
 }
 
-fn start(node: usize, run: u8, stored: Stored, now: Instant) -> Driver<Bootstrap> {
+fn start(node: usize, run: u8, stored: StoredTable, now: Instant) -> Driver<Bootstrap> {
     let config = Config {
         list: (0..NODES)
             .map(|it| ListEntry::Peer(id(it), false))
@@ -218,7 +218,7 @@ impl Cluster {
 }
 
 fn simulate(input: &[u8]) -> Cluster {
-    let start = |node| start(node, 0, Stored::default(), Instant::ZERO);
+    let start = |node| start(node, 0, StoredTable::default(), Instant::ZERO);
     let mut cluster = Cluster {
         nodes: (0..NODES).map(start).collect(),
         stored: Default::default(),

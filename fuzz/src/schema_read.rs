@@ -88,7 +88,7 @@ pub fn run(input: &[u8]) {
     if let Ok(schema) = Schema::from_bytes(schema) {
         let bytes = schema.to_bytes().expect("a decoded schema can be encoded");
         assert_eq!(Schema::from_bytes(&bytes).as_ref(), Ok(&schema));
-        write_anew(data, &schema, &schema);
+        check_recast(data, &schema, &schema);
         reader(&schema, data);
     }
 }
@@ -107,11 +107,11 @@ fn read<T: Debug + Serialize + DeserializeOwned + 'static>(schema: &Schema, data
         fit.is_readable || read.is_err(),
         "decoding succeeded despite {fit:?}"
     );
-    write_anew(data, schema, own);
-    write_anew(data, own, schema);
+    check_recast(data, schema, own);
+    check_recast(data, own, schema);
 }
 
-fn write_anew(data: &[u8], from: &Schema, to: &Schema) {
+fn check_recast(data: &[u8], from: &Schema, to: &Schema) {
     if let Ok(written) = recast(data, from, to) {
         assert_eq!(recast(&written, to, to).as_ref(), Ok(&written));
     }

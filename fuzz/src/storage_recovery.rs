@@ -32,19 +32,19 @@ const DATABASE_AT: usize = JOURNAL_AT + 262_144;
 /// The length of the database header, in which every byte is significant.
 const DATABASE_HEADER_LEN: usize = 320;
 /// The maximum growth of a file per alteration, so that the input size bounds the file size.
-const LENGTHENED_MAX: usize = 1 << 16;
+const GROWTH_MAX: usize = 1 << 16;
 
 type Contents = BTreeMap<GroupId, Recovered>;
 
 /// An intact file, and the contents after its last two commits.
-struct Sound {
+struct IntactFile {
     file: Vec<u8>,
     last: Contents,
     before: Contents,
 }
 
 /// An intact file that was closed cleanly, and one that was not.
-static SOUND: LazyLock<[Sound; 2]> = LazyLock::new(|| [true, false].map(sound));
+static SOUND: LazyLock<[IntactFile; 2]> = LazyLock::new(|| [true, false].map(intact));
 
 /// Runs the target on one input.
 ///
@@ -54,26 +54,26 @@ pub fn run(input: &[u8]) {
     #[cfg(fuzzing)]
     panic_filter::once();
     let mut script = Script::new(input);
-    let sound = &SOUND[script.below(SOUND.len())];
+    let intact = &SOUND[script.below(SOUND.len())];
     let kept = match script.below(5) {
         0 => 0,
         1 => DATABASE_AT,
         2 => DATABASE_AT + DATABASE_HEADER_LEN,
         4 => JOURNAL_AT,
-        _ => sound.file.len(),
+        _ => intact.file.len(),
     };
-    let mut file = sound.file[..kept].to_vec();
-    if kept == sound.file.len() {
+    let mut file = intact.file[..kept].to_vec();
+    if kept == intact.file.len() {
         alter(&mut file, &mut script);
     } else {
         file.extend_from_slice(script.rest());
     }
     match read(file) {
         Ok(found) => assert!(
-            found == sound.last || found == sound.before,
+            found == intact.last || found == intact.before,
             "the store returns data that was never written"
         ),
-        Err(StorageError::Damaged { .. } | StorageError::Foreign { .. }) => {}
+        Err(StorageError::Corrupt { .. } | StorageError::Foreign { .. }) => {}
         Err(error) => panic!("unexpected error without disk faults: {error}"),
     }
 }
@@ -83,11 +83,11 @@ pub fn run(input: &[u8]) {
 fn alter(file: &mut Vec<u8>, script: &mut Script<'_>) {
     while !script.is_empty() && !file.is_empty() {
         let act = script.below(8);
-        let at = place(file, script);
+        let at = offset(file, script);
         match act {
             0 => file.truncate(at),
             1 => {
-                let len = file.len() + (at % LENGTHENED_MAX);
+                let len = file.len() + (at % GROWTH_MAX);
                 file.resize(len, script.byte());
             }
             2 => {
@@ -95,7 +95,7 @@ fn alter(file: &mut Vec<u8>, script: &mut Script<'_>) {
                 file[at..to].fill(script.byte());
             }
             3 => {
-                let from = place(file, script);
+                let from = offset(file, script);
                 let len = (usize::from(script.byte()) * 64)
                     .min(file.len() - at)
                     .min(file.len() - from);
@@ -108,7 +108,7 @@ fn alter(file: &mut Vec<u8>, script: &mut Script<'_>) {
 
 /// Returns an offset in the file. Half of the offsets are in the headers, the journal or the start
 /// of the database.
-fn place(file: &[u8], script: &mut Script<'_>) -> usize {
+fn offset(file: &[u8], script: &mut Script<'_>) -> usize {
     let page = usize::from(script.byte());
     let rest = usize::from(script.byte()) << 8 | usize::from(script.byte());
     let at = match page {
@@ -144,7 +144,7 @@ fn read(file: Vec<u8>) -> Result<Contents, StorageError> {
 
 /// Builds a store of two groups with logs and a snapshot. At least the first rounds are in the
 /// database.
-fn sound(is_closed: bool) -> Sound {
+fn intact(is_closed: bool) -> IntactFile {
     const SOUND: &str = "the disk has no faults";
     let disk = SimDisk::new(&Streams::new(1));
     let mut store = open(&disk).expect(SOUND);
@@ -168,7 +168,7 @@ fn sound(is_closed: bool) -> Sound {
         disk.kill();
     }
     let file = disk.contents(FILE).expect("the file exists");
-    Sound { file, last, before }
+    IntactFile { file, last, before }
 }
 
 /// Returns the write of a round: three entries, the last of which is long, and a snapshot in round

@@ -8,7 +8,7 @@ use smalti::primitives::WallTime;
 use smalti::tickets::{Holder, Jwt, JwtTicketBuilder, SigningKey, TicketValidator, Token};
 use smalti::{NetworkId, PeerId, SecretKey};
 use smalti_base::wire;
-use smalti_discovery::tickets::Message;
+use smalti_discovery::tickets::TicketMessage;
 
 use crate::Seed;
 
@@ -21,7 +21,7 @@ fn node() -> PeerId {
 }
 
 /// Returns a token that the key has signed.
-fn good() -> Vec<u8> {
+fn valid_token() -> Vec<u8> {
     let builder = JwtTicketBuilder::new(key())
         .issuer("ops")
         .claim("role", "x");
@@ -34,23 +34,23 @@ fn good() -> Vec<u8> {
 /// # Panics
 /// Panics if a property is violated.
 pub fn run(input: &[u8]) {
-    if let Ok(message) = wire::decode::<Message>(input) {
+    if let Ok(message) = wire::decode::<TicketMessage>(input) {
         let encoded = wire::encode(&message).expect("a decoded message can be encoded");
         assert_eq!(wire::decode(&encoded), Ok(message));
     }
     let entry = PeerEntry::new(NetworkId::from("net"), PeerAddr::new(node(), []));
     let holder = Holder::new(&entry, WallTime::from_micros(1));
     let jwt = Jwt::with_key(key().verifying_key()).allow_non_expiring();
-    let is_taken = jwt.validate(input, &holder).is_ok();
+    let is_accepted = jwt.validate(input, &holder).is_ok();
     let Ok(token) = Token::parse(input) else {
-        assert!(!is_taken, "an unparsable token is accepted");
+        assert!(!is_accepted, "an unparsable token is accepted");
         return;
     };
-    assert!(!is_taken || token.is_signed_by(&key().verifying_key()));
+    assert!(!is_accepted || token.is_signed_by(&key().verifying_key()));
     // Ed25519 signatures and unpadded base64url are canonical, so any other input is a different
     // token.
     assert!(
-        !is_taken || input.trim_ascii() == good(),
+        !is_accepted || input.trim_ascii() == valid_token(),
         "a forged token is accepted"
     );
     assert_eq!(Token::parse(input).as_ref(), Ok(&token));
@@ -62,12 +62,15 @@ pub fn seeds() -> Vec<Seed> {
     let secret = SigningKey::hs256(&[7; 32]).expect("the secret is long enough");
     let other = JwtTicketBuilder::new(secret.with_id("a"));
     let other = other.audience("x").issued_at(WallTime::from_micros(0));
-    let shown = Message::Show(vec![good().into(), vec![1, 2].into()]);
+    let shown = TicketMessage::Response(vec![valid_token().into(), vec![1, 2].into()]);
     let message = |message| wire::encode(&message).expect("a message can be encoded");
     vec![
-        ("good".to_owned(), good()),
+        ("good".to_owned(), valid_token()),
         ("secret".to_owned(), other.build(&node()).data.to_vec()),
-        ("ask".to_owned(), message(Message::Ask(Jwt::CLASS))),
+        (
+            "ask".to_owned(),
+            message(TicketMessage::Request(Jwt::CLASS)),
+        ),
         ("show".to_owned(), message(shown)),
     ]
 }

@@ -32,7 +32,7 @@ use smalti_messaging::streams::segment::{
     DatumTooLarge, Progress, Segment, SegmentWriter, marker, parse_marker,
 };
 use smalti_messaging::streams::{
-    Beginning, ConsumerNumber, Criteria, Marker, Place, Reply, Subscribe, SubscribeFrom,
+    ConsumerNumber, Criteria, Marker, Place, Reply, StartAt, Subscribe, SubscribeFrom,
     SubscriptionRefusal,
 };
 
@@ -129,8 +129,8 @@ fn hello(input: &[u8]) {
         return;
     };
     for side in [Side::Dialer, Side::Acceptor] {
-        let open = hello.judge(side, &CONTEXT, &[]);
-        let closed = hello.judge(side, &CONTEXT, std::slice::from_ref(&SECRET));
+        let open = hello.verify(side, &CONTEXT, &[]);
+        let closed = hello.verify(side, &CONTEXT, std::slice::from_ref(&SECRET));
         assert!(
             open.is_err() || closed.is_err(),
             "a hello is valid for both an open and a closed network"
@@ -214,11 +214,11 @@ fn envelope(input: &[u8]) {
 /// Checks that a segment has a canonical encoding: rewriting its messages reproduces the input.
 fn segment(input: &[u8]) {
     selected_segment(input);
-    if let Ok(Some((first, said))) = parse_marker(input) {
-        let written = marker(first, &said);
+    if let Ok(Some((first, parsed))) = parse_marker(input) {
+        let written = marker(first, &parsed);
         assert_eq!(
             parse_marker(&written[FRAME_HEADER_LEN..]),
-            Ok(Some((first, said)))
+            Ok(Some((first, parsed)))
         );
     }
     let Ok(segment) = Segment::parse(Bytes::copy_from_slice(input)) else {
@@ -366,7 +366,7 @@ pub fn seeds() -> Vec<Seed> {
     };
     let from = SubscribeFrom {
         subscribe: selective,
-        beginning: Beginning::At(place),
+        start_at: StartAt::At(place),
         tickets: None,
     };
     add(
@@ -429,7 +429,7 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
     };
     let mut commands = CommandsBuilder::default();
     commands.push(b"one");
-    commands.push_given_up();
+    commands.push_cancelled();
     let batch = Batch {
         session: SessionId(Index(2)),
         first: Sequence(1),

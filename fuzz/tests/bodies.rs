@@ -23,42 +23,42 @@ const LEN_MAX: usize = 256;
 
 #[test]
 fn wire_decode_passes_random_inputs() {
-    run_drawn(wire_decode::run, &wire_decode::seeds(), DECODED);
+    run_random(wire_decode::run, &wire_decode::seeds(), DECODED);
 }
 
 #[test]
 fn ticket_parse_passes_random_inputs() {
-    run_drawn(ticket_parse::run, &ticket_parse::seeds(), READ);
+    run_random(ticket_parse::run, &ticket_parse::seeds(), READ);
 }
 
 #[test]
 fn schema_read_passes_random_inputs() {
-    run_drawn(schema_read::run, &schema_read::seeds(), READ);
+    run_random(schema_read::run, &schema_read::seeds(), READ);
 }
 
 #[test]
 fn catalog_merge_passes_random_inputs() {
-    run_drawn(catalog_merge::run, &catalog_merge::seeds(), SCRIPTS);
+    run_random(catalog_merge::run, &catalog_merge::seeds(), SCRIPTS);
 }
 
 #[test]
 fn bonds_passes_random_inputs() {
-    run_drawn(bonds::run, &bonds::seeds(), READ);
+    run_random(bonds::run, &bonds::seeds(), READ);
 }
 
 #[test]
 fn overlay_passes_random_inputs() {
-    run_drawn(overlay::run, &overlay::seeds(), SCRIPTS);
+    run_random(overlay::run, &overlay::seeds(), SCRIPTS);
 }
 
 #[test]
 fn collections_passes_random_inputs() {
-    run_drawn(collections::run, &collections::seeds(), READ);
+    run_random(collections::run, &collections::seeds(), READ);
 }
 
 #[test]
 fn raft_passes_random_inputs() {
-    run_drawn(raft::run, &raft::seeds(), GROUPS);
+    run_random(raft::run, &raft::seeds(), GROUPS);
 }
 
 /// A random script rarely creates a group, so this test appends random actions to a seed that does.
@@ -79,27 +79,27 @@ fn raft_passes_random_actions_after_group_creation() {
 
 #[test]
 fn storage_recovery_passes_random_inputs() {
-    run_drawn(storage_recovery::run, &storage_recovery::seeds(), FILES);
+    run_random(storage_recovery::run, &storage_recovery::seeds(), FILES);
 }
 
 #[test]
 fn control_messages_passes_random_inputs() {
-    run_drawn(control_messages::run, &control_messages::seeds(), DECODED);
+    run_random(control_messages::run, &control_messages::seeds(), DECODED);
 }
 
 #[test]
 fn registrations_passes_random_inputs() {
-    run_drawn(registrations::run, &registrations::seeds(), SCRIPTS);
+    run_random(registrations::run, &registrations::seeds(), SCRIPTS);
 }
 
 #[test]
 fn schema_walk_passes_random_inputs() {
-    run_drawn(schema_walk::run, &schema_walk::seeds(), GROUPS);
+    run_random(schema_walk::run, &schema_walk::seeds(), GROUPS);
 }
 
 #[test]
 fn stored_files_passes_random_inputs() {
-    run_drawn(stored_files::run, &stored_files::seeds(), READ);
+    run_random(stored_files::run, &stored_files::seeds(), READ);
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn empty_input_passes() {
 }
 
 /// Runs `body` on `count` random inputs and on `count` mutated seeds.
-fn run_drawn(body: Body, seeds: &[Seed], count: usize) {
+fn run_random(body: Body, seeds: &[Seed], count: usize) {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     for _ in 0..count {
         let mut random = vec![0; rng.random_range(0..=LEN_MAX)];

@@ -62,7 +62,7 @@ fn main() {
             println!("{IN_FLIGHT} in flight, 64 bytes each way: CPU time per call, both ends");
             for _ in 0..rounds {
                 let (raw, calls) = (raw().await, calls().await);
-                let dialled = a_connection_each().await;
+                let dialled = connection_per_call().await;
                 println!(
                     "quinn stream {raw:>5.1} us   call {calls:>5.1} us ({:.2} times)   quinn connection {dialled:>6.0} us",
                     calls / raw
@@ -93,7 +93,7 @@ async fn cost<F: Future<Output = ()>>(count: usize, call: impl Fn() -> F) -> f64
     (cpu_time() - before).as_secs_f64() * 1e6 / count as f64
 }
 
-async fn answer(acceptor: quinn::Connection) {
+async fn serve_echo(acceptor: quinn::Connection) {
     while let Ok((mut send, mut recv)) = acceptor.accept_bi().await {
         tokio::spawn(async move {
             let request = recv
@@ -108,7 +108,7 @@ async fn answer(acceptor: quinn::Connection) {
     }
 }
 
-async fn ask(dialer: &quinn::Connection) {
+async fn send_request(dialer: &quinn::Connection) {
     let (mut send, mut recv) = dialer.open_bi().await.expect("open");
     send.write_all(&REQUEST).await.expect("open");
     send.finish().expect("open");
@@ -120,18 +120,18 @@ async fn ask(dialer: &quinn::Connection) {
 
 async fn raw() -> f64 {
     let connected = Connected::new().await;
-    let answering = tokio::spawn(answer(connected.acceptor.clone()));
-    let cost = cost(CALLS, || ask(&connected.dialer)).await;
+    let answering = tokio::spawn(serve_echo(connected.acceptor.clone()));
+    let cost = cost(CALLS, || send_request(&connected.dialer)).await;
     answering.abort();
     cost
 }
 
-async fn a_connection_each() -> f64 {
+async fn connection_per_call() -> f64 {
     let before = cpu_time();
     for _ in 0..CONNECTIONS {
         let connected = Connected::new().await;
-        let answering = tokio::spawn(answer(connected.acceptor.clone()));
-        ask(&connected.dialer).await;
+        let answering = tokio::spawn(serve_echo(connected.acceptor.clone()));
+        send_request(&connected.dialer).await;
         answering.abort();
     }
     (cpu_time() - before).as_secs_f64() * 1e6 / CONNECTIONS as f64
@@ -219,8 +219,8 @@ async fn flood() {
         .spawn();
     let mut server = Server(child.expect("failed to start the server"));
     let mut address = String::new();
-    let said = server.0.stdout.take().expect("the output should be piped");
-    BufReader::new(said)
+    let stdout = server.0.stdout.take().expect("the output should be piped");
+    BufReader::new(stdout)
         .read_line(&mut address)
         .expect("failed to read the server's address");
     let address = address
@@ -304,8 +304,8 @@ async fn slow() -> [Duration; 2] {
     let caller = node().with_bootstrap(nodes[0].local().addr()).build().await;
     let caller = caller.expect("failed to start a node on loopback");
     let mut all = caller.discovery().catalog_watch();
-    let all_there = all.wait_for(|catalog| catalog.peers_count() >= 8).await;
-    all_there.expect("the node should be running");
+    let discovered = all.wait_for(|catalog| catalog.peers_count() >= 8).await;
+    discovered.expect("the node should be running");
     let work = Work::caller(&caller).build();
     work.available().await.expect("the node should be running");
     let measure = async || {

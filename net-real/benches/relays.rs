@@ -28,26 +28,26 @@ const ECHOES: usize = 2_000;
 
 /// The kind of path between the two nodes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum PathKind {
     /// A direct path to a known address.
     Dialled,
     /// A relayed path.
     Relayed,
     /// A direct path established by hole punching.
-    Found,
+    HolePunched,
 }
 
 fn main() {
     println!("{:>8} {:>8} {:>14} {:>12}", "path", "MB/s", "CPU/MB", "RTT");
     for _ in 0..3 {
-        for way in [Way::Dialled, Way::Relayed, Way::Found] {
+        for path_kind in [PathKind::Dialled, PathKind::Relayed, PathKind::HolePunched] {
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(2)
                 .enable_all()
                 .build();
             runtime
                 .expect("failed to start tokio")
-                .block_on(measure(way));
+                .block_on(measure(path_kind));
         }
     }
 }
@@ -75,26 +75,26 @@ async fn node(relay: &Network, policy: Option<Arc<Mutex<InboundPolicy>>>) -> Net
     node.expect("failed to start a node on loopback")
 }
 
-async fn measure(way: Way) {
+async fn measure(path_kind: PathKind) {
     let relay = builder().with_relaying().build().await;
     let relay = relay.expect("failed to start a node on loopback");
     let only = InboundPolicy::Only(relay.local().addresses()[0]);
     let policy = Arc::new(Mutex::new(only));
-    let routers = (way != Way::Dialled).then(|| policy.clone());
+    let nat_policy = (path_kind != PathKind::Dialled).then(|| policy.clone());
     let (a, b) = (
-        node(&relay, routers.clone()).await,
-        node(&relay, routers).await,
+        node(&relay, nat_policy.clone()).await,
+        node(&relay, nat_policy).await,
     );
-    let (mut there, mut at_b) = (a.streams().produce::<Raw>(), b.streams().consume::<Raw>());
-    there
+    let (mut producer, mut at_b) = (a.streams().produce::<Raw>(), b.streams().consume::<Raw>());
+    producer
         .when()
         .subscribed()
         .await
         .expect("the node should be running");
-    if way == Way::Found {
+    if path_kind == PathKind::HolePunched {
         *policy.lock().expect("the lock is poisoned") = InboundPolicy::Replies;
         while !matches!(a.path_to(b.local().id()), Some(PeerPath::Direct(_))) {
-            there
+            producer
                 .send(Raw::from(vec![7; 64]))
                 .await
                 .expect("failed to send");
@@ -111,9 +111,12 @@ async fn measure(way: Way) {
     });
     let message = Raw::from(vec![7; MESSAGE_LEN]);
     for _ in 0..MESSAGES {
-        there.feed(message.clone()).await.expect("failed to send");
+        producer
+            .feed(message.clone())
+            .await
+            .expect("failed to send");
     }
-    there.flush().await.expect("failed to send");
+    producer.flush().await.expect("failed to send");
     let mut at_b = reading.await.expect("the task panicked");
     let (elapsed, used) = (started.elapsed(), cpu_time() - before);
     let megabytes = (MESSAGES * MESSAGE_LEN) as f64 / 1e6;
@@ -125,23 +128,23 @@ async fn measure(way: Way) {
         .expect("the node should be running");
     let mut times = Vec::with_capacity(ECHOES);
     for number in 0..ECHOES as u32 {
-        let asked = Instant::now();
-        there
+        let sent_at = Instant::now();
+        producer
             .send(Raw::from(vec![7; 64]))
             .await
             .expect("failed to send");
         at_b.recv().await.expect("the node should be running");
         back.send(number).await.expect("failed to send");
         at_a.recv().await.expect("the node should be running");
-        times.push(asked.elapsed());
+        times.push(sent_at.elapsed());
     }
     times.sort_unstable();
     println!(
         "{:>8} {:>8.1} {:>11.2} ms {:>12.1?}",
-        match way {
-            Way::Dialled => "dialled",
-            Way::Relayed => "relayed",
-            Way::Found => "punched",
+        match path_kind {
+            PathKind::Dialled => "dialled",
+            PathKind::Relayed => "relayed",
+            PathKind::HolePunched => "punched",
         },
         megabytes / elapsed.as_secs_f64(),
         used.as_secs_f64() * 1e3 / megabytes,

@@ -33,16 +33,16 @@ fn main() {
     println!("in {}: median and 99th percentile", scratch.display());
     for round in 1..=ROUNDS {
         println!("round {round}");
-        let mut appended = make(&scratch.join("appended"), 0);
+        let mut appended = create_file(&scratch.join("appended"), 0);
         report("4 KiB appended, synced", 0, || {
             append(&mut appended, 4_096);
         });
-        let mut in_place = make(&scratch.join("in-place"), 1 << 20);
+        let mut in_place = create_file(&scratch.join("in-place"), 1 << 20);
         report("4 KiB in place, synced", 0, || {
             in_place.seek(SeekFrom::Start(0)).expect("failed to seek");
             append(&mut in_place, 4_096);
         });
-        let mut large = make(&scratch.join("large"), 0);
+        let mut large = create_file(&scratch.join("large"), 0);
         report("68 KiB appended, synced", IN_FLIGHT, || {
             append(&mut large, IN_FLIGHT * (COMMAND.len() + 4));
         });
@@ -83,7 +83,7 @@ fn report(name: &str, commands: usize, mut call: impl FnMut()) {
     );
 }
 
-fn make(path: &Path, len: usize) -> File {
+fn create_file(path: &Path, len: usize) -> File {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true);
     let mut file = options.open(path).expect("failed to create the file");

@@ -18,7 +18,7 @@ use smalti::*;
 
 /// The workloads. `command` executes batches of a thousand, and `execute` awaits each command
 /// before submitting the next.
-const WHATS: [&str; 4] = ["short", "long", "command", "execute"];
+const WORKLOADS: [&str; 4] = ["short", "long", "command", "execute"];
 /// The string lengths that give messages of 64 bytes and 1 KiB.
 const SHORT: usize = 51;
 const LONG: usize = 1_010;
@@ -92,13 +92,19 @@ impl<C: Serialize + DeserializeOwned + Send + Sync + 'static> StateMachine for S
 
 fn main() {
     const TYPES: [&str; 2] = ["equal", "different"];
-    let asked: Vec<String> = std::env::args().skip(1).collect();
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .expect("failed to start tokio");
-    for what in WHATS.into_iter().filter(|it| is_asked(&asked, it, &WHATS)) {
-        for types in TYPES.into_iter().filter(|it| is_asked(&asked, it, &TYPES)) {
+    for what in WORKLOADS
+        .into_iter()
+        .filter(|it| is_selected(&arguments, it, &WORKLOADS))
+    {
+        for types in TYPES
+            .into_iter()
+            .filter(|it| is_selected(&arguments, it, &TYPES))
+        {
             let cost = runtime.block_on(async {
                 match (what, types) {
                     ("command", "equal") => commands(old_member, 2_000_000, 1_000).await,
@@ -115,9 +121,9 @@ fn main() {
 }
 
 /// Returns whether the arguments name `what`, or name none of the choices in `of`.
-fn is_asked(asked: &[String], what: &str, of: &[&str]) -> bool {
-    let names_any = asked.iter().any(|it| of.contains(&it.as_str()));
-    !names_any || asked.iter().any(|it| it == what)
+fn is_selected(arguments: &[String], what: &str, of: &[&str]) -> bool {
+    let names_any = arguments.iter().any(|it| of.contains(&it.as_str()));
+    !names_any || arguments.iter().any(|it| it == what)
 }
 
 async fn node(bootstrap: Option<&Network>) -> Network {

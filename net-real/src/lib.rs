@@ -121,15 +121,15 @@
 
 pub mod backend;
 #[cfg(feature = "dht")]
-mod directory;
+mod dht;
 pub mod env;
 #[cfg(feature = "prometheus")]
 #[doc(hidden)]
 pub mod http;
+#[cfg(feature = "mdns")]
+mod mdns;
 #[cfg(feature = "prometheus")]
 mod metrics_server;
-#[cfg(feature = "mdns")]
-mod nearby;
 mod quic_runtime;
 mod random;
 pub mod standalone;

@@ -31,11 +31,11 @@ use smalti_discovery::PeerEntry;
 use tokio::runtime::Handle;
 
 #[cfg(feature = "dht")]
-use crate::directory::Directory;
+use crate::dht::DhtDiscovery;
+#[cfg(feature = "mdns")]
+use crate::mdns::Mdns;
 #[cfg(feature = "prometheus")]
 use crate::metrics_server;
-#[cfg(feature = "mdns")]
-use crate::nearby::Mdns;
 use crate::storage::{OsDisk, open_directory};
 use crate::transport::interfaces::interface_addresses;
 use crate::transport::{EndpointParts, QuicEndpoint, Tuning, socket};
@@ -63,7 +63,7 @@ pub struct QuicRuntime {
     tokio: Handle,
     started: tokio::time::Instant,
     tuning: Tuning,
-    between: Between,
+    between: SocketWrapper,
     /// The DHT bootstrap nodes, or `None` for the default ones.
     #[cfg(feature = "dht")]
     dht_nodes: Option<Vec<String>>,
@@ -71,11 +71,11 @@ pub struct QuicRuntime {
 
 /// A function that wraps a node's UDP socket.
 #[derive(Clone)]
-struct Between(Arc<dyn Fn(AnySocket) -> AnySocket + Send + Sync>);
+struct SocketWrapper(Arc<dyn Fn(AnySocket) -> AnySocket + Send + Sync>);
 
 type AnySocket = Arc<dyn AsyncUdpSocket>;
 
-impl fmt::Debug for Between {
+impl fmt::Debug for SocketWrapper {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Between(..)")
     }
@@ -99,7 +99,7 @@ impl QuicRuntime {
             tokio,
             started: tokio::time::Instant::now(),
             tuning: Tuning::default(),
-            between: Between(Arc::new(|socket| socket)),
+            between: SocketWrapper(Arc::new(|socket| socket)),
             #[cfg(feature = "dht")]
             dht_nodes: None,
         }
@@ -113,7 +113,7 @@ impl QuicRuntime {
         self,
         between: impl Fn(AnySocket) -> AnySocket + Send + Sync + 'static,
     ) -> Self {
-        let between = Between(Arc::new(between));
+        let between = SocketWrapper(Arc::new(between));
         Self { between, ..self }
     }
 
@@ -236,7 +236,7 @@ impl Transport for QuicRuntime {
     #[cfg(feature = "dht")]
     fn search_dht(&self, presence: Presence, keys: DhtKeys) -> io::Result<Box<dyn LocalDiscovery>> {
         let nodes = self.dht_nodes.clone();
-        let directory = Directory::start(&self.tokio, nodes, presence, &keys);
+        let directory = DhtDiscovery::start(&self.tokio, nodes, presence, &keys);
         Ok(Box::new(directory))
     }
 
@@ -329,7 +329,7 @@ impl Spawner for QuicRuntime {
             }
         };
         let spawn = |run| drop(self.tokio.spawn_blocking(run));
-        if !hand_over(Box::new(run), spawn) {
+        if !try_spawn(Box::new(run), spawn) {
             tracing::error!(task = name, "failed to start a blocking task");
         }
     }
@@ -348,7 +348,7 @@ impl Stores for QuicRuntime {
         Box::pin(async move {
             opening.await.unwrap_or_else(|| {
                 Err(StorageError::Disk {
-                    doing: "opening the store",
+                    operation: "opening the store",
                     cause: "the task that opens the store panicked".to_owned(),
                 })
             })
@@ -356,15 +356,15 @@ impl Stores for QuicRuntime {
     }
 }
 
-type Run = Box<dyn FnOnce() + Send>;
+type BlockingJob = Box<dyn FnOnce() + Send>;
 
 /// Passes `run` to `spawn`, and returns whether spawning succeeded.
 ///
 /// If no thread can be created, tokio panics but retains the closure. In that case `run` is
 /// dropped, so that its waiters learn that it will never complete.
-fn hand_over(run: Run, spawn: impl FnOnce(Run)) -> bool {
+fn try_spawn(run: BlockingJob, spawn: impl FnOnce(BlockingJob)) -> bool {
     let slot = Arc::new(Mutex::new(Some(run)));
-    let take = |slot: &Mutex<Option<Run>>| slot.lock().ignore_poison().take();
+    let take = |slot: &Mutex<Option<BlockingJob>>| slot.lock().ignore_poison().take();
     let given = slot.clone();
     let run = Box::new(move || {
         if let Some(run) = take(&given) {
@@ -451,7 +451,7 @@ mod tests {
         let (held, mut kept) = (Arc::new(()), None);
         let work = held.clone();
         let run = Box::new(move || panic!("{work:?} ran although spawning failed"));
-        let is_spawned = hand_over(run, |run| {
+        let is_spawned = try_spawn(run, |run| {
             kept = Some(run);
             panic!("no thread");
         });

@@ -58,7 +58,7 @@ impl Workload {
             let returned = called + rng.random_range(1..100);
             let effect = rng.random_range(called..=returned);
             client.free_at = returned;
-            let op = self.draw(number, &mut rng);
+            let op = self.random_op(number, &mut rng);
             let is_unknown = rng.random_range(0..100) < self.unknown_percent;
             calls.push(Call {
                 client: client.id,
@@ -76,7 +76,7 @@ impl Workload {
         self.run(calls, &mut rng)
     }
 
-    fn draw(self, number: u64, rng: &mut ChaCha8Rng) -> KeyedOp<u32, RegisterOp<u64>> {
+    fn random_op(self, number: u64, rng: &mut ChaCha8Rng) -> KeyedOp<u32, RegisterOp<u64>> {
         let op = match rng.random_range(0..10) {
             0..5 => RegisterOp::Read,
             5..9 => RegisterOp::Write(number + 1),
@@ -94,9 +94,9 @@ impl Workload {
     fn run(self, calls: Vec<Call>, rng: &mut ChaCha8Rng) -> Registers {
         let mut history = History::new();
         let mut values = vec![vec![0]; self.keys as usize];
-        let mut lie = self.is_stale;
+        let mut inject_stale_read = self.is_stale;
         let late = self.operations as usize * 9 / 10;
-        for (place, call) in calls.into_iter().enumerate() {
+        for (position, call) in calls.into_iter().enumerate() {
             let values = &mut values[call.op.key as usize];
             let op = call.op.op.clone();
             let id = history.call(call.client, call.op, SimTime::from_nanos(call.called));
@@ -106,8 +106,8 @@ impl Workload {
             }
             let value = *values.last().expect("a register has a value");
             let output = match op {
-                RegisterOp::Read if lie && place > late && values.len() > 20 => {
-                    lie = false;
+                RegisterOp::Read if inject_stale_read && position > late && values.len() > 20 => {
+                    inject_stale_read = false;
                     RegisterOutput::Value(values[values.len() - 20])
                 }
                 RegisterOp::Read => RegisterOutput::Value(value),
@@ -174,18 +174,14 @@ fn main() {
         let history = workload.record();
         let checker = Checker::new(Keyed::new(Register::new(0)));
         let begin = real_time();
-        let verdict = checker.check(&history);
-        let taken = real_time() - begin;
-        let text = match &verdict {
+        let result = checker.check(&history);
+        let elapsed = real_time() - begin;
+        let text = match &result {
             CheckResult::Linearizable => "linearizable".to_owned(),
             CheckResult::NotLinearizable(example) => format!(
                 "not linearizable, {} operations conflict{}",
                 example.conflict.len(),
-                if example.is_smallest {
-                    ""
-                } else {
-                    ", or fewer"
-                }
+                if example.is_minimal { "" } else { ", or fewer" }
             ),
             CheckResult::Undecided { .. } => "undecided".to_owned(),
         };
@@ -198,7 +194,7 @@ fn main() {
         } = workload;
         println!(
             "{operations} operations, {clients} clients, {keys} keys, {unknown_percent} % unknown: {text} in {} ms",
-            taken.as_millis()
+            elapsed.as_millis()
         );
     }
 }

@@ -23,25 +23,25 @@ use smalti_sim::{NodeIndex, Simulation};
 /// A state machine that replies to every message. Each input also postpones its deadline.
 struct Echo {
     peer: NodeIndex,
-    output: Option<Do>,
+    output: Option<EchoOutput>,
     deadline: Instant,
 }
 
-enum Do {
+enum EchoOutput {
     Connect(NodeIndex),
     Send(LinkId, u64),
 }
 
 impl Machine for Echo {
     type Input = LinkInput<u64>;
-    type Output = Do;
+    type Output = EchoOutput;
 
     fn handle(&mut self, now: Instant, input: LinkInput<u64>) {
         self.deadline = now + Duration::from_secs(1);
         self.output = match input {
-            LinkInput::Opened(link, _) => Some(Do::Send(link, 0)),
-            LinkInput::Message(link, _, number) => Some(Do::Send(link, number + 1)),
-            LinkInput::Failed(..) => Some(Do::Connect(self.peer)),
+            LinkInput::Opened(link, _) => Some(EchoOutput::Send(link, 0)),
+            LinkInput::Message(link, _, number) => Some(EchoOutput::Send(link, number + 1)),
+            LinkInput::Failed(..) => Some(EchoOutput::Connect(self.peer)),
             LinkInput::Incoming(..) | LinkInput::Finished(..) | LinkInput::Closed(..) => None,
         };
     }
@@ -54,7 +54,7 @@ impl Machine for Echo {
         Some((self.deadline, "silence"))
     }
 
-    fn poll_output(&mut self) -> Option<Do> {
+    fn poll_output(&mut self) -> Option<EchoOutput> {
         self.output.take()
     }
 
@@ -78,7 +78,7 @@ impl Environment<Echo> for Net {
         let peer = NodeIndex((node.0 + 1) % self.nodes);
         Echo {
             peer,
-            output: Some(Do::Connect(peer)),
+            output: Some(EchoOutput::Connect(peer)),
             deadline: Instant::FAR_FUTURE,
         }
     }
@@ -86,14 +86,14 @@ impl Environment<Echo> for Net {
     fn output(
         &mut self,
         node: NodeIndex,
-        output: Do,
+        output: EchoOutput,
         context: &mut Context<LinkInput<u64>, Self::Event>,
     ) {
         match output {
-            Do::Connect(to) => {
+            EchoOutput::Connect(to) => {
                 self.links.connect(node, to, context);
             }
-            Do::Send(link, number) => self.links.send(link, node, number, 8, context),
+            EchoOutput::Send(link, number) => self.links.send(link, node, number, 8, context),
         }
     }
 
@@ -111,22 +111,22 @@ impl Environment<Echo> for Net {
 type Configure = fn(Simulation) -> Simulation;
 
 fn main() {
-    let asked = std::env::args().nth(1);
-    let is_asked = |what| asked.as_deref().is_none_or(|asked| asked == what);
-    if is_asked("bare") {
+    let selected = std::env::args().nth(1);
+    let is_selected = |what| selected.as_deref().is_none_or(|selected| selected == what);
+    if is_selected("bare") {
         bare();
     }
-    if is_asked("discovery") {
+    if is_selected("discovery") {
         cluster("", |simulation| simulation);
         cluster(" without tokio's timers", Simulation::without_tokio_timers);
         #[cfg(feature = "full")]
         cluster(" over quic", Simulation::over_quic);
     }
-    if is_asked("group") {
+    if is_selected("group") {
         group("", |simulation| simulation);
         group(" without tokio's timers", Simulation::without_tokio_timers);
     }
-    if is_asked("warm-start") {
+    if is_selected("warm-start") {
         warm_start();
     }
 }
@@ -188,9 +188,9 @@ fn warm_start() {
     };
     let filled = writing(Simulation::new(0), 0..10_000).run_to_warm_start();
     let filled = filled.expect("the simulation should succeed");
-    let anew = writing(Simulation::new(1), 0..10_001);
+    let from_scratch = writing(Simulation::new(1), 0..10_001);
     let warm = writing(Simulation::from_warm_start(&filled, 1), 10_000..10_001);
-    for (how, simulation) in [("anew", anew), ("from a warm start", warm)] {
+    for (how, simulation) in [("anew", from_scratch), ("from a warm start", warm)] {
         let begin = real_time();
         simulation.run().expect("the simulation should succeed");
         println!(
@@ -228,10 +228,10 @@ fn cluster(how: &str, configure: Configure) {
 fn measure(what: &str, simulation: &Simulation) {
     let begin = real_time();
     let report = simulation.run().expect("the simulation should succeed");
-    let taken = (real_time() - begin).as_nanos().max(1);
+    let elapsed = (real_time() - begin).as_nanos().max(1);
     println!(
         "{what}: {} simulated seconds per real second, {} events, hash {:016x}",
-        u128::from(report.time.as_nanos()) / taken,
+        u128::from(report.time.as_nanos()) / elapsed,
         report.events,
         report.trace_hash
     );
@@ -240,7 +240,7 @@ fn measure(what: &str, simulation: &Simulation) {
 /// Benchmarks the sans-IO event loop with trivial state machines.
 fn bare() {
     for nodes in [3, 5, 100, 1_000] {
-        let mut world = EventLoop::new(
+        let mut event_loop = EventLoop::new(
             1,
             Net {
                 links: Links::default(),
@@ -248,21 +248,21 @@ fn bare() {
             },
         );
         for _ in 0..nodes {
-            world.add_node();
+            event_loop.add_node();
         }
         let begin = real_time();
         let mut until = SimTime::ZERO;
-        while world.trace().events() < 10_000_000 {
+        while event_loop.trace().events() < 10_000_000 {
             until = until + Duration::from_secs(1);
-            world.run_until(until);
+            event_loop.run_until(until);
         }
-        let taken = (real_time() - begin).as_nanos();
-        let per_second = u128::from(world.trace().events()) * 1_000_000_000 / taken;
+        let elapsed = (real_time() - begin).as_nanos();
+        let per_second = u128::from(event_loop.trace().events()) * 1_000_000_000 / elapsed;
         println!(
             "{nodes} nodes: {per_second} events/s, {} simulated seconds per real second, hash \
              {:016x}",
-            u128::from(until.as_nanos()) / taken,
-            world.trace().hash()
+            u128::from(until.as_nanos()) / elapsed,
+            event_loop.trace().hash()
         );
     }
 }

@@ -47,22 +47,22 @@ pub struct OpId(usize);
 pub struct Operation<Op, Output> {
     client: ClientId,
     op: Op,
-    called: Moment,
-    end: End<Output>,
+    called: EventTime,
+    end: Completion<Output>,
 }
 
 /// A timestamp with a sequence number that breaks ties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Moment {
+struct EventTime {
     time: SimTime,
     count: u64,
 }
 
 #[derive(Clone, Debug)]
-enum End<Output> {
+enum Completion<Output> {
     /// No outcome has been recorded. Checkers treat this like `Unknown`.
     Outstanding,
-    Returned(Output, Moment),
+    Returned(Output, EventTime),
     Unknown,
     /// The operation did not take effect and never will.
     Failed,
@@ -91,8 +91,8 @@ impl<Op, Output> Operation<Op, Output> {
     #[must_use]
     pub const fn output(&self) -> Option<&Output> {
         match &self.end {
-            End::Returned(output, _) => Some(output),
-            End::Outstanding | End::Unknown | End::Failed => None,
+            Completion::Returned(output, _) => Some(output),
+            Completion::Outstanding | Completion::Unknown | Completion::Failed => None,
         }
     }
 
@@ -100,8 +100,8 @@ impl<Op, Output> Operation<Op, Output> {
     #[must_use]
     pub const fn returned(&self) -> Option<SimTime> {
         match &self.end {
-            End::Returned(_, moment) => Some(moment.time),
-            End::Outstanding | End::Unknown | End::Failed => None,
+            Completion::Returned(_, moment) => Some(moment.time),
+            Completion::Outstanding | Completion::Unknown | Completion::Failed => None,
         }
     }
 
@@ -111,7 +111,7 @@ impl<Op, Output> Operation<Op, Output> {
     /// recorded, and the operations of different clients are concurrent.
     #[must_use]
     pub fn precedes(&self, other: &Self) -> bool {
-        let End::Returned(_, returned) = &self.end else {
+        let Completion::Returned(_, returned) = &self.end else {
             return false;
         };
         if self.client == other.client {
@@ -124,8 +124,8 @@ impl<Op, Output> Operation<Op, Output> {
     /// Returns a key that sorts operations by their return.
     pub(crate) fn return_order(&self) -> Option<(SimTime, u64)> {
         match &self.end {
-            End::Returned(_, moment) => Some((moment.time, moment.count)),
-            End::Outstanding | End::Unknown | End::Failed => None,
+            Completion::Returned(_, moment) => Some((moment.time, moment.count)),
+            Completion::Outstanding | Completion::Unknown | Completion::Failed => None,
         }
     }
 
@@ -166,7 +166,7 @@ impl<Op, Output> History<Op, Output> {
             client,
             op,
             called,
-            end: End::Outstanding,
+            end: Completion::Outstanding,
         });
         OpId(self.operations.len() - 1)
     }
@@ -189,7 +189,7 @@ impl<Op, Output> History<Op, Output> {
             id.0,
             operation.client
         );
-        operation.end = End::Returned(output, returned);
+        operation.end = Completion::Returned(output, returned);
     }
 
     /// Records that the outcome of an operation is unknown. The operation may take effect at any
@@ -200,7 +200,7 @@ impl<Op, Output> History<Op, Output> {
     /// Panics if the operation has already ended or belongs to another history.
     #[track_caller]
     pub fn unknown(&mut self, id: OpId) {
-        self.outstanding(id, "unknown").end = End::Unknown;
+        self.outstanding(id, "unknown").end = Completion::Unknown;
     }
 
     /// Records that an operation has definitely not taken effect and never will, which removes it
@@ -213,14 +213,14 @@ impl<Op, Output> History<Op, Output> {
     /// Panics if the operation has already ended or belongs to another history.
     #[track_caller]
     pub fn failed(&mut self, id: OpId) {
-        self.outstanding(id, "failed").end = End::Failed;
+        self.outstanding(id, "failed").end = Completion::Failed;
     }
 
     /// Returns the operations in the order in which they were recorded, except for those that
     /// [failed](Self::failed).
     pub fn operations(&self) -> impl Iterator<Item = &Operation<Op, Output>> {
         let operations = self.operations.iter();
-        operations.filter(|operation| !matches!(operation.end, End::Failed))
+        operations.filter(|operation| !matches!(operation.end, Completion::Failed))
     }
 
     #[track_caller]
@@ -234,10 +234,10 @@ impl<Op, Output> History<Op, Output> {
             );
         };
         let ended = match operation.end {
-            End::Outstanding => return operation,
-            End::Returned(..) => "returned",
-            End::Unknown => "unknown",
-            End::Failed => "failed",
+            Completion::Outstanding => return operation,
+            Completion::Returned(..) => "returned",
+            Completion::Unknown => "unknown",
+            Completion::Failed => "failed",
         };
         panic!(
             "cannot mark operation {} of {} as {now}: it is already marked as {ended}",
@@ -245,9 +245,9 @@ impl<Op, Output> History<Op, Output> {
         );
     }
 
-    fn moment(&mut self, time: SimTime) -> Moment {
+    fn moment(&mut self, time: SimTime) -> EventTime {
         self.events += 1;
-        Moment {
+        EventTime {
             time,
             count: self.events,
         }

@@ -9,98 +9,98 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use smalti_base::sync::IgnorePoison;
 
 /// The maximum number of failed seeds that are listed individually.
-const NAMED_MAX: usize = 10;
+const LISTED_MAX: usize = 10;
 
 /// The results so far for a range of seeds, which may complete in any order.
 #[derive(Debug)]
-pub(crate) struct Results {
+pub(crate) struct SeedResults {
     /// The seeds from the lowest incomplete seed to the end of the range.
-    left: Range<u64>,
-    /// The seeds in `left` that have already completed.
-    ahead: BTreeSet<u64>,
+    remaining: Range<u64>,
+    /// The seeds in `remaining` that have already completed.
+    completed_ahead: BTreeSet<u64>,
     passed: u64,
     failed: BTreeSet<u64>,
 }
 
-impl Results {
+impl SeedResults {
     pub(crate) const fn of(seeds: Range<u64>) -> Self {
         Self {
-            left: seeds,
-            ahead: BTreeSet::new(),
+            remaining: seeds,
+            completed_ahead: BTreeSet::new(),
             passed: 0,
             failed: BTreeSet::new(),
         }
     }
 
     /// Records the result of a seed.
-    pub(crate) fn note(&mut self, seed: u64, has_passed: bool) {
+    pub(crate) fn record(&mut self, seed: u64, has_passed: bool) {
         if has_passed {
             self.passed += 1;
         } else {
             self.failed.insert(seed);
         }
-        self.ahead.insert(seed);
-        while self.ahead.remove(&self.left.start) {
-            self.left.start += 1;
+        self.completed_ahead.insert(seed);
+        while self.completed_ahead.remove(&self.remaining.start) {
+            self.remaining.start += 1;
         }
     }
 
     /// Returns a hint on how to run the remaining seeds, or an empty string if none remain.
     ///
     /// `option` is the command-line prefix that precedes the range.
-    pub(crate) fn how_to_go_on(&self, option: &str) -> String {
-        match self.left.is_empty() {
+    pub(crate) fn resume_hint(&self, option: &str) -> String {
+        match self.remaining.is_empty() {
             true => String::new(),
-            false => format!("; resume with {option}{:?}", self.left),
+            false => format!("; resume with {option}{:?}", self.remaining),
         }
     }
 }
 
-impl fmt::Display for Results {
+impl fmt::Display for SeedResults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} seeds passed", self.passed)?;
-        for seed in self.failed.iter().take(NAMED_MAX) {
+        for seed in self.failed.iter().take(LISTED_MAX) {
             write!(f, ", seed {seed} failed")?;
         }
-        match self.failed.len().saturating_sub(NAMED_MAX) {
+        match self.failed.len().saturating_sub(LISTED_MAX) {
             0 => Ok(()),
             more => write!(f, ", {more} more failed"),
         }
     }
 }
 
-type Words = dyn Fn() -> String + Send + Sync;
+type MessageFn = dyn Fn() -> String + Send + Sync;
 
 /// The message of each test or campaign that is running in this process.
-static UNDER_WAY: Mutex<Vec<Weak<Words>>> = Mutex::new(Vec::new());
+static MESSAGES: Mutex<Vec<Weak<MessageFn>>> = Mutex::new(Vec::new());
 
 /// A guard that prints a message if the process is interrupted while the guard exists.
-pub(crate) struct LastWords {
-    _words: Arc<Words>,
+pub(crate) struct InterruptMessage {
+    _message: Arc<MessageFn>,
 }
 
-impl LastWords {
+impl InterruptMessage {
     /// Registers a message to print on `SIGINT` or `SIGTERM`. This has no effect except on Unix.
     ///
     /// The signals still terminate the process, even after the guard is dropped.
-    pub(crate) fn are(words: impl Fn() -> String + Send + Sync + 'static) -> Self {
+    pub(crate) fn register(message: impl Fn() -> String + Send + Sync + 'static) -> Self {
         #[cfg(unix)]
         {
-            static LISTENS: std::sync::Once = std::sync::Once::new();
-            LISTENS.call_once(|| {
+            static INSTALL: std::sync::Once = std::sync::Once::new();
+            INSTALL.call_once(|| {
                 if let Err(error) = listen() {
-                    tell(&format!(
+                    print_uncaptured(&format!(
                         "failed to install the Ctrl-C handler, so an interrupt will print no \
                          results: {error}"
                     ));
                 }
             });
         }
-        let words: Arc<Words> = Arc::new(words);
-        let mut under_way = lock(&UNDER_WAY);
-        under_way.retain(|words| words.strong_count() > 0);
-        under_way.push(Arc::downgrade(&words));
-        Self { _words: words }
+        let message: Arc<MessageFn> = Arc::new(message);
+        let mut messages = lock(&MESSAGES);
+        messages.retain(|message| message.strong_count() > 0);
+        messages.push(Arc::downgrade(&message));
+        Self { _message: message }
     }
 }
 
@@ -117,7 +117,7 @@ fn listen() -> std::io::Result<()> {
     let thread = std::thread::Builder::new().name("interrupts".to_owned());
     thread.spawn(move || {
         for signal in &mut signals {
-            tell_last_words();
+            print_messages();
             // This fails only for unknown signals.
             let _ = signal_hook::low_level::emulate_default_handler(signal);
         }
@@ -129,20 +129,20 @@ fn listen() -> std::io::Result<()> {
 /// Prints the messages on a separate thread and waits for at most one second, so that a blocked
 /// pipe cannot keep the process alive.
 #[cfg(unix)]
-fn tell_last_words() {
-    let (telling, told) = std::sync::mpsc::channel::<()>();
+fn print_messages() {
+    let (printing, output) = std::sync::mpsc::channel::<()>();
     // If the thread cannot be started, the channel closes immediately.
     let _ = std::thread::Builder::new().spawn(move || {
-        for words in lock(&UNDER_WAY).iter().filter_map(Weak::upgrade) {
-            tell(&words());
+        for message in lock(&MESSAGES).iter().filter_map(Weak::upgrade) {
+            print_uncaptured(&message());
         }
-        drop(telling);
+        drop(printing);
     });
-    let _ = told.recv_timeout(std::time::Duration::from_secs(1));
+    let _ = output.recv_timeout(std::time::Duration::from_secs(1));
 }
 
 /// Writes a line to standard error, bypassing the output capture of the test harness.
-pub(crate) fn tell(line: &str) {
+pub(crate) fn print_uncaptured(line: &str) {
     // A write error cannot be reported anywhere else.
     let _ = writeln!(std::io::stderr(), "{line}");
 }
@@ -159,7 +159,7 @@ pub(crate) mod tests {
     /// Reruns the calling test in a child process that executes `work`, and returns the standard
     /// error of the child. `work` must end with [`press_ctrl_c`].
     #[cfg(unix)]
-    pub(crate) fn told_when_interrupted(work: impl FnOnce()) -> String {
+    pub(crate) fn stderr_after_interrupt(work: impl FnOnce()) -> String {
         use std::os::unix::process::ExitStatusExt;
 
         const CHILD: &str = "SMALTI_SIM_TEST_CHILD";
@@ -190,18 +190,18 @@ pub(crate) mod tests {
     #[test]
     #[cfg(unix)]
     fn interrupt_terminates_the_process_even_if_stderr_is_blocked() {
-        let told = told_when_interrupted(|| {
-            let _last_words = LastWords::are(|| "never read".to_owned());
+        let output = stderr_after_interrupt(|| {
+            let _guard = InterruptMessage::register(|| "never read".to_owned());
             let _taken = std::io::stderr().lock();
             press_ctrl_c();
         });
-        assert_eq!(told, "");
+        assert_eq!(output, "");
     }
 
     #[test]
     fn resume_hint_starts_at_the_lowest_incomplete_seed() {
-        let mut results = Results::of(5..9);
-        for (seed, has_passed, told) in [
+        let mut results = SeedResults::of(5..9);
+        for (seed, has_passed, output) in [
             (6, true, "1 seeds passed; resume with S=5..9"),
             (
                 5,
@@ -211,16 +211,16 @@ pub(crate) mod tests {
             (8, true, "2 seeds passed, seed 5 failed; resume with S=7..9"),
             (7, true, "3 seeds passed, seed 5 failed"),
         ] {
-            results.note(seed, has_passed);
-            assert_eq!(format!("{results}{}", results.how_to_go_on("S=")), told);
+            results.record(seed, has_passed);
+            assert_eq!(format!("{results}{}", results.resume_hint("S=")), output);
         }
     }
 
     #[test]
     fn only_the_first_failed_seeds_are_listed() {
-        let mut results = Results::of(0..100);
-        (0..12).for_each(|seed| results.note(seed, false));
-        let told = results.to_string();
-        assert!(told.ends_with("seed 9 failed, 2 more failed"), "{told}");
+        let mut results = SeedResults::of(0..100);
+        (0..12).for_each(|seed| results.record(seed, false));
+        let output = results.to_string();
+        assert!(output.ends_with("seed 9 failed, 2 more failed"), "{output}");
     }
 }

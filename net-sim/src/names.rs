@@ -7,21 +7,21 @@ use smalti_base::id::PeerId;
 
 /// A mapping from the node ids of a run to host names.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Names(Arc<[(String, String)]>);
+pub(crate) struct HostNameMap(Arc<[(String, String)]>);
 
-impl Names {
+impl HostNameMap {
     pub(crate) fn new<'a>(hosts: impl Iterator<Item = (PeerId, &'a str)>) -> Self {
-        let whole_and_short = |(id, name): (PeerId, &str)| {
+        let full_and_short = |(id, name): (PeerId, &str)| {
             [
                 (id.to_string(), name.to_owned()),
                 (id.short(), name.to_owned()),
             ]
         };
-        Self(hosts.flat_map(whole_and_short).collect())
+        Self(hosts.flat_map(full_and_short).collect())
     }
 
     /// Returns `text` with each node id replaced by the name of its host.
-    pub(crate) fn put_into(&self, text: &str) -> String {
+    pub(crate) fn replace_ids(&self, text: &str) -> String {
         let named = |text: String, (id, name): &(String, String)| text.replace(id, name);
         self.0.iter().fold(text.to_owned(), named)
     }
@@ -29,11 +29,11 @@ impl Names {
 
 /// A log writer that replaces node ids with host names and writes each line to standard error in a
 /// single call.
-pub(crate) struct NamedLog(pub(crate) Names);
+pub(crate) struct NamedLog(pub(crate) HostNameMap);
 
 impl Write for NamedLog {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let named = self.0.put_into(&String::from_utf8_lossy(line));
+        let named = self.0.replace_ids(&String::from_utf8_lossy(line));
         io::stderr().write_all(named.as_bytes())?;
         Ok(line.len())
     }
@@ -50,8 +50,8 @@ mod tests {
     #[test]
     fn full_and_short_ids_are_replaced_with_host_names() {
         let [ann, bob] = [[0xa1; 32], [0xb2; 32]].map(PeerId::from_bytes);
-        let names = Names::new([(ann, "ann"), (bob, "bob")].into_iter());
+        let names = HostNameMap::new([(ann, "ann"), (bob, "bob")].into_iter());
         let text = format!("{} follows {ann}, not c3c3c3c3c3", bob.short());
-        assert_eq!(names.put_into(&text), "bob follows ann, not c3c3c3c3c3");
+        assert_eq!(names.replace_ids(&text), "bob follows ann, not c3c3c3c3c3");
     }
 }

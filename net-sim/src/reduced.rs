@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cause, Operation, OperationId};
 use crate::faults::FaultSchedule;
-use crate::shrink::{Failed, Runner, kind_of, search};
+use crate::shrink::{FailedRun, Runner, kind_of, search};
 use crate::time::SimTime;
 use crate::{NodeIndex, Report, Simulation, SimulationError};
 
@@ -49,7 +49,7 @@ impl Reduced {
 
 /// Removes the faults, hosts and operations that the failure does not require. The search stops
 /// once `is_over` returns `true`.
-pub(crate) fn smallest(
+pub(crate) fn shrink_simulation(
     error: &SimulationError,
     simulation: impl Fn() -> Simulation,
     is_over: impl Fn() -> bool,
@@ -61,7 +61,7 @@ pub(crate) fn smallest(
         _ => error.report.hosts.len(),
     };
     let hosts: Vec<_> = (0..).take(hosts).map(NodeIndex).collect();
-    let mut runs = Runs {
+    let mut runs = SimulationRunner {
         kind: kind_of(&error.cause.to_string()),
         is_timeout: matches!(error.cause, Cause::Timeout { .. }),
         simulation: &simulation,
@@ -72,21 +72,23 @@ pub(crate) fn smallest(
 }
 
 /// Reruns a simulation and checks whether it fails with the same kind of error.
-struct Runs<'a> {
+struct SimulationRunner<'a> {
     kind: String,
     is_timeout: bool,
     simulation: &'a dyn Fn() -> Simulation,
     is_over: &'a dyn Fn() -> bool,
 }
 
-impl Runner for Runs<'_> {
-    fn run(&mut self, reduced: &Reduced, limit: Duration) -> Option<Failed> {
-        let simulation = (self.simulation)().reduced_to(reduced).for_at_most(limit);
+impl Runner for SimulationRunner<'_> {
+    fn run(&mut self, reduced: &Reduced, limit: Duration) -> Option<FailedRun> {
+        let simulation = (self.simulation)()
+            .reduced_to(reduced)
+            .limit_duration(limit);
         let error = simulation.run().err()?;
         (kind_of(&error.cause.to_string()) == self.kind).then(|| failed(&error.report))
     }
 
-    fn is_over(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         (self.is_over)()
     }
 
@@ -95,8 +97,8 @@ impl Runner for Runs<'_> {
     }
 }
 
-fn failed(report: &Report) -> Failed {
-    Failed {
+fn failed(report: &Report) -> FailedRun {
+    FailedRun {
         operations: report.operations.iter().map(|it| it.id).collect(),
         after: report.time.since(SimTime::ZERO),
     }
@@ -137,7 +139,10 @@ mod tests {
         };
         let error = simulation().run().unwrap_err();
         assert_eq!(
-            smallest(&error, simulation, || false).faults.events.len(),
+            shrink_simulation(&error, simulation, || false)
+                .faults
+                .events
+                .len(),
             2
         );
     }

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 /// A stopwatch that measures real time and CPU time.
 #[derive(Clone, Copy, Debug)]
 pub struct Stopwatch {
-    begun: Instant,
+    started: Instant,
     /// The CPU time of the thread when the stopwatch was started.
     #[cfg(feature = "campaign")]
-    taken_before: Option<Duration>,
+    cpu_time_at_start: Option<Duration>,
 }
 
 impl Stopwatch {
@@ -22,16 +22,16 @@ impl Stopwatch {
     #[must_use]
     pub fn start() -> Self {
         Self {
-            begun: Instant::now(),
+            started: Instant::now(),
             #[cfg(feature = "campaign")]
-            taken_before: taken(),
+            cpu_time_at_start: thread_cpu_time(),
         }
     }
 
     /// Returns the real time since the start.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
-        self.begun.elapsed()
+        self.started.elapsed()
     }
 
     /// Returns the CPU time that this thread has used since the start, which does not depend on the
@@ -42,7 +42,7 @@ impl Stopwatch {
     #[cfg(feature = "campaign")]
     #[must_use]
     pub fn cpu_time(&self) -> Duration {
-        match (self.taken_before, taken()) {
+        match (self.cpu_time_at_start, thread_cpu_time()) {
             (Some(before), Some(now)) => now.saturating_sub(before),
             (None, _) | (_, None) => self.elapsed(),
         }
@@ -52,7 +52,7 @@ impl Stopwatch {
 /// Returns the total CPU time of this thread. Linux reports it in nanoseconds, as the first number
 /// of its scheduler statistics.
 #[cfg(feature = "campaign")]
-fn taken() -> Option<Duration> {
+fn thread_cpu_time() -> Option<Duration> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     let nanos = text.split_whitespace().next()?.parse().ok()?;
     Some(Duration::from_nanos(nanos))

@@ -69,7 +69,7 @@ impl From<Duration> for SimTime {
 
 impl SimTime {
     /// Formats the time as seconds with three decimal places.
-    pub(crate) fn in_millis(self) -> String {
+    pub(crate) fn format_seconds(self) -> String {
         let millis = self.0 / 1_000_000;
         format!("{}.{:03}", millis / 1_000, millis % 1_000)
     }

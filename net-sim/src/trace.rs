@@ -90,8 +90,8 @@ impl Trace {
         digest: u64,
         describe: impl FnOnce() -> String,
     ) {
-        let place = (u64::from(node.0) << 8) | u64::from(kind as u8);
-        self.hash = mix(mix(mix(self.hash, time.as_nanos()), place), digest);
+        let node_and_kind = (u64::from(node.0) << 8) | u64::from(kind as u8);
+        self.hash = mix(mix(mix(self.hash, time.as_nanos()), node_and_kind), digest);
         if self.recorded.contains(&self.events) {
             let number = self.events;
             self.origins.push((time, node));

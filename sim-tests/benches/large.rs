@@ -36,7 +36,7 @@ const STEADY: Duration = Duration::from_secs(15);
 
 /// The number of nodes that have reached each milestone.
 #[derive(Default)]
-struct Board {
+struct Milestones {
     know_all: Cell<usize>,
     stream: Cell<usize>,
     have_written: Cell<usize>,
@@ -46,13 +46,13 @@ struct Board {
 
 fn main() {
     // Cargo adds `--bench`.
-    let asked = std::env::args().skip(1).filter(|it| it != "--bench");
+    let arguments = std::env::args().skip(1).filter(|it| it != "--bench");
     let size = |text: String| {
         text.parse()
             .ok()
             .filter(|nodes| *nodes > 0 && nodes % STREAM == 0)
     };
-    let mut sizes: Vec<usize> = asked
+    let mut sizes: Vec<usize> = arguments
         .map(|it| size(it).expect("sizes must be multiples of 10"))
         .collect();
     if sizes.is_empty() {
@@ -65,17 +65,17 @@ fn main() {
             nodes / STREAM,
             nodes.div_ceil(GROUP_EVERY)
         );
-        let board = Rc::new(Board::default());
+        let milestones = Rc::new(Milestones::default());
         let mut simulation = Simulation::new(1);
         let last = simulation.peer_id(&name(nodes - 1));
         for number in 0..nodes {
-            let board = board.clone();
+            let milestones = milestones.clone();
             simulation = simulation.service(&name(number), move |network| {
-                live(network, number, nodes, last, board.clone())
+                run_node(network, number, nodes, last, milestones.clone())
             });
         }
         let simulation =
-            simulation.script(move |control| measure(control, nodes, board.clone(), memory));
+            simulation.script(move |control| measure(control, nodes, milestones.clone(), memory));
         if let Err(error) = simulation.run() {
             panic!("{error}");
         }
@@ -87,42 +87,47 @@ fn name(number: usize) -> String {
 }
 
 /// Runs the application of one node. The node `last` gets a new tag at the end of the run.
-async fn live(
+async fn run_node(
     network: Network,
     number: usize,
     nodes: usize,
     last: PeerId,
-    board: Rc<Board>,
+    milestones: Rc<Milestones>,
 ) -> AppResult {
     if number == nodes - 1 {
-        board.last.set(Some(network.clone()));
+        milestones.last.set(Some(network.clone()));
     }
     let all = futures_util::future::try_join3(
-        watch(&network, nodes, last, &board),
-        stream(&network, number, &board),
-        share(&network, number, &board),
+        watch(&network, nodes, last, &milestones),
+        stream(&network, number, &milestones),
+        write_map(&network, number, &milestones),
     );
     all.await.map(drop)
 }
 
 /// Waits until the node has discovered all peers, and then until it sees the new tag of `last`.
-async fn watch(network: &Network, nodes: usize, last: PeerId, board: &Board) -> AppResult {
+async fn watch(
+    network: &Network,
+    nodes: usize,
+    last: PeerId,
+    milestones: &Milestones,
+) -> AppResult {
     let mut catalog = network.discovery().catalog_watch();
     catalog.wait_for(|it| it.peers_count() == nodes - 1).await?;
-    board.know_all.update(|count| count + 1);
+    milestones.know_all.update(|count| count + 1);
     catalog
         .wait_for(|it| it.get(&last).is_some_and(|entry| !entry.tags().is_empty()))
         .await?;
-    board.saw_change.update(|count| count + 1);
+    milestones.saw_change.update(|count| count + 1);
     Ok(())
 }
 
 /// Produces or consumes the node's stream.
-async fn stream(network: &Network, number: usize, board: &Board) -> AppResult {
+async fn stream(network: &Network, number: usize, milestones: &Milestones) -> AppResult {
     let (streams, id) = (network.streams(), format!("stream {}", number / STREAM));
     if number % STREAM == STREAM - 1 {
         let mut producer = streams.producer::<u64>().with_stream_id(&*id).build()?;
-        board.stream.update(|count| count + 1);
+        milestones.stream.update(|count| count + 1);
         loop {
             producer.when().subscribed().await?;
             producer.send(7).await?;
@@ -131,13 +136,13 @@ async fn stream(network: &Network, number: usize, board: &Board) -> AppResult {
     }
     let mut consumer = streams.consumer::<u64>().with_stream_id(&*id).build()?;
     consumer.recv().await.ok_or("the stream has ended")?;
-    board.stream.update(|count| count + 1);
+    milestones.stream.update(|count| count + 1);
     while consumer.recv().await.is_some() {}
     Ok(())
 }
 
 /// Writes to the node's map, if the node is a member of one.
-async fn share(network: &Network, number: usize, board: &Board) -> AppResult {
+async fn write_map(network: &Network, number: usize, milestones: &Milestones) -> AppResult {
     if number % GROUP_EVERY >= MEMBERS {
         return Ok(());
     }
@@ -146,7 +151,7 @@ async fn share(network: &Network, number: usize, board: &Board) -> AppResult {
         .online_writer()
         .await?;
     map.insert(number, 0).await?;
-    board.have_written.update(|count| count + 1);
+    milestones.have_written.update(|count| count + 1);
     for value in 1.. {
         network.clock().sleep(PACE * MEMBERS as u32).await;
         map.insert(number, value).await?;
@@ -156,7 +161,7 @@ async fn share(network: &Network, number: usize, board: &Board) -> AppResult {
 
 /// Prints each result as soon as it is available. `memory` is the resident memory of the process
 /// before any node started, in KiB.
-async fn measure(control: Control, nodes: usize, board: Rc<Board>, memory: f64) {
+async fn measure(control: Control, nodes: usize, milestones: Rc<Milestones>, memory: f64) {
     let reached = async |what: &str, count: &Cell<usize>, all: usize| {
         let begun = control.elapsed();
         control.wait_until(|| count.get() == all).await;
@@ -168,11 +173,11 @@ async fn measure(control: Control, nodes: usize, board: Rc<Board>, memory: f64) 
             .collect()
     };
     futures_util::future::join3(
-        reached("each node knows all others", &board.know_all, nodes),
-        reached("each consumer has a message", &board.stream, nodes),
+        reached("each node knows all others", &milestones.know_all, nodes),
+        reached("each consumer has a message", &milestones.stream, nodes),
         reached(
             "each member has written",
-            &board.have_written,
+            &milestones.have_written,
             nodes.div_ceil(GROUP_EVERY) * MEMBERS,
         ),
     )
@@ -197,10 +202,15 @@ async fn measure(control: Control, nodes: usize, board: Rc<Board>, memory: f64) 
         (resident() - memory) / nodes as f64
     );
 
-    let last = board.last.take().expect("all nodes have started");
+    let last = milestones.last.take().expect("all nodes have started");
     let tagged = last.discovery().add_tags([Tag::from("new")]);
     tagged.expect("the node should be running");
-    reached("each node knows of a new tag", &board.saw_change, nodes).await;
+    reached(
+        "each node knows of a new tag",
+        &milestones.saw_change,
+        nodes,
+    )
+    .await;
 }
 
 /// Formats the mean and maximum traffic per node, in kB divided by `per`.

@@ -16,11 +16,11 @@ use smalti_sim_tests::mutants::{Mutants, mutants};
 #[command(name = "campaign", version, max_term_width = 100)]
 struct Arguments {
     #[command(subcommand)]
-    command: Command,
+    command: CampaignCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum CampaignCommand {
     #[command(flatten)]
     Campaign(campaign::Command),
     /// Check that the scenarios detect deliberate bugs
@@ -33,14 +33,14 @@ enum Command {
 
 fn main() -> ExitCode {
     let out = &mut io::stdout().lock();
-    let answered = run_with_output(
+    let result = run_with_output(
         std::env::args_os(),
         SCENARIOS,
         out,
-        |asked: Arguments, campaign, out| match asked.command {
-            Command::Campaign(command) => campaign.execute(&command, out),
-            Command::Mutants(arguments) => mutants(&arguments, SCENARIOS, out),
+        |parsed: Arguments, campaign, out| match parsed.command {
+            CampaignCommand::Campaign(command) => campaign.execute(&command, out),
+            CampaignCommand::Mutants(arguments) => mutants(&arguments, SCENARIOS, out),
         },
     );
-    exit_code(answered)
+    exit_code(result)
 }

@@ -12,13 +12,13 @@ use std::thread::JoinHandle;
 pub struct Process {
     child: Child,
     /// The thread that reads standard output.
-    listener: Option<JoinHandle<()>>,
+    reader: Option<JoinHandle<()>>,
 }
 
 impl Process {
     /// Starts `command` in a new process group, so that Ctrl-C only reaches the test.
     ///
-    /// Each line of standard output is passed to `hear` until `hear` returns `false`. An
+    /// Each line of standard output is passed to `on_line` until `on_line` returns `false`. An
     /// unterminated last line is discarded.
     ///
     /// # Errors
@@ -26,19 +26,19 @@ impl Process {
     /// Fails if the process cannot be started.
     pub fn start(
         command: &mut Command,
-        mut hear: impl FnMut(&str) -> bool + Send + 'static,
+        mut on_line: impl FnMut(&str) -> bool + Send + 'static,
     ) -> io::Result<Self> {
         let mut child = command.process_group(0).stdout(Stdio::piped()).spawn()?;
         let out = child.stdout.take();
         let mut process = Self {
             child,
-            listener: None,
+            reader: None,
         };
         let mut out = BufReader::new(out.ok_or(io::ErrorKind::BrokenPipe)?);
-        process.listener = Some(std::thread::spawn(move || {
+        process.reader = Some(std::thread::spawn(move || {
             let mut line = String::new();
             while out.read_line(&mut line).is_ok_and(|len| len > 0) && line.ends_with('\n') {
-                if !hear(line.trim_end()) {
+                if !on_line(line.trim_end()) {
                     return;
                 }
                 line.clear();
@@ -52,7 +52,7 @@ impl Process {
     /// # Errors
     ///
     /// Fails if the process has exited.
-    pub fn say(&mut self, line: &str) -> io::Result<()> {
+    pub fn write_line(&mut self, line: &str) -> io::Result<()> {
         let input = self.child.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe)?;
         input.write_all(format!("{line}\n").as_bytes())
     }
@@ -83,7 +83,7 @@ impl Process {
     /// # Errors
     ///
     /// Fails if the operating system cannot report the status.
-    pub fn ended(&mut self) -> io::Result<Option<ExitStatus>> {
+    pub fn exit_status(&mut self) -> io::Result<Option<ExitStatus>> {
         self.child.try_wait()
     }
 }
@@ -92,8 +92,8 @@ impl Drop for Process {
     fn drop(&mut self) {
         self.kill();
         let _ = self.child.wait();
-        if let Some(listener) = self.listener.take() {
-            let _ = listener.join();
+        if let Some(reader) = self.reader.take() {
+            let _ = reader.join();
         }
     }
 }

@@ -20,13 +20,13 @@ fn text(output: &Output) -> String {
 }
 
 /// Runs a scenario for `seeds` with few nodes, and asserts that all seeds pass.
-fn passes(scenario: &str, nodes: &str, seeds: &str) {
+fn assert_passes(scenario: &str, nodes: &str, seeds: &str) {
     let output = campaign(&["run", scenario, "--nodes", nodes, "--seeds", seeds]);
     assert!(output.status.success(), "{}", text(&output));
 }
 
 /// Replays a seed in two processes, and asserts that the outputs are identical.
-fn is_the_same_in_two_processes(scenario: &str, nodes: &str) {
+fn assert_deterministic(scenario: &str, nodes: &str) {
     let arguments = [
         "replay", scenario, "--seed", "5", "--nodes", nodes, "--faults",
     ];
@@ -38,70 +38,70 @@ fn is_the_same_in_two_processes(scenario: &str, nodes: &str) {
 
 #[test]
 fn hosts_discover_each_other() {
-    passes("discovery-converges", "8", "0..3");
+    assert_passes("discovery-converges", "8", "0..3");
 }
 
 #[test]
 fn hosts_survive_churn() {
-    passes("discovery-churn", "6", "0..3");
+    assert_passes("discovery-churn", "6", "0..3");
 }
 
 #[test]
 fn streams_deliver() {
-    passes("streams-deliver", "4", "0..1");
+    assert_passes("streams-deliver", "4", "0..1");
 }
 
 #[test]
 fn streams_survive_chaos() {
-    passes("streams-chaos", "4", "0..1");
+    assert_passes("streams-chaos", "4", "0..1");
 }
 
 #[test]
 fn collections_survive_chaos() {
-    passes("collections-chaos", "3", "0..1");
+    assert_passes("collections-chaos", "3", "0..1");
 }
 
 #[test]
 fn groups_survive_deployments() {
-    passes("deployments", "3", "0..2");
+    assert_passes("deployments", "3", "0..2");
 }
 
 #[test]
 fn overlay_converges_at_scale() {
-    passes("overlay-scale", "60", "0..3");
+    assert_passes("overlay-scale", "60", "0..3");
 }
 
 #[test]
 fn overlay_survives_churn() {
-    passes("overlay-churn", "16", "0..6");
+    assert_passes("overlay-churn", "16", "0..6");
 }
 
 #[test]
 fn overlay_stays_converged_for_an_hour() {
-    passes("overlay-steady", "4", "0..3");
+    assert_passes("overlay-steady", "4", "0..3");
 }
 
 #[test]
 fn groups_survive_chaos() {
-    passes("raft-chaos", "5", "0..2");
-    passes("raft-rolled-back", "3", "0..2");
-    passes("raft-meetings", "5", "0..2");
-    passes("raft-small", "3", "0..12");
+    assert_passes("raft-chaos", "5", "0..2");
+    assert_passes("raft-rolled-back", "3", "0..2");
+    assert_passes("raft-meetings", "5", "0..2");
+    assert_passes("raft-small", "3", "0..12");
 }
 
 #[test]
 fn raft_is_deterministic_across_processes() {
-    is_the_same_in_two_processes("raft-chaos", "5");
+    assert_deterministic("raft-chaos", "5");
 }
 
 #[test]
 fn full_nodes_are_deterministic_across_processes() {
-    is_the_same_in_two_processes("streams-deliver", "5");
+    assert_deterministic("streams-deliver", "5");
 }
 
 #[test]
 fn overlay_is_deterministic_across_processes() {
-    is_the_same_in_two_processes("overlay-churn", "12");
+    assert_deterministic("overlay-churn", "12");
 }
 
 #[test]

@@ -31,17 +31,17 @@ const HOSTS: [(&str, Nat); 3] = [
 struct Beat(usize);
 
 /// The pairs of sender and receiver between which a heartbeat has been delivered.
-type Heard = Rc<RefCell<BTreeSet<(usize, usize)>>>;
+type Delivered = Rc<RefCell<BTreeSet<(usize, usize)>>>;
 
 /// Checks a simulation over the simulator's transport and then over QUIC.
-fn at_both_depths(simulation: impl Fn(u64) -> Simulation + Sync) {
+fn check_both_transports(simulation: impl Fn(u64) -> Simulation + Sync) {
     check(5, &simulation);
     check(1, |seed| simulation(seed).over_quic());
 }
 
 /// Returns a simulation with a host named `relay`, and with one host for each of `nats` that
 /// exchanges heartbeats with the others.
-fn beating(seed: u64, nats: &[Option<Nat>], heard: &Heard) -> Simulation {
+fn heartbeat_simulation(seed: u64, nats: &[Option<Nat>], delivered: &Delivered) -> Simulation {
     let simulation = Simulation::new(seed).duration(Duration::from_secs(120));
     let mut simulation = simulation.service_with(
         "relay",
@@ -51,11 +51,11 @@ fn beating(seed: u64, nats: &[Option<Nat>], heard: &Heard) -> Simulation {
             std::future::pending().await
         },
     );
-    for (place, nat) in nats.iter().enumerate() {
-        let heard = heard.clone();
-        let name = format!("host {place}");
+    for (index, nat) in nats.iter().enumerate() {
+        let delivered = delivered.clone();
+        let name = format!("host {index}");
         simulation = simulation.service(&name, move |network| {
-            let heard = heard.clone();
+            let delivered = delivered.clone();
             async move {
                 let producer = network.streams().produce::<Beat>();
                 let mut consumer = network
@@ -66,12 +66,12 @@ fn beating(seed: u64, nats: &[Option<Nat>], heard: &Heard) -> Simulation {
                 let clock = network.clock();
                 loop {
                     // The producer may not have subscribers yet.
-                    let _ = producer.try_send(Beat(place));
+                    let _ = producer.try_send(Beat(index));
                     let next = clock.now() + Duration::from_millis(500);
                     let left = || next.since(clock.now());
                     while let Some(Some(Beat(from))) = clock.timeout(left(), consumer.recv()).await
                     {
-                        heard.borrow_mut().insert((from, place));
+                        delivered.borrow_mut().insert((from, index));
                     }
                 }
             }
@@ -98,49 +98,49 @@ fn hosts_behind_all_nat_types_connect_and_most_get_a_direct_path() {
     // A symmetric NAT uses a new port for each destination, so only that destination learns the
     // port.
     let is_strict = |nat| matches!(nat, Some(Symmetric | PortRestricted));
-    let is_straight = |a, b| {
+    let is_direct = |a, b| {
         let is_symmetric = a == Some(Symmetric) || b == Some(Symmetric);
         !(is_symmetric && is_strict(a) && is_strict(b))
     };
-    let straight = pairs(&is_straight);
-    at_both_depths(|seed| {
-        let heard = Heard::default();
-        let (seen, all, straight) = (heard.clone(), all.clone(), straight.clone());
-        beating(seed, &nats, &heard).script(move |control| {
-            let (heard, all, straight) = (seen.clone(), all.clone(), straight.clone());
+    let direct = pairs(&is_direct);
+    check_both_transports(|seed| {
+        let delivered = Delivered::default();
+        let (seen, all, direct) = (delivered.clone(), all.clone(), direct.clone());
+        heartbeat_simulation(seed, &nats, &delivered).script(move |control| {
+            let (delivered, all, direct) = (seen.clone(), all.clone(), direct.clone());
             async move {
-                heard.borrow_mut().clear();
-                control.wait_until(|| *heard.borrow() == all).await;
+                delivered.borrow_mut().clear();
+                control.wait_until(|| *delivered.borrow() == all).await;
                 // Allow time for hole punching.
                 control.sleep(Duration::from_secs(10)).await;
                 control.crash("relay");
                 control.sleep(Duration::from_secs(15)).await;
-                heard.borrow_mut().clear();
+                delivered.borrow_mut().clear();
                 control.sleep(Duration::from_secs(5)).await;
-                assert_eq!(*heard.borrow(), straight);
+                assert_eq!(*delivered.borrow(), direct);
             }
         })
     });
 }
 
-/// Asserts that hosts behind `nats` exchange heartbeats again after `strike` has been applied to
+/// Asserts that hosts behind `nats` exchange heartbeats again after `inject_fault` has been applied to
 /// each of them.
-fn are_heard_again(nats: [Option<Nat>; 3], strike: fn(&Control, &'static str)) {
-    at_both_depths(|seed| {
-        let heard = Heard::default();
-        let seen = heard.clone();
-        beating(seed, &nats, &heard).script(move |control| {
-            let heard = seen.clone();
+fn assert_reconnects(nats: [Option<Nat>; 3], inject_fault: fn(&Control, &'static str)) {
+    check_both_transports(|seed| {
+        let delivered = Delivered::default();
+        let seen = delivered.clone();
+        heartbeat_simulation(seed, &nats, &delivered).script(move |control| {
+            let delivered = seen.clone();
             async move {
-                heard.borrow_mut().clear();
+                delivered.borrow_mut().clear();
                 for host in ["host 0", "host 1", "host 2", "host 0"] {
-                    control.wait_until(|| heard.borrow().len() == 6).await;
+                    control.wait_until(|| delivered.borrow().len() == 6).await;
                     control.sleep(Duration::from_secs(3)).await;
-                    strike(&control, host);
+                    inject_fault(&control, host);
                     control.sleep(Duration::from_millis(100)).await;
-                    heard.borrow_mut().clear();
+                    delivered.borrow_mut().clear();
                 }
-                control.wait_until(|| heard.borrow().len() == 6).await;
+                control.wait_until(|| delivered.borrow().len() == 6).await;
             }
         })
     });
@@ -149,21 +149,22 @@ fn are_heard_again(nats: [Option<Nat>; 3], strike: fn(&Control, &'static str)) {
 #[test]
 fn host_reconnects_after_its_nat_drops_mappings() {
     let nats = [Nat::PortRestricted, Nat::Symmetric, Nat::PortRestricted];
-    are_heard_again(nats.map(Some), Control::forget_mappings);
+    assert_reconnects(nats.map(Some), Control::reset_nat);
 }
 
 #[test]
 fn host_reconnects_after_moving_to_another_network() {
-    are_heard_again([None; 3], Control::relocate);
+    assert_reconnects([None; 3], Control::relocate);
     let nats = [None, Some(Nat::PortRestricted), None];
-    are_heard_again(nats, Control::relocate);
+    assert_reconnects(nats, Control::relocate);
 }
 
 #[test]
 fn host_is_dialled_at_the_address_that_relays_observe() {
     let is_reached = Rc::new(RefCell::new(false));
     let reached = is_reached.clone();
-    let simulation = beating(5, &[Some(Nat::FullCone)], &Heard::default()).over_quic();
+    let simulation =
+        heartbeat_simulation(5, &[Some(Nat::FullCone)], &Delivered::default()).over_quic();
     let (relay, other) = (simulation.peer_id("relay"), simulation.peer_id("host 0"));
     let simulation = simulation.service_with(
         "dialer",
@@ -189,7 +190,11 @@ fn host_is_dialled_at_the_address_that_relays_observe() {
 }
 
 /// Inspects the only peer that is not a relay, once, as soon as it appears in the catalog.
-async fn ask_at_once(network: Network, relay: PeerId, answers: Rc<Cell<usize>>) -> AppResult {
+async fn inspect_immediately(
+    network: Network,
+    relay: PeerId,
+    answers: Rc<Cell<usize>>,
+) -> AppResult {
     let mut catalog = network.discovery().catalog_watch();
     let catalog = catalog.wait_for(|it| it.peers_count() == 2).await?;
     let mut peers = catalog.peers().map(|peer| *peer.id());
@@ -205,11 +210,11 @@ async fn ask_at_once(network: Network, relay: PeerId, answers: Rc<Cell<usize>>) 
 fn hosts_that_start_together_connect_at_the_first_attempt() {
     let simulation = |seed| {
         let answers = Rc::new(Cell::new(0));
-        let mut simulation = beating(seed, &[], &Heard::default());
+        let mut simulation = heartbeat_simulation(seed, &[], &Delivered::default());
         let relay = simulation.peer_id("relay");
         for name in ["a", "b"] {
             let answers = answers.clone();
-            let ask = move |network| ask_at_once(network, relay, answers.clone());
+            let ask = move |network| inspect_immediately(network, relay, answers.clone());
             simulation = simulation.service(name, ask).behind(name, Nat::Symmetric);
         }
         simulation.script(move |control| {
@@ -235,11 +240,11 @@ struct Written {
 
 /// Inserts numbers into a set until writing ends, then checks that the set has all acknowledged
 /// writes of all hosts.
-async fn write(network: Network, place: usize, written: Rc<RefCell<Written>>) -> AppResult {
+async fn write(network: Network, index: usize, written: Rc<RefCell<Written>>) -> AppResult {
     let numbers = Set::<u32>::builder(&network, NUMBERS)
         .online_writer()
         .await?;
-    for number in (place as u32..).step_by(HOSTS.len()) {
+    for number in (index as u32..).step_by(HOSTS.len()) {
         if written.borrow().is_over {
             break;
         }
@@ -250,9 +255,9 @@ async fn write(network: Network, place: usize, written: Rc<RefCell<Written>>) ->
         network.clock().sleep(Duration::from_millis(100)).await;
     }
     loop {
-        let kept: BTreeSet<u32> = numbers.iter().collect();
-        if written.borrow().acknowledged.is_subset(&kept) {
-            written.borrow_mut().complete.insert(place);
+        let stored: BTreeSet<u32> = numbers.iter().collect();
+        if written.borrow().acknowledged.is_subset(&stored) {
+            written.borrow_mut().complete.insert(index);
         }
         network.clock().sleep(Duration::from_millis(100)).await;
     }
@@ -260,7 +265,7 @@ async fn write(network: Network, place: usize, written: Rc<RefCell<Written>>) ->
 
 #[test]
 fn no_write_is_lost_while_relays_crash_and_nats_drop_mappings() {
-    at_both_depths(|seed| {
+    check_both_transports(|seed| {
         let written: Rc<RefCell<Written>> = Rc::default();
         let mut simulation = Simulation::new(seed).duration(Duration::from_secs(180));
         for relay in RELAYS {
@@ -273,9 +278,9 @@ fn no_write_is_lost_while_relays_crash_and_nats_drop_mappings() {
                 },
             );
         }
-        for (place, (name, nat)) in HOSTS.iter().enumerate() {
+        for (index, (name, nat)) in HOSTS.iter().enumerate() {
             let written = written.clone();
-            let write = move |network| write(network, place, written.clone());
+            let write = move |network| write(network, index, written.clone());
             simulation = simulation.service(name, write).behind(name, *nat);
         }
         simulation.script(move |control| {
@@ -292,7 +297,7 @@ fn no_write_is_lost_while_relays_crash_and_nats_drop_mappings() {
                 for (relay, (host, _)) in RELAYS.iter().cycle().zip(HOSTS) {
                     control.crash(*relay);
                     control.sleep(pause(15)).await;
-                    control.forget_mappings(host);
+                    control.reset_nat(host);
                     control.sleep(pause(5)).await;
                     control.restart(*relay);
                     control.sleep(pause(5)).await;
@@ -308,30 +313,32 @@ fn no_write_is_lost_while_relays_crash_and_nats_drop_mappings() {
 
 #[test]
 fn the_second_relay_takes_over_from_the_first() {
-    let heard = Heard::default();
-    let seen = heard.clone();
+    let delivered = Delivered::default();
+    let seen = delivered.clone();
     let nats = [Some(Nat::Symmetric), Some(Nat::Symmetric)];
-    let simulation = beating(6, &nats, &heard).over_quic().service_with(
-        "second relay",
-        NetworkBuilder::with_relaying,
-        |network| async move {
-            let _network = network;
-            std::future::pending().await
-        },
-    );
+    let simulation = heartbeat_simulation(6, &nats, &delivered)
+        .over_quic()
+        .service_with(
+            "second relay",
+            NetworkBuilder::with_relaying,
+            |network| async move {
+                let _network = network;
+                std::future::pending().await
+            },
+        );
     let simulation = simulation.script(move |control| {
-        let heard = seen.clone();
+        let delivered = seen.clone();
         async move {
             for relay in ["relay", "second relay"] {
-                control.wait_until(|| heard.borrow().len() == 2).await;
+                control.wait_until(|| delivered.borrow().len() == 2).await;
                 control.sleep(Duration::from_secs(10)).await;
                 control.crash(relay);
-                heard.borrow_mut().clear();
-                control.wait_until(|| heard.borrow().len() == 2).await;
+                delivered.borrow_mut().clear();
+                control.wait_until(|| delivered.borrow().len() == 2).await;
                 // Wait until connections through the crashed relay would have timed out.
                 control.sleep(Duration::from_secs(15)).await;
-                heard.borrow_mut().clear();
-                control.wait_until(|| heard.borrow().len() == 2).await;
+                delivered.borrow_mut().clear();
+                control.wait_until(|| delivered.borrow().len() == 2).await;
                 control.restart(relay);
             }
         }

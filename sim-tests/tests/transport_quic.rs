@@ -4,14 +4,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use smalti::backend::QuicRuntime;
-use smalti_sim_tests::transport_suite::{Case, World};
+use smalti_sim_tests::transport_suite::{Case, TransportEnv};
 
-fn world() -> World {
-    World {
+fn world() -> TransportEnv {
+    TransportEnv {
         runtime: Arc::new(|| Arc::new(QuicRuntime::new())),
         listen: vec![SocketAddr::from((Ipv4Addr::LOCALHOST, 0))],
         // The port of the obsolete discard service, on which nothing listens.
-        nobody: SocketAddr::from((Ipv4Addr::LOCALHOST, 9)),
+        dead_address: SocketAddr::from((Ipv4Addr::LOCALHOST, 9)),
     }
 }
 

@@ -4,7 +4,6 @@
 //! This is an internal crate. Applications depend on `smalti`.
 
 pub mod backoff;
-pub mod crossing;
 pub mod id;
 pub mod liveness;
 mod machine;
@@ -16,6 +15,7 @@ pub mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod text;
+pub mod tie_break;
 pub mod time;
 pub mod wire;
 

@@ -25,7 +25,7 @@ const GAP_MIN: u32 = 2;
 /// of the link.
 const GAP_MAX: u32 = 40;
 /// The maximum number of empty samples before a suspicion.
-const PATIENCE_MAX: u32 = 20;
+const THRESHOLD_MAX: u32 = 20;
 /// The minimum time for which the longest gap is remembered.
 const GAP_MEMORY: Duration = Duration::from_secs(60);
 /// The time for which a suspicion and the gaps are retained after the last watch has ended.
@@ -50,7 +50,7 @@ pub struct Sample {
 }
 
 #[derive(Debug, Default)]
-struct Peer {
+struct WatchedPeer {
     /// The number of watches, by [`Traffic`].
     watches: [u32; 2],
     unwatched_at: Instant,
@@ -63,7 +63,7 @@ struct Peer {
     period_start: Instant,
 }
 
-impl Peer {
+impl WatchedPeer {
     fn is_watched(&self) -> bool {
         self.watches != [0, 0]
     }
@@ -89,7 +89,7 @@ impl Peer {
 #[derive(Debug)]
 pub struct Detector {
     period: Duration,
-    peers: BTreeMap<PeerId, Peer>,
+    peers: BTreeMap<PeerId, WatchedPeer>,
     suspects: BTreeSet<PeerId>,
     #[cfg(feature = "testing")]
     mutant: Option<Mutant>,
@@ -174,15 +174,15 @@ impl Detector {
                 continue;
             }
             state.gap = state.gap.saturating_add(1);
-            let mut patience = state.longest[0].max(state.longest[1]).max(GAP_MIN) * 5 / 2;
+            let mut threshold = state.longest[0].max(state.longest[1]).max(GAP_MIN) * 5 / 2;
             if state.watches[Traffic::Heartbeats as usize] == 0
                 || mutant!(self, ProbesBesideHeartbeats)
             {
                 let round_trip = u32::try_from(rtt.as_nanos() / self.period.as_nanos());
-                patience = patience.saturating_add(round_trip.unwrap_or(u32::MAX));
+                threshold = threshold.saturating_add(round_trip.unwrap_or(u32::MAX));
                 probes.extend((state.gap >= PROBE_AFTER).then_some(*peer));
             }
-            if state.gap >= patience.min(PATIENCE_MAX) {
+            if state.gap >= threshold.min(THRESHOLD_MAX) {
                 self.suspects.insert(*peer);
             }
         }

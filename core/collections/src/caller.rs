@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use smalti_base::id::Digest;
 
-use super::codec::{Encode, Encoder, Purpose};
+use super::codec::{Encode, EncodePurpose, Encoder};
 use super::collection::Reply;
-use super::command::{Command, RESULTS_LEN_MAX, Unjudged};
+use super::command::{Command, PendingComparison, RESULTS_LEN_MAX};
 use super::fingerprint::Fingerprint;
-use super::value::{AnyValue, Expected};
+use super::value::{AnyValue, ExpectedValue};
 
 /// The bytes that each pending comparison counts for, in addition to the length of its value.
-const UNJUDGED_OVERHEAD: usize = 64;
+const PENDING_COMPARISON_OVERHEAD: usize = 64;
 
 /// The writer of a command that is being applied.
-pub(super) struct Caller {
+pub(super) struct CommandCaller {
     /// The schema of the values in the command.
     writer: Fingerprint,
     /// The schema of the writer's own value type, in which the writer expects replies.
@@ -22,33 +22,33 @@ pub(super) struct Caller {
     /// The schema of the local value type.
     ours: Fingerprint,
     /// The comparison results that the writer has attached to the command.
-    judged: BTreeMap<(u32, Digest), bool>,
+    comparisons: BTreeMap<(u32, Digest), bool>,
     /// The stored values that the writer must compare with its expected values.
-    pub(super) unjudged: Vec<Unjudged>,
+    pub(super) pending_comparisons: Vec<PendingComparison>,
     /// The total size of the pending comparisons, in bytes.
-    unjudged_len: usize,
+    pending_comparisons_len: usize,
 }
 
-impl Caller {
+impl CommandCaller {
     /// Creates the caller of `command`. `ours` is the schema of the local value type.
     pub(super) fn new(command: &Command, ours: Fingerprint) -> Self {
-        let beside = command.beside.as_ref();
-        let judged = beside.map_or(&[][..], |it| &it.judged).iter();
+        let metadata = command.metadata.as_ref();
+        let comparisons = metadata.map_or(&[][..], |it| &it.comparisons).iter();
         Self {
             writer: command.values,
-            reader: beside.and_then(|it| it.reader).unwrap_or(command.values),
+            reader: metadata.and_then(|it| it.reader).unwrap_or(command.values),
             ours,
-            judged: judged
+            comparisons: comparisons
                 .map(|it| ((it.expected, it.found), it.is_expected))
                 .collect(),
-            unjudged: Vec::new(),
-            unjudged_len: 0,
+            pending_comparisons: Vec::new(),
+            pending_comparisons_len: 0,
         }
     }
 
     /// Encodes `value` as a reply to this caller.
     pub(super) fn reply(&self, value: &dyn Encode) -> Reply {
-        let mut encoder = Encoder::new(Purpose::Reply {
+        let mut encoder = Encoder::new(EncodePurpose::Reply {
             reader: self.reader,
             ours: self.ours,
             others: Vec::new(),
@@ -57,7 +57,7 @@ impl Caller {
         // The elements were decoded before, so an encoding failure is a bug in the element type.
         encoded.expect("a decoded value must be encodable");
         let others = match encoder.purpose {
-            Purpose::Reply { others, .. } => others,
+            EncodePurpose::Reply { others, .. } => others,
             _ => Vec::new(),
         };
         Reply {
@@ -71,8 +71,8 @@ impl Caller {
     /// If `present` has a different schema, only the caller can compare the values. Until the
     /// caller has supplied the result, the values count as different and a pending comparison is
     /// recorded.
-    pub(super) fn expects(&mut self, expected: &Expected, present: &AnyValue) -> bool {
-        let Expected::Written { bytes, number } = expected else {
+    pub(super) fn expects(&mut self, expected: &ExpectedValue, present: &AnyValue) -> bool {
+        let ExpectedValue::Encoded { bytes, number } = expected else {
             return false;
         };
         let schema = present.schema(self.ours);
@@ -80,23 +80,23 @@ impl Caller {
             return present.is_written_as(bytes);
         }
         let found = self.reply(present).encoded;
-        let digest = Unjudged::digest(schema, &found);
-        let judged = self.judged.get(&(*number, digest)).copied();
-        if judged.is_none() {
-            self.unjudged_len += found.len() + UNJUDGED_OVERHEAD;
-            self.unjudged.push(Unjudged {
+        let digest = PendingComparison::digest(schema, &found);
+        let comparisons = self.comparisons.get(&(*number, digest)).copied();
+        if comparisons.is_none() {
+            self.pending_comparisons_len += found.len() + PENDING_COMPARISON_OVERHEAD;
+            self.pending_comparisons.push(PendingComparison {
                 expected: *number,
                 schema,
                 found,
             });
         }
-        judged.unwrap_or(false)
+        comparisons.unwrap_or(false)
     }
 
     /// Like [`expects`](Self::expects), but either value may be absent.
-    pub(super) fn expects_at(
+    pub(super) fn expects_optional(
         &mut self,
-        expected: Option<&Expected>,
+        expected: Option<&ExpectedValue>,
         present: Option<&AnyValue>,
     ) -> bool {
         match (expected, present) {
@@ -111,11 +111,12 @@ impl Caller {
     /// trip, up to `RESULTS_LEN_MAX` bytes.
     pub(super) fn may_hold(
         &mut self,
-        expected: Option<&Expected>,
+        expected: Option<&ExpectedValue>,
         present: Option<&AnyValue>,
     ) -> bool {
-        let asked = self.unjudged.len();
-        self.expects_at(expected, present)
-            || (self.unjudged.len() > asked && self.unjudged_len <= RESULTS_LEN_MAX)
+        let pending_before = self.pending_comparisons.len();
+        self.expects_optional(expected, present)
+            || (self.pending_comparisons.len() > pending_before
+                && self.pending_comparisons_len <= RESULTS_LEN_MAX)
     }
 }

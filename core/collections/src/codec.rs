@@ -14,13 +14,13 @@ use smalti_base::schema::{Copier, CopyError, ReadError, Schema};
 use smalti_base::wire::{DecodeError, EncodeError, Values};
 use smalti_base::{text, wire};
 
-use super::collection::Other;
+use super::collection::ForeignValueSpan;
 use super::fingerprint::Fingerprint;
-use super::order::Order;
-use super::schemas::{Schemas, Written};
+use super::order::KeyOrderCheck;
+use super::schemas::{Schemas, ValueSchema};
 
 /// The maximum capacity that is preallocated for the declared length of a sequence.
-const RESERVED: usize = 4_096;
+const PREALLOCATION_MAX: usize = 4_096;
 
 /// A value with type-erased elements that can be encoded.
 pub trait Encode {
@@ -28,7 +28,7 @@ pub trait Encode {
     ///
     /// # Errors
     /// Fails if an element cannot be encoded. The output then contains a partial encoding.
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable>;
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError>;
 }
 
 /// A value with type-erased elements that can be decoded, given the element types.
@@ -40,19 +40,23 @@ pub trait Decode: Sized {
     ///
     /// # Errors
     /// Fails if the next bytes are not a valid encoding.
-    fn decode(from: &mut Decoder<'_>, types: Self::Types, depth: u32) -> Result<Self, Unreadable>;
+    fn decode(
+        from: &mut Decoder<'_>,
+        types: Self::Types,
+        depth: u32,
+    ) -> Result<Self, ElementDecodeError>;
 }
 
 /// The reason why a key or value cannot be written to a collection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unwritable {
+pub enum ElementEncodeError {
     /// The element cannot be encoded, or its encoding does not round-trip.
     Unencodable(EncodeError),
     /// A key or priority does not compare equal to itself.
     Unordered,
 }
 
-impl From<EncodeError> for Unwritable {
+impl From<EncodeError> for ElementEncodeError {
     fn from(error: EncodeError) -> Self {
         Self::Unencodable(error)
     }
@@ -60,7 +64,7 @@ impl From<EncodeError> for Unwritable {
 
 /// The reason why decoding failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unreadable {
+pub enum ElementDecodeError {
     /// The bytes are invalid for every reader.
     Malformed(DecodeError),
     /// The bytes may be valid, but the local types reject them.
@@ -69,7 +73,7 @@ pub enum Unreadable {
     Unordered,
 }
 
-impl From<DecodeError> for Unreadable {
+impl From<DecodeError> for ElementDecodeError {
     fn from(error: DecodeError) -> Self {
         Self::Malformed(error)
     }
@@ -80,16 +84,16 @@ impl From<DecodeError> for Unreadable {
 pub struct Encoder {
     /// The output so far.
     pub bytes: BytesMut,
-    pub(super) purpose: Purpose,
+    pub(super) purpose: EncodePurpose,
 }
 
 /// The purpose of an encoding, which determines the metadata that is recorded for values.
 #[derive(Debug)]
-pub enum Purpose {
+pub enum EncodePurpose {
     /// An operation of a writer. Elements are checked to round-trip, and all values use one schema.
     Operation {
         /// The schema to encode values with, or `None` for the local schema.
-        written: Option<Arc<Written>>,
+        written: Option<Arc<ValueSchema>>,
         /// The byte ranges of the values.
         values: Vec<Range<usize>>,
         /// The byte ranges of the expected values of conditional operations.
@@ -102,7 +106,7 @@ pub enum Purpose {
         /// The schema of the local value type.
         ours: Fingerprint,
         /// The values that were written with another schema than `reader`.
-        others: Vec<Other>,
+        others: Vec<ForeignValueSpan>,
     },
     /// A snapshot item. Each value is prefixed with the number of its schema.
     Item {
@@ -110,9 +114,9 @@ pub enum Purpose {
         ours: Option<u8>,
     },
     /// A measurement of the encoded size. The output is discarded.
-    Weight,
+    Size,
     /// A scan for the schemas that values use. The output is discarded.
-    Census {
+    SchemaScan {
         /// The number of the local schema, if the collection has one.
         ours: Option<u8>,
         /// The schema numbers that were found so far.
@@ -124,7 +128,7 @@ pub enum Purpose {
 
 impl Encoder {
     /// Creates an encoder with an empty buffer.
-    pub fn new(purpose: Purpose) -> Self {
+    pub fn new(purpose: EncodePurpose) -> Self {
         Self {
             bytes: BytesMut::new(),
             purpose,
@@ -136,31 +140,35 @@ impl Encoder {
 pub struct Decoder<'a> {
     pub(super) values: Values<'a>,
     /// The entire input.
-    pub(super) whole: &'a Bytes,
+    pub(super) input: &'a Bytes,
     pub(super) schemas: &'a Schemas,
     /// The schema of all values, or `None` if each value is prefixed with its schema number.
-    pub(super) writer: Option<&'a Arc<Written>>,
+    pub(super) writer: Option<&'a Arc<ValueSchema>>,
     /// Whether elements are only skipped, using their schemas instead of the local types. All
     /// members reach the same result in this mode.
-    pub(super) is_measured: bool,
+    pub(super) is_skipping: bool,
     /// Whether a value that the local type cannot decode is retained as bytes instead of failing.
     pub(super) is_lenient: bool,
     pub(super) copier: Copier,
     /// The state for checking that keys are comparable.
-    pub(super) order: Option<Order<'a>>,
+    pub(super) order: Option<KeyOrderCheck<'a>>,
     /// The number of expected values that have been decoded.
     pub(super) expected: u32,
 }
 
 impl<'a> Decoder<'a> {
-    /// Creates a decoder for `whole`. See the `writer` field for the schema of values.
-    pub fn new(whole: &'a Bytes, schemas: &'a Schemas, writer: Option<&'a Arc<Written>>) -> Self {
+    /// Creates a decoder for `input`. See the `writer` field for the schema of values.
+    pub fn new(
+        input: &'a Bytes,
+        schemas: &'a Schemas,
+        writer: Option<&'a Arc<ValueSchema>>,
+    ) -> Self {
         Self {
-            values: Values::new(whole),
-            whole,
+            values: Values::new(input),
+            input,
             schemas,
             writer,
-            is_measured: false,
+            is_skipping: false,
             is_lenient: false,
             copier: Copier::new(),
             order: None,
@@ -175,7 +183,7 @@ impl<'a> Decoder<'a> {
 
     /// Returns the number of bytes that have been consumed.
     pub(super) fn position(&self) -> usize {
-        self.whole.len() - self.values.rest().len()
+        self.input.len() - self.values.rest().len()
     }
 
     /// Returns the bytes of the next element, which has the given schema.
@@ -186,16 +194,16 @@ impl<'a> Decoder<'a> {
         &mut self,
         schema: Option<&Schema>,
         depth: u32,
-    ) -> Result<BytesMut, Unreadable> {
-        let schema = schema.ok_or_else(undescribed)?;
+    ) -> Result<BytesMut, ElementDecodeError> {
+        let schema = schema.ok_or_else(missing_schema_error)?;
         let mut copied = BytesMut::new();
         let copy = self
             .copier
             .copy(&mut self.values, depth, schema, &mut copied);
         match copy {
             Ok(()) => Ok(copied),
-            Err(CopyError::Malformed(error)) => Err(Unreadable::Malformed(error)),
-            Err(CopyError::SchemaRequired) => Err(undescribed()),
+            Err(CopyError::Malformed(error)) => Err(ElementDecodeError::Malformed(error)),
+            Err(CopyError::SchemaRequired) => Err(missing_schema_error()),
         }
     }
 
@@ -207,33 +215,33 @@ impl<'a> Decoder<'a> {
         depth: u32,
         read_as: fn(&[u8], &Schema) -> Result<T, ReadError>,
         error: &DecodeError,
-    ) -> Unreadable {
+    ) -> ElementDecodeError {
         // Reset the decoder's counters, which the failed attempt has advanced.
         let rest = self.values.rest();
         self.values = Values::new(rest);
         let copied = match self.copy(schema, depth) {
             Ok(copied) => copied,
-            Err(malformed @ Unreadable::Malformed(_)) => return malformed,
-            Err(_) => return refused(schema, error),
+            Err(malformed @ ElementDecodeError::Malformed(_)) => return malformed,
+            Err(_) => return rejection_error(schema, error),
         };
         match schema.map(|schema| read_as(&copied, schema)) {
-            Some(Err(why)) => Unreadable::Refused(why),
-            _ => refused(schema, error),
+            Some(Err(why)) => ElementDecodeError::Refused(why),
+            _ => rejection_error(schema, error),
         }
     }
 }
 
-fn undescribed() -> Unreadable {
-    Unreadable::Refused(ReadError::Refused {
+fn missing_schema_error() -> ElementDecodeError {
+    ElementDecodeError::Refused(ReadError::Refused {
         path: "value".to_owned(),
         reason: "the type has no complete schema, so only an identical type can decode it"
             .to_owned(),
     })
 }
 
-fn refused(schema: Option<&Schema>, error: &DecodeError) -> Unreadable {
+fn rejection_error(schema: Option<&Schema>, error: &DecodeError) -> ElementDecodeError {
     let name = schema.and_then(Schema::name);
-    Unreadable::Refused(ReadError::Refused {
+    ElementDecodeError::Refused(ReadError::Refused {
         path: text::escape(name.unwrap_or("value")),
         reason: error.to_string(),
     })
@@ -243,7 +251,7 @@ fn refused(schema: Option<&Schema>, error: &DecodeError) -> Unreadable {
 macro_rules! plain {
     ($($type:ty)*) => {$(
         impl Encode for $type {
-            fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+            fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
                 put(self, to)
             }
         }
@@ -251,7 +259,7 @@ macro_rules! plain {
         impl Decode for $type {
             type Types = ();
 
-            fn decode(from: &mut Decoder<'_>, (): (), _: u32) -> Result<Self, Unreadable> {
+            fn decode(from: &mut Decoder<'_>, (): (), _: u32) -> Result<Self, ElementDecodeError> {
                 Ok(from.next()?)
             }
         }
@@ -263,7 +271,7 @@ plain!(() bool u32 u64);
 macro_rules! tuples {
     ($(($($name:ident $place:tt)*))*) => {$(
         impl<$($name: Encode),*> Encode for ($($name),*) {
-            fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+            fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
                 $(self.$place.encode(to)?;)*
                 Ok(())
             }
@@ -276,7 +284,7 @@ macro_rules! tuples {
                 from: &mut Decoder<'_>,
                 types: Self::Types,
                 depth: u32,
-            ) -> Result<Self, Unreadable> {
+            ) -> Result<Self, ElementDecodeError> {
                 Ok(($($name::decode(from, types.$place, depth + 1)?),*))
             }
         }
@@ -286,13 +294,13 @@ macro_rules! tuples {
 tuples!((A 0 B 1) (A 0 B 1 C 2) (A 0 B 1 C 2 D 3));
 
 impl<T: Encode + ?Sized> Encode for &T {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         (**self).encode(to)
     }
 }
 
 impl<T: Encode> Encode for Option<T> {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         match self {
             Some(inside) => (true, inside).encode(to),
             None => false.encode(to),
@@ -303,7 +311,11 @@ impl<T: Encode> Encode for Option<T> {
 impl<T: Decode> Decode for Option<T> {
     type Types = T::Types;
 
-    fn decode(from: &mut Decoder<'_>, types: T::Types, depth: u32) -> Result<Self, Unreadable> {
+    fn decode(
+        from: &mut Decoder<'_>,
+        types: T::Types,
+        depth: u32,
+    ) -> Result<Self, ElementDecodeError> {
         Ok(match from.next()? {
             true => Some(T::decode(from, types, depth + 1)?),
             false => None,
@@ -312,7 +324,7 @@ impl<T: Decode> Decode for Option<T> {
 }
 
 impl<T: Encode, E: Encode> Encode for Result<T, E> {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         match self {
             Ok(value) => (0_u32, value).encode(to),
             Err(error) => (1_u32, error).encode(to),
@@ -321,7 +333,7 @@ impl<T: Encode, E: Encode> Encode for Result<T, E> {
 }
 
 impl<T: Encode> Encode for Bound<T> {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         match self {
             Self::Unbounded => 0_u32.encode(to),
             Self::Included(end) => (1_u32, end).encode(to),
@@ -333,18 +345,22 @@ impl<T: Encode> Encode for Bound<T> {
 impl<T: Decode> Decode for Bound<T> {
     type Types = T::Types;
 
-    fn decode(from: &mut Decoder<'_>, types: T::Types, depth: u32) -> Result<Self, Unreadable> {
+    fn decode(
+        from: &mut Decoder<'_>,
+        types: T::Types,
+        depth: u32,
+    ) -> Result<Self, ElementDecodeError> {
         Ok(match from.next()? {
             0_u32 => Self::Unbounded,
             1 => Self::Included(T::decode(from, types, depth + 1)?),
             2 => Self::Excluded(T::decode(from, types, depth + 1)?),
-            _ => return Err(unknown()),
+            _ => return Err(unknown_variant()),
         })
     }
 }
 
 impl<T: Encode> Encode for Vec<T> {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         put(&self.len(), to)?;
         self.iter().try_for_each(|element| element.encode(to))
     }
@@ -353,9 +369,13 @@ impl<T: Encode> Encode for Vec<T> {
 impl<T: Decode> Decode for Vec<T> {
     type Types = T::Types;
 
-    fn decode(from: &mut Decoder<'_>, types: T::Types, depth: u32) -> Result<Self, Unreadable> {
+    fn decode(
+        from: &mut Decoder<'_>,
+        types: T::Types,
+        depth: u32,
+    ) -> Result<Self, ElementDecodeError> {
         let len: usize = from.next()?;
-        let mut elements = Self::with_capacity(len.min(RESERVED));
+        let mut elements = Self::with_capacity(len.min(PREALLOCATION_MAX));
         for _ in 0..len {
             elements.push(T::decode(from, types, depth + 1)?);
             from.values.count()?;
@@ -365,21 +385,30 @@ impl<T: Decode> Decode for Vec<T> {
 }
 
 /// Decodes the only field of a variant of a top-level enum.
-pub(super) fn only<T: Decode>(from: &mut Decoder<'_>, types: T::Types) -> Result<T, Unreadable> {
+pub(super) fn only_field<T: Decode>(
+    from: &mut Decoder<'_>,
+    types: T::Types,
+) -> Result<T, ElementDecodeError> {
     T::decode(from, types, 1)
 }
 
 /// Decodes one of several fields of a variant of a top-level enum.
-pub(super) fn field<T: Decode>(from: &mut Decoder<'_>, types: T::Types) -> Result<T, Unreadable> {
+pub(super) fn field<T: Decode>(
+    from: &mut Decoder<'_>,
+    types: T::Types,
+) -> Result<T, ElementDecodeError> {
     T::decode(from, types, 2)
 }
 
 /// Returns the error for an unknown variant.
-pub(super) const fn unknown() -> Unreadable {
-    Unreadable::Malformed(DecodeError::Malformed(postcard::Error::SerdeDeCustom))
+pub(super) const fn unknown_variant() -> ElementDecodeError {
+    ElementDecodeError::Malformed(DecodeError::Malformed(postcard::Error::SerdeDeCustom))
 }
 
 /// Appends a value that contains no elements.
-pub(super) fn put<T: Serialize + ?Sized>(value: &T, to: &mut Encoder) -> Result<(), Unwritable> {
+pub(super) fn put<T: Serialize + ?Sized>(
+    value: &T,
+    to: &mut Encoder,
+) -> Result<(), ElementEncodeError> {
     Ok(wire::encode_into(value, &mut to.bytes)?)
 }

@@ -10,7 +10,7 @@ use smalti_base::schema::ReadError;
 use super::contents::{AnyChange, Contents};
 use super::fingerprint::Fingerprint;
 use super::schemas::Schemas;
-use super::types::Types;
+use super::types::ElementTypes;
 
 /// A type that can be stored in a collection. This trait is implemented for all plain serde data.
 ///
@@ -64,7 +64,7 @@ pub trait Collection: Clone + Default + Send + Sync + Sized + 'static {
 
     /// Returns the element types.
     #[doc(hidden)]
-    fn types() -> Types;
+    fn types() -> ElementTypes;
 
     /// Creates empty contents for the element types.
     #[doc(hidden)]
@@ -86,7 +86,7 @@ pub struct Reply {
     /// The encoded result. Values appear as their writers encoded them.
     pub encoded: Bytes,
     /// The values whose schema differs from that of the caller's type.
-    pub others: Vec<Other>,
+    pub others: Vec<ForeignValueSpan>,
 }
 
 impl Reply {
@@ -99,12 +99,12 @@ impl Reply {
     ///
     /// # Errors
     /// Fails if the local type cannot decode a value.
-    pub fn read(&self, types: &Types, schemas: &Schemas) -> Result<Self, ReadError> {
+    pub fn read(&self, types: &ElementTypes, schemas: &Schemas) -> Result<Self, ReadError> {
         let mut encoded = BytesMut::with_capacity(self.encoded.len());
         let mut end = 0;
         for other in &self.others {
             let value = other.at..other.at.saturating_add(other.len);
-            let written = schemas.remembered(other.schema);
+            let written = schemas.by_fingerprint_or_evicted(other.schema);
             let schema = written.and_then(|written| written.schema.as_ref());
             let (Some(before), Some(value), Some(schema)) = (
                 self.encoded.get(end..other.at),
@@ -117,7 +117,7 @@ impl Reply {
                 });
             };
             encoded.extend_from_slice(before);
-            encoded.extend_from_slice(&types.rewrite(value, schema)?);
+            encoded.extend_from_slice(&types.transcode(value, schema)?);
             end = other.at + other.len;
         }
         encoded.extend_from_slice(&self.encoded[end..]);
@@ -130,7 +130,7 @@ impl Reply {
 
 /// The location and schema of a value inside a [`Reply`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Other {
+pub struct ForeignValueSpan {
     /// The byte offset of the value.
     pub(super) at: usize,
     pub(super) len: usize,

@@ -26,23 +26,23 @@ pub struct Command {
     /// The concatenated encodings of the operations.
     pub operations: Bytes,
     /// Additional data that members need if nodes have different types.
-    pub beside: Option<Box<Beside>>,
+    pub metadata: Option<Box<CommandMetadata>>,
 }
 
 /// The optional parts of a command, which most commands omit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Beside {
+pub struct CommandMetadata {
     /// The schemas, if the writer does not know that the collection has them.
-    pub(super) introduction: Option<Introduction>,
+    pub(super) registration: Option<SchemaRegistration>,
     /// The schema of the writer's own value type, if the command's values use a different schema.
     pub(super) reader: Option<Fingerprint>,
     /// The writer's comparison results for stored values that have a different schema.
-    pub(super) judged: Vec<Judged>,
+    pub(super) comparisons: Vec<ComparisonResult>,
 }
 
 /// Schemas that are new to a collection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Introduction {
+pub(super) struct SchemaRegistration {
     /// The encoded schemas of keys and priorities.
     pub(super) keys: Vec<Bytes>,
     /// The encoded schema of values.
@@ -55,17 +55,17 @@ pub(super) struct Introduction {
 ///
 /// The comparison requires the writer's type, so the writer performs it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Judged {
+pub(super) struct ComparisonResult {
     /// The index among the command's expected values.
     pub(super) expected: u32,
-    /// The [digest](Unjudged::digest) of the stored value.
+    /// The [digest](PendingComparison::digest) of the stored value.
     pub(super) found: Digest,
     pub(super) is_expected: bool,
 }
 
 /// A stored value with a different schema, which the writer must compare with an expected value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unjudged {
+pub struct PendingComparison {
     /// The index among the command's expected values.
     pub(super) expected: u32,
     /// The schema of the stored value.
@@ -74,7 +74,7 @@ pub struct Unjudged {
     pub(super) found: Bytes,
 }
 
-impl Unjudged {
+impl PendingComparison {
     /// Returns a digest that identifies the stored value.
     pub(super) fn digest(schema: Fingerprint, found: &[u8]) -> Digest {
         Digest::of("value in a collection", &[schema.as_bytes(), found])
@@ -89,14 +89,14 @@ pub enum Outcome {
     /// An index was out of bounds. Nothing was applied.
     OutOfBounds(OutOfBounds),
     /// The collection has different key types. Nothing was applied.
-    OtherKeys,
+    KeyTypeMismatch,
     /// The collection lacks a schema that the command names, or has one that the writer does not
     /// know. Nothing was applied.
     UnknownSchema,
     /// The collection has the maximum number of schemas, and all are in use. Nothing was applied.
     TooManySchemas,
     /// The writer must compare these values with its expected values. Nothing was applied.
-    Unjudged(Vec<Unjudged>),
+    PendingComparison(Vec<PendingComparison>),
     /// A key or priority cannot be compared with the stored ones. Nothing was applied.
     Unordered,
     /// The operations cannot be decoded. Nothing was applied.
@@ -104,28 +104,28 @@ pub enum Outcome {
     /// The results of several operations exceed [`RESULTS_LEN_MAX`] in total. Nothing was applied.
     ResultsTooLong,
     /// The condition at this index of the batch does not hold. Nothing was applied.
-    Unmet(u32),
+    ConditionFailed(u32),
 }
 
 /// An operation failure that aborts the whole command.
-pub enum Failure {
+pub enum OperationFailure {
     /// An index is out of bounds.
     OutOfBounds(OutOfBounds),
     /// The operation is a condition that does not hold.
-    Unmet,
+    ConditionFailed,
 }
 
-impl Failure {
+impl OperationFailure {
     /// Returns the outcome of a command whose operation at this index has failed.
-    pub const fn at(self, place: u32) -> Outcome {
+    pub const fn at(self, index: u32) -> Outcome {
         match self {
             Self::OutOfBounds(error) => Outcome::OutOfBounds(error),
-            Self::Unmet => Outcome::Unmet(place),
+            Self::ConditionFailed => Outcome::ConditionFailed(index),
         }
     }
 }
 
-impl From<OutOfBounds> for Failure {
+impl From<OutOfBounds> for OperationFailure {
     fn from(error: OutOfBounds) -> Self {
         Self::OutOfBounds(error)
     }
@@ -139,15 +139,15 @@ impl Command {
     #[must_use]
     pub fn of_operations<C: crate::Collection>(count: u32, operations: &[u8]) -> Self {
         let types = C::types();
-        let introduction = types.introduction(&super::Schemas::default(), None);
+        let registration = types.registration(&super::Schemas::default(), None);
         Self {
             keys: types.fingerprints.keys,
             values: types.fingerprints.values,
             count,
             operations: Bytes::copy_from_slice(operations),
-            beside: Some(Box::new(Beside {
-                introduction: Some(introduction),
-                ..Beside::default()
+            metadata: Some(Box::new(CommandMetadata {
+                registration: Some(registration),
+                ..CommandMetadata::default()
             })),
         }
     }

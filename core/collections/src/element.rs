@@ -14,7 +14,9 @@ use smalti_base::schema::{ReadError, Schema};
 use smalti_base::wire::{DecodeError, EncodeError, Values};
 use smalti_base::{schema, wire};
 
-use super::codec::{Decode, Decoder, Encode, Encoder, Purpose, Unreadable, Unwritable};
+use super::codec::{
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, EncodePurpose, Encoder,
+};
 use super::collection::{Key, Value};
 use super::order::is_ordered;
 
@@ -41,7 +43,7 @@ pub trait Element: Any + Send + Sync {
 }
 
 /// The object-safe interface of a [`Key`].
-pub trait Sorted: Element {
+pub trait OrderedElement: Element {
     /// Compares this key with another key of the same type.
     fn compare(&self, other: &dyn Any) -> Ordering;
 }
@@ -56,7 +58,7 @@ impl<T: Value> Element for T {
     }
 
     fn append_exactly(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
-        if comes_back::<T>() {
+        if always_round_trips::<T>() {
             return self.append(to);
         }
         schema::encode_exactly(self, to)
@@ -67,37 +69,37 @@ impl<T: Value> Element for T {
     }
 }
 
-impl<T: Key> Sorted for T {
+impl<T: Key> OrderedElement for T {
     fn compare(&self, other: &dyn Any) -> Ordering {
-        self.cmp(typed(other))
+        self.cmp(downcast(other))
     }
 }
 
 /// Returns whether `T` is known to round-trip, which skips the check for most strings and large
 /// values.
-fn comes_back<T: 'static>() -> bool {
+fn always_round_trips<T: 'static>() -> bool {
     let id = TypeId::of::<T>();
     id == TypeId::of::<String>() || id == TypeId::of::<Vec<u8>>() || id == TypeId::of::<Bytes>()
 }
 
 /// Downcasts an element to its concrete type.
-fn typed<T: 'static>(element: &dyn Any) -> &T {
-    element.downcast_ref().unwrap_or_else(|| mixed())
+fn downcast<T: 'static>(element: &dyn Any) -> &T {
+    element.downcast_ref().unwrap_or_else(|| type_mismatch())
 }
 
 /// Panics because an element does not have its collection's type. This is unreachable, because
 /// every element is created from the collection's own types.
 #[cold]
 #[inline(never)]
-pub fn mixed() -> ! {
+pub fn type_mismatch() -> ! {
     unreachable!("a collection contains data of a different kind or type")
 }
 
 /// A type-erased [`Key`]. Clones share the key.
-pub type AnyKey = Held<dyn Sorted>;
+pub type AnyKey = ErasedElement<dyn OrderedElement>;
 
 /// An element that is accessed only through the trait object `I`.
-pub enum Held<I: ?Sized> {
+pub enum ErasedElement<I: ?Sized> {
     /// A small element that is stored inline.
     Plain(Plain),
     /// An element on the heap, shared by all clones.
@@ -168,7 +170,7 @@ fn plain<T: 'static>(element: &T) -> Option<Plain> {
 }
 
 /// Upcasts for the trait objects of values and keys.
-pub trait Known {
+pub trait UpcastElement {
     /// Upcasts a reference to `Any`.
     fn any(&self) -> &dyn Any;
     /// Upcasts an `Arc` to `Any`.
@@ -177,7 +179,7 @@ pub trait Known {
     fn element(&self) -> &dyn Element;
 }
 
-impl Known for dyn Element {
+impl UpcastElement for dyn Element {
     fn any(&self) -> &dyn Any {
         self
     }
@@ -191,7 +193,7 @@ impl Known for dyn Element {
     }
 }
 
-impl Known for dyn Sorted {
+impl UpcastElement for dyn OrderedElement {
     fn any(&self) -> &dyn Any {
         self
     }
@@ -205,7 +207,7 @@ impl Known for dyn Sorted {
     }
 }
 
-impl Held<dyn Element> {
+impl ErasedElement<dyn Element> {
     /// Erases the type of a value.
     pub fn value<T: Value>(value: T) -> Self {
         match plain(&value) {
@@ -225,7 +227,7 @@ impl AnyKey {
     }
 }
 
-impl<I: Known + ?Sized> Held<I> {
+impl<I: UpcastElement + ?Sized> ErasedElement<I> {
     /// Returns whether the element is stored inline, so that handling it runs no application code.
     pub(super) const fn is_plain(&self) -> bool {
         matches!(self, Self::Plain(_))
@@ -270,24 +272,24 @@ impl<I: Known + ?Sized> Held<I> {
     /// Downcasts the element to its concrete type.
     pub fn get<T: 'static>(&self) -> &T {
         match self {
-            Self::Plain(element) => element.get().unwrap_or_else(|| mixed()),
-            Self::Shared(element) => typed(element.any()),
+            Self::Plain(element) => element.get().unwrap_or_else(|| type_mismatch()),
+            Self::Shared(element) => downcast(element.any()),
         }
     }
 
     /// Converts the element into an owned value, cloning it if it is shared.
     pub fn into_owned<T: Value>(self) -> T {
         match self {
-            Self::Plain(element) => element.get().cloned().unwrap_or_else(|| mixed()),
+            Self::Plain(element) => element.get().cloned().unwrap_or_else(|| type_mismatch()),
             Self::Shared(element) => match element.any_shared().downcast() {
                 Ok(element) => Arc::unwrap_or_clone(element),
-                Err(_) => mixed(),
+                Err(_) => type_mismatch(),
             },
         }
     }
 }
 
-impl<I: ?Sized> Clone for Held<I> {
+impl<I: ?Sized> Clone for ErasedElement<I> {
     fn clone(&self) -> Self {
         match self {
             Self::Plain(element) => Self::Plain(*element),
@@ -296,7 +298,7 @@ impl<I: ?Sized> Clone for Held<I> {
     }
 }
 
-impl<I: Known + ?Sized> PartialEq for Held<I> {
+impl<I: UpcastElement + ?Sized> PartialEq for ErasedElement<I> {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Plain(this), Self::Plain(other)) => this == other,
@@ -319,29 +321,29 @@ impl Ord for AnyKey {
         match (self, other) {
             (Self::Plain(this), Self::Plain(other)) => this.cmp(other),
             (Self::Shared(this), Self::Shared(other)) => this.compare(other.any()),
-            _ => mixed(),
+            _ => type_mismatch(),
         }
     }
 }
 
 /// Elements are not required to implement `Debug`.
-impl<I: ?Sized> fmt::Debug for Held<I> {
+impl<I: ?Sized> fmt::Debug for ErasedElement<I> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("..")
     }
 }
 
 impl Encode for AnyKey {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         match to.purpose {
-            Purpose::Operation { .. } => {
+            EncodePurpose::Operation { .. } => {
                 self.append_exactly(&mut to.bytes)?;
                 if !self.is_plain() && !is_ordered(self, self) {
-                    return Err(Unwritable::Unordered);
+                    return Err(ElementEncodeError::Unordered);
                 }
             }
-            Purpose::Census { .. } => {}
-            Purpose::Reply { .. } | Purpose::Item { .. } | Purpose::Weight => {
+            EncodePurpose::SchemaScan { .. } => {}
+            EncodePurpose::Reply { .. } | EncodePurpose::Item { .. } | EncodePurpose::Size => {
                 self.append(&mut to.bytes)?;
             }
         }
@@ -350,65 +352,71 @@ impl Encode for AnyKey {
 }
 
 /// The decoder of a key type.
-pub(super) type KeyType = TypeOf<AnyKey>;
+pub(super) type KeyType = ElementDecoder<AnyKey>;
 
 /// The functions that decode elements of one type.
-pub struct TypeOf<E> {
+pub struct ElementDecoder<E> {
     /// Decodes an element that was encoded by the same type, at the given nesting depth.
     pub(super) read: fn(&mut Values<'_>, u32) -> Result<E, DecodeError>,
     /// Decodes an element using the schema of the type that encoded it.
     pub(super) read_as: fn(&[u8], &Schema) -> Result<E, ReadError>,
     /// The index among the collection's key types.
-    place: u8,
+    key_type: u8,
 }
 
-impl TypeOf<AnyKey> {
+impl ElementDecoder<AnyKey> {
     /// Creates the decoder for keys of type `T`, which has this index among the key types.
-    pub const fn key<T: Key>(place: u8) -> Self {
+    pub const fn key<T: Key>(key_type: u8) -> Self {
         Self {
-            read: |from, depth| from.next_inside(depth).map(AnyKey::new::<T>),
+            read: |from, depth| from.next_nested(depth).map(AnyKey::new::<T>),
             read_as: |bytes, writer| schema::decode_as(bytes, writer).map(AnyKey::new::<T>),
-            place,
+            key_type,
         }
     }
 }
 
-impl TypeOf<Held<dyn Element>> {
+impl ElementDecoder<ErasedElement<dyn Element>> {
     /// Creates the decoder for values of type `T`.
     pub const fn value<T: Value>() -> Self {
         Self {
-            read: |from, depth| from.next_inside(depth).map(Held::value::<T>),
-            read_as: |bytes, writer| schema::decode_as(bytes, writer).map(Held::value::<T>),
-            place: 0,
+            read: |from, depth| from.next_nested(depth).map(ErasedElement::value::<T>),
+            read_as: |bytes, writer| {
+                schema::decode_as(bytes, writer).map(ErasedElement::value::<T>)
+            },
+            key_type: 0,
         }
     }
 }
 
-impl<E> Clone for TypeOf<E> {
+impl<E> Clone for ElementDecoder<E> {
     fn clone(&self) -> Self {
         *self
     }
 }
 
-impl<E> Copy for TypeOf<E> {}
+impl<E> Copy for ElementDecoder<E> {}
 
 impl Decode for AnyKey {
-    type Types = TypeOf<Self>;
+    type Types = ElementDecoder<Self>;
 
-    fn decode(from: &mut Decoder<'_>, types: TypeOf<Self>, depth: u32) -> Result<Self, Unreadable> {
+    fn decode(
+        from: &mut Decoder<'_>,
+        types: ElementDecoder<Self>,
+        depth: u32,
+    ) -> Result<Self, ElementDecodeError> {
         let schemas = from.schemas;
         let schema = || {
-            let described = schemas.keys()?.schemas.get(usize::from(types.place))?;
+            let described = schemas.keys()?.schemas.get(usize::from(types.key_type))?;
             described.as_ref()
         };
-        if from.is_measured {
+        if from.is_skipping {
             from.copy(schema(), depth)?;
             return Ok(Self::Plain(Plain::Unit(())));
         }
         let read = (types.read)(&mut from.values, depth);
         let key = read.map_err(|error| from.explain(schema(), depth, types.read_as, &error))?;
         if let Some(order) = &mut from.order {
-            order.check(types.place, &key)?;
+            order.check(types.key_type, &key)?;
         }
         Ok(key)
     }

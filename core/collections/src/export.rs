@@ -9,7 +9,7 @@ use smalti_base::wire::EncodeError;
 
 use crate::contents::{self, AnyChange, MapChange, QueueChange, SetChange, VecChange};
 use crate::leases::LeaseTable;
-use crate::{AnyKey, AnyValue, Fingerprint, Frozen, Types};
+use crate::{AnyKey, AnyValue, ElementTypes, Fingerprint, FrozenContents};
 
 /// The effect of a change on a collection of any kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ pub struct Exporter {
 impl Exporter {
     /// Creates an exporter for a member that has the element types `types`.
     #[must_use]
-    pub fn new(types: &Types) -> Self {
+    pub fn new(types: &ElementTypes) -> Self {
         // A queue lists its priority before its key.
         let mut keys = types.key_schemas().rev();
         Self {
@@ -146,7 +146,7 @@ const fn parts(change: &AnyChange) -> Parts<'_> {
     }
 }
 
-impl Frozen {
+impl FrozenContents {
     /// Returns the changes that turn an empty collection into these contents, in iteration order.
     #[must_use]
     pub fn as_changes(&self) -> Box<dyn Iterator<Item = AnyChange> + Send + '_> {
@@ -174,7 +174,7 @@ impl Frozen {
         } else if let Some(table) = any.downcast_ref::<LeaseTable>() {
             Box::new(table.holders())
         } else {
-            crate::element::mixed()
+            crate::element::type_mismatch()
         }
     }
 }

@@ -14,7 +14,7 @@ const BYTES_MAX: usize = 16 << 20;
 
 /// The changes that one command made.
 #[derive(Debug)]
-pub struct Entry<T> {
+pub struct HistoryEntry<T> {
     /// The log index of the command. Several commands can share an index.
     pub index: Index,
     /// The changes, in order.
@@ -28,36 +28,36 @@ pub struct Entry<T> {
 /// Changes beyond the limits are never constructed. A short command can move a large value so many
 /// times that a copy for each change would exhaust memory.
 #[derive(Debug)]
-pub struct Noted<T> {
+pub struct ChangeCollector<T> {
     changes: Vec<T>,
-    weight: fn(&T) -> usize,
+    size_of_change: fn(&T) -> usize,
     /// The total size of the changes.
     bytes: usize,
     /// Whether the changes have exceeded the limits of the history.
-    are_too_many: bool,
+    has_overflowed: bool,
 }
 
-impl<T> Noted<T> {
-    /// Creates an empty collector. `weight` returns the size of a change.
-    pub(super) const fn new(weight: fn(&T) -> usize) -> Self {
+impl<T> ChangeCollector<T> {
+    /// Creates an empty collector. `size_of_change` returns the size of a change.
+    pub(super) const fn new(size_of_change: fn(&T) -> usize) -> Self {
         Self {
             changes: Vec::new(),
-            weight,
+            size_of_change,
             bytes: 0,
-            are_too_many: false,
+            has_overflowed: false,
         }
     }
 
     /// Records a change. The closure is not called once the limits have been exceeded.
     pub(super) fn push(&mut self, change: impl FnOnce() -> T) {
-        if self.are_too_many {
+        if self.has_overflowed {
             return;
         }
         let change = change();
-        self.bytes += (self.weight)(&change);
+        self.bytes += (self.size_of_change)(&change);
         self.changes.push(change);
         if self.changes.len() > CHANGES_MAX || self.bytes > BYTES_MAX {
-            self.are_too_many = true;
+            self.has_overflowed = true;
             self.changes = Vec::new();
         }
     }
@@ -69,7 +69,7 @@ impl<T> Noted<T> {
 /// change stream detects.
 #[derive(Debug)]
 pub struct History<T> {
-    entries: VecDeque<Arc<Entry<T>>>,
+    entries: VecDeque<Arc<HistoryEntry<T>>>,
     /// The sequence number of the first entry.
     first: u64,
     /// The log index after which all changes are retained, or `None` while the index of the current
@@ -98,12 +98,12 @@ impl<T> History<T> {
     }
 
     /// Adds the changes of the command at `index`, whose size is `bytes`.
-    pub(crate) fn note(&mut self, index: Index, bytes: usize, noted: Noted<T>) {
-        if noted.are_too_many {
+    pub(crate) fn record(&mut self, index: Index, bytes: usize, collector: ChangeCollector<T>) {
+        if collector.has_overflowed {
             self.skip(Some(index));
         } else {
             // The accounted size must not be lower than the retained size.
-            self.push(index, bytes.max(noted.bytes), noted.changes);
+            self.push(index, bytes.max(collector.bytes), collector.changes);
         }
     }
 
@@ -116,7 +116,7 @@ impl<T> History<T> {
         }
         self.changes += changes.len();
         self.bytes += bytes;
-        self.entries.push_back(Arc::new(Entry {
+        self.entries.push_back(Arc::new(HistoryEntry {
             index,
             changes: changes.into(),
             bytes,
@@ -164,7 +164,7 @@ impl<T> History<T> {
         if self.after.is_none_or(|after| index < after) {
             return None;
         }
-        let order = |entry: &Arc<Entry<T>>| {
+        let order = |entry: &Arc<HistoryEntry<T>>| {
             if entry.index > index {
                 std::cmp::Ordering::Greater
             } else {
@@ -172,16 +172,16 @@ impl<T> History<T> {
             }
         };
         // The comparison never returns `Equal`, so the search ends at the first greater entry.
-        let (Ok(place) | Err(place)) = self.entries.binary_search_by(order);
-        Some(self.first + place as u64)
+        let (Ok(position) | Err(position)) = self.entries.binary_search_by(order);
+        Some(self.first + position as u64)
     }
 
     /// Returns the entry with this sequence number, `Some(None)` if it does not exist yet, or
     /// `None` if it is no longer retained.
-    pub fn get(&self, number: u64) -> Option<Option<&Arc<Entry<T>>>> {
-        let place = number.checked_sub(self.first)?;
+    pub fn get(&self, number: u64) -> Option<Option<&Arc<HistoryEntry<T>>>> {
+        let position = number.checked_sub(self.first)?;
         Some(
-            usize::try_from(place)
+            usize::try_from(position)
                 .ok()
                 .and_then(|it| self.entries.get(it)),
         )
@@ -232,16 +232,16 @@ mod tests {
     #[test]
     fn changes_beyond_the_limit_are_not_constructed() {
         let mut made = 0;
-        let mut noted = Noted::new(|_| 1 << 20);
+        let mut collector = ChangeCollector::new(|_| 1 << 20);
         for _ in 0..100 {
-            noted.push(|| made += 1);
+            collector.push(|| made += 1);
         }
         assert_eq!(made, (BYTES_MAX >> 20) + 1);
-        let mut few = Noted::new(|_| 0);
+        let mut few = ChangeCollector::new(|_| 0);
         few.push(|| ());
         let mut history = History::new();
-        history.note(Index(1), 1, few);
-        history.note(Index(2), 1, noted);
+        history.record(Index(1), 1, few);
+        history.record(Index(2), 1, collector);
         assert!(history.get(1).is_none());
         assert_eq!(
             (history.above(Index(1)), history.above(Index(2))),

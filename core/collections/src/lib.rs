@@ -50,20 +50,21 @@ mod snapshot;
 pub mod types;
 pub mod value;
 
-pub use codec::{Decode, Decoder, Encode, Encoder, Unreadable, Unwritable};
+pub use codec::{Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder};
 pub use collection::{Collection, Key, OutOfBounds, Reply, Value};
 pub use command::{Command, Outcome, RESULTS_LEN_MAX};
 pub use contents::{
     AnyChange, AnyEntry, CellOperation, Contents, Inserted, MapChange, MapOperation, OnceOperation,
-    PutError, QueueChange, QueueOperation, SetChange, SetOperation, VecChange, VecOperation,
+    QueueChange, QueueOperation, RestoreItemError, SetChange, SetOperation, VecChange,
+    VecOperation,
 };
 pub use element::AnyKey;
 pub use export::{ChangeKind, Exporter, Row, RowSchemas};
 pub use fingerprint::Fingerprint;
-pub use history::{Entry, History, Noted};
-pub use machine::Machine;
-pub use operations::{Operations, Request};
-pub use schemas::{Schemas, Written};
-pub use snapshot::{Frozen, collection};
-pub use types::{SchemaConflict, Types};
-pub use value::{AnyValue, Expected};
+pub use history::{ChangeCollector, History, HistoryEntry};
+pub use machine::CollectionMachine;
+pub use operations::{Operations, WriteRequest};
+pub use schemas::{Schemas, ValueSchema};
+pub use snapshot::{FrozenContents, collection};
+pub use types::{ElementTypes, SchemaConflict};
+pub use value::{AnyValue, ExpectedValue};

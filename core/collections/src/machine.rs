@@ -8,15 +8,15 @@ use bytes::Bytes;
 use smalti_base::schema::ReadError;
 use smalti_consensus::{Index, RestoreError};
 
-use super::codec::{Encoder, Purpose};
+use super::codec::{EncodePurpose, Encoder};
 use super::collection::Collection;
 use super::command::{Command, Outcome};
-use super::contents::{AnyChange, By, Contents};
-use super::history::{History, Noted};
+use super::contents::{AnyChange, Contents, SchemaContext};
+use super::history::{ChangeCollector, History};
 use super::leases::LeaseTable;
 use super::schemas::Schemas;
-use super::snapshot::{self, Frozen};
-use super::types::{SchemaConflict, Types};
+use super::snapshot::{self, FrozenContents};
+use super::types::{ElementTypes, SchemaConflict};
 
 /// The bytes that each command counts for in the history, in addition to its encoded size.
 const COMMAND_OVERHEAD: usize = 128;
@@ -34,21 +34,21 @@ const COMMAND_OVERHEAD: usize = 128;
 /// log may replace it. The state machine stores the bytes and applies commands exactly like every
 /// other member, but [hides](Self::is_hidden) the contents until the caller has caught up and
 /// [validates](Self::validate) them.
-pub struct Machine {
+pub struct CollectionMachine {
     contents: Box<dyn Contents>,
     /// Creates empty contents.
     empty: fn() -> Box<dyn Contents>,
     /// The local element types.
-    types: Arc<Types>,
+    types: Arc<ElementTypes>,
     /// The replicated schemas of the collection.
     schemas: Arc<Schemas>,
     conflict: Option<SchemaConflict>,
     /// The last contents that were entirely decodable, while the current ones may not be.
-    last_decodable: Option<Frozen>,
+    last_decodable: Option<FrozenContents>,
     history: History<AnyChange>,
 }
 
-impl Machine {
+impl CollectionMachine {
     /// Creates the state machine of an empty collection.
     #[must_use]
     pub fn new<C: Collection>() -> Self {
@@ -56,7 +56,7 @@ impl Machine {
     }
 
     /// Creates a state machine from a constructor of empty contents and the element types.
-    fn of(empty: fn() -> Box<dyn Contents>, types: Types) -> Self {
+    fn of(empty: fn() -> Box<dyn Contents>, types: ElementTypes) -> Self {
         Self {
             contents: empty(),
             empty,
@@ -70,7 +70,7 @@ impl Machine {
 
     /// Returns the local element types.
     #[must_use]
-    pub const fn types(&self) -> &Arc<Types> {
+    pub const fn types(&self) -> &Arc<ElementTypes> {
         &self.types
     }
 
@@ -111,7 +111,10 @@ impl Machine {
         if !self.is_hidden() || self.conflict.is_some() {
             return;
         }
-        self.conflict = self.census().1.map(SchemaConflict::IncompatibleSchema);
+        self.conflict = self
+            .scan_schemas()
+            .1
+            .map(SchemaConflict::IncompatibleSchema);
         if self.conflict.is_none() {
             self.last_decodable = None;
             // The recorded changes still include undecodable values.
@@ -121,7 +124,7 @@ impl Machine {
 
     /// Returns the newest contents that may be shown to the application.
     #[must_use]
-    pub fn visible(&self) -> Frozen {
+    pub fn visible(&self) -> FrozenContents {
         self.last_decodable.clone().unwrap_or_else(|| self.freeze())
     }
 
@@ -134,27 +137,27 @@ impl Machine {
         if self.conflict.is_some() {
             return Outcome::Malformed;
         }
-        if let Err(outcome) = self.admit(command) {
+        if let Err(outcome) = self.register_schemas(command) {
             return outcome;
         }
-        let Some(writer) = self.schemas.named(command.values) else {
+        let Some(writer) = self.schemas.by_fingerprint(command.values) else {
             return Outcome::UnknownSchema;
         };
-        let by = By {
+        let context = SchemaContext {
             schemas: &self.schemas,
             writer,
             ours: self.types.fingerprints.values,
             is_lenient: false,
         };
-        let mut changes = Noted::new(AnyChange::weight);
-        let mut applied = self.contents.apply(command, by, &mut changes);
+        let mut changes = ChangeCollector::new(AnyChange::retained_size);
+        let mut applied = self.contents.apply(command, context, &mut changes);
         if applied.is_err() {
             self.last_decodable = Some(self.visible());
-            let by = By {
+            let context = SchemaContext {
                 is_lenient: true,
-                ..by
+                ..context
             };
-            applied = self.contents.apply(command, by, &mut changes);
+            applied = self.contents.apply(command, context, &mut changes);
         }
         let outcome = match applied {
             Ok(outcome) => outcome,
@@ -165,7 +168,7 @@ impl Machine {
         };
         if matches!(outcome, Outcome::Applied(_)) {
             let bytes = command.encoded_len() + COMMAND_OVERHEAD;
-            self.history.note(index, bytes, changes);
+            self.history.record(index, bytes, changes);
         }
         outcome
     }
@@ -174,44 +177,49 @@ impl Machine {
     ///
     /// # Errors
     /// Returns the outcome of the command if its schemas cannot be registered.
-    fn admit(&mut self, command: &Command) -> Result<(), Outcome> {
-        let settled = self.schemas.keys().map(|keys| keys.fingerprint);
-        if settled == Some(command.keys) && self.schemas.named(command.values).is_some() {
+    fn register_schemas(&mut self, command: &Command) -> Result<(), Outcome> {
+        let key_fingerprint = self.schemas.keys().map(|keys| keys.fingerprint);
+        if key_fingerprint == Some(command.keys)
+            && self.schemas.by_fingerprint(command.values).is_some()
+        {
             return Ok(());
         }
-        if settled.is_some_and(|settled| settled != command.keys) {
-            return Err(Outcome::OtherKeys);
+        if key_fingerprint.is_some_and(|key_fingerprint| key_fingerprint != command.keys) {
+            return Err(Outcome::KeyTypeMismatch);
         }
-        let beside = command.beside.as_ref();
-        let introduction = beside.and_then(|it| it.introduction.as_ref());
-        let introduction = introduction.ok_or(Outcome::UnknownSchema)?;
-        let names = (command.keys, command.values);
-        let census = || self.census().0;
-        let schemas = self
-            .schemas
-            .with(introduction, names, &self.types, census)?;
+        let metadata = command.metadata.as_ref();
+        let registration = metadata.and_then(|it| it.registration.as_ref());
+        let registration = registration.ok_or(Outcome::UnknownSchema)?;
+        let fingerprints = (command.keys, command.values);
+        let scan_schemas = || self.scan_schemas().0;
+        let schemas = self.schemas.with_registration(
+            registration,
+            fingerprints,
+            &self.types,
+            scan_schemas,
+        )?;
         self.conflict = keys_conflict(&schemas, &self.types);
         self.schemas = Arc::new(schemas);
         match self.conflict {
             None => Ok(()),
-            Some(_) => Err(Outcome::OtherKeys),
+            Some(_) => Err(Outcome::KeyTypeMismatch),
         }
     }
 
     /// Returns the numbers of the schemas in use, and the error of the first undecodable value.
-    fn census(&self) -> (BTreeSet<u8>, Option<ReadError>) {
-        let mut encoder = Encoder::new(Purpose::Census {
+    fn scan_schemas(&self) -> (BTreeSet<u8>, Option<ReadError>) {
+        let mut encoder = Encoder::new(EncodePurpose::SchemaScan {
             ours: self.schemas.ours(),
             found: BTreeSet::new(),
             undecodable: None,
         });
-        self.contents.each_item(&mut |item| {
+        self.contents.for_each_item(&mut |item| {
             // The scan does not encode elements, so it cannot fail.
             let _ = item.encode(&mut encoder);
             encoder.bytes.clear();
         });
         match encoder.purpose {
-            Purpose::Census {
+            EncodePurpose::SchemaScan {
                 found, undecodable, ..
             } => (found, undecodable),
             _ => (BTreeSet::new(), None),
@@ -220,14 +228,14 @@ impl Machine {
 
     /// Returns the replicated state for a snapshot, even if it is [hidden](Self::is_hidden).
     #[must_use]
-    pub fn freeze(&self) -> Frozen {
-        Frozen {
+    pub fn freeze(&self) -> FrozenContents {
+        FrozenContents {
             schemas: self.schemas.clone(),
             contents: self.contents.copy(),
         }
     }
 
-    /// Checks whether the local types can decode the contents of a [snapshot](Frozen::chunks).
+    /// Checks whether the local types can decode the contents of a [snapshot](FrozenContents::chunks).
     ///
     /// # Errors
     /// Fails if the chunks are malformed or incompatible with the local types.
@@ -250,13 +258,13 @@ impl Machine {
             return self.restore(chunks);
         };
         table.restore_backup(&backup);
-        if !self.schemas.are_settled() {
+        if !self.schemas.has_key_types() {
             self.schemas = Arc::new(schemas);
         }
         Ok(())
     }
 
-    /// Replaces the contents with those of a [snapshot](Frozen::chunks). Undecodable values
+    /// Replaces the contents with those of a [snapshot](FrozenContents::chunks). Undecodable values
     /// [hide](Self::is_hidden) the contents, and different key types are a
     /// [conflict](Self::conflict).
     ///
@@ -284,8 +292,8 @@ impl Machine {
 }
 
 /// Returns the conflict if the key schemas in `schemas` differ from the local key types.
-pub(super) fn keys_conflict(schemas: &Schemas, types: &Types) -> Option<SchemaConflict> {
+pub(super) fn keys_conflict(schemas: &Schemas, types: &ElementTypes) -> Option<SchemaConflict> {
     let keys = schemas.keys()?;
     let are_ours = keys.fingerprint == types.fingerprints.keys;
-    (!are_ours).then(|| types.keys_differ(&keys.schemas))
+    (!are_ours).then(|| types.key_conflict(&keys.schemas))
 }

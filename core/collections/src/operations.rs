@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use smalti_base::schema::Schema;
 
-use super::codec::{Encode, Encoder, Purpose, Unwritable};
-use super::command::{Beside, Command, Judged, Unjudged};
-use super::schemas::{Schemas, Written};
-use super::types::Types;
+use super::codec::{ElementEncodeError, Encode, EncodePurpose, Encoder};
+use super::command::{Command, CommandMetadata, ComparisonResult, PendingComparison};
+use super::schemas::{Schemas, ValueSchema};
+use super::types::ElementTypes;
 
 /// The encoded operations of a `Batch`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,18 +17,18 @@ pub struct Operations {
     encoded: BytesMut,
     count: u32,
     /// The error of the first operation that could not be encoded.
-    error: Option<Unwritable>,
+    error: Option<ElementEncodeError>,
     /// The byte ranges of the values.
     values: Vec<Range<usize>>,
     /// The byte ranges of the expected values of conditional operations.
     expected: Vec<Range<usize>>,
     /// The schema of the values, or `None` for the local schema.
-    written: Option<Arc<Written>>,
+    written: Option<Arc<ValueSchema>>,
 }
 
 impl Operations {
     /// Creates an empty list whose values are encoded with the given schema.
-    pub fn with_values(written: Option<Arc<Written>>) -> Self {
+    pub fn with_values(written: Option<Arc<ValueSchema>>) -> Self {
         Self {
             written,
             ..Self::default()
@@ -40,7 +40,7 @@ impl Operations {
         let (len, values, expected) = (self.encoded.len(), self.values.len(), self.expected.len());
         let mut encoder = Encoder {
             bytes: std::mem::take(&mut self.encoded),
-            purpose: Purpose::Operation {
+            purpose: EncodePurpose::Operation {
                 written: self.written.take(),
                 values: std::mem::take(&mut self.values),
                 expected: std::mem::take(&mut self.expected),
@@ -48,7 +48,7 @@ impl Operations {
         };
         let encoded = operation.encode(&mut encoder);
         self.encoded = encoder.bytes;
-        if let Purpose::Operation {
+        if let EncodePurpose::Operation {
             written,
             values,
             expected,
@@ -62,9 +62,9 @@ impl Operations {
             self.expected.truncate(expected);
             self.error.get_or_insert(error);
         }
-        let place = self.count;
+        let position = self.count;
         self.count = self.count.saturating_add(1);
-        place
+        position
     }
 
     /// Returns the number of operations.
@@ -78,56 +78,57 @@ impl Operations {
     }
 
     /// Returns the error of the first operation that could not be encoded, if any.
-    pub const fn error(&self) -> Option<&Unwritable> {
+    pub const fn error(&self) -> Option<&ElementEncodeError> {
         self.error.as_ref()
     }
 
     /// Converts the successfully encoded operations into a request.
-    pub fn into_request(self) -> Request {
-        Request {
+    pub fn into_request(self) -> WriteRequest {
+        WriteRequest {
             operations: self.encoded.freeze(),
             count: self.count,
             values: self.values,
             expected: self.expected,
             written: self.written,
-            judged: Vec::new(),
+            comparisons: Vec::new(),
         }
     }
 }
 
 /// A batch of operations that is in flight until it is applied or rejected.
 #[derive(Clone, Debug)]
-pub struct Request {
+pub struct WriteRequest {
     operations: Bytes,
     count: u32,
     values: Vec<Range<usize>>,
     expected: Vec<Range<usize>>,
-    written: Option<Arc<Written>>,
-    judged: Vec<Judged>,
+    written: Option<Arc<ValueSchema>>,
+    comparisons: Vec<ComparisonResult>,
 }
 
-impl Request {
+impl WriteRequest {
     /// Builds the command from the local `types` and this node's view of the collection's
     /// `schemas`.
     #[must_use]
-    pub fn command(&self, types: &Types, schemas: &Schemas) -> Command {
+    pub fn command(&self, types: &ElementTypes, schemas: &Schemas) -> Command {
         let written = self.written.as_ref();
         let values = written.map_or(types.fingerprints.values, |it| it.fingerprint);
-        let is_known = schemas.are_settled() && schemas.named(values).is_some();
-        let introduction =
-            (!is_known).then(|| types.introduction(schemas, written.map(|it| &it.bytes)));
+        let is_known = schemas.has_key_types() && schemas.by_fingerprint(values).is_some();
+        let registration =
+            (!is_known).then(|| types.registration(schemas, written.map(|it| &it.bytes)));
         let reader = written.map(|_| types.fingerprints.values);
-        let is_all_said = introduction.is_none() && reader.is_none() && self.judged.is_empty();
+        let needs_no_metadata =
+            registration.is_none() && reader.is_none() && self.comparisons.is_empty();
         Command {
             keys: types.fingerprints.keys,
             values,
             count: self.count,
             operations: self.operations.clone(),
-            beside: (!is_all_said).then(|| {
-                Box::new(Beside {
-                    introduction,
+            metadata: (!needs_no_metadata).then(|| {
+                Box::new(CommandMetadata {
+                    registration,
                     reader,
-                    judged: self.judged.clone(),
+                    comparisons: self.comparisons.clone(),
                 })
             }),
         }
@@ -136,7 +137,7 @@ impl Request {
     /// Returns the schema and the encoded values, or `None` if the schema is unavailable.
     pub fn values<'a>(
         &'a self,
-        types: &'a Types,
+        types: &'a ElementTypes,
     ) -> Option<(&'a Schema, impl Iterator<Item = &'a [u8]> + Clone)> {
         let schema = match &self.written {
             Some(written) => written.schema.as_ref()?,
@@ -150,20 +151,25 @@ impl Request {
     /// command.
     ///
     /// Each stored value is re-encoded as the local type before the comparison.
-    pub fn judge(&mut self, types: &Types, schemas: &Schemas, unjudged: &[Unjudged]) {
-        let judged = unjudged.iter().map(|it| {
+    pub fn resolve_comparisons(
+        &mut self,
+        types: &ElementTypes,
+        schemas: &Schemas,
+        pending: &[PendingComparison],
+    ) {
+        let comparisons = pending.iter().map(|it| {
             let expected = self.expected.get(it.expected as usize);
-            let expected = expected.map(|place| &self.operations[place.clone()]);
-            let written = schemas.remembered(it.schema);
+            let expected = expected.map(|position| &self.operations[position.clone()]);
+            let written = schemas.by_fingerprint_or_evicted(it.schema);
             let schema = written.and_then(|written| written.schema.as_ref());
-            let read = schema.and_then(|schema| types.rewrite(&it.found, schema).ok());
-            Judged {
+            let read = schema.and_then(|schema| types.transcode(&it.found, schema).ok());
+            ComparisonResult {
                 expected: it.expected,
-                found: Unjudged::digest(it.schema, &it.found),
+                found: PendingComparison::digest(it.schema, &it.found),
                 is_expected: read.is_some() && read.as_deref() == expected,
             }
         });
-        self.judged.extend(judged);
+        self.comparisons.extend(comparisons);
     }
 
     /// Converts the request back into operations, so that they can be resubmitted.

@@ -15,18 +15,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use smalti_base::schema::ReadError;
 
-use super::codec::Unreadable;
+use super::codec::ElementDecodeError;
 use super::contents::Contents;
 use super::element::AnyKey;
 
 /// The reference keys that decoded keys are compared with, indexed by key type.
-pub(super) struct Order<'a> {
+pub(super) struct KeyOrderCheck<'a> {
     contents: &'a dyn Contents,
     /// The first decoded key of each key type.
     first: [Option<AnyKey>; 2],
 }
 
-impl<'a> Order<'a> {
+impl<'a> KeyOrderCheck<'a> {
     pub(super) const fn of(contents: &'a dyn Contents) -> Self {
         Self {
             contents,
@@ -37,15 +37,15 @@ impl<'a> Order<'a> {
     /// Compares a key with itself and with the reference key of its type.
     ///
     /// # Errors
-    /// Returns [`Unreadable::Unordered`] if the key is not comparable with the reference key.
-    /// Returns [`Unreadable::Refused`] if the key does not equal itself, although it did on the
+    /// Returns [`ElementDecodeError::Unordered`] if the key is not comparable with the reference key.
+    /// Returns [`ElementDecodeError::Refused`] if the key does not equal itself, although it did on the
     /// writer.
-    pub(super) fn check(&mut self, place: u8, key: &AnyKey) -> Result<(), Unreadable> {
+    pub(super) fn check(&mut self, key_type: u8, key: &AnyKey) -> Result<(), ElementDecodeError> {
         if key.is_plain() {
             return Ok(());
         }
         if !is_ordered(key, key) {
-            return Err(Unreadable::Refused(ReadError::Refused {
+            return Err(ElementDecodeError::Refused(ReadError::Refused {
                 path: "key".to_owned(),
                 reason:
                     "the key cannot be compared with itself on this node, although it could on \
@@ -53,10 +53,10 @@ impl<'a> Order<'a> {
                         .to_owned(),
             }));
         }
-        let first = &mut self.first[usize::from(place)];
-        let other = self.contents.lowest(place).or(first.as_ref());
+        let first = &mut self.first[usize::from(key_type)];
+        let other = self.contents.lowest(key_type).or(first.as_ref());
         match other {
-            Some(other) if !is_comparable(key, other) => Err(Unreadable::Unordered),
+            Some(other) if !is_comparable(key, other) => Err(ElementDecodeError::Unordered),
             Some(_) => Ok(()),
             None => {
                 *first = Some(key.clone());

@@ -9,10 +9,10 @@ use smalti_base::schema::Schema;
 use smalti_base::wire::DecodeError;
 use smalti_consensus::RestoreError;
 
-use super::command::{Introduction, Outcome};
+use super::command::{Outcome, SchemaRegistration};
 use super::fingerprint::Fingerprint;
 use super::snapshot::malformed;
-use super::types::Types;
+use super::types::ElementTypes;
 
 /// The maximum number of value schemas, which is the range of the one-byte schema number.
 const VALUES_MAX: usize = 256;
@@ -21,7 +21,7 @@ const VALUES_MAX: usize = 256;
 ///
 /// A node that still uses an evicted schema registers it again. Below this limit, unused schemas
 /// are retained so that a few alternating application versions do not have to.
-const VALUES_KEPT: usize = 8;
+const EVICTION_THRESHOLD: usize = 8;
 
 /// The maximum total size of the value schemas, in bytes.
 const VALUES_BYTES_MAX: usize = 4 << 20;
@@ -30,17 +30,17 @@ const VALUES_BYTES_MAX: usize = 4 << 20;
 #[derive(Clone, Debug, Default)]
 pub struct Schemas {
     /// The schemas of keys and priorities, once a command has fixed them.
-    keys: Option<Keys>,
+    keys: Option<KeySchemas>,
     /// The value schemas, in order of registration.
-    values: Vec<Arc<Written>>,
+    values: Vec<Arc<ValueSchema>>,
     /// The most recently evicted schemas. Replies that are still in flight may contain removed
     /// values that use them.
-    gone: Vec<Arc<Written>>,
+    evicted: Vec<Arc<ValueSchema>>,
 }
 
 /// The schemas of keys and priorities.
 #[derive(Clone, Debug)]
-pub(super) struct Keys {
+pub(super) struct KeySchemas {
     pub(super) fingerprint: Fingerprint,
     bytes: Vec<Bytes>,
     pub(super) schemas: Vec<Option<Schema>>,
@@ -48,7 +48,7 @@ pub(super) struct Keys {
 
 /// A registered value schema.
 #[derive(Debug)]
-pub struct Written {
+pub struct ValueSchema {
     pub(super) fingerprint: Fingerprint,
     /// The number that identifies the schema in snapshots.
     pub(super) number: u8,
@@ -60,27 +60,29 @@ pub struct Written {
 }
 
 /// Equality depends only on the fingerprint, not on the registering node or the encoded bytes.
-impl PartialEq for Written {
+impl PartialEq for ValueSchema {
     fn eq(&self, other: &Self) -> bool {
         self.fingerprint == other.fingerprint
     }
 }
 
-impl Eq for Written {}
+impl Eq for ValueSchema {}
 
 /// The snapshot representation of the schemas.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Encoded {
+pub(super) struct EncodedSchemas {
     keys: Option<(Fingerprint, Vec<Bytes>)>,
     values: Vec<(u8, Fingerprint, Bytes)>,
 }
 
-impl Keys {
+impl KeySchemas {
     fn new(fingerprint: Fingerprint, bytes: Vec<Bytes>) -> Result<Self, DecodeError> {
         let schemas: Vec<_> = bytes.iter().map(read).collect::<Result<_, _>>()?;
         let are_known: Option<Vec<&Schema>> = schemas.iter().map(Option::as_ref).collect();
         match are_known {
-            Some(all) if Fingerprint::of_all(all.iter().copied()) != fingerprint => Err(another()),
+            Some(all) if Fingerprint::of_all(all.iter().copied()) != fingerprint => {
+                Err(fingerprint_mismatch())
+            }
             _ => Ok(Self {
                 fingerprint,
                 bytes,
@@ -90,19 +92,19 @@ impl Keys {
     }
 }
 
-impl Written {
+impl ValueSchema {
     fn new(
         fingerprint: Fingerprint,
         number: u8,
         bytes: Bytes,
-        ours: &Types,
+        ours: &ElementTypes,
     ) -> Result<Self, DecodeError> {
         let schema = read(&bytes)?;
         if schema
             .as_ref()
             .is_some_and(|it| Fingerprint::of(it) != fingerprint)
         {
-            return Err(another());
+            return Err(fingerprint_mismatch());
         }
         Ok(Self {
             fingerprint,
@@ -123,46 +125,49 @@ fn read(bytes: &Bytes) -> Result<Option<Schema>, DecodeError> {
 }
 
 /// Returns the error for a schema that does not match its fingerprint.
-const fn another() -> DecodeError {
+const fn fingerprint_mismatch() -> DecodeError {
     DecodeError::Malformed(postcard::Error::SerdeDeCustom)
 }
 
 impl Schemas {
     /// Returns the schemas of keys and priorities, once a command has fixed them.
-    pub(super) const fn keys(&self) -> Option<&Keys> {
+    pub(super) const fn keys(&self) -> Option<&KeySchemas> {
         self.keys.as_ref()
     }
 
     /// Returns the value schemas.
-    pub fn values(&self) -> impl Iterator<Item = &Arc<Written>> {
+    pub fn values(&self) -> impl Iterator<Item = &Arc<ValueSchema>> {
         self.values.iter()
     }
 
     /// Returns the available value schemas other than that of the local type.
-    pub fn of_others(&self) -> impl Iterator<Item = &Schema> + Clone {
+    pub fn foreign(&self) -> impl Iterator<Item = &Schema> + Clone {
         let others = self.values.iter().filter(|it| !it.is_ours);
         others.filter_map(|it| it.schema.as_ref())
     }
 
     /// Returns whether a command has fixed the key types.
     #[must_use]
-    pub const fn are_settled(&self) -> bool {
+    pub const fn has_key_types(&self) -> bool {
         self.keys.is_some()
     }
 
     /// Returns the value schema with this fingerprint.
-    pub(super) fn named(&self, fingerprint: Fingerprint) -> Option<&Arc<Written>> {
+    pub(super) fn by_fingerprint(&self, fingerprint: Fingerprint) -> Option<&Arc<ValueSchema>> {
         let mut latest_first = self.values.iter().rev();
         latest_first.find(|it| it.fingerprint == fingerprint)
     }
 
-    /// Like [`named`](Self::named), but also searches the most recently evicted schemas.
-    pub(super) fn remembered(&self, fingerprint: Fingerprint) -> Option<&Arc<Written>> {
-        let gone = || self.gone.iter().find(|it| it.fingerprint == fingerprint);
-        self.named(fingerprint).or_else(gone)
+    /// Like [`by_fingerprint`](Self::by_fingerprint), but also searches the most recently evicted schemas.
+    pub(super) fn by_fingerprint_or_evicted(
+        &self,
+        fingerprint: Fingerprint,
+    ) -> Option<&Arc<ValueSchema>> {
+        let evicted = || self.evicted.iter().find(|it| it.fingerprint == fingerprint);
+        self.by_fingerprint(fingerprint).or_else(evicted)
     }
 
-    pub(super) fn numbered(&self, number: u8) -> Option<&Arc<Written>> {
+    pub(super) fn by_number(&self, number: u8) -> Option<&Arc<ValueSchema>> {
         self.values.iter().find(|it| it.number == number)
     }
 
@@ -173,63 +178,63 @@ impl Schemas {
 
     /// Returns a copy that includes the schemas that a command registers.
     ///
-    /// All members reach the same result regardless of their local types. `are_used` returns the
+    /// All members reach the same result regardless of their local types. `used_numbers` returns the
     /// numbers of the schemas that stored values use.
     ///
     /// # Errors
     /// Returns the outcome of the command if the schemas cannot be registered.
-    pub(super) fn with(
+    pub(super) fn with_registration(
         &self,
-        introduction: &Introduction,
+        registration: &SchemaRegistration,
         (keys, values): (Fingerprint, Fingerprint),
-        ours: &Types,
-        are_used: impl FnOnce() -> BTreeSet<u8>,
+        ours: &ElementTypes,
+        used_numbers: impl FnOnce() -> BTreeSet<u8>,
     ) -> Result<Self, Outcome> {
         let mut schemas = self.clone();
         let settled = match &self.keys {
             Some(settled) => settled.fingerprint,
             None => {
-                let described = Keys::new(keys, introduction.keys.clone());
+                let described = KeySchemas::new(keys, registration.keys.clone());
                 schemas.keys = Some(described.map_err(|_| Outcome::Malformed)?);
                 keys
             }
         };
         if settled != keys {
-            return Err(Outcome::OtherKeys);
+            return Err(Outcome::KeyTypeMismatch);
         }
-        if self.named(values).is_some() {
+        if self.by_fingerprint(values).is_some() {
             return Ok(schemas);
         }
         // The writer must have applied the registrations of all other types. An application with
         // the wrong type then finds their values and stops before it has written anything.
-        let known = &introduction.known[..introduction.known.len().min(VALUES_MAX)];
+        let known = &registration.known[..registration.known.len().min(VALUES_MAX)];
         if !self.values.iter().all(|it| known.contains(&it.fingerprint)) {
             return Err(Outcome::UnknownSchema);
         }
-        if schemas.values.len() >= VALUES_KEPT {
-            schemas.drop_unused(&are_used());
+        if schemas.values.len() >= EVICTION_THRESHOLD {
+            schemas.evict_unused(&used_numbers());
         }
         let bytes: usize = schemas.values.iter().map(|it| it.bytes.len()).sum();
-        let number = (0..=u8::MAX).find(|number| schemas.numbered(*number).is_none());
-        let Some(number) = number.filter(|_| bytes + introduction.values.len() <= VALUES_BYTES_MAX)
+        let number = (0..=u8::MAX).find(|number| schemas.by_number(*number).is_none());
+        let Some(number) = number.filter(|_| bytes + registration.values.len() <= VALUES_BYTES_MAX)
         else {
             return Err(Outcome::TooManySchemas);
         };
-        let written = Written::new(values, number, introduction.values.clone(), ours);
+        let written = ValueSchema::new(values, number, registration.values.clone(), ours);
         let written = written.map_err(|_| Outcome::Malformed)?;
         schemas.values.push(Arc::new(written));
         Ok(schemas)
     }
 
-    /// Evicts unused schemas, oldest first, until fewer than `VALUES_KEPT` remain or all are in
+    /// Evicts unused schemas, oldest first, until fewer than `EVICTION_THRESHOLD` remain or all are in
     /// use.
-    fn drop_unused(&mut self, are_used: &BTreeSet<u8>) {
-        self.gone.clear();
-        let mut too_many = self.values.len() + 1 - VALUES_KEPT;
+    fn evict_unused(&mut self, used_numbers: &BTreeSet<u8>) {
+        self.evicted.clear();
+        let mut excess = self.values.len() + 1 - EVICTION_THRESHOLD;
         for written in std::mem::take(&mut self.values) {
-            if too_many > 0 && !are_used.contains(&written.number) {
-                too_many -= 1;
-                self.gone.push(written);
+            if excess > 0 && !used_numbers.contains(&written.number) {
+                excess -= 1;
+                self.evicted.push(written);
             } else {
                 self.values.push(written);
             }
@@ -237,10 +242,10 @@ impl Schemas {
     }
 
     /// Returns the snapshot representation.
-    pub(super) fn encoded(&self) -> Encoded {
+    pub(super) fn encoded(&self) -> EncodedSchemas {
         let keys = self.keys.as_ref();
         let values = self.values.iter();
-        Encoded {
+        EncodedSchemas {
             keys: keys.map(|keys| (keys.fingerprint, keys.bytes.clone())),
             values: values
                 .map(|it| (it.number, it.fingerprint, it.bytes.clone()))
@@ -252,17 +257,23 @@ impl Schemas {
     ///
     /// # Errors
     /// Fails if a schema is malformed or duplicated.
-    pub(super) fn decoded(encoded: Encoded, ours: &Types) -> Result<Self, RestoreError> {
-        let keys = encoded.keys.map(|(name, bytes)| Keys::new(name, bytes));
+    pub(super) fn decoded(
+        encoded: EncodedSchemas,
+        ours: &ElementTypes,
+    ) -> Result<Self, RestoreError> {
+        let keys = encoded
+            .keys
+            .map(|(name, bytes)| KeySchemas::new(name, bytes));
         let mut schemas = Self {
             keys: keys.transpose().map_err(|error| malformed(&error))?,
             ..Self::default()
         };
         for (number, fingerprint, bytes) in encoded.values {
-            if schemas.numbered(number).is_some() || schemas.named(fingerprint).is_some() {
+            if schemas.by_number(number).is_some() || schemas.by_fingerprint(fingerprint).is_some()
+            {
                 return Err(malformed("the snapshot contains a duplicate schema"));
             }
-            let written = Written::new(fingerprint, number, bytes, ours);
+            let written = ValueSchema::new(fingerprint, number, bytes, ours);
             let written = written.map_err(|error| malformed(&error))?;
             schemas.values.push(Arc::new(written));
         }
@@ -289,19 +300,19 @@ mod tests {
     }
 
     /// Registers `[u8; len]` while stored values use the schemas with the numbers in `used`.
-    fn introduce(
+    fn register(
         schemas: &Schemas,
         len: u8,
         used: impl IntoIterator<Item = u8>,
     ) -> Result<Schemas, Outcome> {
-        let types = Types::new::<u8>(Vec::new());
-        let introduction = Introduction {
+        let types = ElementTypes::new::<u8>(Vec::new());
+        let registration = SchemaRegistration {
             keys: Vec::new(),
             values: described(len),
             known: schemas.values().map(|it| it.fingerprint).collect(),
         };
         let names = (types.fingerprints.keys, fingerprint_of(len));
-        schemas.with(&introduction, names, &types, || used.into_iter().collect())
+        schemas.with_registration(&registration, names, &types, || used.into_iter().collect())
     }
 
     fn all(schemas: &Schemas) -> Vec<(u8, Fingerprint)> {
@@ -313,14 +324,14 @@ mod tests {
     fn unused_schemas_are_evicted_at_the_limit() {
         let mut schemas = Schemas::default();
         for len in 0..8 {
-            schemas = introduce(&schemas, len, []).unwrap();
+            schemas = register(&schemas, len, []).unwrap();
         }
         assert_eq!(
             schemas.values().count(),
             8,
             "unused schemas are retained up to the limit"
         );
-        let next = introduce(&schemas, 8, [0, 2]).unwrap();
+        let next = register(&schemas, 8, [0, 2]).unwrap();
         let expected = [0, 2, 3, 4, 5, 6, 7].map(|number| (number, fingerprint_of(number)));
         let expected = [&expected[..], &[(1, fingerprint_of(8))]].concat();
         assert_eq!(
@@ -329,10 +340,11 @@ mod tests {
             "the oldest unused schema is evicted and its number is reused"
         );
         assert!(
-            next.named(fingerprint_of(1)).is_none() && next.remembered(fingerprint_of(1)).is_some()
+            next.by_fingerprint(fingerprint_of(1)).is_none()
+                && next.by_fingerprint_or_evicted(fingerprint_of(1)).is_some()
         );
         // Writers of the evicted schema register it again.
-        let again = introduce(&next, 1, 0..=7).unwrap();
+        let again = register(&next, 1, 0..=7).unwrap();
         assert_eq!(all(&again).last(), Some(&(8, fingerprint_of(1))));
     }
 
@@ -340,27 +352,29 @@ mod tests {
     fn schema_count_is_limited_to_256() {
         let mut schemas = Schemas::default();
         for len in 0..=u8::MAX {
-            schemas = introduce(&schemas, len, 0..=u8::MAX).unwrap();
+            schemas = register(&schemas, len, 0..=u8::MAX).unwrap();
         }
-        let types = Types::new::<u8>(Vec::new());
-        let one_more = types.introduction(&Schemas::default(), None);
-        let one_more = Introduction {
+        let types = ElementTypes::new::<u8>(Vec::new());
+        let one_more = types.registration(&Schemas::default(), None);
+        let one_more = SchemaRegistration {
             known: schemas.values().map(|it| it.fingerprint).collect(),
             ..one_more
         };
         let names = (types.fingerprints.keys, types.fingerprints.values);
-        let introduce = |used: BTreeSet<u8>| schemas.with(&one_more, names, &types, || used);
-        let refused = introduce((0..=u8::MAX).collect());
+        let register =
+            |used: BTreeSet<u8>| schemas.with_registration(&one_more, names, &types, || used);
+        let refused = register((0..=u8::MAX).collect());
         assert_eq!(refused.err(), Some(Outcome::TooManySchemas));
-        assert_eq!(introduce(BTreeSet::from([7])).unwrap().values().count(), 8);
+        assert_eq!(register(BTreeSet::from([7])).unwrap().values().count(), 8);
     }
 
     #[test]
     fn schema_with_wrong_fingerprint_is_rejected() {
-        let types = Types::new::<u8>(Vec::new());
-        let introduction = types.introduction(&Schemas::default(), None);
+        let types = ElementTypes::new::<u8>(Vec::new());
+        let registration = types.registration(&Schemas::default(), None);
         let names = (types.fingerprints.keys, fingerprint_of(3));
-        let refused = Schemas::default().with(&introduction, names, &types, BTreeSet::new);
+        let refused =
+            Schemas::default().with_registration(&registration, names, &types, BTreeSet::new);
         assert_eq!(refused.err(), Some(Outcome::Malformed));
     }
 }

@@ -11,24 +11,24 @@ use bytes::Bytes;
 use smalti_base::wire;
 use smalti_consensus::{COMMAND_LEN_MAX, RestoreError};
 
-use super::codec::{Decoder, Encoder, Purpose};
+use super::codec::{Decoder, EncodePurpose, Encoder};
 use super::collection::Collection;
-use super::contents::{Contents, PutError};
+use super::contents::{Contents, RestoreItemError};
 use super::machine::keys_conflict;
 use super::schemas::Schemas;
-use super::types::{SchemaConflict, Types};
+use super::types::{ElementTypes, SchemaConflict};
 
 /// The maximum number of items in a chunk.
 const ITEMS_MAX: u32 = 65_536;
 
 /// An immutable snapshot of a collection's contents and schemas.
 #[derive(Clone)]
-pub struct Frozen {
+pub struct FrozenContents {
     pub(super) schemas: Arc<Schemas>,
     pub(super) contents: Arc<dyn Contents>,
 }
 
-impl Frozen {
+impl FrozenContents {
     /// Converts the contents into the typed collection `C`.
     pub fn into_collection<C: Collection>(self) -> C {
         C::of(self.contents)
@@ -46,9 +46,9 @@ impl Frozen {
         let schemas = schemas.expect("numbers and byte strings can always be encoded");
         let mut chunks = vec![Bytes::from(schemas)];
         let ours = self.schemas.ours();
-        let mut chunk = Encoder::new(Purpose::Item { ours });
+        let mut chunk = Encoder::new(EncodePurpose::Item { ours });
         let mut count = 0;
-        self.contents.each_item(&mut |item| {
+        self.contents.for_each_item(&mut |item| {
             let before = chunk.bytes.len();
             // The elements were decoded before, so an encoding failure is a bug in the element
             // type.
@@ -56,18 +56,18 @@ impl Frozen {
             appended.expect("a decoded value must be encodable");
             if count > 0 && chunk.bytes.len() - before > COMMAND_LEN_MAX {
                 let long = chunk.bytes.split_off(before);
-                chunks.push(closed(count, &chunk.bytes));
+                chunks.push(finish_chunk(count, &chunk.bytes));
                 (chunk.bytes, count) = (long, 0);
             }
             count += 1;
             if chunk.bytes.len() >= len || count == ITEMS_MAX {
-                chunks.push(closed(count, &chunk.bytes));
+                chunks.push(finish_chunk(count, &chunk.bytes));
                 chunk.bytes.clear();
                 count = 0;
             }
         });
         if count > 0 {
-            chunks.push(closed(count, &chunk.bytes));
+            chunks.push(finish_chunk(count, &chunk.bytes));
         }
         chunks
     }
@@ -95,7 +95,7 @@ pub fn collection<C: Collection>(chunks: &[Bytes]) -> Result<C, RestoreError> {
 pub(super) fn read(
     chunks: &[Bytes],
     contents: &mut dyn Contents,
-    types: &Types,
+    types: &ElementTypes,
     is_lenient: bool,
 ) -> Result<(Schemas, Option<SchemaConflict>), RestoreError> {
     let (schemas, chunks) = chunks
@@ -103,17 +103,17 @@ pub(super) fn read(
         .ok_or_else(|| malformed("the snapshot is empty"))?;
     let schemas = wire::decode(schemas).map_err(|error| malformed(&error))?;
     let schemas = Schemas::decoded(schemas, types)?;
-    if !schemas.are_settled() && !chunks.is_empty() {
+    if !schemas.has_key_types() && !chunks.is_empty() {
         return Err(malformed("the snapshot has items but no key schemas"));
     }
     if let Some(conflict) = keys_conflict(&schemas, types) {
         return Ok((schemas, Some(conflict)));
     }
     for chunk in chunks {
-        match put_all(contents, chunk, &schemas, is_lenient) {
+        match restore_chunk(contents, chunk, &schemas, is_lenient) {
             Ok(()) => {}
-            Err(PutError::Malformed(error)) => return Err(error),
-            Err(PutError::Refused(error)) => {
+            Err(RestoreItemError::Malformed(error)) => return Err(error),
+            Err(RestoreItemError::Refused(error)) => {
                 return Ok((schemas, Some(SchemaConflict::IncompatibleSchema(error))));
             }
         }
@@ -121,12 +121,12 @@ pub(super) fn read(
     Ok((schemas, None))
 }
 
-fn put_all(
+fn restore_chunk(
     contents: &mut dyn Contents,
     chunk: &Bytes,
     schemas: &Schemas,
     is_lenient: bool,
-) -> Result<(), PutError> {
+) -> Result<(), RestoreItemError> {
     let mut from = Decoder::new(chunk, schemas, None);
     from.is_lenient = is_lenient;
     let count: u32 = from.next().map_err(|error| malformed(&error))?;
@@ -134,7 +134,7 @@ fn put_all(
         return Err(malformed("a chunk is empty or has too many items").into());
     }
     for _ in 0..count {
-        contents.put(&mut from)?;
+        contents.restore_next(&mut from)?;
     }
     if from.values.is_empty() {
         Ok(())
@@ -143,7 +143,7 @@ fn put_all(
     }
 }
 
-fn closed(count: u32, items: &[u8]) -> Bytes {
+fn finish_chunk(count: u32, items: &[u8]) -> Bytes {
     let mut chunk = wire::encode(&count).expect("a number can be encoded");
     chunk.extend_from_slice(items);
     Bytes::from(chunk)

@@ -7,17 +7,17 @@ use smalti_base::schema::{Difference, ReadError, Schema, TypeInfo};
 use smalti_base::{schema, wire};
 
 use super::collection::Value;
-use super::command::Introduction;
+use super::command::SchemaRegistration;
 use super::fingerprint::Fingerprint;
 use super::schemas::Schemas;
 
 /// The element types of a collection in this build of the application.
 #[derive(Clone)]
-pub struct Types {
+pub struct ElementTypes {
     /// The labels and schemas of the key and priority types.
     keys: Vec<(&'static str, &'static Schema)>,
     values: TypeInfo,
-    rewrite: fn(&[u8], &Schema) -> Result<BytesMut, ReadError>,
+    transcode: fn(&[u8], &Schema) -> Result<BytesMut, ReadError>,
     pub(super) fingerprints: Fingerprints,
 }
 
@@ -51,7 +51,7 @@ pub enum SchemaConflict {
     IncompatibleSchema(ReadError),
 }
 
-impl Types {
+impl ElementTypes {
     /// Creates the element types for values of type `V` and the given key types.
     pub fn new<V: Value>(keys: Vec<(&'static str, &'static Schema)>) -> Self {
         let values = TypeInfo::of::<V>();
@@ -62,7 +62,7 @@ impl Types {
         Self {
             keys,
             values,
-            rewrite: rewrite::<V>,
+            transcode: transcode::<V>,
             fingerprints,
         }
     }
@@ -74,16 +74,16 @@ impl Types {
 
     /// Returns the encoded schemas of keys and priorities.
     pub(super) fn key_schemas(&self) -> impl DoubleEndedIterator<Item = Bytes> {
-        self.keys.iter().map(|(_, schema)| described(schema))
+        self.keys.iter().map(|(_, schema)| encode_schema(schema))
     }
 
     /// Describes how the key schemas `theirs` differ from the local key types.
-    pub(super) fn keys_differ(&self, theirs: &[Option<Schema>]) -> SchemaConflict {
+    pub(super) fn key_conflict(&self, theirs: &[Option<Schema>]) -> SchemaConflict {
         let mut pairs = self.keys.iter().zip(theirs);
         let difference = pairs.find_map(|((what, ours), theirs)| match theirs {
             Some(theirs) if theirs.digest() == ours.digest() => None,
             Some(theirs) => Some(schema::difference(theirs, ours, what)),
-            None => Some(undescribed(what, ours)),
+            None => Some(missing_schema_difference(what, ours)),
         });
         SchemaConflict::Keys(difference.unwrap_or_else(|| Difference {
             path: "key".to_owned(),
@@ -94,46 +94,54 @@ impl Types {
 
     /// Returns the registration of the local types with a collection that has `schemas`. `values`
     /// overrides the encoded schema of the value type.
-    pub(super) fn introduction(&self, schemas: &Schemas, values: Option<&Bytes>) -> Introduction {
-        Introduction {
+    pub(super) fn registration(
+        &self,
+        schemas: &Schemas,
+        values: Option<&Bytes>,
+    ) -> SchemaRegistration {
+        SchemaRegistration {
             keys: self.key_schemas().collect(),
             values: values
                 .cloned()
-                .unwrap_or_else(|| described(self.values.schema)),
+                .unwrap_or_else(|| encode_schema(self.values.schema)),
             known: schemas.values().map(|it| it.fingerprint).collect(),
         }
     }
 
-    /// Re-encodes the value `written`, which has the schema `by`, as the local type.
+    /// Re-encodes the value `written`, which has the schema `writer_schema`, as the local type.
     ///
     /// # Errors
     /// Fails if the local type cannot decode the value.
-    pub(super) fn rewrite(&self, written: &[u8], by: &Schema) -> Result<BytesMut, ReadError> {
-        (self.rewrite)(written, by)
+    pub(super) fn transcode(
+        &self,
+        written: &[u8],
+        writer_schema: &Schema,
+    ) -> Result<BytesMut, ReadError> {
+        (self.transcode)(written, writer_schema)
     }
 }
 
-fn rewrite<V: Serialize + DeserializeOwned>(
+fn transcode<V: Serialize + DeserializeOwned>(
     written: &[u8],
-    by: &Schema,
+    writer_schema: &Schema,
 ) -> Result<BytesMut, ReadError> {
-    let value: V = schema::decode_as(written, by)?;
-    let mut rewritten = BytesMut::new();
-    match wire::encode_into(&value, &mut rewritten) {
-        Ok(()) => Ok(rewritten),
+    let value: V = schema::decode_as(written, writer_schema)?;
+    let mut transcoded = BytesMut::new();
+    match wire::encode_into(&value, &mut transcoded) {
+        Ok(()) => Ok(transcoded),
         Err(error) => Err(ReadError::Refused {
-            path: by.name().unwrap_or("value").to_owned(),
+            path: writer_schema.name().unwrap_or("value").to_owned(),
             reason: error.to_string(),
         }),
     }
 }
 
 /// Encodes a schema for commands and snapshots. The result is empty if the schema is too large.
-fn described(schema: &Schema) -> Bytes {
+fn encode_schema(schema: &Schema) -> Bytes {
     schema.to_bytes().unwrap_or_default().into()
 }
 
-fn undescribed(what: &str, ours: &Schema) -> Difference {
+fn missing_schema_difference(what: &str, ours: &Schema) -> Difference {
     Difference {
         path: ours.name().unwrap_or(what).to_owned(),
         remote: "a type that cannot be described".to_owned(),

@@ -15,30 +15,33 @@ use bytes::{Bytes, BytesMut};
 use smalti_base::schema::ReadError;
 use smalti_base::wire::{EncodeError, Values};
 
-use super::codec::{Decode, Decoder, Encode, Encoder, Purpose, Unreadable, Unwritable, unknown};
-use super::collection::{Other, Value};
-use super::element::{Element, Held, TypeOf};
+use super::codec::{
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, EncodePurpose, Encoder,
+    unknown_variant,
+};
+use super::collection::{ForeignValueSpan, Value};
+use super::element::{Element, ElementDecoder, ErasedElement};
 use super::fingerprint::Fingerprint;
-use super::schemas::Written;
+use super::schemas::ValueSchema;
 
 /// A type-erased [`Value`]. Clones share the value.
 #[derive(Clone)]
 pub enum AnyValue {
     /// A value that has the schema of the local type.
-    Ours(Held<dyn Element>),
+    LocalSchema(ErasedElement<dyn Element>),
     /// A value that has a different schema, or that the local type cannot decode.
-    Theirs(Arc<Foreign>),
+    ForeignSchema(Arc<ForeignValue>),
 }
 
 /// The decoder of a value type.
-pub(super) type ValueType = TypeOf<Held<dyn Element>>;
+pub(super) type ValueType = ElementDecoder<ErasedElement<dyn Element>>;
 
 /// A value that was written with a different type.
-pub struct Foreign {
+pub struct ForeignValue {
     /// The value decoded as the local type, or the decoding error.
-    value: Result<Held<dyn Element>, Box<ReadError>>,
+    value: Result<ErasedElement<dyn Element>, Box<ReadError>>,
     written: Box<[u8]>,
-    by: Arc<Written>,
+    writer_schema: Arc<ValueSchema>,
 }
 
 #[cold]
@@ -49,27 +52,27 @@ fn hidden() -> ! {
 impl AnyValue {
     /// Erases the type of a value.
     pub fn new<T: Value>(value: T) -> Self {
-        Self::Ours(Held::value(value))
+        Self::LocalSchema(ErasedElement::value(value))
     }
 
     /// Returns the value decoded as the local type.
-    fn held(&self) -> &Held<dyn Element> {
+    fn decoded(&self) -> &ErasedElement<dyn Element> {
         match self {
-            Self::Ours(value) => value,
-            Self::Theirs(foreign) => foreign.value.as_ref().unwrap_or_else(|_| hidden()),
+            Self::LocalSchema(value) => value,
+            Self::ForeignSchema(foreign) => foreign.value.as_ref().unwrap_or_else(|_| hidden()),
         }
     }
 
     /// Downcasts the value to its concrete type.
     pub fn get<T: 'static>(&self) -> &T {
-        self.held().get()
+        self.decoded().get()
     }
 
     /// Converts into an owned value, cloning it if it is shared.
     pub fn into_owned<T: Value>(self) -> T {
         match self {
-            Self::Ours(value) => value.into_owned(),
-            Self::Theirs(foreign) => {
+            Self::LocalSchema(value) => value.into_owned(),
+            Self::ForeignSchema(foreign) => {
                 let value =
                     Arc::try_unwrap(foreign).map_or_else(|it| it.value.clone(), |it| it.value);
                 value.unwrap_or_else(|_| hidden()).into_owned()
@@ -78,23 +81,23 @@ impl AnyValue {
     }
 
     /// Returns the writer's schema if the value is stored as its writer's bytes.
-    pub fn written(&self) -> Option<&Arc<Written>> {
+    pub fn written(&self) -> Option<&Arc<ValueSchema>> {
         match self {
-            Self::Ours(_) => None,
-            Self::Theirs(foreign) => Some(&foreign.by),
+            Self::LocalSchema(_) => None,
+            Self::ForeignSchema(foreign) => Some(&foreign.writer_schema),
         }
     }
 
     /// Returns the number of the schema that [`written`](Self::written) returns.
     pub fn number(&self) -> Option<u8> {
-        self.written().map(|by| by.number)
+        self.written().map(|writer_schema| writer_schema.number)
     }
 
     /// Appends the value as its writer encoded it.
     pub(super) fn append(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
         match self {
-            Self::Ours(value) => value.append(to),
-            Self::Theirs(foreign) => {
+            Self::LocalSchema(value) => value.append(to),
+            Self::ForeignSchema(foreign) => {
                 to.extend_from_slice(&foreign.written);
                 Ok(())
             }
@@ -104,21 +107,22 @@ impl AnyValue {
     /// Returns whether the writer encoded the value as `bytes`.
     pub(super) fn is_written_as(&self, bytes: &[u8]) -> bool {
         match self {
-            Self::Ours(value) => value.is_encoded_as(bytes),
-            Self::Theirs(foreign) => *foreign.written == *bytes,
+            Self::LocalSchema(value) => value.is_encoded_as(bytes),
+            Self::ForeignSchema(foreign) => *foreign.written == *bytes,
         }
     }
 
     /// Returns the fingerprint of the value's schema. `ours` is that of the local type.
     pub(super) fn schema(&self, ours: Fingerprint) -> Fingerprint {
-        self.written().map_or(ours, |by| by.fingerprint)
+        self.written()
+            .map_or(ours, |writer_schema| writer_schema.fingerprint)
     }
 }
 
 /// Compares the values as the local type.
 impl PartialEq for AnyValue {
     fn eq(&self, other: &Self) -> bool {
-        self.held() == other.held()
+        self.decoded() == other.decoded()
     }
 }
 
@@ -130,15 +134,15 @@ impl fmt::Debug for AnyValue {
 }
 
 impl Encode for AnyValue {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         let Encoder { bytes, purpose } = to;
         match purpose {
-            Purpose::Operation {
+            EncodePurpose::Operation {
                 written, values, ..
             } => {
                 let start = bytes.len();
                 if written.is_none() {
-                    self.held().append_exactly(bytes)?;
+                    self.decoded().append_exactly(bytes)?;
                 } else {
                     // All values of a command use the same schema.
                     assert!(
@@ -149,7 +153,7 @@ impl Encode for AnyValue {
                 }
                 values.push(start..bytes.len());
             }
-            Purpose::Reply {
+            EncodePurpose::Reply {
                 reader,
                 ours,
                 others,
@@ -159,24 +163,31 @@ impl Encode for AnyValue {
                 let schema = self.schema(*ours);
                 if schema != *reader {
                     let len = bytes.len() - at;
-                    others.push(Other { at, len, schema });
+                    others.push(ForeignValueSpan { at, len, schema });
                 }
             }
-            Purpose::Item { ours } => {
-                let number = self.written().map(|by| by.number).or(*ours);
+            EncodePurpose::Item { ours } => {
+                let number = self
+                    .written()
+                    .map(|writer_schema| writer_schema.number)
+                    .or(*ours);
                 // The schema is registered, because a stored value uses it.
                 let number = number.ok_or(EncodeError::Failed(postcard::Error::WontImplement))?;
                 bytes.extend_from_slice(&[number]);
                 self.append(bytes)?;
             }
-            Purpose::Weight => self.append(bytes)?,
-            Purpose::Census {
+            EncodePurpose::Size => self.append(bytes)?,
+            EncodePurpose::SchemaScan {
                 ours,
                 found,
                 undecodable,
             } => {
-                found.extend(self.written().map(|by| by.number).or(*ours));
-                if let Self::Theirs(foreign) = self
+                found.extend(
+                    self.written()
+                        .map(|writer_schema| writer_schema.number)
+                        .or(*ours),
+                );
+                if let Self::ForeignSchema(foreign) = self
                     && let Err(error) = &foreign.value
                 {
                     undecodable.get_or_insert_with(|| (**error).clone());
@@ -190,49 +201,53 @@ impl Encode for AnyValue {
 impl Decode for AnyValue {
     type Types = ValueType;
 
-    fn decode(from: &mut Decoder<'_>, types: Self::Types, depth: u32) -> Result<Self, Unreadable> {
-        let by = match from.writer {
-            Some(by) => by,
+    fn decode(
+        from: &mut Decoder<'_>,
+        types: Self::Types,
+        depth: u32,
+    ) -> Result<Self, ElementDecodeError> {
+        let writer_schema = match from.writer {
+            Some(writer_schema) => writer_schema,
             None => {
                 let number = from.next()?;
-                from.schemas.numbered(number).ok_or_else(unknown)?
+                from.schemas.by_number(number).ok_or_else(unknown_variant)?
             }
         };
-        let schema = by.schema.as_ref();
+        let schema = writer_schema.schema.as_ref();
         // Without a schema, only the type itself can find the end of a value.
         let is_lenient = from.is_lenient && schema.is_some();
-        if by.is_ours && !from.is_measured && !is_lenient {
+        if writer_schema.is_ours && !from.is_skipping && !is_lenient {
             let read = (types.read)(&mut from.values, depth);
             let value = read.map_err(|error| from.explain(schema, depth, types.read_as, &error))?;
-            return Ok(Self::Ours(value));
+            return Ok(Self::LocalSchema(value));
         }
         let written = from.copy(schema, depth)?;
-        if from.is_measured {
+        if from.is_skipping {
             return Ok(Self::new(()));
         }
-        if by.is_ours
+        if writer_schema.is_ours
             && let Ok(value) = (types.read)(&mut Values::new(&written), depth)
         {
-            return Ok(Self::Ours(value));
+            return Ok(Self::LocalSchema(value));
         }
-        let value = match (types.read_as)(&written, schema.ok_or_else(unknown)?) {
-            Err(error) if !is_lenient => return Err(Unreadable::Refused(error)),
+        let value = match (types.read_as)(&written, schema.ok_or_else(unknown_variant)?) {
+            Err(error) if !is_lenient => return Err(ElementDecodeError::Refused(error)),
             value => value.map_err(Box::new),
         };
-        Ok(Self::Theirs(Arc::new(Foreign {
+        Ok(Self::ForeignSchema(Arc::new(ForeignValue {
             value,
             written: written[..].into(),
-            by: by.clone(),
+            writer_schema: writer_schema.clone(),
         })))
     }
 }
 
 /// The expected value of a conditional operation.
-pub enum Expected {
+pub enum ExpectedValue {
     /// The value as the writer supplied it.
-    Asked(AnyValue),
+    Decoded(AnyValue),
     /// The value as members decode it from a command.
-    Written {
+    Encoded {
         /// The bytes, encoded with the schema of the command.
         bytes: Bytes,
         /// The index among the command's expected values.
@@ -240,39 +255,43 @@ pub enum Expected {
     },
 }
 
-impl Expected {
+impl ExpectedValue {
     /// Erases the type of an expected value.
     pub fn new<T: Value>(value: T) -> Self {
-        Self::Asked(AnyValue::new(value))
+        Self::Decoded(AnyValue::new(value))
     }
 }
 
-impl Encode for Expected {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+impl Encode for ExpectedValue {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         let start = to.bytes.len();
         match self {
-            Self::Asked(value) => value.encode(to)?,
-            Self::Written { bytes, .. } => to.bytes.extend_from_slice(bytes),
+            Self::Decoded(value) => value.encode(to)?,
+            Self::Encoded { bytes, .. } => to.bytes.extend_from_slice(bytes),
         }
-        if let Purpose::Operation { expected, .. } = &mut to.purpose {
+        if let EncodePurpose::Operation { expected, .. } = &mut to.purpose {
             expected.push(start..to.bytes.len());
         }
         Ok(())
     }
 }
 
-impl Decode for Expected {
+impl Decode for ExpectedValue {
     type Types = ValueType;
 
-    fn decode(from: &mut Decoder<'_>, types: Self::Types, depth: u32) -> Result<Self, Unreadable> {
+    fn decode(
+        from: &mut Decoder<'_>,
+        types: Self::Types,
+        depth: u32,
+    ) -> Result<Self, ElementDecodeError> {
         let start = from.position();
         // Only the end of the value is needed, but it is decoded like any other value so that all
         // members reject the same input.
         AnyValue::decode(from, types, depth)?;
         let number = from.expected;
         from.expected += 1;
-        Ok(Self::Written {
-            bytes: from.whole.slice(start..from.position()),
+        Ok(Self::Encoded {
+            bytes: from.input.slice(start..from.position()),
             number,
         })
     }

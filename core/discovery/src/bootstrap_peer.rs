@@ -54,7 +54,7 @@ impl BootstrapPeer {
     /// Returns the peer's id and addresses, using a placeholder id if the real id is unknown. No
     /// node has the key for a placeholder id.
     #[doc(hidden)]
-    pub fn stand_in(&self) -> PeerAddr {
+    pub fn peer_or_placeholder(&self) -> PeerAddr {
         self.peer().unwrap_or_else(|| {
             let address = self.to_string();
             let id = Digest::of("bootstrap peer without an id", &[address.as_bytes()]);

@@ -45,7 +45,7 @@ pub struct Catalog {
     alive: usize,
     /// The encoded size of all signed entries.
     bytes: usize,
-    sums: Sums,
+    fingerprints: CatalogFingerprints,
 }
 
 /// A peer's catalog entry and the round-trip time (RTT) that this node has measured to the peer.
@@ -101,7 +101,7 @@ pub(super) struct Record {
     /// The time at which the entry reaches the purge age.
     pub(super) expires: Instant,
     /// The record's key in the expiry index. This is never later than `expires`.
-    pub(super) place: Instant,
+    pub(super) check_at: Instant,
 }
 
 impl PartialEq for Record {
@@ -139,7 +139,7 @@ impl Catalog {
         self.unsigned
             .values()
             .map(|entry| &**entry)
-            .filter(|entry| self.is_by_hand_only(entry))
+            .filter(|entry| self.is_visible_unsigned(entry))
     }
 
     /// Returns all visible entries, including this node's own.
@@ -158,7 +158,7 @@ impl Catalog {
             Some(entry) => Some(entry),
             None => {
                 let entry = &**self.unsigned.get(peer)?;
-                self.is_by_hand_only(entry).then_some(entry)
+                self.is_visible_unsigned(entry).then_some(entry)
             }
         }
     }
@@ -228,24 +228,24 @@ impl Catalog {
     }
 
     fn is_visible(&self, entry: &VerifiedEntry) -> bool {
-        entry.status == Status::Alive && !self.is_far(&entry.id)
+        entry.status == Status::Alive && !self.exceeds_max_rtt(&entry.id)
     }
 
-    fn is_by_hand_only(&self, entry: &PeerEntry) -> bool {
-        let speaks = self.signed.get(&entry.id);
-        speaks.is_none_or(|record| record.entry.status == Status::Departed)
-            && !self.is_far(&entry.id)
+    fn is_visible_unsigned(&self, entry: &PeerEntry) -> bool {
+        let signed = self.signed.get(&entry.id);
+        signed.is_none_or(|record| record.entry.status == Status::Departed)
+            && !self.exceeds_max_rtt(&entry.id)
     }
 
     /// Returns whether `peer` is hidden because its round-trip time exceeds `max_rtt`.
     #[doc(hidden)]
-    pub fn is_far(&self, peer: &PeerId) -> bool {
+    pub fn exceeds_max_rtt(&self, peer: &PeerId) -> bool {
         self.max_rtt
             .is_some_and(|max| self.rtts.get(peer).is_some_and(|rtt| *rtt > max))
     }
 
     /// Returns the stored entry of `peer` if its digest equals `digest`.
-    pub(super) fn holding(
+    pub(super) fn get_by_digest(
         &self,
         peer: &PeerId,
         digest: &smalti_base::id::Digest,
@@ -290,20 +290,20 @@ impl Catalog {
         &mut self,
         entry: VerifiedEntry,
         expires: Instant,
-        place: Instant,
+        check_at: Instant,
     ) -> Option<Record> {
-        self.sums.insert(&entry);
+        self.fingerprints.insert(&entry);
         self.bytes += entry.wire_len();
         self.alive += usize::from(entry.status == Status::Alive);
         let record = Record {
             version: entry.version,
             entry,
             expires,
-            place,
+            check_at,
         };
         let replaced = self.signed.insert(record.entry.id, record);
         if let Some(replaced) = &replaced {
-            self.sums.remove(&replaced.entry);
+            self.fingerprints.remove(&replaced.entry);
             self.bytes -= replaced.entry.wire_len();
             self.alive -= usize::from(replaced.entry.status == Status::Alive);
         }
@@ -316,14 +316,14 @@ impl Catalog {
         let record = self.local.and_then(|local| newer.record(&local));
         let changed = record.filter(|record| self.local() != Some(&record.entry));
         if let Some(record) = changed {
-            self.put(record.entry.clone(), record.expires, record.place);
+            self.put(record.entry.clone(), record.expires, record.check_at);
         }
         changed.is_some()
     }
 
     pub(super) fn remove(&mut self, peer: &PeerId) -> Option<Record> {
         let record = self.signed.remove(peer)?;
-        self.sums.remove(&record.entry);
+        self.fingerprints.remove(&record.entry);
         self.bytes -= record.entry.wire_len();
         self.alive -= usize::from(record.entry.status == Status::Alive);
         self.rtts.remove(peer);
@@ -331,9 +331,9 @@ impl Catalog {
     }
 
     /// Sets the time of the next expiry check for the record of `peer`.
-    pub(super) fn set_place(&mut self, peer: &PeerId, place: Instant) {
+    pub(super) fn set_check_at(&mut self, peer: &PeerId, check_at: Instant) {
         if let Some(record) = self.signed.get_mut(peer) {
-            record.place = place;
+            record.check_at = check_at;
         }
     }
 
@@ -359,18 +359,18 @@ impl Catalog {
 
     /// Returns the fingerprint of all signed entries.
     pub(super) fn summary(&self) -> Fingerprint {
-        self.sums.total
+        self.fingerprints.total
     }
 
     /// Returns the fingerprint of the signed entries in `range`.
     pub(super) fn fingerprint(&self, range: &Range) -> Fingerprint {
         let mut fingerprint = Fingerprint::default();
         match range.nibbles() {
-            0 => return self.sums.total,
+            0 => return self.fingerprints.total,
             1 | 2 => {
                 let first = usize::from(range.first_byte());
                 let width = if range.nibbles() == 1 { PARTS } else { 1 };
-                for sum in &self.sums.by_byte[first..first + width] {
+                for sum in &self.fingerprints.by_byte[first..first + width] {
                     fingerprint.add(sum);
                 }
             }
@@ -398,7 +398,7 @@ impl Catalog {
 
     /// Panics if the fingerprints or counts do not match the entries. Takes linear time.
     pub(super) fn check_invariants(&self) {
-        let mut sums = Sums::default();
+        let mut fingerprints = CatalogFingerprints::default();
         let mut alive = 0;
         for (id, record) in &self.signed {
             assert_eq!(
@@ -409,10 +409,13 @@ impl Catalog {
                 record.version, record.entry.version,
                 "a record's cached version does not match its entry"
             );
-            sums.insert(&record.entry);
+            fingerprints.insert(&record.entry);
             alive += usize::from(record.entry.status == Status::Alive);
         }
-        assert_eq!(sums, self.sums, "the fingerprints do not match the records");
+        assert_eq!(
+            fingerprints, self.fingerprints,
+            "the fingerprints do not match the records"
+        );
         assert_eq!(alive, self.alive, "the count of live peers is wrong");
     }
 }
@@ -428,13 +431,13 @@ const fn peer_of<V>(item: &DiffItem<'_, '_, PeerId, V>) -> PeerId {
 /// Incrementally maintained fingerprints, so that comparing catalogs reads only the ranges that
 /// differ.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Sums {
+struct CatalogFingerprints {
     total: Fingerprint,
     /// The fingerprints indexed by the first byte of the peer id.
     by_byte: Arc<[Fingerprint; 256]>,
 }
 
-impl Default for Sums {
+impl Default for CatalogFingerprints {
     fn default() -> Self {
         Self {
             total: Fingerprint::default(),
@@ -443,7 +446,7 @@ impl Default for Sums {
     }
 }
 
-impl Sums {
+impl CatalogFingerprints {
     fn insert(&mut self, entry: &VerifiedEntry) {
         self.total.insert(entry.digest());
         Arc::make_mut(&mut self.by_byte)[usize::from(entry.id.as_bytes()[0])]

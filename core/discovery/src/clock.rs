@@ -10,51 +10,51 @@ use super::range::Range;
 use super::records::Records;
 
 /// The delay between the first future-dated entry and the scan of all entries.
-const GATHER: Duration = Duration::from_secs(5);
+const SCAN_DELAY: Duration = Duration::from_secs(5);
 /// The minimum interval between two scans, and therefore between two reports.
-const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Detects entries whose timestamps are more than `max_time_drift` in the future.
-pub(super) struct ClockWatch {
+pub(super) struct ClockSkewDetector {
     max_time_drift: Duration,
     /// The arrival time of the first future-dated entry since the clock was last set.
     since: Option<Instant>,
-    look_at: Instant,
+    scan_at: Instant,
 }
 
 /// A report that most peers' clocks are ahead of this node's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Behind {
+pub(super) struct ClockSkew {
     /// The number of peers whose clocks are ahead.
     pub(super) peers: usize,
     /// The smallest skew among these peers.
     pub(super) at_least: Duration,
 }
 
-impl ClockWatch {
+impl ClockSkewDetector {
     pub(super) const fn new(max_time_drift: Duration) -> Self {
         Self {
             max_time_drift,
             since: None,
-            look_at: Instant::ZERO,
+            scan_at: Instant::ZERO,
         }
     }
 
-    /// Records that the entry `heard` was accepted. Returns a report if one is due.
-    pub(super) fn heard(
+    /// Records that the entry `observed` was accepted. Returns a report if one is due.
+    pub(super) fn observed(
         &mut self,
         now: Instant,
-        heard: &Aged<VerifiedEntry>,
+        observed: &Aged<VerifiedEntry>,
         records: &Records,
-    ) -> Option<Behind> {
+    ) -> Option<ClockSkew> {
         let wall = records.wall(now);
-        let age = Duration::from_millis(heard.age_ms.into());
-        self.ahead(wall, &heard.entry, age)?;
+        let age = Duration::from_millis(observed.age_ms.into());
+        self.ahead(wall, &observed.entry, age)?;
         let since = *self.since.get_or_insert(now);
-        if now < self.look_at || now.since(since) < GATHER {
+        if now < self.scan_at || now.since(since) < SCAN_DELAY {
             return None;
         }
-        self.look_at = now + LOOK_INTERVAL;
+        self.scan_at = now + SCAN_INTERVAL;
         let catalog = records.catalog();
         let local = catalog.local();
         let ahead = catalog
@@ -65,7 +65,7 @@ impl ClockWatch {
             (peers + 1, ahead.min(least))
         });
         // If only a minority is ahead, the minority's clocks are the wrong ones.
-        (peers * 2 > catalog.peers_count()).then_some(Behind { peers, at_least })
+        (peers * 2 > catalog.peers_count()).then_some(ClockSkew { peers, at_least })
     }
 
     /// Returns how far the clock of the entry's author is ahead of `wall`, if that exceeds

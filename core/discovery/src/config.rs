@@ -123,13 +123,13 @@ impl Config {
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.announce_interval < MIN_INTERVAL {
             return Err(ConfigError::TooShort {
-                what: "announce_interval",
+                field: "announce_interval",
                 value: self.announce_interval,
             });
         }
         if self.rtt_probe_interval < MIN_INTERVAL {
             return Err(ConfigError::TooShort {
-                what: "rtt_probe_interval",
+                field: "rtt_probe_interval",
                 value: self.rtt_probe_interval,
             });
         }
@@ -141,18 +141,18 @@ impl Config {
         if self.purge_after < longest * 2 || self.purge_after > MAX_PURGE_AFTER {
             return Err(ConfigError::PurgeAfter {
                 purge_after: self.purge_after,
-                least: longest * 2,
+                min: longest * 2,
             });
         }
         if self.events_backlog == 0 {
             return Err(ConfigError::NoBacklog);
         }
-        for (what, count, max) in [
+        for (field, count, max) in [
             ("bootstrap peers", self.bootstrap.len(), BOOTSTRAP_MAX),
             ("tags", self.tags.len(), TAGS_MAX),
         ] {
             if count > max {
-                return Err(ConfigError::TooMany { what, count, max });
+                return Err(ConfigError::TooMany { field, count, max });
             }
         }
         Ok(())
@@ -170,10 +170,10 @@ const MAX_PURGE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 #[non_exhaustive]
 pub enum ConfigError {
     /// An interval is below the minimum of 100 ms.
-    #[error("discovery: {what} is {value:?}; it must be at least {MIN_INTERVAL:?}")]
+    #[error("discovery: {field} is {value:?}; it must be at least {MIN_INTERVAL:?}")]
     TooShort {
         /// The name of the setting.
-        what: &'static str,
+        field: &'static str,
         /// The configured value.
         value: Duration,
     },
@@ -183,23 +183,23 @@ pub enum ConfigError {
     /// `purge_after` is so short that live peers would expire between two announcements, or exceeds
     /// 24 h.
     #[error(
-        "discovery: purge_after is {purge_after:?}; it must be at least {least:?} (twice the longest \
+        "discovery: purge_after is {purge_after:?}; it must be at least {min:?} (twice the longest \
          time between two announcements) and at most {MAX_PURGE_AFTER:?}"
     )]
     PurgeAfter {
         /// The configured value.
         purge_after: Duration,
         /// The minimum for the configured announce interval and jitter.
-        least: Duration,
+        min: Duration,
     },
     /// `events_backlog` is 0, so no event could be delivered.
     #[error("discovery: events_backlog is 0; it must be at least 1")]
     NoBacklog,
     /// There are too many bootstrap peers or tags.
-    #[error("discovery: {count} {what} exceed the maximum of {max}")]
+    #[error("discovery: {count} {field} exceed the maximum of {max}")]
     TooMany {
         /// The kind of item.
-        what: &'static str,
+        field: &'static str,
         /// The number of items.
         count: usize,
         /// The maximum number of items.

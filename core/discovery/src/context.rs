@@ -58,7 +58,7 @@ impl Context<'_> {
             {
                 return Some(address);
             }
-            start = after(&found);
+            start = successor(&found);
         }
         None
     }
@@ -75,7 +75,7 @@ impl Context<'_> {
 const TRIES_MAX: usize = 16;
 
 /// Returns the successor of `id`, wrapping around at the end of the id space.
-fn after(id: &PeerId) -> PeerId {
+fn successor(id: &PeerId) -> PeerId {
     let mut bytes = *id.as_bytes();
     for byte in bytes.iter_mut().rev() {
         *byte = byte.wrapping_add(1);

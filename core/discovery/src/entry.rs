@@ -23,7 +23,7 @@ use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire;
 use smalti_base::wire::{ADDRESSES_MAX, PeerAddr, bounded_list};
 
-use crate::tickets::{Marks, TicketClass};
+use crate::tickets::{TicketClass, TicketVersionTags};
 
 /// The version of the entry format.
 pub const PROTOCOL_VERSION: u16 = 1;
@@ -287,7 +287,7 @@ impl PeerEntry {
     /// them from the peer.
     #[must_use]
     pub fn has_tickets_of(&self, class: TicketClass) -> bool {
-        Marks::of(self).get(class).is_some()
+        TicketVersionTags::of(self).get(class).is_some()
     }
 
     /// Returns the entry's encoded protocol extensions, by extension number.
@@ -299,9 +299,9 @@ impl PeerEntry {
     /// Decodes the extension `number`. Returns the default if it is missing or cannot be decoded.
     #[doc(hidden)]
     pub fn extension<T: DeserializeOwned + Default>(&self, number: u16) -> T {
-        let said = self.extensions().get(&number);
-        let said = said.and_then(|bytes| wire::decode(bytes).ok());
-        said.unwrap_or_default()
+        let encoded = self.extensions().get(&number);
+        let encoded = encoded.and_then(|bytes| wire::decode(bytes).ok());
+        encoded.unwrap_or_default()
     }
 
     /// Returns the time at which the peer started, according to the peer's clock.
@@ -387,7 +387,7 @@ impl SignedPeerEntry {
     /// Fails under the same conditions as [`verify`](Self::verify).
     pub fn verify_with(&self, catalog: &super::Catalog) -> Result<VerifiedEntry, EntryError> {
         let digest = self.digest();
-        self.verify_unless(|id| catalog.holding(id, &digest).cloned(), digest)
+        self.verify_unless(|id| catalog.get_by_digest(id, &digest).cloned(), digest)
     }
 
     fn verify_unless(
@@ -622,9 +622,9 @@ mod tests {
             change(&mut entry);
             let bytes = Bytes::from(postcard::to_stdvec(&entry).unwrap());
             let signature = key.sign(Digest::of("peer entry", &[&bytes]).as_bytes());
-            let taken = SignedPeerEntry { bytes, signature }.verify().unwrap_err();
-            let made = VerifiedEntry::sign(entry, &key).unwrap_err();
-            (made.to_string(), taken.to_string())
+            let verify_error = SignedPeerEntry { bytes, signature }.verify().unwrap_err();
+            let sign_error = VerifiedEntry::sign(entry, &key).unwrap_err();
+            (sign_error.to_string(), verify_error.to_string())
         };
         type Change = fn(&mut PeerEntry);
         let cases: [(Change, &str); 4] = [
@@ -653,9 +653,12 @@ mod tests {
             ),
         ];
         for (change, message) in cases {
-            let (made, taken) = error(change);
-            assert!(made.contains(message), "{made} lacks {message}");
-            assert!(taken.contains(message), "{taken} lacks {message}");
+            let (sign_error, verify_error) = error(change);
+            assert!(sign_error.contains(message), "{sign_error} lacks {message}");
+            assert!(
+                verify_error.contains(message),
+                "{verify_error} lacks {message}"
+            );
         }
     }
 

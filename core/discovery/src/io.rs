@@ -49,9 +49,9 @@ pub enum Input {
     Connected(PeerId),
     /// A node has responded to the dial of a [`BootstrapPeer`](super::BootstrapPeer) without an id.
     /// [`Input::Connected`] follows.
-    Answered {
+    Identified {
         /// The placeholder id that was dialled.
-        stand_in: PeerId,
+        placeholder: PeerId,
         /// The peer that has responded.
         peer: PeerId,
     },
@@ -231,7 +231,7 @@ pub enum EntryRefusal {
     Stale,
     /// The catalog has an entry of the same peer with a higher precedence.
     #[error("a newer entry of the peer is known")]
-    Outranked,
+    LowerPrecedence,
     /// The catalog is full.
     #[error("the catalog is full")]
     Full,
@@ -320,6 +320,6 @@ pub enum Event {
         /// The name of the stream, function or group.
         to: Arc<str>,
         /// The reason for the rejection.
-        why: Arc<str>,
+        reason: Arc<str>,
     },
 }

@@ -43,8 +43,8 @@ pub use io::{
 };
 pub use machine::Discovery;
 pub use messages::{
-    Aged, EntryId, LIST_MAX, MESSAGE_BYTES_AIM, MESSAGE_BYTES_MAX, Message, MessageError, Priority,
-    SHUFFLE_MAX, SyncMessage, WALK_MAX,
+    Aged, EntryId, LIST_MAX, MESSAGE_BYTES_MAX, MESSAGE_BYTES_TARGET, Message, MessageError,
+    Priority, SHUFFLE_MAX, SyncMessage, WALK_MAX,
 };
 pub use range::{Fingerprint, Range};
 pub use selection::Selection;

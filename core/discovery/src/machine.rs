@@ -10,7 +10,7 @@ use smalti_base::time::{Duration, Instant, WallTime};
 
 use self::leaving::{FirstContacts, Leaving};
 use super::catalog::Catalog;
-use super::clock::ClockWatch;
+use super::clock::ClockSkewDetector;
 use super::config::Config;
 use super::context::Context;
 use super::entry::VerifiedEntry;
@@ -20,23 +20,23 @@ use super::io::{
 };
 use super::messages::{Aged, Message, SyncMessage};
 use super::overlay::broadcast::Broadcast;
-use super::overlay::views::{Change, Views};
-use super::own::{Heard, Own};
-use super::records::{Merged, Records, UNSIGNED_MAX};
+use super::overlay::views::{NeighbourChange, Views};
+use super::own::{LocalEntryState, OwnEntryOrder};
+use super::records::{MergeOutcome, Records, UNSIGNED_MAX};
 use super::rtt::Prober;
-use super::sync::{Ended, OUTGOING_MAX, Sessions, is_missed};
+use super::sync::{OUTGOING_MAX, SessionOutcome, Sessions, is_missed};
 
 /// Changes to this node's entry within this interval are coalesced into one announcement.
 const ANNOUNCE_GAP: Duration = Duration::from_millis(50);
 /// The maximum number of new entries from one session that are announced to neighbours
 /// individually. Neighbours probably have the rest, and otherwise receive them by a catalog sync.
-const NEWS_MAX: u32 = 128;
+const ANNOUNCED_PER_SESSION_MAX: u32 = 128;
 /// The number of missed entries that indicates that broadcasts do not flow between two nodes.
 const MISSED_MIN: u32 = 3;
 /// The time within which a broadcast is expected to reach all nodes, including tree repairs.
 const BROADCAST_MAX: Duration = Duration::from_secs(3);
 /// The maximum number of peers that wait for a free sync session.
-const OWED_MAX: usize = 16;
+const PENDING_SYNCS_MAX: usize = 16;
 /// The delay before a failed sync is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of invariant checks per full scan of the catalog.
@@ -66,13 +66,13 @@ mod leaving;
 pub struct Discovery {
     config: Config,
     rng: ChaCha8Rng,
-    own: Own,
+    own: LocalEntryState,
     records: Records,
     views: Views,
     broadcast: Broadcast,
     sessions: Sessions,
     prober: Prober,
-    clock: ClockWatch,
+    clock: ClockSkewDetector,
     /// The time of the next periodic renewal of this node's entry.
     announce_at: Instant,
     /// The time at which a pending change to this node's entry is broadcast.
@@ -80,11 +80,11 @@ pub struct Discovery {
     publish_allowed_at: Instant,
     publish_urgently: bool,
     /// The time of the next anti-entropy sync with a random peer.
-    compare_at: Instant,
+    sync_at: Instant,
     /// The peers to sync with as soon as a session is free.
-    owed: VecDeque<PeerId>,
+    pending_syncs: VecDeque<PeerId>,
     outputs: VecDeque<Output>,
-    changed: Changed,
+    changed: CatalogChange,
     /// Whether other nodes have received this node's entry.
     is_known: bool,
     first_contacts: FirstContacts,
@@ -94,18 +94,18 @@ pub struct Discovery {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Changed {
+enum CatalogChange {
     Nothing,
-    Dates,
+    Timestamps,
     Content,
 }
 
 /// The source of a received entry.
 #[derive(Clone, Copy)]
-enum Via<'a> {
+enum EntrySource<'a> {
     Neighbour(&'a PeerId),
     Session(SessionId, PeerId),
-    Hand,
+    Local,
 }
 
 impl Discovery {
@@ -117,22 +117,22 @@ impl Discovery {
     pub fn new(now: Instant, identity: Identity, mut config: Config, rng: ChaCha8Rng) -> Self {
         config.tags.truncate(super::TAGS_MAX);
         let (network, wall) = (identity.network, identity.wall);
-        let own = Own::new(identity, &config);
+        let own = LocalEntryState::new(identity, &config);
         let mut machine = Self {
             records: Records::new(now, network, own.id(), wall, &config),
             views: Views::new(now, own.address(), &config),
             broadcast: Broadcast::new(),
             sessions: Sessions::new(),
             prober: Prober::new(config.rtt_probe_interval),
-            clock: ClockWatch::new(config.max_time_drift),
+            clock: ClockSkewDetector::new(config.max_time_drift),
             announce_at: now,
             publish_at: Instant::FAR_FUTURE,
             publish_allowed_at: now,
             publish_urgently: true,
-            compare_at: now,
-            owed: VecDeque::new(),
+            sync_at: now,
+            pending_syncs: VecDeque::new(),
             outputs: VecDeque::new(),
-            changed: Changed::Content,
+            changed: CatalogChange::Content,
             is_known: false,
             first_contacts: FirstContacts::default(),
             leaving: None,
@@ -144,8 +144,8 @@ impl Discovery {
         };
         machine.records.put_own(now, machine.own.entry().clone());
         machine.schedule_announcement(now);
-        machine.schedule_comparison(now);
-        machine.settle(now);
+        machine.schedule_sync(now);
+        machine.flush(now);
         machine
     }
 
@@ -181,9 +181,9 @@ impl Discovery {
         };
     }
 
-    fn schedule_comparison(&mut self, now: Instant) {
+    fn schedule_sync(&mut self, now: Instant) {
         let mean = self.config.announce_interval;
-        self.compare_at = now + context!(self, now).jittered(mean, 0.5);
+        self.sync_at = now + context!(self, now).jittered(mean, 0.5);
     }
 
     /// Stores this node's new entry in the catalog and schedules its broadcast.
@@ -208,13 +208,13 @@ impl Discovery {
 
     fn announce(&mut self, now: Instant) {
         self.own.renew(self.records.wall(now));
-        self.change(Changed::Dates);
+        self.change(CatalogChange::Timestamps);
         self.own_renewed(now, false);
         self.publish_due(now);
         self.schedule_announcement(now);
     }
 
-    fn change(&mut self, changed: Changed) {
+    fn change(&mut self, changed: CatalogChange) {
         self.changed = self.changed.max(changed);
     }
 
@@ -223,11 +223,11 @@ impl Discovery {
         &mut self,
         now: Instant,
         record: &Aged<VerifiedEntry>,
-        via: Via<'_>,
+        source: EntrySource<'_>,
     ) -> Result<(), EntryRefusal> {
         let peer = *record.entry.id();
         if peer == self.own.id() {
-            self.receive_own(now, &record.entry, via);
+            self.receive_own(now, &record.entry, source);
             return Ok(());
         }
         let mut urgent = true;
@@ -235,36 +235,36 @@ impl Discovery {
             .records
             .accept(now, record.entry.clone(), record.age_ms)?;
         match accepted {
-            Merged::Known => {
-                if let Via::Neighbour(from) = via {
+            MergeOutcome::Known => {
+                if let EntrySource::Neighbour(from) = source {
                     self.broadcast.duplicate(from);
                 }
                 return Ok(());
             }
-            Merged::Outranked => {
-                if let Via::Neighbour(from) = via
+            MergeOutcome::Outdated => {
+                if let EntrySource::Neighbour(from) = source
                     && let Some(newer) = self.records.aged_of(now, &peer)
                 {
                     self.broadcast.push_to(from, newer);
                 }
-                return Err(EntryRefusal::Outranked);
+                return Err(EntryRefusal::LowerPrecedence);
             }
-            Merged::New => self.discovered(now, &record.entry),
-            Merged::Replaced(before) => urgent = self.replaced(now, &before, &record.entry),
+            MergeOutcome::New => self.discovered(now, &record.entry),
+            MergeOutcome::Replaced(before) => urgent = self.replaced(now, &before, &record.entry),
         }
-        if let Some(behind) = self.clock.heard(now, record, &self.records) {
+        if let Some(behind) = self.clock.observed(now, record, &self.records) {
             let event = Event::ClockBehind {
                 peers: behind.peers,
                 at_least: behind.at_least,
             };
             self.outputs.push_back(Output::Event(event));
         }
-        match via {
-            Via::Neighbour(from) => self.broadcast.push(now, record, urgent, Some(from)),
-            Via::Hand => self.broadcast.push(now, record, urgent, None),
-            Via::Session(session, from) => {
+        match source {
+            EntrySource::Neighbour(from) => self.broadcast.push(now, record, urgent, Some(from)),
+            EntrySource::Local => self.broadcast.push(now, record, urgent, None),
+            EntrySource::Session(session, from) => {
                 let missed = is_missed(record, self.missed_age());
-                if self.sessions.count(session, missed) <= NEWS_MAX {
+                if self.sessions.count(session, missed) <= ANNOUNCED_PER_SESSION_MAX {
                     self.broadcast.announce(now, &record.entry, Some(&from));
                 }
             }
@@ -275,11 +275,11 @@ impl Discovery {
     /// Handles the entry of a previously unknown peer. The entry may already be a tombstone.
     fn discovered(&mut self, now: Instant, entry: &VerifiedEntry) {
         if entry.is_departed() {
-            self.change(Changed::Dates);
+            self.change(CatalogChange::Timestamps);
             return;
         }
         let peer = *entry.id();
-        self.change(Changed::Content);
+        self.change(CatalogChange::Content);
         self.outputs
             .push_back(Output::Event(Event::PeerDiscovered(entry.entry().clone())));
         self.prober.add(now, peer, &mut self.rng);
@@ -290,11 +290,11 @@ impl Discovery {
     fn replaced(&mut self, now: Instant, before: &VerifiedEntry, entry: &VerifiedEntry) -> bool {
         match (before.is_departed(), entry.is_departed()) {
             (false, false) if entry.has_same_content(before) => {
-                self.change(Changed::Dates);
+                self.change(CatalogChange::Timestamps);
                 return false;
             }
             (false, false) => {
-                self.change(Changed::Content);
+                self.change(CatalogChange::Content);
                 self.outputs
                     .push_back(Output::Event(Event::PeerUpdated(entry.entry().clone())));
             }
@@ -309,34 +309,39 @@ impl Discovery {
     }
 
     fn departed(&mut self, peer: PeerId) {
-        self.change(Changed::Content);
+        self.change(CatalogChange::Content);
         self.prober.remove(&peer);
         self.outputs
             .push_back(Output::Event(Event::PeerDeparted(peer)));
     }
 
-    fn receive_own(&mut self, now: Instant, heard: &VerifiedEntry, via: Via<'_>) {
+    fn receive_own(&mut self, now: Instant, received: &VerifiedEntry, source: EntrySource<'_>) {
         // The leave message must remain this node's last entry.
         if self.leaving.is_some() {
             return;
         }
-        match (self.own.hear(now, heard), via) {
-            (Heard::Present, Via::Neighbour(from)) => self.broadcast.duplicate(from),
-            (Heard::Earlier, Via::Neighbour(from)) => {
+        match (self.own.observe(now, received), source) {
+            (OwnEntryOrder::Current, EntrySource::Neighbour(from)) => {
+                self.broadcast.duplicate(from);
+            }
+            (OwnEntryOrder::Older, EntrySource::Neighbour(from)) => {
                 if let Some(newer) = self.records.aged_of(now, &self.own.id()) {
                     self.broadcast.push_to(from, newer);
                 }
             }
-            (Heard::Present | Heard::Earlier, Via::Session(..) | Via::Hand) => {}
-            (Heard::Above { duplicate }, _) => {
+            (
+                OwnEntryOrder::Current | OwnEntryOrder::Older,
+                EntrySource::Session(..) | EntrySource::Local,
+            ) => {}
+            (OwnEntryOrder::Newer { duplicate }, _) => {
                 if duplicate {
                     self.outputs
                         .push_back(Output::Event(Event::DuplicateIdentity {
-                            incarnation: *heard.incarnation(),
-                            addresses: heard.addresses().to_vec(),
+                            incarnation: *received.incarnation(),
+                            addresses: received.addresses().to_vec(),
                         }));
                 }
-                if self.own.raise_at() <= now {
+                if self.own.bump_at() <= now {
                     self.announce(now);
                 }
             }
@@ -353,13 +358,13 @@ impl Discovery {
             Message::Gossip { records } => {
                 for record in &records {
                     // A rejected entry is not forwarded, and requires no other handling.
-                    let _refused = self.receive(now, record, Via::Neighbour(&from));
+                    let _refused = self.receive(now, record, EntrySource::Neighbour(&from));
                 }
             }
             Message::IHave { entries } => {
                 let records = &self.records;
                 self.broadcast
-                    .announced(now, &from, &entries, |id| records.is_news(id));
+                    .announced(now, &from, &entries, |id| records.is_newer(id));
             }
             Message::Graft { peers } => {
                 self.broadcast.graft(&from);
@@ -378,7 +383,7 @@ impl Discovery {
                 let mut ctx = context!(self, now);
                 let is_up = self.views.neighbor_reply(&mut ctx, from, accepted);
                 if is_up && summary != ctx.records.catalog().summary() {
-                    self.compare_with(now, from);
+                    self.sync_with(now, from);
                 }
             }
             Message::Disconnect => self.views.disconnect(&mut context!(self, now), &from),
@@ -398,15 +403,15 @@ impl Discovery {
     }
 
     /// Syncs catalogs with a linked or known peer as soon as a session is free.
-    fn compare_with(&mut self, now: Instant, peer: PeerId) {
-        if !self.owed.contains(&peer) && self.owed.len() < OWED_MAX {
-            self.owed.push_back(peer);
+    fn sync_with(&mut self, now: Instant, peer: PeerId) {
+        if !self.pending_syncs.contains(&peer) && self.pending_syncs.len() < PENDING_SYNCS_MAX {
+            self.pending_syncs.push_back(peer);
         }
-        self.compare_owed(now);
+        self.start_pending_syncs(now);
     }
 
-    fn compare_owed(&mut self, now: Instant) {
-        while let Some(peer) = self.owed.front() {
+    fn start_pending_syncs(&mut self, now: Instant) {
+        while let Some(peer) = self.pending_syncs.front() {
             let known = self
                 .records
                 .address_of(peer)
@@ -416,16 +421,16 @@ impl Discovery {
             {
                 return;
             }
-            self.owed.pop_front();
+            self.pending_syncs.pop_front();
         }
     }
 
     /// Syncs with a random peer (anti-entropy). This detects broadcasts that an entire part of the
     /// network has missed.
-    fn compare_at_random(&mut self, now: Instant) {
-        self.schedule_comparison(now);
-        if !self.owed.is_empty() {
-            self.compare_owed(now);
+    fn sync_with_random_peer(&mut self, now: Instant) {
+        self.schedule_sync(now);
+        if !self.pending_syncs.is_empty() {
+            self.start_pending_syncs(now);
             return;
         }
         let local = self.own.id();
@@ -444,7 +449,7 @@ impl Discovery {
             self.first_contacts.insert(now, peer);
         }
         for record in &message.records {
-            let _refused = self.receive(now, record, Via::Session(session, peer));
+            let _refused = self.receive(now, record, EntrySource::Session(session, peer));
         }
         let missed_age = self.missed_age();
         let mut ctx = context!(self, now);
@@ -456,7 +461,7 @@ impl Discovery {
         }
     }
 
-    fn sync_ended(&mut self, now: Instant, ended: Ended) {
+    fn sync_ended(&mut self, now: Instant, ended: SessionOutcome) {
         if self.end_notification(&ended) {
             return;
         }
@@ -468,24 +473,24 @@ impl Discovery {
             };
             self.outputs.push_back(Output::Done { request, result });
         }
-        if ended.tally.received > NEWS_MAX {
+        if ended.stats.received > ANNOUNCED_PER_SESSION_MAX {
             for neighbour in self.views.active().to_vec() {
                 if neighbour != peer {
-                    self.compare_with(now, neighbour);
+                    self.sync_with(now, neighbour);
                 }
             }
         }
-        if ended.is_outgoing && ended.tally.missed >= MISSED_MIN && !self.views.is_active(&peer) {
+        if ended.is_outgoing && ended.stats.missed >= MISSED_MIN && !self.views.is_active(&peer) {
             self.views.bridge(&mut context!(self, now), ended.peer);
         }
         if ended.failure.is_some() && ended.is_outgoing && self.views.is_active(&peer) {
             // The neighbour may have been busy. Retry soon, before any sync with a random peer.
-            self.owed.push_back(peer);
-            self.owed.truncate(OWED_MAX);
+            self.pending_syncs.push_back(peer);
+            self.pending_syncs.truncate(PENDING_SYNCS_MAX);
             let soon = now + context!(self, now).jittered(RETRY_INTERVAL, 0.5);
-            self.compare_at = self.compare_at.min(soon);
+            self.sync_at = self.sync_at.min(soon);
         } else {
-            self.compare_owed(now);
+            self.start_pending_syncs(now);
         }
     }
 
@@ -516,7 +521,7 @@ impl Discovery {
             }
             Command::Feed(entry) => {
                 let record = Aged { entry, age_ms: 0 };
-                self.receive(now, &record, Via::Hand)
+                self.receive(now, &record, EntrySource::Local)
                     .map_err(RequestError::from)
             }
             Command::Insert(entry) => self.insert(now, entry),
@@ -543,11 +548,11 @@ impl Discovery {
     /// # Errors
     /// Fails without effect if the entry would exceed a limit or the node is leaving.
     pub fn change_local(&mut self, now: Instant, change: LocalChange) -> Result<(), RequestError> {
-        if self.leaves() {
+        if self.is_leaving() {
             return Err(RequestError::Left);
         }
         if self.own.change(self.records.wall(now), change)? {
-            self.change(Changed::Content);
+            self.change(CatalogChange::Content);
             self.own_renewed(now, true);
             self.schedule_announcement(now);
         }
@@ -572,7 +577,7 @@ impl Discovery {
         }
         let entry = std::sync::Arc::new(entry);
         self.records.insert_unsigned(entry.clone());
-        self.change(Changed::Content);
+        self.change(CatalogChange::Content);
         match (is_signed, is_known) {
             (true, _) => {}
             (false, true) => self
@@ -589,7 +594,7 @@ impl Discovery {
         self.remove_unsigned(&peer);
         if self
             .records
-            .bury(now, &peer)
+            .evict(now, &peer)
             .is_some_and(|entry| !entry.is_departed())
         {
             self.departed(peer);
@@ -599,7 +604,7 @@ impl Discovery {
     fn remove_unsigned(&mut self, peer: &PeerId) {
         let was_shown = self.catalog().get(peer).is_some();
         if self.records.remove_unsigned(peer).is_some() {
-            self.change(Changed::Content);
+            self.change(CatalogChange::Content);
             if was_shown && self.catalog().get(peer).is_none() {
                 self.outputs
                     .push_back(Output::Event(Event::PeerDeparted(*peer)));
@@ -608,10 +613,10 @@ impl Discovery {
     }
 
     /// Flushes the work that the components have queued while handling one input.
-    fn settle(&mut self, now: Instant) {
+    fn flush(&mut self, now: Instant) {
         while let Some(change) = self.views.poll_change() {
             match change {
-                Change::Up(peer) => {
+                NeighbourChange::Up(peer) => {
                     self.broadcast.neighbour_up(peer);
                     self.is_known = true;
                     self.first_contacts.remove(&peer);
@@ -624,20 +629,20 @@ impl Discovery {
                         self.broadcast.push_to(&peer, own);
                     }
                 }
-                Change::Down(peer) => self.broadcast.neighbour_down(&peer),
+                NeighbourChange::Down(peer) => self.broadcast.neighbour_down(&peer),
             }
         }
         self.broadcast.flush(now, &mut self.outputs);
-        self.go_on_leaving(now);
+        self.advance_leave(now);
         if self.has_left {
             return;
         }
-        match std::mem::replace(&mut self.changed, Changed::Nothing) {
-            Changed::Nothing => {}
-            Changed::Dates => self
+        match std::mem::replace(&mut self.changed, CatalogChange::Nothing) {
+            CatalogChange::Nothing => {}
+            CatalogChange::Timestamps => self
                 .outputs
                 .push_back(Output::CatalogChanged { content: false }),
-            Changed::Content => self
+            CatalogChange::Content => self
                 .outputs
                 .push_back(Output::CatalogChanged { content: true }),
         }
@@ -668,7 +673,7 @@ impl Machine for Discovery {
     type Output = Output;
 
     fn handle(&mut self, now: Instant, input: Input) {
-        if let (Input::Request { request, .. }, true) = (&input, self.leaves()) {
+        if let (Input::Request { request, .. }, true) = (&input, self.is_leaving()) {
             let (request, result) = (*request, Err(RequestError::Left));
             self.outputs.push_back(Output::Done { request, result });
             return;
@@ -679,12 +684,15 @@ impl Machine for Discovery {
         match input {
             Input::Message { from, message } => self.message(now, from, message),
             Input::Connected(peer) => self.views.connected(&mut context!(self, now), peer),
-            Input::Answered { stand_in, peer } => self.views.answered(now, &stand_in, peer),
+            Input::Identified {
+                placeholder: stand_in,
+                peer,
+            } => self.views.identified(now, &stand_in, peer),
             Input::ConnectFailed(peer) => {
                 self.views.connect_failed(&mut context!(self, now), &peer);
             }
             Input::Disconnected(peer) => {
-                self.note_heard(now, &peer);
+                self.acknowledge_leave(now, &peer);
                 self.views.disconnected(&mut context!(self, now), &peer);
             }
             Input::SyncOpened { session, peer } => {
@@ -702,16 +710,16 @@ impl Machine for Discovery {
                 if let Some(smoothed) = self.prober.sample(now, &peer, sample) {
                     let content = self.records.set_rtt(peer, smoothed);
                     self.change(if content {
-                        Changed::Content
+                        CatalogChange::Content
                     } else {
-                        Changed::Dates
+                        CatalogChange::Timestamps
                     });
                 }
             }
             Input::Request { request, command } => self.request(now, request, command),
         }
         if !self.has_left {
-            self.settle(now);
+            self.flush(now);
         }
     }
 
@@ -721,7 +729,7 @@ impl Machine for Discovery {
         }
         // Renew before purging, so that this node's own entry is not stale after the host was
         // suspended.
-        if self.announce_at <= now || self.own.raise_at() <= now {
+        if self.announce_at <= now || self.own.bump_at() <= now {
             self.announce(now);
         }
         self.publish_due(now);
@@ -733,13 +741,13 @@ impl Machine for Discovery {
         while let Some(ended) = self.sessions.handle_timeout(&mut context!(self, now)) {
             self.sync_ended(now, ended);
         }
-        if self.compare_at <= now {
-            self.compare_at_random(now);
+        if self.sync_at <= now {
+            self.sync_with_random_peer(now);
         }
         if self.prober.deadline() <= now {
             self.probe(now);
         }
-        self.settle(now);
+        self.flush(now);
     }
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
@@ -747,13 +755,13 @@ impl Machine for Discovery {
             return None;
         }
         let next = (self.announce_at, "announce")
-            .min((self.own.raise_at(), "raise"))
+            .min((self.own.bump_at(), "raise"))
             .min((self.publish_at, "publish"))
             .min((self.records.next_purge(), "purge"))
-            .min((self.compare_at, "compare"))
+            .min((self.sync_at, "compare"))
             .min((self.sessions.deadline(), "session"))
             .min((self.prober.deadline(), "probe"))
-            .min((self.leaves_at(), "leave"))
+            .min((self.leave_deadline(), "leave"))
             .min(self.broadcast.deadline())
             .min(self.views.deadline());
         Some(next)

@@ -13,12 +13,12 @@ use super::catalog::Catalog;
 use super::entry::{ENTRY_BYTES_MAX, EntryError, EntryVersion, SignedPeerEntry, VerifiedEntry};
 use super::range::{Fingerprint, PARTS, Range};
 
-/// The maximum size of an encoded message, in bytes. Senders target [`MESSAGE_BYTES_AIM`].
+/// The maximum size of an encoded message, in bytes. Senders target [`MESSAGE_BYTES_TARGET`].
 pub const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 /// The size in bytes at which a sender starts a new message.
-pub const MESSAGE_BYTES_AIM: usize = 64 * 1024;
+pub const MESSAGE_BYTES_TARGET: usize = 64 * 1024;
 // A message just below the target size must have room for one more entry of the maximum size.
-const _: () = assert!(MESSAGE_BYTES_AIM + ENTRY_BYTES_MAX + 1_024 <= MESSAGE_BYTES_MAX);
+const _: () = assert!(MESSAGE_BYTES_TARGET + ENTRY_BYTES_MAX + 1_024 <= MESSAGE_BYTES_MAX);
 /// The maximum number of records, ids or ranges in one message.
 pub const LIST_MAX: usize = 2048;
 /// The maximum number of peers in one shuffle.
@@ -136,7 +136,7 @@ pub struct SyncMessage<E = VerifiedEntry> {
     /// a turn, ranges ascend and do not overlap, which bounds the receiver's work by the size of
     /// its catalog.
     #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
-    pub(super) questions: Vec<Question>,
+    pub(super) queries: Vec<RangeQuery>,
     /// The peers whose entries the sender requests.
     #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
     pub(super) wants: Vec<PeerId>,
@@ -150,7 +150,7 @@ pub struct SyncMessage<E = VerifiedEntry> {
 
 /// A summary of the sender's entries in a range of peer ids.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Question {
+pub(super) enum RangeQuery {
     /// The fingerprint of the whole range.
     Whole {
         range: Range,
@@ -171,7 +171,7 @@ pub(super) enum Question {
     },
 }
 
-impl Question {
+impl RangeQuery {
     pub(super) const fn range(&self) -> &Range {
         match self {
             Self::Whole { range, .. } | Self::Split { range, .. } | Self::List { range, .. } => {
@@ -197,7 +197,7 @@ const RANGE_LEN_MAX: usize = 40;
 /// large.
 const FINGERPRINT_LEN_MAX: usize = 24;
 
-/// One entry in a [`Question::List`].
+/// One entry in a [`RangeQuery::List`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ListItem {
     pub(super) id: EntryId,
@@ -215,7 +215,7 @@ impl ListItem {
 impl<E> Default for SyncMessage<E> {
     fn default() -> Self {
         Self {
-            questions: Vec::new(),
+            queries: Vec::new(),
             wants: Vec::new(),
             records: Vec::new(),
             more: false,
@@ -289,7 +289,7 @@ impl SyncMessage<SignedPeerEntry> {
     /// Returns the error of the first invalid entry.
     pub fn verify(self, catalog: &Catalog) -> Result<SyncMessage, MessageError> {
         Ok(SyncMessage {
-            questions: self.questions,
+            queries: self.queries,
             wants: self.wants,
             records: verify(&self.records, catalog)?,
             more: self.more,

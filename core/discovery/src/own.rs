@@ -14,16 +14,16 @@ use super::entry::{
 use super::io::{Identity, LocalChange};
 
 /// The initial backoff between two version bumps caused by conflicting entries.
-const RAISE_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BUMP_BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The maximum backoff. Two live nodes with the same key create at most two entries in this time.
-const RAISE_BACKOFF_MAX: Duration = Duration::from_secs(60);
+const BUMP_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// The number of successively newer entries after which another incarnation is considered to be
 /// running.
 const DUPLICATE_AFTER: u32 = 3;
 /// The minimum interval between two reports of a duplicate identity.
 const DUPLICATE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(super) struct Own {
+pub(super) struct LocalEntryState {
     key: SecretKey,
     network: NetworkId,
     id: PeerId,
@@ -32,9 +32,9 @@ pub(super) struct Own {
     entry: VerifiedEntry,
     /// The highest conflicting version received for this node's key.
     floor: EntryVersion,
-    raise_at: Instant,
-    raise_allowed_at: Instant,
-    raise_backoff: Duration,
+    bump_at: Instant,
+    bump_allowed_at: Instant,
+    bump_backoff: Duration,
     /// The most recently seen other incarnation, its version, and how often that version has
     /// increased.
     other: Option<(Incarnation, EntryVersion, u32)>,
@@ -42,17 +42,17 @@ pub(super) struct Own {
 }
 
 /// The order of a received entry with this node's key, relative to the node's current entry.
-pub(super) enum Heard {
+pub(super) enum OwnEntryOrder {
     /// The entry is the current one.
-    Present,
+    Current,
     /// The entry is older, so its sender should receive the current one.
-    Earlier,
+    Older,
     /// The entry is newer, so this node will bump its version. `duplicate` is set if the entry's
     /// author is still running.
-    Above { duplicate: bool },
+    Newer { duplicate: bool },
 }
 
-impl Own {
+impl LocalEntryState {
     pub(super) fn new(identity: Identity, config: &Config) -> Self {
         let Identity {
             network,
@@ -95,9 +95,9 @@ impl Own {
             content,
             entry,
             floor: EntryVersion::default(),
-            raise_at: Instant::FAR_FUTURE,
-            raise_allowed_at: Instant::ZERO,
-            raise_backoff: RAISE_BACKOFF_MIN,
+            bump_at: Instant::FAR_FUTURE,
+            bump_allowed_at: Instant::ZERO,
+            bump_backoff: BUMP_BACKOFF_MIN,
             other: None,
             report_allowed_at: Instant::ZERO,
         }
@@ -116,23 +116,23 @@ impl Own {
     }
 
     /// Returns the time of the next version bump.
-    pub(super) const fn raise_at(&self) -> Instant {
-        self.raise_at
+    pub(super) const fn bump_at(&self) -> Instant {
+        self.bump_at
     }
 
     /// Renews the entry with unchanged content and a version above all received versions.
     pub(super) fn renew(&mut self, wall: WallTime) -> &VerifiedEntry {
-        let renewed = self.make(wall, Status::Alive, self.content.clone());
+        let renewed = self.sign_next(wall, Status::Alive, self.content.clone());
         self.entry = renewed.expect("the content was within bounds before");
-        self.raise_at = Instant::FAR_FUTURE;
+        self.bump_at = Instant::FAR_FUTURE;
         &self.entry
     }
 
     /// Replaces the entry with a tombstone.
     pub(super) fn depart(&mut self, wall: WallTime) -> &VerifiedEntry {
-        let departed = self.make(wall, Status::Departed, Content::default());
+        let departed = self.sign_next(wall, Status::Departed, Content::default());
         self.entry = departed.expect("an empty content is within bounds");
-        self.raise_at = Instant::FAR_FUTURE;
+        self.bump_at = Instant::FAR_FUTURE;
         &self.entry
     }
 
@@ -147,13 +147,13 @@ impl Own {
         if content == self.content {
             return Ok(false);
         }
-        self.entry = self.make(wall, Status::Alive, content.clone())?;
+        self.entry = self.sign_next(wall, Status::Alive, content.clone())?;
         self.content = content;
-        self.raise_at = Instant::FAR_FUTURE;
+        self.bump_at = Instant::FAR_FUTURE;
         Ok(true)
     }
 
-    fn make(
+    fn sign_next(
         &self,
         wall: WallTime,
         status: Status,
@@ -180,38 +180,38 @@ impl Own {
     }
 
     /// Handles an entry with this node's key that was received from another node.
-    pub(super) fn hear(&mut self, now: Instant, heard: &VerifiedEntry) -> Heard {
-        match heard.precedence(&self.entry) {
-            std::cmp::Ordering::Equal => return Heard::Present,
-            std::cmp::Ordering::Less => return Heard::Earlier,
+    pub(super) fn observe(&mut self, now: Instant, received: &VerifiedEntry) -> OwnEntryOrder {
+        match received.precedence(&self.entry) {
+            std::cmp::Ordering::Equal => return OwnEntryOrder::Current,
+            std::cmp::Ordering::Less => return OwnEntryOrder::Older,
             std::cmp::Ordering::Greater => {}
         }
-        self.floor = self.floor.max(heard.version);
-        if self.raise_at == Instant::FAR_FUTURE {
-            if now.since(self.raise_allowed_at) > RAISE_BACKOFF_MAX {
-                self.raise_backoff = RAISE_BACKOFF_MIN;
+        self.floor = self.floor.max(received.version);
+        if self.bump_at == Instant::FAR_FUTURE {
+            if now.since(self.bump_allowed_at) > BUMP_BACKOFF_MAX {
+                self.bump_backoff = BUMP_BACKOFF_MIN;
             }
-            self.raise_at = now.max(self.raise_allowed_at);
-            self.raise_allowed_at = self.raise_at + self.raise_backoff;
-            self.raise_backoff = Backoff::exponential(RAISE_BACKOFF_MIN, RAISE_BACKOFF_MAX)
-                .after(self.raise_backoff);
+            self.bump_at = now.max(self.bump_allowed_at);
+            self.bump_allowed_at = self.bump_at + self.bump_backoff;
+            self.bump_backoff =
+                Backoff::exponential(BUMP_BACKOFF_MIN, BUMP_BACKOFF_MAX).after(self.bump_backoff);
         }
-        Heard::Above {
-            duplicate: self.is_duplicate(now, heard),
+        OwnEntryOrder::Newer {
+            duplicate: self.is_duplicate(now, received),
         }
     }
 
-    fn is_duplicate(&mut self, now: Instant, heard: &VerifiedEntry) -> bool {
-        if heard.is_departed() || heard.incarnation == self.incarnation {
+    fn is_duplicate(&mut self, now: Instant, received: &VerifiedEntry) -> bool {
+        if received.is_departed() || received.incarnation == self.incarnation {
             return false;
         }
         let times = match self.other {
-            Some((incarnation, version, times)) if incarnation == heard.incarnation => {
-                times + u32::from(heard.version > version)
+            Some((incarnation, version, times)) if incarnation == received.incarnation => {
+                times + u32::from(received.version > version)
             }
             _ => 1,
         };
-        self.other = Some((heard.incarnation, heard.version, times));
+        self.other = Some((received.incarnation, received.version, times));
         if times < DUPLICATE_AFTER || now < self.report_allowed_at {
             return false;
         }
@@ -248,11 +248,11 @@ fn apply(content: &mut Content, change: LocalChange) {
 
 /// Removes duplicate addresses while preserving their order of preference.
 fn distinct(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
-    let mut kept = Vec::with_capacity(addresses.len());
+    let mut unique = Vec::with_capacity(addresses.len());
     for address in addresses {
-        if !kept.contains(&address) {
-            kept.push(address);
+        if !unique.contains(&address) {
+            unique.push(address);
         }
     }
-    kept
+    unique
 }

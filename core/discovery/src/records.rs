@@ -33,14 +33,14 @@ const RENEWAL_GROWTH_MAX: usize = 32;
 /// The maximum number of unsigned entries.
 pub(super) const UNSIGNED_MAX: usize = 1_024;
 /// The maximum number of purged entries that are remembered. The oldest is evicted first.
-const GRAVES_MAX: usize = 8_192;
+const PURGED_MAX: usize = 8_192;
 /// The maximum by which an age can be underestimated. Ages exclude the time in transit, and links
 /// time out after this duration.
-const UNDER_WAY_MAX: Duration = Duration::from_secs(10);
+const TRANSIT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The outcome of merging an entry into the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Merged {
+pub(super) enum MergeOutcome {
     /// The peer was unknown.
     New,
     /// The entry has replaced the contained one.
@@ -48,7 +48,7 @@ pub(super) enum Merged {
     /// The catalog already contains the entry.
     Known,
     /// The catalog contains an entry with a higher precedence.
-    Outranked,
+    Outdated,
 }
 
 pub(super) struct Records {
@@ -65,12 +65,12 @@ pub(super) struct Records {
     next_purge: Instant,
     /// The entries that were purged or removed. Without these, a node that computes a slightly
     /// lower age could resurrect an entry.
-    graves: BTreeMap<PeerId, Grave>,
-    grave_queue: VecDeque<(Instant, PeerId)>,
+    purged: BTreeMap<PeerId, PurgedEntry>,
+    purged_queue: VecDeque<(Instant, PeerId)>,
 }
 
 /// The metadata that is retained for a purged entry.
-struct Grave {
+struct PurgedEntry {
     version: EntryVersion,
     incarnation: Incarnation,
     /// The time at which the entry would have reached the purge age.
@@ -79,15 +79,15 @@ struct Grave {
     until: Instant,
 }
 
-impl Grave {
+impl PurgedEntry {
     /// Returns whether `entry`, which expires at `expires`, is no newer than the purged entry.
     ///
     /// A node that restarts after it was purged, with a clock that was set back, announces a lower
     /// version, and no node has the higher version to send back to it. Entries of different
     /// incarnations are therefore ordered by age.
-    fn bars(&self, entry: &VerifiedEntry, expires: Instant) -> bool {
+    fn rejects(&self, entry: &VerifiedEntry, expires: Instant) -> bool {
         let is_later_run =
-            entry.incarnation != self.incarnation && expires > self.expires + UNDER_WAY_MAX;
+            entry.incarnation != self.incarnation && expires > self.expires + TRANSIT_TIME_MAX;
         entry.version <= self.version && !is_later_run
     }
 }
@@ -109,8 +109,8 @@ impl Records {
             wall_read_at: now,
             expiry: BTreeSet::new(),
             next_purge: Instant::FAR_FUTURE,
-            graves: BTreeMap::new(),
-            grave_queue: VecDeque::new(),
+            purged: BTreeMap::new(),
+            purged_queue: VecDeque::new(),
         }
     }
 
@@ -133,15 +133,15 @@ impl Records {
         now: Instant,
         entry: VerifiedEntry,
         age_ms: u32,
-    ) -> Result<Merged, EntryRefusal> {
+    ) -> Result<MergeOutcome, EntryRefusal> {
         let known = self.catalog.record(&entry.id);
         let precedence = known.map(|record| match entry.version.cmp(&record.version) {
             Ordering::Equal => entry.precedence(&record.entry),
             unequal => unequal,
         });
         match precedence {
-            Some(Ordering::Equal) => return Ok(Merged::Known),
-            Some(Ordering::Less) => return Ok(Merged::Outranked),
+            Some(Ordering::Equal) => return Ok(MergeOutcome::Known),
+            Some(Ordering::Less) => return Ok(MergeOutcome::Outdated),
             Some(Ordering::Greater) | None => {}
         }
         if entry.network != self.network {
@@ -152,8 +152,8 @@ impl Records {
             return Err(EntryRefusal::Stale);
         }
         let expires = now + (self.purge_after - age);
-        let grave = self.graves.get(&entry.id);
-        if grave.is_some_and(|grave| grave.bars(&entry, expires)) {
+        let purged_entry = self.purged.get(&entry.id);
+        if purged_entry.is_some_and(|purged_entry| purged_entry.rejects(&entry, expires)) {
             return Err(EntryRefusal::Stale);
         }
         let known_len = known.map_or(0, |record| record.entry.wire_len());
@@ -167,8 +167,8 @@ impl Records {
             return Err(EntryRefusal::Full);
         }
         Ok(match self.put(expires, entry) {
-            None => Merged::New,
-            Some(replaced) => Merged::Replaced(replaced.entry),
+            None => MergeOutcome::New,
+            Some(replaced) => MergeOutcome::Replaced(replaced.entry),
         })
     }
 
@@ -179,23 +179,23 @@ impl Records {
 
     fn put(&mut self, expires: Instant, entry: VerifiedEntry) -> Option<Record> {
         let id = entry.id;
-        let former = self.catalog.record(&id).map(|record| record.place);
-        let place = former.map_or(expires, |former| former.min(expires));
-        if former != Some(place) {
+        let previous = self.catalog.record(&id).map(|record| record.check_at);
+        let check_at = previous.map_or(expires, |previous| previous.min(expires));
+        if previous != Some(check_at) {
             // Replace the index item instead of adding one. Otherwise, a peer whose entries
             // alternate between low and high ages would fill the index.
-            if let Some(former) = former {
-                self.expiry.remove(&(former, id));
+            if let Some(previous) = previous {
+                self.expiry.remove(&(previous, id));
             }
-            self.expiry.insert((place, id));
-            self.next_purge = self.next_purge.min(place);
+            self.expiry.insert((check_at, id));
+            self.next_purge = self.next_purge.min(check_at);
         }
-        self.catalog.put(entry, expires, place)
+        self.catalog.put(entry, expires, check_at)
     }
 
-    fn move_to(&mut self, place: Instant, peer: PeerId) {
-        self.expiry.insert((place, peer));
-        self.catalog.set_place(&peer, place);
+    fn reschedule(&mut self, check_at: Instant, peer: PeerId) {
+        self.expiry.insert((check_at, peer));
+        self.catalog.set_check_at(&peer, check_at);
     }
 
     /// Returns the estimated age of the record's entry.
@@ -229,14 +229,14 @@ impl Records {
     }
 
     /// Returns whether an announced entry may be newer than the stored one.
-    pub(super) fn is_news(&self, id: &EntryId) -> bool {
+    pub(super) fn is_newer(&self, id: &EntryId) -> bool {
         match self.catalog.record(&id.peer) {
             Some(record) => record.version < id.version,
             // An entry with a lower version may belong to a later run.
             None => self
-                .graves
+                .purged
                 .get(&id.peer)
-                .is_none_or(|grave| id.version != grave.version),
+                .is_none_or(|purged_entry| id.version != purged_entry.version),
         }
     }
 
@@ -248,11 +248,11 @@ impl Records {
     /// Removes and returns one expired entry, or returns `None` if there is none.
     pub(super) fn purge(&mut self, now: Instant) -> Option<VerifiedEntry> {
         while self
-            .grave_queue
+            .purged_queue
             .front()
             .is_some_and(|(until, _)| *until <= now)
         {
-            self.forget_oldest_grave();
+            self.forget_oldest_purged();
         }
         while let Some((at, peer)) = self.expiry.first().copied().filter(|(at, _)| *at <= now) {
             self.expiry.remove(&(at, peer));
@@ -260,55 +260,55 @@ impl Records {
                 continue;
             };
             if record.expires > now {
-                self.move_to(record.expires, peer);
+                self.reschedule(record.expires, peer);
             } else if peer == self.local {
                 // The host was suspended, and this node's own entry is about to be renewed.
-                self.move_to(now + self.purge_after, peer);
+                self.reschedule(now + self.purge_after, peer);
             } else {
-                return self.bury(now, &peer);
+                return self.evict(now, &peer);
             }
         }
         let expiry = self.expiry.first().map(|(at, _)| *at);
-        let grave = self.grave_queue.front().map(|(until, _)| *until);
+        let purged_entry = self.purged_queue.front().map(|(until, _)| *until);
         self.next_purge = expiry
             .into_iter()
-            .chain(grave)
+            .chain(purged_entry)
             .min()
             .unwrap_or(Instant::FAR_FUTURE);
         None
     }
 
     /// Removes the entry of `peer`. Only a newer entry can add the peer again.
-    pub(super) fn bury(&mut self, now: Instant, peer: &PeerId) -> Option<VerifiedEntry> {
+    pub(super) fn evict(&mut self, now: Instant, peer: &PeerId) -> Option<VerifiedEntry> {
         let record = self.catalog.remove(peer)?;
-        self.expiry.remove(&(record.place, *peer));
-        if self.grave_queue.len() == GRAVES_MAX {
-            self.forget_oldest_grave();
+        self.expiry.remove(&(record.check_at, *peer));
+        if self.purged_queue.len() == PURGED_MAX {
+            self.forget_oldest_purged();
         }
         let until = now + self.purge_after;
-        let grave = Grave {
+        let purged_entry = PurgedEntry {
             version: record.version,
             incarnation: record.entry.incarnation,
             expires: record.expires,
             until,
         };
-        self.graves.insert(*peer, grave);
-        self.grave_queue.push_back((until, *peer));
+        self.purged.insert(*peer, purged_entry);
+        self.purged_queue.push_back((until, *peer));
         self.next_purge = self.next_purge.min(until);
         Some(record.entry)
     }
 
-    fn forget_oldest_grave(&mut self) {
-        let Some((until, peer)) = self.grave_queue.pop_front() else {
+    fn forget_oldest_purged(&mut self) {
+        let Some((until, peer)) = self.purged_queue.pop_front() else {
             return;
         };
         // If the peer was purged again later, it has a later position in the queue.
         if self
-            .graves
+            .purged
             .get(&peer)
-            .is_some_and(|grave| grave.until == until)
+            .is_some_and(|purged_entry| purged_entry.until == until)
         {
-            self.graves.remove(&peer);
+            self.purged.remove(&peer);
         }
     }
 
@@ -322,9 +322,9 @@ impl Records {
 
     /// Records the smoothed RTT, and returns whether the peer's visibility has changed.
     pub(super) fn set_rtt(&mut self, peer: PeerId, rtt: Duration) -> bool {
-        let was_far = self.catalog.is_far(&peer);
+        let was_hidden = self.catalog.exceeds_max_rtt(&peer);
         self.catalog.set_rtt(peer, rtt);
-        was_far != self.catalog.is_far(&peer)
+        was_hidden != self.catalog.exceeds_max_rtt(&peer)
     }
 
     pub(super) fn check_invariants(&self) {
@@ -334,15 +334,15 @@ impl Records {
             "the catalog exceeds its bound"
         );
         assert!(
-            self.graves.len() <= self.grave_queue.len(),
+            self.purged.len() <= self.purged_queue.len(),
             "a purged entry is missing from the queue"
         );
-        let first_place = self
+        let first_check = self
             .expiry
             .first()
             .map_or(Instant::FAR_FUTURE, |(at, _)| *at);
         assert!(
-            self.next_purge <= first_place,
+            self.next_purge <= first_check,
             "the next purge is scheduled too late"
         );
         assert_eq!(
@@ -353,11 +353,11 @@ impl Records {
         for record in self.catalog.records(&super::Range::ALL) {
             let id = record.entry.id;
             assert!(
-                self.expiry.contains(&(record.place, id)),
+                self.expiry.contains(&(record.check_at, id)),
                 "a record is missing from the expiry index"
             );
             assert!(
-                record.place <= record.expires || id == self.local,
+                record.check_at <= record.expires || id == self.local,
                 "a record would never expire"
             );
         }

@@ -17,7 +17,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Prober {
     interval: Duration,
-    peers: BTreeMap<PeerId, State>,
+    peers: BTreeMap<PeerId, PeerRtt>,
     /// The peers that wait for a probe, ordered by due time.
     due: BTreeSet<(Instant, PeerId)>,
     /// The deadlines of outstanding probes, oldest first. Completed probes are skipped.
@@ -27,7 +27,7 @@ pub(super) struct Prober {
     deadline: Instant,
 }
 
-struct State {
+struct PeerRtt {
     estimate: Option<Estimate>,
     phase: Phase,
 }
@@ -59,7 +59,7 @@ impl Prober {
         let at = now + Duration::from_nanos(rng.random_range(0..=nanos(self.interval)));
         self.peers.insert(
             peer,
-            State {
+            PeerRtt {
                 estimate: None,
                 phase: Phase::Due(at),
             },

@@ -17,7 +17,7 @@ use super::context::Context;
 use super::entry::VerifiedEntry;
 use super::io::{Output, RequestId, SessionId, SyncFailure};
 use super::messages::{
-    Aged, EntryId, LIST_MAX, ListItem, MESSAGE_BYTES_AIM, Question, SyncMessage,
+    Aged, EntryId, LIST_MAX, ListItem, MESSAGE_BYTES_TARGET, RangeQuery, SyncMessage,
 };
 use super::overlay::broadcast::record_len;
 use super::range::{Fingerprint, PARTS, Range};
@@ -33,7 +33,7 @@ const BACKGROUND_MAX: usize = 4;
 pub(super) const INCOMING_MAX: usize = 64;
 /// The maximum number of incoming sessions per peer. This equals the peer's own limit, and leaves
 /// room for other peers.
-const INCOMING_OF_PEER_MAX: usize = OUTGOING_MAX;
+const INCOMING_PER_PEER_MAX: usize = OUTGOING_MAX;
 /// A session fails if the peer sends nothing for this long.
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of messages that the peer may send in one session.
@@ -54,12 +54,12 @@ struct Session {
     turn: Turn,
     /// Whether this node's last turn was empty, in which case the peer must close the session.
     finished: bool,
-    tally: Tally,
+    stats: SyncStats,
 }
 
 /// The statistics of a session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Tally {
+pub(super) struct SyncStats {
     /// The number of received entries that were new to this node.
     pub(super) received: u32,
     /// The number of entries that either node lacked although their broadcast should have
@@ -72,25 +72,25 @@ struct Turn {
     /// Whether the turn has contained nothing so far.
     is_empty: bool,
     /// The end of the last queried range. The next range must start after it.
-    asked_to: Option<PeerId>,
-    questions: Vec<Question>,
+    queried_to: Option<PeerId>,
+    queries: Vec<RangeQuery>,
     wants: Vec<PeerId>,
     /// The peers whose entries must be sent.
-    gives: Vec<PeerId>,
+    to_send: Vec<PeerId>,
 }
 
 /// A protocol violation by the peer.
-struct Violation;
+struct ProtocolViolation;
 
 /// The outcome of a session that has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Ended {
+pub(super) struct SessionOutcome {
     pub(super) peer: PeerAddr,
     pub(super) request: Option<RequestId>,
     /// The cause of the failure, or `None` if the sync completed.
     pub(super) failure: Option<SyncFailure>,
     pub(super) is_outgoing: bool,
-    pub(super) tally: Tally,
+    pub(super) stats: SyncStats,
 }
 
 impl Sessions {
@@ -139,7 +139,7 @@ impl Sessions {
             .push_back(Output::SyncOpen { session: id, peer });
         let fingerprint = ctx.records.catalog().summary();
         let message = SyncMessage {
-            questions: vec![Question::Whole {
+            queries: vec![RangeQuery::Whole {
                 range: Range::ALL,
                 fingerprint,
             }],
@@ -160,7 +160,7 @@ impl Sessions {
         let of_peer = self.sessions.iter().filter(|(id, session)| {
             matches!(id, SessionId::Incoming(_)) && session.peer.id == peer
         });
-        if !is_new || incoming >= INCOMING_MAX || of_peer.count() >= INCOMING_OF_PEER_MAX {
+        if !is_new || incoming >= INCOMING_MAX || of_peer.count() >= INCOMING_PER_PEER_MAX {
             ctx.outputs.push_back(Output::SyncClose { session: id });
             return;
         }
@@ -179,9 +179,9 @@ impl Sessions {
         let Some(session) = self.sessions.get_mut(&id) else {
             return 0;
         };
-        session.tally.received += 1;
-        session.tally.missed += u32::from(is_missed);
-        session.tally.received
+        session.stats.received += 1;
+        session.stats.missed += u32::from(is_missed);
+        session.stats.received
     }
 
     /// Handles a message, and returns the outcome if the message ends the session. The caller must
@@ -194,14 +194,14 @@ impl Sessions {
         id: SessionId,
         message: SyncMessage,
         missed_age: Duration,
-    ) -> Option<Ended> {
+    ) -> Option<SessionOutcome> {
         let session = self.sessions.get_mut(&id)?;
         session.deadline = ctx.now + SESSION_TIMEOUT;
         session.messages += 1;
         let more = message.more;
         if session.finished
             || session.messages > MESSAGES_MAX
-            || session.turn.take(ctx, message).is_err()
+            || session.turn.receive(ctx, message).is_err()
         {
             return self.end(ctx, id, Some(SyncFailure::Violation));
         }
@@ -213,8 +213,8 @@ impl Sessions {
             return self.end(ctx, id, None);
         }
         session.finished =
-            turn.questions.is_empty() && turn.wants.is_empty() && turn.gives.is_empty();
-        for message in turn.into_messages(ctx, missed_age, &mut session.tally) {
+            turn.queries.is_empty() && turn.wants.is_empty() && turn.to_send.is_empty();
+        for message in turn.into_messages(ctx, missed_age, &mut session.stats) {
             ctx.outputs.push_back(Output::SyncSend {
                 session: id,
                 message,
@@ -224,7 +224,11 @@ impl Sessions {
     }
 
     /// Handles a session that the peer has closed, or whose link has failed with `cause`.
-    pub(super) fn closed(&mut self, id: SessionId, cause: Option<Arc<str>>) -> Option<Ended> {
+    pub(super) fn closed(
+        &mut self,
+        id: SessionId,
+        cause: Option<Arc<str>>,
+    ) -> Option<SessionOutcome> {
         let session = self.sessions.remove(&id)?;
         let failure = cause.map_or(SyncFailure::Ended, SyncFailure::Link);
         let failure = (!session.finished).then_some(failure);
@@ -232,7 +236,7 @@ impl Sessions {
     }
 
     /// Closes all sessions.
-    pub(super) fn close_all(&mut self, outputs: &mut VecDeque<Output>) -> Vec<Ended> {
+    pub(super) fn close_all(&mut self, outputs: &mut VecDeque<Output>) -> Vec<SessionOutcome> {
         self.deadline = Instant::FAR_FUTURE;
         let sessions = std::mem::take(&mut self.sessions).into_iter();
         sessions
@@ -248,7 +252,7 @@ impl Sessions {
         ctx: &mut Context<'_>,
         id: SessionId,
         failure: Option<SyncFailure>,
-    ) -> Option<Ended> {
+    ) -> Option<SessionOutcome> {
         ctx.outputs.push_back(Output::SyncClose { session: id });
         self.sessions
             .remove(&id)
@@ -256,7 +260,7 @@ impl Sessions {
     }
 
     /// Closes one session that has timed out, or returns `None` if there is none.
-    pub(super) fn handle_timeout(&mut self, ctx: &mut Context<'_>) -> Option<Ended> {
+    pub(super) fn handle_timeout(&mut self, ctx: &mut Context<'_>) -> Option<SessionOutcome> {
         if ctx.now < self.deadline {
             return None;
         }
@@ -298,17 +302,17 @@ impl Session {
             messages: 0,
             turn: Turn::default(),
             finished: false,
-            tally: Tally::default(),
+            stats: SyncStats::default(),
         }
     }
 
-    fn ended(self, id: SessionId, failure: Option<SyncFailure>) -> Ended {
-        Ended {
+    fn ended(self, id: SessionId, failure: Option<SyncFailure>) -> SessionOutcome {
+        SessionOutcome {
             peer: self.peer,
             request: self.request,
             failure,
             is_outgoing: matches!(id, SessionId::Outgoing(_)),
-            tally: self.tally,
+            stats: self.stats,
         }
     }
 }
@@ -317,47 +321,51 @@ impl Default for Turn {
     fn default() -> Self {
         Self {
             is_empty: true,
-            asked_to: None,
-            questions: Vec::new(),
+            queried_to: None,
+            queries: Vec::new(),
             wants: Vec::new(),
-            gives: Vec::new(),
+            to_send: Vec::new(),
         }
     }
 }
 
 impl Turn {
     /// Computes the response to one message of the turn.
-    fn take(&mut self, ctx: &Context<'_>, message: SyncMessage) -> Result<(), Violation> {
+    fn receive(
+        &mut self,
+        ctx: &Context<'_>,
+        message: SyncMessage,
+    ) -> Result<(), ProtocolViolation> {
         let SyncMessage {
-            questions,
+            queries,
             wants,
             records,
             more: _,
         } = message;
-        self.is_empty &= questions.is_empty() && wants.is_empty() && records.is_empty();
-        for question in questions {
-            let range = *question.range();
-            if self.asked_to.is_some_and(|end| range.first() <= end) {
-                return Err(Violation);
+        self.is_empty &= queries.is_empty() && wants.is_empty() && records.is_empty();
+        for query in queries {
+            let range = *query.range();
+            if self.queried_to.is_some_and(|end| range.first() <= end) {
+                return Err(ProtocolViolation);
             }
-            self.asked_to = Some(range.last());
-            match question {
-                Question::Whole { range, fingerprint } => self.compare(ctx, range, fingerprint),
-                Question::Split { range, parts } => self.compare_parts(ctx, range, &parts)?,
-                Question::List { range, items } => self.compare_list(ctx, range, &items)?,
+            self.queried_to = Some(range.last());
+            match query {
+                RangeQuery::Whole { range, fingerprint } => self.compare(ctx, range, fingerprint),
+                RangeQuery::Split { range, parts } => self.compare_parts(ctx, range, &parts)?,
+                RangeQuery::List { range, items } => self.compare_list(ctx, range, &items)?,
             }
         }
         // Each query and each request covers at least one distinct entry that the peer claims to
         // have, and a catalog has a bounded number of entries. The limit is needed because a turn
         // can span thousands of messages, and the response is buffered until the turn ends.
-        if self.questions.len().max(self.wants.len()) > PEERS_MAX + 1 {
-            return Err(Violation);
+        if self.queries.len().max(self.wants.len()) > PEERS_MAX + 1 {
+            return Err(ProtocolViolation);
         }
         // A correct peer never requests more entries than the catalog contains.
-        if self.gives.len() + wants.len() > ctx.records.catalog().len() + LIST_MAX {
-            return Err(Violation);
+        if self.to_send.len() + wants.len() > ctx.records.catalog().len() + LIST_MAX {
+            return Err(ProtocolViolation);
         }
-        self.gives.extend(wants);
+        self.to_send.extend(wants);
         Ok(())
     }
 
@@ -369,14 +377,14 @@ impl Turn {
             return;
         }
         if theirs.count == 0 {
-            self.gives
+            self.to_send
                 .extend(catalog.records(&range).map(|record| record.entry.id));
         } else if mine.count <= LISTED_MAX || range.part(0).is_none() {
             let items = catalog.records(&range).map(item).collect();
-            self.questions.push(Question::List { range, items });
+            self.queries.push(RangeQuery::List { range, items });
         } else {
             let parts = catalog.fingerprint_parts(&range);
-            self.questions.push(Question::Split { range, parts });
+            self.queries.push(RangeQuery::Split { range, parts });
         }
     }
 
@@ -385,12 +393,12 @@ impl Turn {
         ctx: &Context<'_>,
         range: Range,
         theirs: &[Fingerprint],
-    ) -> Result<(), Violation> {
+    ) -> Result<(), ProtocolViolation> {
         if theirs.len() != PARTS {
-            return Err(Violation);
+            return Err(ProtocolViolation);
         }
         for (nibble, theirs) in theirs.iter().enumerate() {
-            let part = range.part(nibble as u8).ok_or(Violation)?;
+            let part = range.part(nibble as u8).ok_or(ProtocolViolation)?;
             self.compare(ctx, part, *theirs);
         }
         Ok(())
@@ -402,14 +410,14 @@ impl Turn {
         ctx: &Context<'_>,
         range: Range,
         theirs: &[ListItem],
-    ) -> Result<(), Violation> {
+    ) -> Result<(), ProtocolViolation> {
         let in_range =
             |item: &ListItem| range.first() <= item.id.peer && item.id.peer <= range.last();
         let ascends = theirs
             .windows(2)
             .all(|pair| pair[0].id.peer < pair[1].id.peer);
         if !ascends || !theirs.iter().all(in_range) {
-            return Err(Violation);
+            return Err(ProtocolViolation);
         }
         let mut theirs = theirs.iter().peekable();
         for record in ctx.records.catalog().records(&range) {
@@ -420,7 +428,7 @@ impl Turn {
             match theirs.next_if(|item| item.id.peer == mine.id.peer) {
                 Some(item) if item.rank() > mine.rank() => self.wants.push(item.id.peer),
                 Some(item) if item.rank() == mine.rank() => {}
-                Some(_) | None => self.gives.push(mine.id.peer),
+                Some(_) | None => self.to_send.push(mine.id.peer),
             }
         }
         self.wants.extend(theirs.map(|item| item.id.peer));
@@ -432,28 +440,28 @@ impl Turn {
         self,
         ctx: &Context<'_>,
         missed_age: Duration,
-        tally: &mut Tally,
+        stats: &mut SyncStats,
     ) -> Vec<SyncMessage> {
-        let mut messages = Chunks::default();
-        for question in self.questions {
+        let mut messages = MessageBatcher::default();
+        for query in self.queries {
             messages
-                .room(question.len_max(), |m| m.questions.len())
-                .questions
-                .push(question);
+                .reserve(query.len_max(), |m| m.queries.len())
+                .queries
+                .push(query);
         }
         for want in self.wants {
             messages
-                .room(size_of::<PeerId>(), |m| m.wants.len())
+                .reserve(size_of::<PeerId>(), |m| m.wants.len())
                 .wants
                 .push(want);
         }
-        for peer in self.gives {
+        for peer in self.to_send {
             let Some(record) = ctx.records.aged_of(ctx.now, &peer) else {
                 continue;
             };
-            tally.missed += u32::from(is_missed(&record, missed_age));
+            stats.missed += u32::from(is_missed(&record, missed_age));
             messages
-                .room(record_len(&record), |m| m.records.len())
+                .reserve(record_len(&record), |m| m.records.len())
                 .records
                 .push(record);
         }
@@ -481,17 +489,17 @@ fn item(record: &Record) -> ListItem {
 
 /// Packs items into a sequence of messages.
 #[derive(Default)]
-struct Chunks {
+struct MessageBatcher {
     full: Vec<SyncMessage>,
     open: SyncMessage,
     bytes: usize,
 }
 
-impl Chunks {
+impl MessageBatcher {
     /// Returns a message with room for `bytes` more bytes and for one more item in the list that
     /// `count` measures.
-    fn room(&mut self, bytes: usize, count: impl Fn(&SyncMessage) -> usize) -> &mut SyncMessage {
-        let is_full = self.bytes + bytes > MESSAGE_BYTES_AIM || count(&self.open) >= LIST_MAX;
+    fn reserve(&mut self, bytes: usize, count: impl Fn(&SyncMessage) -> usize) -> &mut SyncMessage {
+        let is_full = self.bytes + bytes > MESSAGE_BYTES_TARGET || count(&self.open) >= LIST_MAX;
         if is_full && self.bytes > 0 {
             let mut full = std::mem::take(&mut self.open);
             full.more = true;

@@ -175,7 +175,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Datum for T {
 ///
 /// # Errors
 /// Returns [`DecodeError`] if the bytes cannot be decoded as a `D`.
-pub fn decode_by<D: Datum>(bytes: Bytes, writer: Option<&Schema>) -> Result<D, DecodeError> {
+pub fn decode_with_schema<D: Datum>(
+    bytes: Bytes,
+    writer: Option<&Schema>,
+) -> Result<D, DecodeError> {
     match writer {
         None => D::decode(bytes),
         Some(writer) => D::decode_as(bytes, writer),

@@ -12,7 +12,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 use smalti_consensus::{Generation, Index, Role, Term};
 
-use crate::collections::export::{CollectionKind, Export};
+use crate::collections::export::{CollectionKind, ExportedCollection};
 use crate::connections::link::{Access, Link, Protocol};
 use crate::connections::{Connections, LinkError, Listener, Permit};
 use crate::discovery::Discovery;
@@ -39,14 +39,14 @@ impl Protocol for Inspections {
     const ALPN: Alpn = Alpn::new("/smalti/inspections/2");
     const ACCESS: Access = Access::Network;
     const MESSAGE_LEN_MAX: usize = 64 << 10;
-    type Message = Message;
+    type Message = InspectionMessage;
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Message {
+pub(crate) enum InspectionMessage {
     /// The request, which the node that opens the link sends once. The response is a sequence of
     /// the other variants, and ends with the stream.
-    Ask,
+    Request,
     /// The name of a tag of the node.
     Tag(
         Tag,
@@ -57,7 +57,7 @@ pub(crate) enum Message {
     /// Sent once per stream and direction.
     Stream(Box<StreamReport>),
     /// Sent once per consumer that cannot decode a stream.
-    Unread(Box<IncompatibleConsumer>),
+    IncompatibleConsumer(Box<IncompatibleConsumer>),
     /// Sent once per function that the node has served, and once per function that it has called.
     Function(Box<FunctionReport>),
     /// Sent once per stream for which the node retains a history.
@@ -207,7 +207,7 @@ impl GroupReport {
         let status = metrics.status;
         Self {
             group: metrics.group,
-            name: cut(&metrics.name),
+            name: truncate_name(&metrics.name),
             generation: status.generation,
             role: status.role,
             term: status.term,
@@ -218,7 +218,7 @@ impl GroupReport {
             is_online: status.is_online,
             missing: status.quorum_lost,
             conflict: status.conflict,
-            collection: Export::find(groups, metrics.group).map(|it| it.kind),
+            collection: ExportedCollection::find(groups, metrics.group).map(|it| it.kind),
             // The cause can contain a panic message, which could exceed the message size.
             unavailable: metrics.unavailable.map(|reason| match reason {
                 Unavailable::Stopped(cause) => Unavailable::Stopped(text::escape(&cause).into()),
@@ -232,7 +232,7 @@ impl From<StreamMetrics> for StreamReport {
     fn from(metrics: StreamMetrics) -> Self {
         Self {
             stream: metrics.stream,
-            name: cut(&metrics.name),
+            name: truncate_name(&metrics.name),
             is_produced: metrics.direction == Direction::Produced,
             messages: metrics.messages,
             bytes: metrics.bytes,
@@ -245,7 +245,7 @@ impl From<FunctionMetrics> for FunctionReport {
     fn from(metrics: FunctionMetrics) -> Self {
         Self {
             function: metrics.function,
-            name: cut(&metrics.name),
+            name: truncate_name(&metrics.name),
             is_served: metrics.served == FunctionRole::Handler,
             calls: metrics.calls.count(),
             time: metrics.calls.sum,
@@ -255,25 +255,25 @@ impl From<FunctionMetrics> for FunctionReport {
 }
 
 /// Escapes a name and truncates it to [`NAME_LEN_MAX`].
-fn cut(name: &str) -> Box<str> {
+fn truncate_name(name: &str) -> Box<str> {
     text::escape_within(name, NAME_LEN_MAX).into()
 }
 
 /// The components of a node that provide its inspection reports.
 #[derive(Clone)]
-pub(crate) struct Inspected {
+pub(crate) struct InspectionSources {
     pub(crate) discovery: Discovery,
     pub(crate) groups: Groups,
     pub(crate) streams: Streams,
     pub(crate) functions: Functions,
 }
 
-impl Inspected {
+impl InspectionSources {
     /// Returns the reports that answer an inspection.
-    fn answer(&self) -> impl Iterator<Item = Message> + use<> {
+    fn answer(&self) -> impl Iterator<Item = InspectionMessage> + use<> {
         let me = self.discovery.me();
-        let named = |tag: &Tag| Some(Message::Tag(*tag, cut(tag.name()?)));
-        let tags: Vec<Message> = me.tags().iter().filter_map(named).collect();
+        let named = |tag: &Tag| Some(InspectionMessage::Tag(*tag, truncate_name(tag.name()?)));
+        let tags: Vec<InspectionMessage> = me.tags().iter().filter_map(named).collect();
         let groups = self.groups.metrics();
         let catalog = self.discovery.catalog();
         let voters = groups.iter().flat_map(|group| {
@@ -283,49 +283,62 @@ impl Inspected {
         let departed = voters.filter(|voter| catalog.get(voter).is_none());
         let departed: BTreeSet<PeerId> = departed.copied().collect();
         let departed = departed.into_iter();
-        let departed = departed.map(|voter| Message::Voter(voter, voter.short().into()));
+        let departed = departed.map(|voter| InspectionMessage::Voter(voter, voter.short().into()));
         let (groups, registry) = (groups.into_iter(), self.groups.clone());
-        let groups =
-            groups.map(move |it| Message::Group(Box::new(GroupReport::new(it, &registry))));
+        let groups = groups
+            .map(move |it| InspectionMessage::Group(Box::new(GroupReport::new(it, &registry))));
         let streams = self.streams.metrics();
-        let kept = |it: &StreamMetrics| {
-            let kept = it.retained?;
-            Some(Message::History(HistoryReport {
+        let retained = |it: &StreamMetrics| {
+            let retained = it.retained?;
+            Some(InspectionMessage::History(HistoryReport {
                 stream: it.stream,
-                messages: kept.messages,
-                bytes: kept.bytes,
+                messages: retained.messages,
+                bytes: retained.bytes,
             }))
         };
-        let histories: Vec<Message> = streams.iter().filter_map(kept).collect();
+        let histories: Vec<InspectionMessage> = streams.iter().filter_map(retained).collect();
         let streams = streams.into_iter();
-        let streams = streams.map(|stream| Message::Stream(Box::new(stream.into())));
-        let unread = self.streams.unread().into_iter();
-        let unread = unread.map(|(stream, consumer, difference)| {
-            Message::Unread(Box::new(IncompatibleConsumer {
+        let streams = streams.map(|stream| InspectionMessage::Stream(Box::new(stream.into())));
+        let incompatible = self.streams.incompatible_consumers().into_iter();
+        let incompatible = incompatible.map(|(stream, consumer, difference)| {
+            InspectionMessage::IncompatibleConsumer(Box::new(IncompatibleConsumer {
                 stream,
                 consumer,
                 difference,
             }))
         });
         let functions = self.functions.metrics().into_iter();
-        let functions = functions.map(|it| Message::Function(Box::new(it.into())));
-        let all = tags.into_iter().chain(groups).chain(streams).chain(unread);
+        let functions = functions.map(|it| InspectionMessage::Function(Box::new(it.into())));
+        let all = tags
+            .into_iter()
+            .chain(groups)
+            .chain(streams)
+            .chain(incompatible);
         let all = all.chain(functions).chain(histories).chain(departed);
         all.take(REPORTS_MAX)
     }
 }
 
 /// Serves inspections until the node shuts down.
-pub(crate) async fn serve(tasks: Tasks, inspected: Inspected, listener: Listener<Inspections>) {
+pub(crate) async fn serve(
+    tasks: Tasks,
+    inspected: InspectionSources,
+    listener: Listener<Inspections>,
+) {
     let answer = |link, request, permit| answer(link, request, permit, inspected);
     listener.serve(tasks, "answer inspection", answer).await;
 }
 
-async fn answer(link: Link<Inspections>, request: Message, permit: Permit, inspected: Inspected) {
-    let Message::Ask = request else {
+async fn answer(
+    link: Link<Inspections>,
+    request: InspectionMessage,
+    permit: Permit,
+    inspected: InspectionSources,
+) {
+    let InspectionMessage::Request = request else {
         return;
     };
-    let reports: Vec<Message> = inspected.answer().collect();
+    let reports: Vec<InspectionMessage> = inspected.answer().collect();
     permit.charge(reports.len() * REPORT_BYTES);
     let (mut sender, _receiver) = link.split();
     for report in reports {
@@ -340,20 +353,27 @@ async fn answer(link: Link<Inspections>, request: Message, permit: Permit, inspe
 }
 
 /// Inspects `peer` and collects its reports.
-pub(crate) async fn ask(connections: &Connections, peer: PeerId) -> Result<Inspection, LinkError> {
+pub(crate) async fn inspect(
+    connections: &Connections,
+    peer: PeerId,
+) -> Result<Inspection, LinkError> {
     let mut link = connections.open::<Inspections>(peer).await?;
-    link.send(&Message::Ask).await?;
+    link.send(&InspectionMessage::Request).await?;
     let mut inspection = Inspection::default();
     for _ in 0..REPORTS_MAX {
         match link.recv().await? {
-            Some(Message::Tag(tag, name)) => drop(inspection.tags.insert(tag, name)),
-            Some(Message::Group(report)) => inspection.groups.push(*report),
-            Some(Message::Stream(report)) => inspection.streams.push(*report),
-            Some(Message::Unread(report)) => inspection.incompatible_consumers.push(*report),
-            Some(Message::Function(report)) => inspection.functions.push(*report),
-            Some(Message::History(report)) => inspection.histories.push(report),
-            Some(Message::Voter(id, name)) => drop(inspection.departed_voters.insert(id, name)),
-            Some(Message::Ask) | None => break,
+            Some(InspectionMessage::Tag(tag, name)) => drop(inspection.tags.insert(tag, name)),
+            Some(InspectionMessage::Group(report)) => inspection.groups.push(*report),
+            Some(InspectionMessage::Stream(report)) => inspection.streams.push(*report),
+            Some(InspectionMessage::IncompatibleConsumer(report)) => {
+                inspection.incompatible_consumers.push(*report);
+            }
+            Some(InspectionMessage::Function(report)) => inspection.functions.push(*report),
+            Some(InspectionMessage::History(report)) => inspection.histories.push(report),
+            Some(InspectionMessage::Voter(id, name)) => {
+                drop(inspection.departed_voters.insert(id, name));
+            }
+            Some(InspectionMessage::Request) | None => break,
         }
     }
     Ok(inspection)

@@ -116,7 +116,7 @@ impl Metrics {
     }
 
     /// Records the address that the metrics server is bound to.
-    pub(crate) fn are_served_at(&self, address: SocketAddr) {
+    pub(crate) fn set_served_at(&self, address: SocketAddr) {
         self.served_at.get_or_init(|| address);
     }
 

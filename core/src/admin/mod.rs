@@ -12,14 +12,14 @@ use std::sync::Arc;
 
 use smalti_base::id::PeerId;
 
-use self::inspection::{Inspected, Inspections};
+use self::inspection::{InspectionSources, Inspections};
 use self::operations::{Operations, Operators};
 use self::reads::Reads;
 use crate::connections::Listener;
 use crate::task::Tasks;
 
 /// The incoming links of the admin protocols.
-pub(crate) struct Listeners {
+pub(crate) struct AdminListeners {
     pub(crate) inspections: Listener<Inspections>,
     pub(crate) operations: Listener<Operations>,
     pub(crate) reads: Listener<Reads>,
@@ -28,9 +28,9 @@ pub(crate) struct Listeners {
 /// Starts serving inspections, remote reads and admin commands.
 pub(crate) fn start(
     tasks: &Tasks,
-    inspected: Inspected,
+    inspected: InspectionSources,
     operators: Option<BTreeSet<PeerId>>,
-    listeners: Listeners,
+    listeners: AdminListeners,
 ) {
     let groups = inspected.groups.clone();
     let serving = inspection::serve(tasks.clone(), inspected, listeners.inspections);

@@ -43,10 +43,10 @@ type Labels<'a, const N: usize> = [(&'static str, &'a str); N];
 fn of(mut reading: MetricsSnapshot) -> String {
     let streams = reading.streams.iter_mut();
     let streams = streams.map(|it| (it.direction, it.stream.short(), &mut it.name));
-    tell_apart(streams.collect());
+    disambiguate(streams.collect());
     let groups = reading.groups.iter_mut();
     let groups = groups.map(|it| (Direction::Produced, it.group.short(), &mut it.name));
-    tell_apart(groups.collect());
+    disambiguate(groups.collect());
     let functions = reading.functions.iter_mut().map(|it| {
         let direction = match it.served {
             FunctionRole::Handler => Direction::Produced,
@@ -54,20 +54,20 @@ fn of(mut reading: MetricsSnapshot) -> String {
         };
         (direction, it.function.short(), &mut it.name)
     });
-    tell_apart(functions.collect());
+    disambiguate(functions.collect());
     let mut registry = Registry::with_prefix("smalti");
-    registry.register_collector(Box::new(Collected(reading)));
+    registry.register_collector(Box::new(SnapshotCollector(reading)));
     let mut text = String::new();
     encode(&mut text, &registry).expect("writing to a String cannot fail");
     text
 }
 
 /// Appends the id to each duplicate name, because Prometheus treats equal labels as one series.
-fn tell_apart(mut named: Vec<(Direction, String, &mut Arc<str>)>) {
+fn disambiguate(mut named: Vec<(Direction, String, &mut Arc<str>)>) {
     named.sort_by(|one, other| (one.0, &*one.2).cmp(&(other.0, &*other.2)));
-    for alike in named.chunk_by_mut(|one, other| (one.0, &*one.2) == (other.0, &*other.2)) {
-        if alike.len() > 1 {
-            for (_, id, name) in alike {
+    for duplicates in named.chunk_by_mut(|one, other| (one.0, &*one.2) == (other.0, &*other.2)) {
+        if duplicates.len() > 1 {
+            for (_, id, name) in duplicates {
                 **name = format!("{name} {id}").into();
             }
         }
@@ -75,9 +75,9 @@ fn tell_apart(mut named: Vec<(Direction, String, &mut Arc<str>)>) {
 }
 
 #[derive(Debug)]
-struct Collected(MetricsSnapshot);
+struct SnapshotCollector(MetricsSnapshot);
 
-impl Collector for Collected {
+impl Collector for SnapshotCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let MetricsSnapshot {
             network,
@@ -94,7 +94,7 @@ impl Collector for Collected {
             functions,
             ..
         } = &self.0;
-        let mut metrics = Writer(&mut encoder);
+        let mut metrics = MetricsWriter(&mut encoder);
         // Expose the id, not the name: without a secret, the name suffices to join the network.
         let (network, peer) = (network.short(), peer.to_string());
         let version = env!("CARGO_PKG_VERSION");
@@ -105,23 +105,23 @@ impl Collector for Collected {
             ("version", version),
         ];
         metrics.info("node", "The identity and version of the node.", labels)?;
-        let alone = [(no_labels(), *peers as u64)];
+        let series = [(no_labels(), *peers as u64)];
         metrics.gauge(
             "peers",
             "Number of other nodes in this node's catalog.",
-            alone,
+            series,
         )?;
         let outages = unreachable_bootstrap_peers.iter();
         let outages = outages.map(|(peer, outage)| ([("peer", &**peer)], outage.as_secs()));
         let help = "How long a bootstrap peer has been unreachable. Absent if it is reachable.";
         metrics.gauge("bootstrap_unreachable_seconds", help, outages)?;
-        let alone = [(no_labels(), clock_behind.as_secs())];
+        let series = [(no_labels(), clock_behind.as_secs())];
         let help =
             "Whole seconds by which this node's clock is behind most peers, or 0 if less than 10.";
-        metrics.gauge("clock_behind_seconds", help, alone)?;
-        let alone = [(no_labels(), *violations)];
+        metrics.gauge("clock_behind_seconds", help, series)?;
+        let series = [(no_labels(), *violations)];
         let help = "Protocol violations by peers, each of which closed a connection.";
-        metrics.counter("protocol_violations", help, None, alone)?;
+        metrics.counter("protocol_violations", help, None, series)?;
         let refusals = refusals.iter();
         let refusals = refusals.map(|(reason, count)| ([("reason", reason.as_str())], *count));
         let help = "Connections and requests that the node has refused.";
@@ -136,7 +136,7 @@ impl Collector for Collected {
     }
 }
 
-fn encode_streams(metrics: &mut Writer<'_, '_>, streams: &[StreamMetrics]) -> fmt::Result {
+fn encode_streams(metrics: &mut MetricsWriter<'_, '_>, streams: &[StreamMetrics]) -> fmt::Result {
     let direction = |it: &StreamMetrics| match it.direction {
         Direction::Produced => "produced",
         Direction::Consumed => "consumed",
@@ -171,7 +171,10 @@ fn encode_streams(metrics: &mut Writer<'_, '_>, streams: &[StreamMetrics]) -> fm
     metrics.histogram("stream_delay", help, delays)
 }
 
-fn encode_functions(metrics: &mut Writer<'_, '_>, functions: &[FunctionMetrics]) -> fmt::Result {
+fn encode_functions(
+    metrics: &mut MetricsWriter<'_, '_>,
+    functions: &[FunctionMetrics],
+) -> fmt::Result {
     let side = |it: &FunctionMetrics| match it.served {
         FunctionRole::Handler => "handler",
         FunctionRole::Caller => "caller",
@@ -189,10 +192,10 @@ fn encode_functions(metrics: &mut Writer<'_, '_>, functions: &[FunctionMetrics])
 }
 
 /// The name, the help text and the accessor of a per-group metric.
-type OfGroup<'a, T> = (&'static str, &'static str, fn(&'a GroupMetrics) -> T);
+type GroupMetric<'a, T> = (&'static str, &'static str, fn(&'a GroupMetrics) -> T);
 
-fn encode_groups(metrics: &mut Writer<'_, '_>, groups: &[GroupMetrics]) -> fmt::Result {
-    let gauges: [OfGroup<u64>; 10] = [
+fn encode_groups(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -> fmt::Result {
+    let gauges: [GroupMetric<u64>; 10] = [
         (
             "group_leads",
             "1 if this node is the leader of the group.",
@@ -252,7 +255,7 @@ fn encode_groups(metrics: &mut Writer<'_, '_>, groups: &[GroupMetrics]) -> fmt::
     });
     let help = "1 for the reason why the group cannot serve on this node. Absent if it can.";
     metrics.gauge("group_unavailable", help, reasons)?;
-    let histograms: [OfGroup<&HistogramSnapshot>; 3] = [
+    let histograms: [GroupMetric<&HistogramSnapshot>; 3] = [
         (
             "group_command",
             "Latency of this node's commands until they are applied locally.",
@@ -283,9 +286,9 @@ const fn no_labels() -> Labels<'static, 0> {
 }
 
 /// Writes one metric family at a time, with all of its series.
-struct Writer<'a, 'b>(&'a mut DescriptorEncoder<'b>);
+struct MetricsWriter<'a, 'b>(&'a mut DescriptorEncoder<'b>);
 
-impl Writer<'_, '_> {
+impl MetricsWriter<'_, '_> {
     fn each<'l, T, const N: usize>(
         &mut self,
         (name, help, unit): (&str, &str, Option<&Unit>),
@@ -365,7 +368,7 @@ mod tests {
         let mut names = ["prices", "orders", "prices"].map(Arc::<str>::from);
         let named = names.iter_mut().zip(["a", "b", "c"]);
         let named = named.map(|(name, id)| (Direction::Produced, id.to_owned(), name));
-        tell_apart(named.collect());
+        disambiguate(named.collect());
         assert_eq!(
             names.each_ref().map(|it| &**it),
             ["prices a", "orders", "prices c"]

@@ -41,15 +41,15 @@ impl Protocol for Operations {
     const ALPN: Alpn = Alpn::new("/smalti/operations/1");
     const ACCESS: Access = Access::Operators;
     const MESSAGE_LEN_MAX: usize = PART_LEN + (1 << 10);
-    type Message = Message;
+    type Message = AdminMessage;
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Message {
+pub(crate) enum AdminMessage {
     /// The first message of the operator.
     Request(Request),
     /// The node's answer, which does not wait for the result of the command.
-    Answer(Result<Accepted, OperationRefused>),
+    Answer(Result<AdminAccepted, OperationRefused>),
     /// The next bytes of a backup.
     Part(Bytes),
     /// Reports that all parts of a backup were sent or that it was restored, or reports the error.
@@ -91,7 +91,7 @@ impl Command {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Accepted {
+pub(crate) struct AdminAccepted {
     /// `None` if the node is a reader.
     proof: Option<Box<MemberProof>>,
     requires_tickets: bool,
@@ -117,7 +117,7 @@ pub enum OperationError {
     /// The peer has not proved that it is a writer of the group that the [`GroupCredentials`]
     /// describe. No backup data was sent or accepted.
     #[error("the node has not proved that it is a writer of the group with the given credentials")]
-    Unproved,
+    Unauthenticated,
     /// The node failed to take or restore the backup.
     #[error(transparent)]
     Backup(#[from] BackupError),
@@ -145,14 +145,14 @@ pub(crate) async fn serve(
 
 async fn answer(
     mut link: Link<Operations>,
-    question: Message,
+    first_message: AdminMessage,
     permit: Permit,
     groups: Groups,
     operators: Operators,
 ) {
     let operator = link.peer();
     let mut permit = Some(permit);
-    let answered = obey(&mut link, &groups, &operators, question, &mut permit).await;
+    let answered = run_request(&mut link, &groups, &operators, first_message, &mut permit).await;
     if let Err(error) = answered {
         tracing::debug!(operator = %operator.short(), %error, "failed to answer an admin command");
         return;
@@ -164,14 +164,14 @@ async fn answer(
 }
 
 /// Authorizes and runs the request in `first`, and sends the result.
-async fn obey(
+async fn run_request(
     link: &mut Link<Operations>,
     groups: &Groups,
     operators: &Operators,
-    first: Message,
+    first: AdminMessage,
     permit: &mut Option<Permit>,
 ) -> Result<(), LinkError> {
-    let Message::Request(request) = first else {
+    let AdminMessage::Request(request) = first else {
         return Ok(());
     };
     let (peer, group, command) = (link.peer(), request.group, request.command);
@@ -198,7 +198,7 @@ async fn obey(
         }
     }
     let is_accepted = answer.is_ok();
-    link.send(&Message::Answer(answer)).await?;
+    link.send(&AdminMessage::Answer(answer)).await?;
     match command {
         Command::Backup if is_accepted => {
             let taken = groups.backup(group).await;
@@ -208,7 +208,7 @@ async fn obey(
                     .map(Ok)?,
                 Err(error) => Err(error),
             };
-            link.send(&Message::End(end)).await
+            link.send(&AdminMessage::End(end)).await
         }
         Command::Restore if is_accepted => {
             let received = recv_parts(groups.tasks(), link, &mut |_| {}).await;
@@ -222,7 +222,7 @@ async fn obey(
                     %why,
                     "admin command refused"
                 );
-                return link.send(&Message::Answer(Err(why))).await;
+                return link.send(&AdminMessage::Answer(Err(why))).await;
             }
             let end = match received {
                 // If the link closes, abort: the operator cannot learn the result and may retry on
@@ -237,7 +237,7 @@ async fn obey(
             if let Err(error) = &end {
                 tracing::warn!(group = %name, %error, "failed to restore a backup");
             }
-            link.send(&Message::End(end)).await
+            link.send(&AdminMessage::End(end)).await
         }
         _ => Ok(()),
     }
@@ -250,7 +250,7 @@ async fn authorize(
     peer: PeerId,
     session: &AdminSession,
     request: &Request,
-) -> Result<Accepted, OperationRefused> {
+) -> Result<AdminAccepted, OperationRefused> {
     if (operators.as_ref()).is_some_and(|named| !named.contains(&peer)) {
         return Err(OperationRefused::NotAnOperator);
     }
@@ -273,43 +273,43 @@ async fn authorize(
     if request.command.requires_writer() && !access.may_write() {
         return Err(OperationRefused::ReadOnly);
     }
-    Ok(Accepted {
+    Ok(AdminAccepted {
         proof: MemberProof::new(session, &key, &access).map(Box::new),
         requires_tickets: gate.is_some(),
     })
 }
 
 fn session(link: &Link<Operations>, group: GroupId) -> Result<AdminSession, LinkError> {
-    let connection = link.lease().connection();
+    let connection = link.guard().connection();
     let exporter = connection.export_keying_material(EXPORTER_LABEL, b"")?;
     Ok(AdminSession { group, exporter })
 }
 
-/// Sends a backup, and reports the number of bytes sent so far to `told`.
+/// Sends a backup, and reports the number of bytes sent so far to `progress`.
 async fn send_parts(
     tasks: &Tasks,
     link: &mut Link<Operations>,
     backup: &Backup,
-    told: &mut (dyn FnMut(usize) + Send),
+    progress: &mut (dyn FnMut(usize) + Send),
 ) -> Result<(), LinkError> {
     let (bytes, peer) = (backup.to_bytes(), link.peer());
     for start in (0..bytes.len()).step_by(PART_LEN) {
         let end = bytes.len().min(start + PART_LEN);
-        let part = Message::Part(bytes.slice(start..end));
+        let part = AdminMessage::Part(bytes.slice(start..end));
         let sent = tasks
             .timeout(PART_TIMEOUT, "backup part", link.send(&part))
             .await;
-        sent.ok_or(LinkError::Unanswered { peer })??;
-        told(end);
+        sent.ok_or(LinkError::NoResponse { peer })??;
+        progress(end);
     }
     Ok(())
 }
 
-/// Receives a backup, and reports the number of bytes received so far to `told`.
+/// Receives a backup, and reports the number of bytes received so far to `progress`.
 async fn recv_parts(
     tasks: &Tasks,
     link: &mut Link<Operations>,
-    told: &mut (dyn FnMut(usize) + Send),
+    progress: &mut (dyn FnMut(usize) + Send),
 ) -> Result<Backup, OperationError> {
     let mut bytes = BytesMut::new();
     loop {
@@ -317,28 +317,28 @@ async fn recv_parts(
             .timeout(PART_TIMEOUT, "backup part", link.recv())
             .await;
         match next.transpose()?.flatten() {
-            Some(Message::Part(part)) if bytes.len() + part.len() > BACKUP_LEN_MAX => {
+            Some(AdminMessage::Part(part)) if bytes.len() + part.len() > BACKUP_LEN_MAX => {
                 return Err(InvalidBackup::TooLong.into());
             }
-            Some(Message::Part(part)) => {
+            Some(AdminMessage::Part(part)) => {
                 bytes.extend_from_slice(&part);
-                told(bytes.len());
+                progress(bytes.len());
             }
-            Some(Message::End(end)) => {
+            Some(AdminMessage::End(end)) => {
                 end?;
                 return Ok(Backup::from_bytes(&bytes)?);
             }
-            Some(_) => return Err(InvalidBackup::Other.into()),
+            Some(_) => return Err(InvalidBackup::NotABackup.into()),
             None => {
                 let peer = link.peer();
-                return Err(LinkError::Unanswered { peer }.into());
+                return Err(LinkError::NoResponse { peer }.into());
             }
         }
     }
 }
 
 /// The operator's side of one request.
-pub(crate) struct Client<'a> {
+pub(crate) struct AdminClient<'a> {
     connections: &'a Connections,
     groups: &'a Groups,
     peer: PeerId,
@@ -348,7 +348,7 @@ pub(crate) struct Client<'a> {
     gate: Option<Gate>,
 }
 
-impl<'a> Client<'a> {
+impl<'a> AdminClient<'a> {
     pub(crate) fn new(
         connections: &'a Connections,
         groups: &'a Groups,
@@ -391,11 +391,11 @@ impl<'a> Client<'a> {
     ) -> Result<(), OperationError> {
         let (mut link, _) = self.request(Command::Restore).await?;
         send_parts(self.groups.tasks(), &mut link, backup, progress).await?;
-        link.send(&Message::End(Ok(()))).await?;
+        link.send(&AdminMessage::End(Ok(()))).await?;
         match link.recv().await? {
-            Some(Message::End(done)) => Ok(done?),
-            Some(Message::Answer(Err(why))) => Err(why.into()),
-            _ => Err(LinkError::Unanswered { peer: self.peer }.into()),
+            Some(AdminMessage::End(done)) => Ok(done?),
+            Some(AdminMessage::Answer(Err(why))) => Err(why.into()),
+            _ => Err(LinkError::NoResponse { peer: self.peer }.into()),
         }
     }
 
@@ -413,11 +413,11 @@ impl<'a> Client<'a> {
             command,
             proof: OperatorProof::new(&session, &self.keys),
         };
-        link.send(&Message::Request(request)).await?;
-        let Some(Message::Answer(answer)) = link.recv().await? else {
-            return Err(LinkError::Unanswered { peer }.into());
+        link.send(&AdminMessage::Request(request)).await?;
+        let Some(AdminMessage::Answer(answer)) = link.recv().await? else {
+            return Err(LinkError::NoResponse { peer }.into());
         };
-        let Accepted {
+        let AdminAccepted {
             proof,
             requires_tickets,
         } = answer?;
@@ -425,7 +425,7 @@ impl<'a> Client<'a> {
         if command.requires_writer() {
             let has_keys = proof.is_some_and(|proof| proof.is_valid(&session, &self.keys));
             if !has_keys || !self.groups.has_tickets(self.gate.as_ref(), peer).await {
-                return Err(OperationError::Unproved);
+                return Err(OperationError::Unauthenticated);
             }
         }
         Ok((link, VerifiedMember { requires_tickets }))

@@ -18,8 +18,8 @@ use smalti_consensus::keys::{AdminSession, MemberProof, OperatorProof};
 use smalti_consensus::{COMMAND_LEN_MAX, Version};
 
 use super::operations::OperationError;
-use crate::collections::export::{CollectionKind, Export};
-use crate::collections::{Follower, Seen};
+use crate::collections::export::{CollectionKind, ExportedCollection};
+use crate::collections::{ChangeFollower, ErasedView};
 use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol};
 use crate::connections::{Connections, LinkError, Listener, Permit};
 use crate::groups::{GroupCredentials, Groups, Keyring, OperationRefused};
@@ -56,11 +56,11 @@ impl Protocol for Reads {
     const ALPN: Alpn = Alpn::new("/smalti/reads/1");
     const ACCESS: Access = Access::GroupKeys;
     const MESSAGE_LEN_MAX: usize = 4 << 10;
-    type Message = Request;
+    type Message = ReadRequest;
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Request {
+pub(crate) struct ReadRequest {
     group: GroupId,
     /// Whether the changes follow the contents.
     watch: bool,
@@ -70,7 +70,7 @@ pub(crate) struct Request {
 /// A message of the member. Responses are sent as payloads, because they are larger than requests.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Response {
-    Accepted(Box<Accepted>),
+    ReadAccepted(Box<ReadAccepted>),
     /// Ends the read, before or after it was accepted.
     Refused(OperationRefused),
     /// The schemas of the rows that follow.
@@ -84,7 +84,7 @@ pub(crate) enum Response {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Accepted {
+pub(crate) struct ReadAccepted {
     proof: MemberProof,
     kind: CollectionKind,
     is_online: bool,
@@ -97,7 +97,7 @@ pub(crate) async fn serve(tasks: Tasks, groups: Groups, listener: Listener<Reads
     listener.serve(tasks, "serve a remote reader", answer).await;
 }
 
-async fn answer(link: Link<Reads>, request: Request, permit: Permit, groups: Groups) {
+async fn answer(link: Link<Reads>, request: ReadRequest, permit: Permit, groups: Groups) {
     let peer = link.peer();
     if let Err(error) = respond(link, &request, permit, &groups).await {
         tracing::debug!(peer = %peer.short(), %error, "remote read failed");
@@ -106,7 +106,7 @@ async fn answer(link: Link<Reads>, request: Request, permit: Permit, groups: Gro
 
 async fn respond(
     link: Link<Reads>,
-    request: &Request,
+    request: &ReadRequest,
     permit: Permit,
     groups: &Groups,
 ) -> Result<(), LinkError> {
@@ -122,7 +122,7 @@ async fn respond(
         Ok((accepted, export, gate)) => {
             // Only an authorized read may exceed the deadline of the permit.
             output.reservation = permit.without_deadline();
-            output.send(&Response::Accepted(accepted)).await?;
+            output.send(&Response::ReadAccepted(accepted)).await?;
             crate::select! {
                 // The client sends nothing more, so this completes when the client leaves.
                 _ = receiver.recv() => return Ok(()),
@@ -145,14 +145,15 @@ async fn authorize(
     groups: &Groups,
     peer: PeerId,
     session: &AdminSession,
-    request: &Request,
-) -> Result<(Box<Accepted>, Arc<Export>, Option<Gate>), OperationRefused> {
+    request: &ReadRequest,
+) -> Result<(Box<ReadAccepted>, Arc<ExportedCollection>, Option<Gate>), OperationRefused> {
     let keyring = groups.keyring(request.group);
     let Keyring { key, access, gate } = keyring.ok_or(OperationRefused::NotAMember)?;
     if !request.proof.proves_group_key(session, &key) {
         return Err(OperationRefused::MissingGroupKey);
     }
-    let export = Export::find(groups, request.group).ok_or(OperationRefused::NotACollection)?;
+    let export =
+        ExportedCollection::find(groups, request.group).ok_or(OperationRefused::NotACollection)?;
     // A reader without the write key cannot prove that its state is authentic.
     let proof = MemberProof::new(session, &key, &access).ok_or(OperationRefused::ReadOnly)?;
     if !groups.has_tickets(gate.as_ref(), peer).await {
@@ -162,7 +163,7 @@ async fn authorize(
     if status.stopped.is_some() {
         return Err(OperationRefused::NotAMember);
     }
-    let accepted = Accepted {
+    let accepted = ReadAccepted {
         proof,
         kind: export.kind,
         is_online: status.is_online,
@@ -172,7 +173,7 @@ async fn authorize(
 }
 
 fn session(link: &Link<Reads>, group: GroupId) -> Result<AdminSession, LinkError> {
-    let connection = link.lease().connection();
+    let connection = link.guard().connection();
     let exporter = connection.export_keying_material(EXPORTER_LABEL, b"")?;
     Ok(AdminSession { group, exporter })
 }
@@ -200,7 +201,7 @@ impl Output<'_> {
     /// Sends the contents and, if `watch` is set, the changes. Returns the reason for an early end.
     async fn collection(
         &mut self,
-        export: &Export,
+        export: &ExportedCollection,
         gate: Option<&Gate>,
         watch: bool,
     ) -> Result<Result<(), OperationRefused>, LinkError> {
@@ -223,7 +224,11 @@ impl Output<'_> {
         }
     }
 
-    async fn snapshot(&mut self, seen: Seen, exporter: &mut Exporter) -> Result<(), LinkError> {
+    async fn snapshot(
+        &mut self,
+        seen: ErasedView,
+        exporter: &mut Exporter,
+    ) -> Result<(), LinkError> {
         let (tasks, peer) = (self.tasks, self.sender.peer());
         let sending = async {
             self.send(&Response::Snapshot(seen.version)).await?;
@@ -233,13 +238,13 @@ impl Output<'_> {
             self.send(&Response::Synced).await
         };
         let sent = tasks.timeout(SNAPSHOT_TIMEOUT, "read", sending).await;
-        sent.ok_or(LinkError::Unanswered { peer })?
+        sent.ok_or(LinkError::NoResponse { peer })?
     }
 
     async fn changes(
         &mut self,
-        export: &Export,
-        mut follower: Follower,
+        export: &ExportedCollection,
+        mut follower: ChangeFollower,
         exporter: &mut Exporter,
     ) -> Result<(), Interrupted> {
         let runtime = self.tasks.runtime();
@@ -287,7 +292,7 @@ impl Output<'_> {
         let sent = self
             .tasks
             .timeout(SEND_TIMEOUT, "read", self.sender.flush());
-        sent.await.ok_or(LinkError::Unanswered { peer })?
+        sent.await.ok_or(LinkError::NoResponse { peer })?
     }
 }
 
@@ -353,7 +358,7 @@ pub struct JsonReader {
     _sender: LinkSender<Reads>,
     /// Validates the member's tickets.
     gate: Option<Gate>,
-    accepted: Box<Accepted>,
+    accepted: Box<ReadAccepted>,
     /// The schemas of keys, priorities and values.
     schemas: [Option<Schema>; 3],
     watch: bool,
@@ -373,14 +378,14 @@ impl JsonReader {
         let request = || async {
             let mut link = connections.open::<Reads>(peer).await?;
             let session = session(&link, group)?;
-            let request = Request {
+            let request = ReadRequest {
                 group,
                 watch,
                 proof: OperatorProof::new(&session, &keys),
             };
             link.send(&request).await?;
             let (sender, mut receiver) = link.split();
-            let Response::Accepted(accepted) = receive(&tasks, &mut receiver).await? else {
+            let Response::ReadAccepted(accepted) = receive(&tasks, &mut receiver).await? else {
                 return Err(unexpected(&receiver));
             };
             Ok::<_, OperationError>((session, sender, receiver, accepted))
@@ -394,7 +399,7 @@ impl JsonReader {
         };
         let has_keys = accepted.proof.is_valid(&session, &keys);
         if !has_keys || !groups.has_tickets(gate.as_ref(), peer).await {
-            return Err(OperationError::Unproved);
+            return Err(OperationError::Unauthenticated);
         }
         Ok(Self {
             tasks,
@@ -434,7 +439,7 @@ impl JsonReader {
     /// # Errors
     /// - [`OperationError::Refused`] if this node's ticket has expired, or if the collection has
     ///   stopped on the member.
-    /// - [`OperationError::Unproved`] if the member's ticket has expired.
+    /// - [`OperationError::Unauthenticated`] if the member's ticket has expired.
     /// - [`OperationError::Link`] if the connection fails or the member sends nothing for 10 s. The
     ///   member also ends a read that makes no progress for 60 s.
     ///
@@ -446,7 +451,7 @@ impl JsonReader {
         }
         let (peer, gate) = (self.receiver.peer(), self.gate.clone());
         let event = while_admitted(gate.as_ref(), &peer, self.next_event()).await;
-        let event = event.unwrap_or(Err(OperationError::Unproved));
+        let event = event.unwrap_or(Err(OperationError::Unauthenticated));
         self.is_done = event.is_err() || (!self.watch && event == Ok(JsonEvent::Synced));
         event.map(Some)
     }
@@ -478,7 +483,7 @@ impl JsonReader {
                         return Ok(JsonEvent::Online(is_online));
                     }
                 }
-                Response::Accepted(_) | Response::Refused(_) => {
+                Response::ReadAccepted(_) | Response::Refused(_) => {
                     return Err(unexpected(&self.receiver));
                 }
             }
@@ -504,7 +509,7 @@ async fn receive(
     let frame = receiver.recv_payload(RESPONSE_LEN_MAX);
     let frame = tasks.timeout(RECEIVE_TIMEOUT, "read", frame).await;
     let frame = frame.transpose()?.flatten();
-    let frame = frame.ok_or(LinkError::Unanswered { peer })?;
+    let frame = frame.ok_or(LinkError::NoResponse { peer })?;
     match wire::decode(&frame).map_err(|error| receiver.violation(error.into()))? {
         Response::Refused(refusal) => Err(refusal.into()),
         response => Ok(response),

@@ -10,7 +10,7 @@ use smalti_collections::Collection;
 use super::config::CollectionConfig;
 use super::error::OpenError;
 use super::handle::{Reader, Writer};
-use super::opened::{Opened, Role, open};
+use super::opened::{OpenCollection, OpenMode, open};
 use crate::Network;
 use crate::runtime::BoxFuture;
 
@@ -68,7 +68,7 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
     pub async fn writer(self) -> Result<Writer<C>, OpenError> {
-        self.open(Role::Writer).await.map(Writer::new)
+        self.open(OpenMode::Writer).await.map(Writer::new)
     }
 
     /// Opens the collection for reading and writing, and waits until this node has every write that
@@ -81,7 +81,7 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
     pub async fn online_writer(self) -> Result<Writer<C>, OpenError> {
-        self.open(Role::OnlineWriter).await.map(Writer::new)
+        self.open(OpenMode::OnlineWriter).await.map(Writer::new)
     }
 
     /// Opens the collection for reading, without waiting for other nodes. A reader never votes.
@@ -95,7 +95,7 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
     pub async fn reader(self) -> Result<Reader<C>, OpenError> {
-        self.open(Role::Reader).await.map(Reader::new)
+        self.open(OpenMode::Reader).await.map(Reader::new)
     }
 
     /// Opens the collection for reading, and waits until this node has every write that was
@@ -108,10 +108,10 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
     pub async fn online_reader(self) -> Result<Reader<C>, OpenError> {
-        self.open(Role::OnlineReader).await.map(Reader::new)
+        self.open(OpenMode::OnlineReader).await.map(Reader::new)
     }
 
-    fn open(self, role: Role) -> BoxFuture<'a, Result<Arc<Opened>, OpenError>> {
+    fn open(self, role: OpenMode) -> BoxFuture<'a, Result<Arc<OpenCollection>, OpenError>> {
         open::<C>(self.network, self.id, self.config, role)
     }
 }

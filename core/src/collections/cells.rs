@@ -1,6 +1,6 @@
 //! The read and write methods of `Cell` and `Once`.
 
-use smalti_collections::{AnyValue, CellOperation, Expected, OnceOperation, Value};
+use smalti_collections::{AnyValue, CellOperation, ExpectedValue, OnceOperation, Value};
 
 use super::handle::{Reader, Writer};
 use super::roles::{exchanges, roles, writes};
@@ -92,7 +92,7 @@ exchanges!([T: Value] Cell<T> {
     /// ```
     fn compare_exchange(expected: Option<T>, new: Option<T>) -> Result<Option<T>, Option<T>> =
         CellOperation::CompareExchange {
-            expected: expected.map(Expected::new),
+            expected: expected.map(ExpectedValue::new),
             new: new.map(AnyValue::new),
         };
 });
@@ -178,11 +178,11 @@ mod tests {
     use super::*;
     use crate::collections::CollectionConfig;
     use crate::groups::{ConsensusConfig, Storage};
-    use crate::network::alone::{Alone, poll};
+    use crate::network::isolated_runtime::{IsolatedRuntime, poll};
 
     #[test]
     fn await_value_yields_after_a_snapshot_without_a_value() {
-        let runtime = Arc::new(Alone::default());
+        let runtime = Arc::new(IsolatedRuntime::default());
         let network = runtime.node();
         let open = || {
             let consensus = ConsensusConfig::default()

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_core::Stream;
-use smalti_collections::{AnyChange, Collection, Entry, History};
+use smalti_collections::{AnyChange, Collection, History, HistoryEntry};
 use smalti_consensus::{Generation, Index, Version};
 
-use super::member::Shared;
-use super::view::{Seen, View};
+use super::member::MemberShared;
+use super::view::{ErasedView, View};
 use crate::groups::GroupStatus;
 use crate::task::watched::{Edge, Watched};
 
@@ -69,20 +69,20 @@ impl<C: Collection> std::error::Error for Lagged<C> {}
 #[must_use = "streams do nothing unless polled"]
 #[doc(alias("watch"))]
 pub struct Changes<C: Collection> {
-    follower: Follower,
+    follower: ChangeFollower,
     collection: PhantomData<fn() -> C>,
 }
 
 /// A type-erased change stream.
-pub(crate) struct Follower {
-    shared: Arc<Shared>,
-    shown: Edge<u64>,
+pub(crate) struct ChangeFollower {
+    shared: Arc<MemberShared>,
+    published: Edge<u64>,
     status: Edge<GroupStatus>,
-    place: Place<AnyChange>,
+    cursor: ChangeCursor<AnyChange>,
 }
 
 /// The position of a change stream in the history.
-struct Place<T> {
+struct ChangeCursor<T> {
     since: Option<Version>,
     /// The generation that the position refers to. `None` if the stream starts at the beginning and
     /// has not yielded anything yet.
@@ -90,13 +90,13 @@ struct Place<T> {
     /// The sequence number of the next history entry, once it is known.
     next: Option<u64>,
     /// The entry whose changes are being yielded.
-    telling: Option<Telling<T>>,
+    current: Option<CurrentEntry<T>>,
 }
 
 /// A history entry whose changes are being yielded.
-struct Telling<T> {
+struct CurrentEntry<T> {
     version: Version,
-    entry: Arc<Entry<T>>,
+    entry: Arc<HistoryEntry<T>>,
     /// The number of changes that have been yielded.
     yielded: usize,
 }
@@ -104,7 +104,7 @@ struct Telling<T> {
 type ChangeResult<C> = Result<Changed<<C as Collection>::Change>, Lagged<C>>;
 
 impl<C: Collection> Changes<C> {
-    pub(super) const fn new(follower: Follower) -> Self {
+    pub(super) const fn new(follower: ChangeFollower) -> Self {
         Self {
             follower,
             collection: PhantomData,
@@ -137,17 +137,17 @@ impl<C: Collection> Changes<C> {
     }
 }
 
-impl Follower {
+impl ChangeFollower {
     pub(super) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<MemberShared>,
         status: Arc<Watched<GroupStatus>>,
         since: Option<Version>,
     ) -> Self {
         Self {
-            shown: Edge::new(shared.snapshot.shown().clone()),
+            published: Edge::new(shared.snapshot.published().clone()),
             shared,
             status: Edge::new(status),
-            place: Place::new(since),
+            cursor: ChangeCursor::new(since),
         }
     }
 
@@ -156,26 +156,26 @@ impl Follower {
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Changed<AnyChange>, Seen>>> {
+    ) -> Poll<Option<Result<Changed<AnyChange>, ErasedView>>> {
         loop {
-            if let Some(changed) = self.place.next_change() {
+            if let Some(changed) = self.cursor.next_change() {
                 return Poll::Ready(Some(Ok(changed)));
             }
             // Read the status first, so that changes that precede the stop are not missed.
-            let is_over = self.status.watch(cx).0.stopped.is_some();
+            let has_stopped = self.status.watch(cx).0.stopped.is_some();
             // The history is unavailable while commands are being applied. This registers a wakeup
             // for when their changes are published.
-            self.shown.watch(cx);
-            let place = &mut self.place;
-            let advance = self.shared.snapshot.look(|machine, version| {
+            self.published.watch(cx);
+            let cursor = &mut self.cursor;
+            let advance = self.shared.snapshot.with_machine(|machine, version| {
                 if machine.is_hidden() {
-                    return Ok(Advance::Level);
+                    return Ok(Advance::CaughtUp);
                 }
                 let history = machine.history();
-                match place.advance(history, version) {
+                match cursor.advance(history, version) {
                     Advance::Lagged => {
-                        place.begin_after(history, version);
-                        Err(Seen::of(machine, version))
+                        cursor.begin_after(history, version);
+                        Err(ErasedView::of(machine, version))
                     }
                     other => Ok(other),
                 }
@@ -183,20 +183,20 @@ impl Follower {
             match advance {
                 Some(Ok(Advance::Progressed)) => {}
                 Some(Err(seen)) => return Poll::Ready(Some(Err(seen))),
-                _ if is_over => return Poll::Ready(None),
+                _ if has_stopped => return Poll::Ready(None),
                 _ => return Poll::Pending,
             }
         }
     }
 }
 
-impl<T: Clone> Place<T> {
+impl<T: Clone> ChangeCursor<T> {
     fn new(since: Option<Version>) -> Self {
         Self {
             since,
             generation: since.map(|since| since.generation),
             next: None,
-            telling: None,
+            current: None,
         }
     }
 
@@ -209,12 +209,12 @@ impl<T: Clone> Place<T> {
 
     /// Returns the next change of the current entry.
     fn next_change(&mut self) -> Option<Changed<T>> {
-        let telling = self.telling.as_mut()?;
-        let change = telling.entry.changes.get(telling.yielded).cloned();
-        telling.yielded += 1;
-        let version = telling.version;
+        let current = self.current.as_mut()?;
+        let change = current.entry.changes.get(current.yielded).cloned();
+        current.yielded += 1;
+        let version = current.version;
         if change.is_none() {
-            self.telling = None;
+            self.current = None;
         }
         change.map(|change| Changed { version, change })
     }
@@ -222,7 +222,7 @@ impl<T: Clone> Place<T> {
     /// Moves to the next history entry, if there is one.
     fn advance(&mut self, history: &History<T>, now: Option<Version>) -> Advance {
         let Some(now) = now else {
-            return Advance::Level;
+            return Advance::CaughtUp;
         };
         // A different generation has a different log. If it began with the same state, the history
         // has no gap, but its indexes are still not comparable with the stream's position.
@@ -241,7 +241,7 @@ impl<T: Clone> Place<T> {
         };
         let Some(entry) = entry else {
             self.next = Some(next);
-            return Advance::Level;
+            return Advance::CaughtUp;
         };
         self.next = Some(next + 1);
         // This node may be behind the requested start version.
@@ -251,7 +251,7 @@ impl<T: Clone> Place<T> {
                 index: entry.index,
             };
             self.generation = Some(now.generation);
-            self.telling = Some(Telling {
+            self.current = Some(CurrentEntry {
                 version,
                 entry: entry.clone(),
                 yielded: 0,
@@ -266,7 +266,7 @@ enum Advance {
     /// An entry was selected or skipped, and more may follow.
     Progressed,
     /// There are no further entries yet.
-    Level,
+    CaughtUp,
     /// The next changes are no longer available.
     Lagged,
 }
@@ -282,7 +282,7 @@ impl<C: Collection> Stream for Changes<C> {
 impl<C: Collection> fmt::Debug for Changes<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Changes")
-            .field("since", &self.follower.place.since)
+            .field("since", &self.follower.cursor.since)
             .finish_non_exhaustive()
     }
 }
@@ -301,15 +301,19 @@ mod tests {
     }
 
     /// Returns all available changes, with `"lagged"` for each gap.
-    fn tell(place: &mut Place<u64>, history: &History<u64>, now: Option<Version>) -> Vec<String> {
+    fn drain(
+        cursor: &mut ChangeCursor<u64>,
+        history: &History<u64>,
+        now: Option<Version>,
+    ) -> Vec<String> {
         let mut all = Vec::new();
         loop {
-            all.extend(std::iter::from_fn(|| place.next_change()).map(|it| it.change.to_string()));
-            match place.advance(history, now) {
+            all.extend(std::iter::from_fn(|| cursor.next_change()).map(|it| it.change.to_string()));
+            match cursor.advance(history, now) {
                 Advance::Progressed => {}
-                Advance::Level => return all,
+                Advance::CaughtUp => return all,
                 Advance::Lagged => {
-                    place.begin_after(history, now);
+                    cursor.begin_after(history, now);
                     all.push("lagged".to_owned());
                 }
             }
@@ -323,29 +327,29 @@ mod tests {
         let mut history = History::new();
         history.restart();
         history.begin(Index(5));
-        let mut place = Place::new(None);
-        assert_eq!(tell(&mut place, &history, version(1, 5)), ["lagged"]);
+        let mut cursor = ChangeCursor::new(None);
+        assert_eq!(drain(&mut cursor, &history, version(1, 5)), ["lagged"]);
         history.push(Index(3), 1, vec![30]);
-        assert_eq!(tell(&mut place, &history, version(2, 3)), ["lagged"]);
+        assert_eq!(drain(&mut cursor, &history, version(2, 3)), ["lagged"]);
         history.push(Index(4), 1, vec![40]);
-        assert_eq!(tell(&mut place, &history, version(2, 4)), ["40"]);
+        assert_eq!(drain(&mut cursor, &history, version(2, 4)), ["40"]);
     }
 
     #[test]
     fn generation_change_lags_a_stream_that_is_ahead() {
         let mut history = History::new();
         history.push(Index(3), 1, vec![30]);
-        let mut ahead = Place::new(version(1, 5));
-        let mut level = Place::new(version(1, 2));
+        let mut ahead = ChangeCursor::new(version(1, 5));
+        let mut caught_up = ChangeCursor::new(version(1, 2));
         assert_eq!(
-            tell(&mut ahead, &history, version(1, 3)),
+            drain(&mut ahead, &history, version(1, 3)),
             Vec::<String>::new()
         );
-        assert_eq!(tell(&mut level, &history, version(1, 3)), ["30"]);
+        assert_eq!(drain(&mut caught_up, &history, version(1, 3)), ["30"]);
         // The entries at indexes 4 and 5 are lost and replaced by those of a new generation.
         history.push(Index(5), 1, vec![50]);
-        for place in [&mut ahead, &mut level] {
-            assert_eq!(tell(place, &history, version(2, 5)), ["lagged"]);
+        for cursor in [&mut ahead, &mut caught_up] {
+            assert_eq!(drain(cursor, &history, version(2, 5)), ["lagged"]);
         }
     }
 
@@ -356,8 +360,11 @@ mod tests {
         history.push(Index(2), 1, vec![22]);
         history.push(Index(3), 1, vec![30]);
         let now = version(1, 3);
-        let mut place = Place::new(None);
-        assert_eq!(tell(&mut place, &history, now), ["20", "21", "22", "30"]);
-        assert_eq!(tell(&mut Place::new(version(1, 2)), &history, now), ["30"]);
+        let mut cursor = ChangeCursor::new(None);
+        assert_eq!(drain(&mut cursor, &history, now), ["20", "21", "22", "30"]);
+        assert_eq!(
+            drain(&mut ChangeCursor::new(version(1, 2)), &history, now),
+            ["30"]
+        );
     }
 }

@@ -129,8 +129,8 @@ impl CollectionConfig {
     /// let config = CollectionConfig::default().with_recover_after(Duration::from_secs(60));
     /// ```
     #[must_use]
-    pub fn with_recover_after(mut self, patience: Duration) -> Self {
-        self.recover_after = Some(patience);
+    pub fn with_recover_after(mut self, timeout: Duration) -> Self {
+        self.recover_after = Some(timeout);
         self
     }
 
@@ -307,11 +307,11 @@ mod tests {
     use super::*;
     use crate::collections::OpenError;
     use crate::groups::JoinError;
-    use crate::network::alone::Alone;
+    use crate::network::isolated_runtime::IsolatedRuntime;
 
     #[test]
     fn verifier_without_write_secret_opens_only_readers() {
-        let runtime = Arc::new(Alone::default());
+        let runtime = Arc::new(IsolatedRuntime::default());
         let network = runtime.node();
         let id = StoreId::from("cell");
         let writer = |config: &CollectionConfig| {
@@ -358,8 +358,8 @@ mod tests {
         let other = WriteKey::from_bytes([2; 32]).verifier();
         let mixed = writing.with_write_verifier(other);
         let mismatch = WriteKeyMismatch {
-            of_key: secret.verifier(),
-            given: other,
+            expected: secret.verifier(),
+            actual: other,
         };
         let refused = OpenError::Join(JoinError::WriteKey(mismatch));
         assert_eq!(writer(&mixed).err(), Some(refused));
@@ -388,7 +388,7 @@ mod tests {
 
     #[test]
     fn an_empty_secret_is_rejected() {
-        let runtime = Arc::new(Alone::default());
+        let runtime = Arc::new(IsolatedRuntime::default());
         let network = runtime.node();
         let config = CollectionConfig::default().with_secret(GroupKey::from_secret(""));
         let opened = Cell::<u64>::builder(&network, "cell")

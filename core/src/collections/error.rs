@@ -170,11 +170,11 @@ mod tests {
 
     use super::*;
     use crate::collections::kinds::{Cell, Map};
-    use crate::network::alone::Alone;
+    use crate::network::isolated_runtime::IsolatedRuntime;
 
     #[test]
     fn oversized_write_is_returned_and_changes_nothing() {
-        let runtime = Arc::new(Alone::default());
+        let runtime = Arc::new(IsolatedRuntime::default());
         let network = runtime.node();
         let id = StoreId::from("long");
         let map = runtime.run(Map::<u32, String>::builder(&network, id).online_writer());
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn batch_with_oversized_results_changes_nothing() {
-        let runtime = Arc::new(Alone::default());
+        let runtime = Arc::new(IsolatedRuntime::default());
         let network = runtime.node();
         let id = StoreId::from("long");
         let cell = runtime.run(Cell::<String>::builder(&network, id).online_writer());

@@ -4,11 +4,11 @@ use std::sync::{Arc, Weak};
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
-use smalti_collections::{Collection, Exporter, Types};
+use smalti_collections::{Collection, ElementTypes, Exporter};
 
-use super::changes::Follower;
-use super::member::Shared;
-use super::view::Seen;
+use super::changes::ChangeFollower;
+use super::member::MemberShared;
+use super::view::ErasedView;
 use super::{Cell, Map, Once, PriorityQueue, Set};
 use crate::groups::{GroupStatus, Groups};
 use crate::task::watched::Watched;
@@ -50,20 +50,20 @@ impl CollectionKind {
 }
 
 /// A collection of this node that remote readers can access. Does not keep the collection open.
-pub(crate) struct Export {
+pub(crate) struct ExportedCollection {
     pub(crate) kind: CollectionKind,
     pub(crate) status: Arc<Watched<GroupStatus>>,
-    types: Arc<Types>,
-    shared: Weak<Shared>,
+    types: Arc<ElementTypes>,
+    shared: Weak<MemberShared>,
 }
 
-impl Export {
+impl ExportedCollection {
     /// Registers a collection that has joined `group`.
     pub(super) fn register(
         groups: &Groups,
         (group, status): (GroupId, &Arc<Watched<GroupStatus>>),
-        (kind, types): (&str, &Arc<Types>),
-        shared: &Arc<Shared>,
+        (kind, types): (&str, &Arc<ElementTypes>),
+        shared: &Arc<MemberShared>,
     ) {
         let export = CollectionKind::of(kind).map(|kind| Self {
             kind,
@@ -87,10 +87,10 @@ impl Export {
 
     /// Returns the current contents and a follower of all later changes, or `None` if the
     /// collection is closed.
-    pub(crate) fn follow(&self) -> Option<(Seen, Follower)> {
+    pub(crate) fn follow(&self) -> Option<(ErasedView, ChangeFollower)> {
         let shared = self.shared.upgrade()?;
         let seen = shared.snapshot.view();
-        let follower = Follower::new(shared, self.status.clone(), seen.version);
+        let follower = ChangeFollower::new(shared, self.status.clone(), seen.version);
         Some((seen, follower))
     }
 }

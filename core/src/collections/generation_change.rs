@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 use smalti_collections::{Collection, collection};
 use smalti_consensus::{Generation, RestoreError, Version};
 
-use super::member::State;
+use super::member::CollectionSnapshot;
 use crate::groups;
 use crate::groups::Snapshot as _;
 
@@ -72,7 +72,7 @@ impl<C: Collection> GenerationChange<C> {
     /// # Errors
     /// Fails if the contents are malformed or the local types cannot decode them.
     pub fn discarded(&self) -> Result<Option<C>, RestoreError> {
-        let state: Option<State> = match &self.change {
+        let state: Option<CollectionSnapshot> = match &self.change {
             groups::GenerationChange::Discarded(discarded) => Some(discarded.state()?),
             groups::GenerationChange::Recovered(recovery) => recovery.state()?,
         };

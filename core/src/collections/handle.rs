@@ -14,8 +14,8 @@ use tokio_util::sync::DropGuard;
 use super::changes::Changes;
 use super::error::{OpenError, WriteError};
 use super::generation_change::GenerationChange;
-use super::member::State;
-use super::opened::{Committed, Opened};
+use super::member::CollectionSnapshot;
+use super::opened::{CommitResult, OpenCollection};
 use super::view::View;
 use super::when::When;
 use crate::collections::kinds::{Batch, ResultIndex, Results};
@@ -54,7 +54,7 @@ pub type Exchanged<C, R, F> = Result<Result<Executed<R>, Executed<F>>, WriteErro
 /// # Ok(()) }
 /// ```
 pub struct Reader<C: Collection> {
-    opened: Arc<Opened>,
+    opened: Arc<OpenCollection>,
     collection: PhantomData<fn() -> C>,
 }
 
@@ -88,7 +88,7 @@ pub struct Writer<C: Collection> {
 
 impl<C: Collection> Reader<C> {
     /// Creates a reader. `opened` must have been opened as a `C`.
-    pub(super) const fn new(opened: Arc<Opened>) -> Self {
+    pub(super) const fn new(opened: Arc<OpenCollection>) -> Self {
         Self {
             opened,
             collection: PhantomData,
@@ -237,7 +237,7 @@ impl<C: Collection> Reader<C> {
     /// Fails if `discarded` belongs to a different collection, or if the local types cannot decode
     /// it.
     pub fn discarded_contents(&self, discarded: &Discarded) -> Result<C, RestoreError> {
-        collection(&discarded.state::<State>()?.chunks(usize::MAX))
+        collection(&discarded.state::<CollectionSnapshot>()?.chunks(usize::MAX))
     }
 
     /// Returns the writers whose absence caused a loss of quorum, or `None` if this node knows of
@@ -311,14 +311,14 @@ impl<C: Collection> Reader<C> {
 
 impl<C: Collection> Writer<C> {
     /// Creates a writer. `opened` must have been opened for writing as a `C`.
-    pub(super) const fn new(opened: Arc<Opened>) -> Self {
+    pub(super) const fn new(opened: Arc<OpenCollection>) -> Self {
         Self {
             reader: Reader::new(opened),
         }
     }
 
     /// Returns the type-erased collection, for committing operations.
-    pub(super) fn opened(&self) -> &Opened {
+    pub(super) fn opened(&self) -> &OpenCollection {
         &self.reader.opened
     }
 
@@ -510,21 +510,21 @@ impl<C: Collection> Writer<C> {
 
 /// Extracts the result of the only operation of a committed batch.
 pub(super) fn only<C, R: DeserializeOwned>(
-    committed: Committed,
-    ticket: &ResultIndex<R>,
+    committed: CommitResult,
+    index: &ResultIndex<R>,
 ) -> Written<C, R> {
     let Executed { version, output } = committed.map_err(WriteError::typed)?;
-    let result = output.get(ticket);
+    let result = output.get(index);
     let output = result.map_err(CommandError::Undecodable)?;
     Ok(Executed { version, output })
 }
 
 /// Extracts the result of the only operation of a committed batch, which is conditional.
 pub(super) fn exchanged<C, R: DeserializeOwned, F: DeserializeOwned>(
-    committed: Committed,
-    ticket: &ResultIndex<Result<R, F>>,
+    committed: CommitResult,
+    index: &ResultIndex<Result<R, F>>,
 ) -> Exchanged<C, R, F> {
-    let Executed { version, output } = only(committed, ticket)?;
+    let Executed { version, output } = only(committed, index)?;
     Ok(match output {
         Ok(output) => Ok(Executed { version, output }),
         Err(output) => Err(Executed { version, output }),
@@ -555,17 +555,21 @@ impl<C: Collection> Clone for Writer<C> {
 
 impl<C: Collection> fmt::Debug for Reader<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        show("Reader", self, f)
+        fmt_handle("Reader", self, f)
     }
 }
 
 impl<C: Collection> fmt::Debug for Writer<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        show("Writer", self, f)
+        fmt_handle("Writer", self, f)
     }
 }
 
-fn show<C: Collection>(name: &str, reader: &Reader<C>, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+fn fmt_handle<C: Collection>(
+    name: &str,
+    reader: &Reader<C>,
+    f: &mut fmt::Formatter<'_>,
+) -> fmt::Result {
     f.debug_struct(name)
         .field("kind", &C::KIND)
         .field("id", &reader.opened.id)

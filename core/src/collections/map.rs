@@ -2,7 +2,7 @@
 
 use std::borrow::Borrow;
 
-use smalti_collections::{AnyKey, AnyValue, Expected, Key, MapOperation as Operation, Value};
+use smalti_collections::{AnyKey, AnyValue, ExpectedValue, Key, MapOperation as Operation, Value};
 
 use super::handle::{Reader, Writer};
 use super::roles::{exchanges, roles, writes};
@@ -189,7 +189,7 @@ impl<K: Key, V: Value> Batch<Map<K, V>> {
     pub fn require(&mut self, key: K, expected: Option<V>) {
         self.operations.push(&Operation::Require {
             key: AnyKey::new(key),
-            expected: expected.map(Expected::new),
+            expected: expected.map(ExpectedValue::new),
         });
     }
 }
@@ -222,7 +222,7 @@ exchanges!([K: Key, V: Value] Map<K, V> {
     fn compare_exchange(key: K, expected: Option<V>, new: Option<V>) -> Result<Option<V>, Option<V>> =
         Operation::CompareExchange {
             key: AnyKey::new(key),
-            expected: expected.map(Expected::new),
+            expected: expected.map(ExpectedValue::new),
             new: new.map(AnyValue::new),
         };
 });

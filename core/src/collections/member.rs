@@ -7,11 +7,11 @@ use bytes::Bytes;
 use smalti_base::id::UniqueId;
 use smalti_base::schema::TypeInfo;
 use smalti_base::sync::IgnorePoison;
-use smalti_collections::{Command, Frozen, Machine, Outcome, SchemaConflict};
+use smalti_collections::{CollectionMachine, Command, FrozenContents, Outcome, SchemaConflict};
 use smalti_consensus::{ApplyContext, LeadershipPreference, RestoreError, Version};
 
 use super::shared_snapshot::SharedSnapshot;
-use super::view::Seen;
+use super::view::ErasedView;
 use crate::groups::{Snapshot, StateMachine};
 
 /// The command size from which a view is created before the command is applied, in bytes.
@@ -21,16 +21,16 @@ use crate::groups::{Snapshot, StateMachine};
 const LONG_COMMAND: usize = 64 << 10;
 
 /// The state that a member shares with the handles on its node.
-pub(super) struct Shared {
+pub(super) struct MemberShared {
     /// The contents that reads see.
     pub(super) snapshot: SharedSnapshot,
     /// The schema conflict that prevents this node from participating, if any.
     pub(super) conflict: OnceLock<SchemaConflict>,
 }
 
-impl Shared {
+impl MemberShared {
     /// Creates the shared state for an empty state machine.
-    pub(super) fn new(machine: Machine) -> Self {
+    pub(super) fn new(machine: CollectionMachine) -> Self {
         Self {
             snapshot: SharedSnapshot::new(machine),
             conflict: OnceLock::new(),
@@ -39,24 +39,24 @@ impl Shared {
 }
 
 /// A member of a collection's group.
-pub(super) struct Member {
+pub(super) struct CollectionMember {
     /// The identifier of the collection's kind.
     kind: &'static str,
     /// The state machine, from the first applied command until the outcome is published. At other
     /// times it is in the shared snapshot. Only the member locks this mutex.
-    machine: Mutex<Option<Box<Machine>>>,
-    shared: Arc<Shared>,
+    machine: Mutex<Option<Box<CollectionMachine>>>,
+    shared: Arc<MemberShared>,
     preference: LeadershipPreference,
     /// The error from the last failed snapshot restore.
-    unreadable: Option<RestoreError>,
-    /// A copy of [`Machine::is_hidden`] that can be read without a lock.
+    restore_error: Option<RestoreError>,
+    /// A copy of [`CollectionMachine::is_hidden`] that can be read without a lock.
     is_hidden: Cell<bool>,
 }
 
-impl Member {
+impl CollectionMember {
     pub(super) fn new(
         kind: &'static str,
-        shared: Arc<Shared>,
+        shared: Arc<MemberShared>,
         preference: LeadershipPreference,
     ) -> Self {
         Self {
@@ -64,13 +64,13 @@ impl Member {
             machine: Mutex::new(None),
             shared,
             preference,
-            unreadable: None,
+            restore_error: None,
             is_hidden: Cell::new(false),
         }
     }
 
     /// Takes the state machine from the shared snapshot if necessary, and returns it for mutation.
-    fn machine(&mut self, leave_view: bool) -> &mut Machine {
+    fn machine(&mut self, leave_view: bool) -> &mut CollectionMachine {
         let snapshot = &self.shared.snapshot;
         let machine = self.machine.get_mut();
         let machine = machine.ignore_poison();
@@ -80,48 +80,51 @@ impl Member {
     /// Loads `state`. If the local types cannot read it, reads continue to see the old contents.
     fn load(
         &mut self,
-        state: &State,
-        load: fn(&mut Machine, &[Bytes]) -> Result<(), RestoreError>,
+        state: &CollectionSnapshot,
+        load: fn(&mut CollectionMachine, &[Bytes]) -> Result<(), RestoreError>,
     ) {
         let machine = self.machine(true);
         let loaded = load(machine, &state.chunks(usize::MAX));
         self.is_hidden = Cell::new(machine.is_hidden());
-        self.unreadable = loaded.err();
+        self.restore_error = loaded.err();
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Box<Machine>>> {
+    fn lock(&self) -> MutexGuard<'_, Option<Box<CollectionMachine>>> {
         // Poisoning is harmless, because the state machine is only moved in and out.
         self.machine.lock().ignore_poison()
     }
 
     /// Calls `read` with the state machine, whether it is held here or in the shared snapshot.
-    fn read<R>(&self, read: impl FnOnce(&Machine) -> R) -> R {
+    fn read<R>(&self, read: impl FnOnce(&CollectionMachine) -> R) -> R {
         match &*self.lock() {
             Some(machine) => read(machine),
             None => {
-                let read = self.shared.snapshot.look(|machine, _| read(machine));
+                let read = self
+                    .shared
+                    .snapshot
+                    .with_machine(|machine, _| read(machine));
                 read.expect("the state machine is either in the member or in the shared snapshot")
             }
         }
     }
 }
 
-impl Drop for Member {
+impl Drop for CollectionMember {
     fn drop(&mut self) {
         // If the state machine is still here, the member failed before it could publish.
         let machine = self.lock().take();
         if let Some(machine) = machine {
-            self.shared.snapshot.leave(machine);
+            self.shared.snapshot.return_after_failure(machine);
         }
     }
 }
 
-impl StateMachine for Member {
+impl StateMachine for CollectionMember {
     type Command = Command;
     type Output = Outcome;
     type Query = ();
-    type QueryResult = Seen;
-    type Snapshot = State;
+    type QueryResult = ErasedView;
+    type Snapshot = CollectionSnapshot;
 
     /// Commands carry the fingerprints of their element types.
     const COMMANDS_DESCRIBE_THEMSELVES: bool = true;
@@ -149,23 +152,23 @@ impl StateMachine for Member {
         outcome
     }
 
-    fn query(&self, (): ()) -> Seen {
-        self.read(|machine| Seen::of(machine, None))
+    fn query(&self, (): ()) -> ErasedView {
+        self.read(|machine| ErasedView::of(machine, None))
     }
 
-    fn snapshot(&self) -> State {
-        State::Taken(self.read(Machine::freeze))
+    fn snapshot(&self) -> CollectionSnapshot {
+        CollectionSnapshot::Taken(self.read(CollectionMachine::freeze))
     }
 
-    fn restore(&mut self, snapshot: State) {
-        self.load(&snapshot, Machine::restore);
+    fn restore(&mut self, snapshot: CollectionSnapshot) {
+        self.load(&snapshot, CollectionMachine::restore);
     }
 
-    fn restore_backup(&mut self, backup: State) {
-        self.load(&backup, Machine::restore_backup);
+    fn restore_backup(&mut self, backup: CollectionSnapshot) {
+        self.load(&backup, CollectionMachine::restore_backup);
     }
 
-    fn can_restore(&self, snapshot: &State) -> Result<(), RestoreError> {
+    fn can_restore(&self, snapshot: &CollectionSnapshot) -> Result<(), RestoreError> {
         let chunks = snapshot.chunks(usize::MAX);
         self.read(|machine| machine.can_restore(&chunks))
     }
@@ -191,21 +194,21 @@ impl StateMachine for Member {
             // Reads continue to see the earlier contents, so the version must not advance.
             if let Some(machine) = machine {
                 let snapshot = &self.shared.snapshot;
-                snapshot.show(machine, snapshot.version());
+                snapshot.publish(machine, snapshot.version());
             }
             return;
         }
         let Some(mut machine) = machine else {
-            return self.shared.snapshot.pass(version);
+            return self.shared.snapshot.advance_version(version);
         };
         if let Some(version) = version {
             machine.begin_history(version.index);
         }
-        self.shared.snapshot.show(machine, version);
+        self.shared.snapshot.publish(machine, version);
     }
 
     fn refusal(&self) -> Option<String> {
-        if let Some(error) = &self.unreadable {
+        if let Some(error) = &self.restore_error {
             return Some(error.0.clone());
         }
         let conflict = self.read(|machine| machine.conflict().cloned())?;
@@ -214,15 +217,15 @@ impl StateMachine for Member {
 }
 
 /// A snapshot of a member's state.
-pub(super) enum State {
+pub(super) enum CollectionSnapshot {
     /// A snapshot of the local state machine.
-    Taken(Frozen),
+    Taken(FrozenContents),
     /// Chunks from another node or from storage. Only a state machine can decode them, because it
     /// knows the element types.
     Received(Vec<Bytes>),
 }
 
-impl Snapshot for State {
+impl Snapshot for CollectionSnapshot {
     const CANONICAL: bool = true;
 
     fn chunks(&self, len: usize) -> Vec<Bytes> {

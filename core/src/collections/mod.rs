@@ -78,7 +78,7 @@ mod when;
 
 pub use builder::CollectionBuilder;
 pub use cells::{CellReader, CellWriter, OnceReader, OnceWriter};
-pub(crate) use changes::Follower;
+pub(crate) use changes::ChangeFollower;
 pub use changes::{Changed, Changes, Lagged};
 pub use config::CollectionConfig;
 pub use error::{OpenError, WriteError};
@@ -96,7 +96,7 @@ pub use smalti_collections::{
 };
 pub use smalti_consensus::Version;
 pub use vec::{VecReader, VecWriter};
-pub(crate) use view::Seen;
+pub(crate) use view::ErasedView;
 pub use view::View;
 pub use when::{Updated, When};
 

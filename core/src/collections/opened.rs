@@ -8,19 +8,19 @@ use std::sync::Arc;
 use smalti_base::id::{PeerId, StoreId};
 use smalti_base::wire::DecodeError;
 use smalti_collections::{
-    Collection, Machine, Operations, Outcome, Reply, Request, SchemaConflict, Schemas, Types,
-    Unwritable,
+    Collection, CollectionMachine, ElementEncodeError, ElementTypes, Operations, Outcome, Reply,
+    SchemaConflict, Schemas, WriteRequest,
 };
 use smalti_consensus::keys::GroupKey;
 use smalti_consensus::{LeadershipPreference, TransferError, Version};
 use tokio_util::sync::DropGuard;
 
-use super::changes::Follower;
+use super::changes::ChangeFollower;
 use super::config::CollectionConfig;
 use super::error::{OpenError, WriteError};
-use super::export::Export;
-use super::member::{Member, Shared};
-use super::view::Seen;
+use super::export::ExportedCollection;
+use super::member::{CollectionMember, MemberShared};
+use super::view::ErasedView;
 use crate::collections::kinds::{Batch, Results};
 use crate::groups::{
     CommandError, Consistency, DeleteError, Executed, Generation, GenerationChange, Group,
@@ -33,7 +33,7 @@ use crate::{Network, groups};
 
 /// The mode in which a collection is opened.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum OpenMode {
     /// Read-only.
     Reader,
     /// Read-only. Opening waits until this node has caught up.
@@ -45,15 +45,15 @@ pub(super) enum Role {
 }
 
 /// The type-erased result of committing a batch.
-pub(super) type Committed = Result<Executed<Results>, WriteError<()>>;
+pub(super) type CommitResult = Result<Executed<Results>, WriteError<()>>;
 
 /// An open collection. The node leaves the collection when the last reference is dropped.
-pub(super) struct Opened {
+pub(super) struct OpenCollection {
     pub(super) id: StoreId,
     /// The local element types.
-    types: Arc<Types>,
-    group: Group<Member>,
-    shared: Arc<Shared>,
+    types: Arc<ElementTypes>,
+    group: Group<CollectionMember>,
+    shared: Arc<MemberShared>,
 }
 
 /// Opens a collection.
@@ -61,27 +61,27 @@ pub(super) fn open<C: Collection>(
     network: &Network,
     id: StoreId,
     config: CollectionConfig,
-    role: Role,
-) -> BoxFuture<'_, Result<Arc<Opened>, OpenError>> {
-    let machine = Machine::new::<C>();
-    Opened::open(network, C::KIND, machine, id, config, role)
+    mode: OpenMode,
+) -> BoxFuture<'_, Result<Arc<OpenCollection>, OpenError>> {
+    let machine = CollectionMachine::new::<C>();
+    OpenCollection::open(network, C::KIND, machine, id, config, mode)
 }
 
-impl Opened {
+impl OpenCollection {
     fn open<'a>(
         network: &'a Network,
         kind: &'static str,
-        machine: Machine,
+        machine: CollectionMachine,
         id: StoreId,
         config: CollectionConfig,
-        role: Role,
+        mode: OpenMode,
     ) -> BoxFuture<'a, Result<Arc<Self>, OpenError>> {
         Box::pin(async move {
-            let opened = Self::join(network, kind, machine, id, config, role).await?;
-            match role {
-                Role::Reader | Role::Writer => {}
-                Role::OnlineReader => opened.come_online().await?,
-                Role::OnlineWriter => opened.settle().await?,
+            let opened = Self::join(network, kind, machine, id, config, mode).await?;
+            match mode {
+                OpenMode::Reader | OpenMode::Writer => {}
+                OpenMode::OnlineReader => opened.wait_online().await?,
+                OpenMode::OnlineWriter => opened.wait_writable().await?,
             }
             Ok(Arc::new(opened))
         })
@@ -90,17 +90,19 @@ impl Opened {
     async fn join(
         network: &Network,
         kind: &'static str,
-        machine: Machine,
+        machine: CollectionMachine,
         id: StoreId,
         config: CollectionConfig,
-        role: Role,
+        mode: OpenMode,
     ) -> Result<Self, OpenError> {
-        let preference = match role {
-            Role::Reader | Role::OnlineReader => LeadershipPreference::Observer,
-            Role::Writer | Role::OnlineWriter if !config.votes => LeadershipPreference::Observer,
-            Role::Writer | Role::OnlineWriter => LeadershipPreference::Normal,
+        let preference = match mode {
+            OpenMode::Reader | OpenMode::OnlineReader => LeadershipPreference::Observer,
+            OpenMode::Writer | OpenMode::OnlineWriter if !config.votes => {
+                LeadershipPreference::Observer
+            }
+            OpenMode::Writer | OpenMode::OnlineWriter => LeadershipPreference::Normal,
         };
-        let writes = matches!(role, Role::Writer | Role::OnlineWriter);
+        let writes = matches!(mode, OpenMode::Writer | OpenMode::OnlineWriter);
         if writes && config.write_secret.is_none() && config.write_verifier.is_some() {
             return Err(OpenError::ReadOnly);
         }
@@ -109,7 +111,7 @@ impl Opened {
             return Err(OpenError::Join(groups::JoinError::EmptyKey));
         }
         let types = machine.types().clone();
-        let shared = Arc::new(Shared::new(machine));
+        let shared = Arc::new(MemberShared::new(machine));
         let groups = network.groups();
         let consensus = config.consensus(groups.default_config());
         let mut group = groups.with_key(config.key(kind, id)).with_name(id.label());
@@ -123,8 +125,8 @@ impl Opened {
             group = group.join_only();
         }
         let joined = group
-            .requiring(config.validators)
-            .with_state_machine(Member::new(kind, shared.clone(), preference))
+            .with_validators(config.validators)
+            .with_state_machine(CollectionMember::new(kind, shared.clone(), preference))
             .with_consensus_config(consensus)
             .with_storage(config.storage)
             .with_command_timeout(config.command_timeout)
@@ -132,7 +134,7 @@ impl Opened {
             .await;
         if let Ok(group) = &joined {
             let group = (group.id(), group.watched());
-            Export::register(network.groups(), group, (kind, &types), &shared);
+            ExportedCollection::register(network.groups(), group, (kind, &types), &shared);
         }
         match joined {
             Ok(group) => Ok(Self {
@@ -149,7 +151,7 @@ impl Opened {
     }
 
     /// See [`Reader::view`](super::Reader::view).
-    pub(super) fn view(&self) -> Seen {
+    pub(super) fn view(&self) -> ErasedView {
         self.shared.snapshot.view()
     }
 
@@ -159,13 +161,13 @@ impl Opened {
     }
 
     /// See [`Reader::strong`](super::Reader::strong).
-    pub(super) fn strong(&self) -> BoxFuture<'_, Result<Seen, QueryError>> {
-        Box::pin(self.ask())
+    pub(super) fn strong(&self) -> BoxFuture<'_, Result<ErasedView, QueryError>> {
+        Box::pin(self.linearizable_read())
     }
 
-    async fn ask(&self) -> Result<Seen, QueryError> {
+    async fn linearizable_read(&self) -> Result<ErasedView, QueryError> {
         let queried = self.group.query((), Consistency::Strong).await?;
-        Ok(Seen {
+        Ok(ErasedView {
             version: queried.version,
             ..queried.result
         })
@@ -173,19 +175,19 @@ impl Opened {
 
     /// See [`Reader::online`](super::Reader::online).
     pub(super) fn online(&self) -> BoxFuture<'_, Result<(), OpenError>> {
-        Box::pin(self.come_online())
+        Box::pin(self.wait_online())
     }
 
-    async fn come_online(&self) -> Result<(), OpenError> {
-        let why = loop {
+    async fn wait_online(&self) -> Result<(), OpenError> {
+        let reason = loop {
             let mut edge = Edge::new(self.group.watched().clone());
             let online = std::future::poll_fn(|cx| edge.poll(cx, |status| status.is_online));
-            if let Err(why) = online.await {
-                break why;
+            if let Err(reason) = online.await {
+                break reason;
             }
             // The leader may have been deposed since this node came online. A linearizable read
             // confirms with a quorum that this node is up to date.
-            if self.ask().await.is_ok() {
+            if self.linearizable_read().await.is_ok() {
                 return Ok(());
             }
         };
@@ -193,19 +195,19 @@ impl Opened {
         self.group.ended().await;
         Err(match self.shared.conflict.get() {
             Some(conflict) => OpenError::Schema(conflict.clone()),
-            None => OpenError::Stopped(why),
+            None => OpenError::Stopped(reason),
         })
     }
 
     /// See [`Writer::online`](super::Writer::online).
     pub(super) fn online_to_write(&self) -> BoxFuture<'_, Result<(), OpenError>> {
-        Box::pin(self.settle())
+        Box::pin(self.wait_writable())
     }
 
-    async fn settle(&self) -> Result<(), OpenError> {
+    async fn wait_writable(&self) -> Result<(), OpenError> {
         loop {
-            self.come_online().await?;
-            if self.shared.snapshot.schemas().are_settled() {
+            self.wait_online().await?;
+            if self.shared.snapshot.schemas().has_key_types() {
                 return Ok(());
             }
             // The first command fixes the key types. The next iteration checks whether it was
@@ -218,14 +220,14 @@ impl Opened {
     }
 
     /// See [`Writer::commit`](super::Writer::commit).
-    pub(super) fn commit(&self, operations: Operations) -> BoxFuture<'_, Committed> {
+    pub(super) fn commit(&self, operations: Operations) -> BoxFuture<'_, CommitResult> {
         Box::pin(self.execute(operations))
     }
 
-    async fn execute(&self, operations: Operations) -> Committed {
+    async fn execute(&self, operations: Operations) -> CommitResult {
         match operations.error() {
             None => {}
-            Some(Unwritable::Unordered) => {
+            Some(ElementEncodeError::Unordered) => {
                 let id = self.id;
                 tracing::debug!(
                     %id,
@@ -233,7 +235,7 @@ impl Opened {
                 );
                 return Err(WriteError::Unordered);
             }
-            Some(Unwritable::Unencodable(error)) => {
+            Some(ElementEncodeError::Unencodable(error)) => {
                 let error = error.clone();
                 let command = Batch::of(operations);
                 return Err(CommandError::Unencodable { command, error }.into());
@@ -241,7 +243,7 @@ impl Opened {
         }
         let mut request = operations.into_request();
         loop {
-            if let Err(error) = self.judge(&request).await {
+            if let Err(error) = self.check_compatibility(&request).await {
                 return Err(self.failed(error.map(|()| request)));
             }
             let command = request.command(&self.types, &self.shared.snapshot.schemas());
@@ -265,16 +267,18 @@ impl Opened {
                 }
                 // Nothing was applied. Retry with the data that the members lack.
                 Outcome::UnknownSchema => continue,
-                Outcome::Unjudged(unjudged) => {
-                    request.judge(&self.types, &schemas(), &unjudged);
+                Outcome::PendingComparison(pending) => {
+                    request.resolve_comparisons(&self.types, &schemas(), &pending);
                     continue;
                 }
                 Outcome::OutOfBounds(error) => Err(WriteError::OutOfBounds(error)),
                 Outcome::Unordered => Err(WriteError::Unordered),
                 Outcome::TooManySchemas => Err(WriteError::TooManySchemas),
                 Outcome::ResultsTooLong => Err(WriteError::ResultsTooLong),
-                Outcome::Unmet(operation) => Err(WriteError::ConditionFailed { operation }),
-                Outcome::OtherKeys | Outcome::Malformed => {
+                Outcome::ConditionFailed(operation) => {
+                    Err(WriteError::ConditionFailed { operation })
+                }
+                Outcome::KeyTypeMismatch | Outcome::Malformed => {
                     Err(self.failed(CommandError::Refused(request)))
                 }
             };
@@ -283,18 +287,18 @@ impl Opened {
 
     /// Checks that all voters can decode the values. A voter that cannot would stop, which could
     /// cost the group its quorum.
-    async fn judge(&self, request: &Request) -> Result<(), CommandError<()>> {
-        self.group.begins().await?;
+    async fn check_compatibility(&self, request: &WriteRequest) -> Result<(), CommandError<()>> {
+        self.group.wait_for_voters().await?;
         let schemas = self.shared.snapshot.schemas();
         match request.values(&self.types) {
-            Some((schema, values)) => self.group.judge(schema, &values, &schemas.of_others()),
+            Some((schema, values)) => self.group.check_values(schema, &values, &schemas.foreign()),
             // Without a schema, only an identical type can decode the values.
             None => Ok(()),
         }
     }
 
     /// Converts the error of a write that was rejected or whose outcome is unknown.
-    fn failed(&self, error: CommandError<Request>) -> WriteError<()> {
+    fn failed(&self, error: CommandError<WriteRequest>) -> WriteError<()> {
         match self.shared.conflict.get() {
             Some(conflict) if error.is_rejected() || self.never_had_keys(conflict) => {
                 WriteError::Schema(conflict.clone())
@@ -310,7 +314,8 @@ impl Opened {
     /// The first applied write fixes the key types. No write of this node can therefore have been
     /// applied, even if it was in flight when the node detected the conflict.
     fn never_had_keys(&self, conflict: &SchemaConflict) -> bool {
-        matches!(conflict, SchemaConflict::Keys(_)) && !self.shared.snapshot.schemas().are_settled()
+        matches!(conflict, SchemaConflict::Keys(_))
+            && !self.shared.snapshot.schemas().has_key_types()
     }
 
     /// Re-encodes the values in `replies` as the local type.
@@ -324,9 +329,9 @@ impl Opened {
     }
 
     /// See [`Reader::changes`](super::Reader::changes).
-    pub(super) fn changes(&self, since: Option<Version>) -> Follower {
+    pub(super) fn changes(&self, since: Option<Version>) -> ChangeFollower {
         let status = self.group.watched().clone();
-        Follower::new(self.shared.clone(), status, since)
+        ChangeFollower::new(self.shared.clone(), status, since)
     }
 
     /// See [`Group::release_guard`].
@@ -340,8 +345,8 @@ impl Opened {
     }
 
     /// Returns a counter that increases whenever new contents are published.
-    pub(super) fn shown(&self) -> &Arc<Watched<u64>> {
-        self.shared.snapshot.shown()
+    pub(super) fn published(&self) -> &Arc<Watched<u64>> {
+        self.shared.snapshot.published()
     }
 
     /// Returns this node's status in the group.

@@ -4,7 +4,7 @@ use std::borrow::Borrow;
 use std::ops::RangeBounds;
 
 use smalti_collections::{
-    AnyKey, AnyValue, Expected, Inserted, Key, QueueOperation as Operation, Value,
+    AnyKey, AnyValue, ExpectedValue, Inserted, Key, QueueOperation as Operation, Value,
 };
 
 use super::handle::{Reader, Writer};
@@ -219,7 +219,7 @@ exchanges!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
     fn compare_exchange_value(key: K, expected: V, new: Option<V>) -> Result<(), Option<V>> =
         Operation::CompareExchangeValue {
             key: AnyKey::new(key),
-            expected: Expected::new(expected),
+            expected: ExpectedValue::new(expected),
             new: new.map(AnyValue::new),
         };
 });

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use smalti_base::wire;
 use smalti_collections::{
     AnyEntry, AnyKey, AnyValue, CellOperation, Collection, Key, MapOperation, OnceOperation,
-    Operations, QueueOperation, Value, VecOperation, Written,
+    Operations, QueueOperation, Value, ValueSchema, VecOperation,
 };
 
 use super::error::WriteError;
@@ -54,7 +54,7 @@ impl<K, V: PartialEq + Serialize> Reapplied<K, V> {
     }
 
     /// Records the outcome for a discarded entry whose key had the value `present`.
-    fn note(&mut self, key: K, discarded: V, present: Option<V>) {
+    fn record(&mut self, key: K, discarded: V, present: Option<V>) {
         match present {
             None => self.written += 1,
             // The encodings are compared as well, because `NaN` does not equal itself.
@@ -77,31 +77,31 @@ impl<C: Collection> Writer<C> {
         Ok(self.view())
     }
 
-    /// Writes entries in order, in batches of bounded size, and passes each result to `told`.
+    /// Writes entries in order, in batches of bounded size, and passes each result to `on_result`.
     ///
-    /// `by` returns the schema of an entry's value if it is not the local schema. All values in a
+    /// `schema_of` returns the schema of an entry's value if it is not the local schema. All values in a
     /// batch have the same schema.
     async fn write_each<E: Send, R: DeserializeOwned>(
         &self,
         entries: List<E>,
-        by: impl Fn(&E) -> Option<&Arc<Written>> + Send + Sync,
+        schema_of: impl Fn(&E) -> Option<&Arc<ValueSchema>> + Send + Sync,
         write: impl Fn(&mut Batch<C>, &E) -> ResultIndex<R> + Send + Sync,
-        mut told: impl FnMut(E, R) + Send,
+        mut on_result: impl FnMut(E, R) + Send,
     ) -> Result<(), WriteError<C>> {
         let mut entries = entries.into_iter().peekable();
         while let Some(first) = entries.peek() {
-            let writer = by(first).cloned();
+            let writer = schema_of(first).cloned();
             let mut batch = Batch::of(Operations::with_values(writer.clone()));
             let mut written = List::new();
             while batch.operations.encoded_len() < BATCH_LEN
-                && let Some(entry) = entries.next_if(|entry| by(entry) == writer.as_ref())
+                && let Some(entry) = entries.next_if(|entry| schema_of(entry) == writer.as_ref())
             {
                 written.push((write(&mut batch, &entry), entry));
             }
             let results = self.commit(batch).await?.output;
-            for (ticket, entry) in written {
-                let result = results.get(&ticket);
-                told(entry, result.map_err(CommandError::Undecodable)?);
+            for (index, entry) in written {
+                let result = results.get(&index);
+                on_result(entry, result.map_err(CommandError::Undecodable)?);
             }
         }
         Ok(())
@@ -133,7 +133,7 @@ impl<K: Key, V: Value> Writer<Map<K, V>> {
         for (key, value) in discarded.into_any() {
             match present.get(key.get::<K>()) {
                 None => missing.push((key, value)),
-                other => reapplied.note(key.into_owned(), value.into_owned(), other.cloned()),
+                other => reapplied.record(key.into_owned(), value.into_owned(), other.cloned()),
             }
         }
         drop(present);
@@ -151,7 +151,7 @@ impl<K: Key, V: Value> Writer<Map<K, V>> {
             },
             |(key, value), result| {
                 let present = result.err().flatten();
-                reapplied.note(key.into_owned(), value.into_owned(), present);
+                reapplied.record(key.into_owned(), value.into_owned(), present);
             },
         )
         .await?;
@@ -187,7 +187,7 @@ impl<P: Key, K: Key, V: Value> Writer<PriorityQueue<P, K, V>> {
                 None => missing.push((priority, key, value)),
                 Some((p, v)) => {
                     let discarded = (priority.into_owned(), value.into_owned());
-                    reapplied.note(key.into_owned(), discarded, Some((p.clone(), v.clone())));
+                    reapplied.record(key.into_owned(), discarded, Some((p.clone(), v.clone())));
                 }
             }
         }
@@ -203,7 +203,7 @@ impl<P: Key, K: Key, V: Value> Writer<PriorityQueue<P, K, V>> {
             },
             |(priority, key, value), result| {
                 let discarded = (priority.into_owned(), value.into_owned());
-                reapplied.note(key.into_owned(), discarded, result.err());
+                reapplied.record(key.into_owned(), discarded, result.err());
             },
         )
         .await?;
@@ -312,7 +312,7 @@ impl<T: Value> Writer<Cell<T>> {
                 };
                 batch.push::<Result<Option<T>, Option<T>>>(&exchange)
             },
-            |value, result| reapplied.note((), value.into_owned(), result.err().flatten()),
+            |value, result| reapplied.record((), value.into_owned(), result.err().flatten()),
         )
         .await?;
         Ok(reapplied)
@@ -340,7 +340,7 @@ impl<T: Value> Writer<Once<T>> {
             discarded.into_any().into_iter().collect(),
             AnyValue::written,
             |batch, value| batch.push::<Result<(), T>>(&OnceOperation::Write(value.clone())),
-            |value, result| reapplied.note((), value.into_owned(), result.err()),
+            |value, result| reapplied.record((), value.into_owned(), result.err()),
         )
         .await?;
         Ok(reapplied)
@@ -354,13 +354,13 @@ mod tests {
     use smalti_base::id::StoreId;
 
     use super::*;
-    use crate::network::alone::Alone;
+    use crate::network::isolated_runtime::IsolatedRuntime;
 
     /// Populates a discarded and a current collection, and reapplies the first to the second twice.
     /// Returns both outcomes and the final contents.
     macro_rules! reapplied {
         ($kind:ty, |$discarded:ident, $present:ident| $write:expr) => {{
-            let runtime = Arc::new(Alone::default());
+            let runtime = Arc::new(IsolatedRuntime::default());
             let network = runtime.node();
             let open = |id: &str| {
                 let opened = <$kind>::builder(&network, StoreId::from(id)).online_writer();

@@ -4,57 +4,57 @@
 //! which costs several times as much as the write. Views are therefore created only on demand.
 //!
 //! Between commands, the member's state machine is stored here. The first reader creates the
-//! [view](Seen) that all readers share until the next command. While commands are being applied,
+//! [view](ErasedView) that all readers share until the next command. While commands are being applied,
 //! the member holds the state machine. A reader then receives the existing view if there is one,
 //! and otherwise blocks until the state machine is returned.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
 use smalti_base::sync::IgnorePoison;
-use smalti_collections::{Machine, Schemas};
+use smalti_collections::{CollectionMachine, Schemas};
 use smalti_consensus::Version;
 
-use super::view::Seen;
+use super::view::ErasedView;
 use crate::task::watched::Watched;
 
 /// The published contents of a collection, shared by all handles on a node.
 pub(super) struct SharedSnapshot {
-    place: Mutex<Place>,
+    state: Mutex<PublishedState>,
     /// Notifies blocked readers when the state machine is returned.
-    back: Condvar,
+    machine_returned: Condvar,
     /// The number of times that contents have been published.
-    shown: Arc<Watched<u64>>,
+    published: Arc<Watched<u64>>,
 }
 
 /// The lock-protected state of a `SharedSnapshot`.
-pub(super) struct Place {
+pub(super) struct PublishedState {
     /// The state machine, or `None` while commands are being applied.
-    machine: Option<Box<Machine>>,
+    machine: Option<Box<CollectionMachine>>,
     /// The version of the published contents.
     version: Option<Version>,
     /// The schemas of the published contents.
     schemas: Arc<Schemas>,
     /// The view of the published contents, once a reader has requested it.
-    view: Option<Seen>,
-    shown: u64,
+    view: Option<ErasedView>,
+    published: u64,
     /// The number of readers that are blocked until the state machine is returned.
     waiting: usize,
 }
 
 impl SharedSnapshot {
     /// Creates a shared snapshot that publishes an empty state machine.
-    pub(super) fn new(machine: Machine) -> Self {
+    pub(super) fn new(machine: CollectionMachine) -> Self {
         Self {
-            place: Mutex::new(Place {
+            state: Mutex::new(PublishedState {
                 schemas: machine.schemas().clone(),
                 machine: Some(Box::new(machine)),
                 version: None,
                 view: None,
-                shown: 0,
+                published: 0,
                 waiting: 0,
             }),
-            back: Condvar::new(),
-            shown: Arc::new(Watched::new(0)),
+            machine_returned: Condvar::new(),
+            published: Arc::new(Watched::new(0)),
         }
     }
 
@@ -65,38 +65,38 @@ impl SharedSnapshot {
     ///
     /// If `leave_view` is set, a view is created first, so that reads do not block during a long
     /// command.
-    pub(super) fn take(&self, leave_view: bool) -> Box<Machine> {
-        let mut place = self.lock();
+    pub(super) fn take(&self, leave_view: bool) -> Box<CollectionMachine> {
+        let mut state = self.lock();
         if leave_view {
-            place.view();
+            state.view();
         }
-        let machine = place.machine.take();
+        let machine = state.machine.take();
         machine.expect("the member returns the state machine before taking it again")
     }
 
     /// Publishes the contents of `machine` at `version`, and wakes all waiters.
-    pub(super) fn show(&self, machine: Box<Machine>, version: Option<Version>) {
-        let mut place = self.lock();
-        place.version = version;
-        place.shown += 1;
-        if !Arc::ptr_eq(&place.schemas, machine.schemas()) {
-            place.schemas = machine.schemas().clone();
+    pub(super) fn publish(&self, machine: Box<CollectionMachine>, version: Option<Version>) {
+        let mut state = self.lock();
+        state.version = version;
+        state.published += 1;
+        if !Arc::ptr_eq(&state.schemas, machine.schemas()) {
+            state.schemas = machine.schemas().clone();
         }
         // Drop the old view after releasing the lock, because it may be the last owner of much
         // data.
-        let former = place.view.take();
-        place.machine = Some(machine);
-        self.release(place);
-        drop(former);
+        let previous = state.view.take();
+        state.machine = Some(machine);
+        self.release(state);
+        drop(previous);
     }
 
     /// Advances the version of the unchanged contents without waking any waiter. The version
     /// remains `None` if nothing has been written.
-    pub(super) fn pass(&self, version: Option<Version>) {
-        let mut place = self.lock();
-        if place.version.is_some() && version.is_some() {
-            place.version = version;
-            if let Some(view) = &mut place.view {
+    pub(super) fn advance_version(&self, version: Option<Version>) {
+        let mut state = self.lock();
+        if state.version.is_some() && version.is_some() {
+            state.version = version;
+            if let Some(view) = &mut state.view {
                 view.version = version;
             }
         }
@@ -107,39 +107,39 @@ impl SharedSnapshot {
     /// If a view from before the failure exists, reads continue to use it. Otherwise reads use the
     /// state machine's contents, including any partial effects of the failed command, because they
     /// would miss acknowledged writes without them.
-    pub(super) fn leave(&self, machine: Box<Machine>) {
-        let mut place = self.lock();
-        let of_no_use = match place.view {
+    pub(super) fn return_after_failure(&self, machine: Box<CollectionMachine>) {
+        let mut state = self.lock();
+        let unused = match state.view {
             Some(_) => Some(machine),
-            None => place.machine.replace(machine),
+            None => state.machine.replace(machine),
         };
-        self.release(place);
-        drop(of_no_use);
+        self.release(state);
+        drop(unused);
     }
 
-    fn release(&self, place: MutexGuard<'_, Place>) {
-        let (shown, waiting) = (place.shown, place.waiting);
-        drop(place);
+    fn release(&self, state: MutexGuard<'_, PublishedState>) {
+        let (published, waiting) = (state.published, state.waiting);
+        drop(state);
         if waiting > 0 {
-            self.back.notify_all();
+            self.machine_returned.notify_all();
         }
-        self.shown.set(shown);
+        self.published.set(published);
     }
 
     // Methods for the handles.
 
     /// Returns the published contents. Blocks if commands are being applied and no view has been
     /// created since the preceding commands.
-    pub(super) fn view(&self) -> Seen {
-        let mut place = self.lock();
+    pub(super) fn view(&self) -> ErasedView {
+        let mut state = self.lock();
         loop {
-            if let Some(view) = place.view() {
+            if let Some(view) = state.view() {
                 return view;
             }
-            place.waiting += 1;
-            let woken = self.back.wait(place);
-            place = woken.ignore_poison();
-            place.waiting -= 1;
+            state.waiting += 1;
+            let woken = self.machine_returned.wait(state);
+            state = woken.ignore_poison();
+            state.waiting -= 1;
         }
     }
 
@@ -153,31 +153,34 @@ impl SharedSnapshot {
         self.lock().schemas.clone()
     }
 
-    /// Calls `look` with the state machine and its version. Returns `None` while commands are being
+    /// Calls `with_machine` with the state machine and its version. Returns `None` while commands are being
     /// applied, and after a failure.
-    pub(super) fn look<R>(&self, look: impl FnOnce(&Machine, Option<Version>) -> R) -> Option<R> {
-        let place = self.lock();
-        let machine = place.machine.as_ref()?;
-        Some(look(machine, place.version))
+    pub(super) fn with_machine<R>(
+        &self,
+        with_machine: impl FnOnce(&CollectionMachine, Option<Version>) -> R,
+    ) -> Option<R> {
+        let state = self.lock();
+        let machine = state.machine.as_ref()?;
+        Some(with_machine(machine, state.version))
     }
 
     /// Returns a counter that increases whenever new contents are published.
-    pub(super) const fn shown(&self) -> &Arc<Watched<u64>> {
-        &self.shown
+    pub(super) const fn published(&self) -> &Arc<Watched<u64>> {
+        &self.published
     }
 
-    fn lock(&self) -> MutexGuard<'_, Place> {
-        self.place.lock().ignore_poison()
+    fn lock(&self) -> MutexGuard<'_, PublishedState> {
+        self.state.lock().ignore_poison()
     }
 }
 
-impl Place {
+impl PublishedState {
     /// Returns the view, creating it if necessary. Returns `None` if the member holds the state
     /// machine and no view exists.
-    fn view(&mut self) -> Option<Seen> {
+    fn view(&mut self) -> Option<ErasedView> {
         if self.view.is_none() {
             let machine = self.machine.as_ref()?;
-            self.view = Some(Seen::of(machine, self.version));
+            self.view = Some(ErasedView::of(machine, self.version));
         }
         self.view.clone()
     }
@@ -217,11 +220,11 @@ mod tests {
         })
     }
 
-    fn insert(machine: &mut Machine, index: u64, key: u64, value: u64) {
+    fn insert(machine: &mut CollectionMachine, index: u64, key: u64, value: u64) {
         insert_any(machine, index, key, value);
     }
 
-    fn insert_any<V: Value>(machine: &mut Machine, index: u64, key: u64, value: V) {
+    fn insert_any<V: Value>(machine: &mut CollectionMachine, index: u64, key: u64, value: V) {
         let mut batch = Batch::<Map<u64, V>>::new();
         batch.insert(key, value);
         let request = batch.operations.into_request();
@@ -232,14 +235,14 @@ mod tests {
 
     /// Creates a shared snapshot of a map to which key 1 was written at index 1.
     fn shared_snapshot() -> SharedSnapshot {
-        let snapshot = SharedSnapshot::new(Machine::new::<Numbers>());
+        let snapshot = SharedSnapshot::new(CollectionMachine::new::<Numbers>());
         let mut machine = snapshot.take(false);
         insert(&mut machine, 1, 1, 10);
-        snapshot.show(machine, version(1));
+        snapshot.publish(machine, version(1));
         snapshot
     }
 
-    fn values(seen: &Seen) -> Vec<u64> {
+    fn values(seen: &ErasedView) -> Vec<u64> {
         let numbers: Numbers = seen.contents.clone().into_collection();
         numbers.values().copied().collect()
     }
@@ -252,31 +255,31 @@ mod tests {
         insert(&mut machine, 2, 2, 20);
         let during = snapshot.view();
         assert_eq!((values(&during), during.version), (vec![10], version(1)));
-        assert!(snapshot.look(|_, _| ()).is_none());
-        snapshot.show(machine, version(2));
+        assert!(snapshot.with_machine(|_, _| ()).is_none());
+        snapshot.publish(machine, version(2));
         let after = snapshot.view();
         assert_eq!((values(&after), after.version), (vec![10, 20], version(2)));
         assert_eq!(values(&during), [10]);
         assert_eq!(snapshot.version(), version(2));
-        assert_eq!(snapshot.shown().get(), 2);
+        assert_eq!(snapshot.published().get(), 2);
     }
 
     #[test]
     fn version_advances_while_contents_are_unchanged() {
-        let snapshot = SharedSnapshot::new(Machine::new::<Numbers>());
-        snapshot.pass(version(1));
+        let snapshot = SharedSnapshot::new(CollectionMachine::new::<Numbers>());
+        snapshot.advance_version(version(1));
         assert_eq!(snapshot.view().version, None, "nothing was written");
         let mut machine = snapshot.take(false);
         insert(&mut machine, 2, 1, 10);
-        snapshot.show(machine, version(2));
+        snapshot.publish(machine, version(2));
         let before = snapshot.view();
-        snapshot.pass(version(3));
-        snapshot.pass(None);
+        snapshot.advance_version(version(3));
+        snapshot.advance_version(None);
         let after = snapshot.view();
         assert_eq!((before.version, after.version), (version(2), version(3)));
         assert_eq!((values(&after), snapshot.version()), (vec![10], version(3)));
         assert_eq!(
-            snapshot.shown().get(),
+            snapshot.published().get(),
             1,
             "advancing the version should not count as a publication"
         );
@@ -288,14 +291,14 @@ mod tests {
         let mut machine = snapshot.take(false);
         assert_eq!(snapshot.version(), version(1));
         std::thread::scope(|scope| {
-            let looking = scope.spawn(|| values(&snapshot.view()));
+            let reader = scope.spawn(|| values(&snapshot.view()));
             insert(&mut machine, 2, 2, 20);
             // Wait until the reader has blocked.
             while snapshot.lock().waiting == 0 {
                 std::thread::yield_now();
             }
-            snapshot.show(machine, version(2));
-            assert_eq!(looking.join().unwrap(), [10, 20]);
+            snapshot.publish(machine, version(2));
+            assert_eq!(reader.join().unwrap(), [10, 20]);
         });
     }
 
@@ -304,34 +307,34 @@ mod tests {
         let snapshot = shared_snapshot();
         let machine = snapshot.take(true);
         assert_eq!(values(&snapshot.view()), [10]);
-        snapshot.show(machine, version(2));
+        snapshot.publish(machine, version(2));
     }
 
     #[test]
     fn reads_after_a_failure_use_the_existing_view_or_the_latest_contents() {
-        for (has_looked, expected) in [(true, vec![10]), (false, vec![10, 20])] {
+        for (has_view, expected) in [(true, vec![10]), (false, vec![10, 20])] {
             let snapshot = shared_snapshot();
-            let mut machine = snapshot.take(has_looked);
+            let mut machine = snapshot.take(has_view);
             insert(&mut machine, 2, 2, 20);
             std::thread::scope(|scope| {
-                let looking = scope.spawn(|| values(&snapshot.view()));
-                snapshot.leave(machine);
-                assert_eq!(looking.join().unwrap(), expected);
+                let reader = scope.spawn(|| values(&snapshot.view()));
+                snapshot.return_after_failure(machine);
+                assert_eq!(reader.join().unwrap(), expected);
             });
             let left = snapshot.view();
             assert_eq!((values(&left), left.version), (expected, version(1)));
-            assert_eq!(snapshot.look(|_, _| ()).is_none(), has_looked);
+            assert_eq!(snapshot.with_machine(|_, _| ()).is_none(), has_view);
         }
     }
 
     #[test]
     fn values_are_cloned_only_on_request() {
         type Contents = Map<u64, Counted>;
-        let snapshot = SharedSnapshot::new(Machine::new::<Contents>());
+        let snapshot = SharedSnapshot::new(CollectionMachine::new::<Contents>());
         let write = |index: u64| {
             let mut machine = snapshot.take(false);
             insert_any(&mut machine, index, index % 100, Counted(index));
-            snapshot.show(machine, version(index));
+            snapshot.publish(machine, version(index));
         };
         (1..=101).for_each(write);
         let contents: Contents = snapshot.view().contents.into_collection();

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::Deref;
 
-use smalti_collections::{Collection, Frozen, Machine};
+use smalti_collections::{Collection, CollectionMachine, FrozenContents};
 use smalti_consensus::Version;
 
 /// An immutable snapshot of a collection and its version. Cloning a view is cheap.
@@ -30,14 +30,14 @@ pub struct View<C: Collection> {
 
 /// A type-erased [`View`].
 #[derive(Clone)]
-pub(crate) struct Seen {
-    pub(crate) contents: Frozen,
+pub(crate) struct ErasedView {
+    pub(crate) contents: FrozenContents,
     pub(crate) version: Option<Version>,
 }
 
-impl Seen {
+impl ErasedView {
     /// Creates a view of the visible contents of `machine`, which is at `version`.
-    pub(super) fn of(machine: &Machine, version: Option<Version>) -> Self {
+    pub(super) fn of(machine: &CollectionMachine, version: Option<Version>) -> Self {
         Self {
             contents: machine.visible(),
             version,
@@ -47,10 +47,10 @@ impl Seen {
 
 impl<C: Collection> View<C> {
     /// Converts a type-erased view, which must belong to a collection of type `C`.
-    pub(super) fn of(seen: Seen) -> Self {
+    pub(super) fn of(erased: ErasedView) -> Self {
         Self {
-            contents: seen.contents.into_collection(),
-            version: seen.version,
+            contents: erased.contents.into_collection(),
+            version: erased.version,
         }
     }
 

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use smalti_collections::Collection;
 use smalti_consensus::Version;
 
-use super::opened::Opened;
+use super::opened::OpenCollection;
 use crate::groups;
 use crate::groups::{Condition, GroupStatus, Stopped};
 use crate::task::watched::{Edge, Watched, outcome};
@@ -37,15 +37,15 @@ use crate::task::watched::{Edge, Watched, outcome};
 pub struct When<C: Collection> {
     group: groups::When,
     /// A counter that increases whenever new contents are published.
-    shown: Arc<Watched<u64>>,
+    published: Arc<Watched<u64>>,
     collection: PhantomData<fn() -> C>,
 }
 
 impl<C: Collection> When<C> {
-    pub(super) fn new(opened: &Opened) -> Self {
+    pub(super) fn new(opened: &OpenCollection) -> Self {
         Self {
             group: opened.when(),
-            shown: opened.shown().clone(),
+            published: opened.published().clone(),
             collection: PhantomData,
         }
     }
@@ -113,8 +113,8 @@ impl<C: Collection> When<C> {
     /// ```
     pub fn updated(&self) -> Updated<C> {
         Updated {
-            seen: self.shown.get(),
-            shown: Edge::new(self.shown.clone()),
+            seen: self.published.get(),
+            published: Edge::new(self.published.clone()),
             status: self.group.status(),
             collection: PhantomData,
         }
@@ -131,7 +131,7 @@ impl<C: Collection> fmt::Debug for When<C> {
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Updated<C: Collection> {
     seen: u64,
-    shown: Edge<u64>,
+    published: Edge<u64>,
     status: Edge<GroupStatus>,
     collection: PhantomData<fn() -> C>,
 }
@@ -139,7 +139,7 @@ pub struct Updated<C: Collection> {
 impl<C: Collection> Clone for Updated<C> {
     fn clone(&self) -> Self {
         Self {
-            shown: self.shown.clone(),
+            published: self.published.clone(),
             status: self.status.clone(),
             ..*self
         }
@@ -152,8 +152,8 @@ impl<C: Collection> Future for Updated<C> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         // Read the status first, so that an update that precedes the stop is not missed.
         let (_, stopped) = self.status.watch(cx);
-        let (shown, _) = self.shown.watch(cx);
-        let is_updated = std::mem::replace(&mut self.seen, shown) != shown;
+        let (published, _) = self.published.watch(cx);
+        let is_updated = std::mem::replace(&mut self.seen, published) != published;
         outcome(is_updated.then_some(()), stopped)
     }
 }

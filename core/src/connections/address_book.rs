@@ -19,18 +19,18 @@ const PEERS_MAX: usize = 65_536;
 /// The last known addresses of peers, both announced and observed.
 #[derive(Default)]
 pub(crate) struct AddressBook {
-    peers: Mutex<BTreeMap<PeerId, Known>>,
+    peers: Mutex<BTreeMap<PeerId, KnownAddresses>>,
     changed: Notify,
 }
 
 #[derive(Default)]
-struct Known {
+struct KnownAddresses {
     /// The source address of an authenticated connection, which is the most likely to work.
     observed: Option<SocketAddr>,
     /// The addresses that the application or the peer has provided.
-    named: Vec<SocketAddr>,
+    announced: Vec<SocketAddr>,
     /// The peer's public address, as observed by its relays.
-    seen: Option<SocketAddr>,
+    public: Option<SocketAddr>,
     /// The host names that the application has provided.
     hosts: Vec<HostAddr>,
 }
@@ -40,7 +40,7 @@ impl AddressBook {
     /// unchanged.
     pub(crate) fn learn(&self, peer: &PeerAddr) {
         if !peer.addresses.is_empty() {
-            self.name(peer.id, &peer.addresses);
+            self.set_announced(peer.id, &peer.addresses);
         }
         if !peer.hosts.is_empty() {
             self.with(peer.id, |known| known.hosts.clone_from(&peer.hosts));
@@ -48,18 +48,18 @@ impl AddressBook {
     }
 
     /// Replaces the announced addresses of `peer`.
-    pub(crate) fn name(&self, peer: PeerId, addresses: &[SocketAddr]) {
+    pub(crate) fn set_announced(&self, peer: PeerId, addresses: &[SocketAddr]) {
         self.with(peer, |known| {
-            known.named.clear();
+            known.announced.clear();
             known
-                .named
+                .announced
                 .extend(addresses.iter().take(ADDRESSES_PER_PEER_MAX));
         });
     }
 
     /// Sets the public address of `peer`, as observed by its relays.
-    pub(crate) fn seen_at(&self, peer: PeerId, address: Option<SocketAddr>) {
-        self.with(peer, |known| known.seen = address);
+    pub(crate) fn set_public(&self, peer: PeerId, address: Option<SocketAddr>) {
+        self.with(peer, |known| known.public = address);
     }
 
     /// Records the source address of an authenticated connection from `peer`.
@@ -81,13 +81,13 @@ impl AddressBook {
         let mut addresses: Vec<_> = known.observed.into_iter().collect();
         addresses.extend(
             known
-                .named
+                .announced
                 .iter()
-                .filter(|named| Some(**named) != known.observed),
+                .filter(|announced| Some(**announced) != known.observed),
         );
         // Try the public address last, because a NAT without hairpinning does not route it from
         // inside the same network.
-        addresses.extend(known.seen.filter(|seen| !addresses.contains(seen)));
+        addresses.extend(known.public.filter(|public| !addresses.contains(public)));
         addresses
     }
 
@@ -115,7 +115,7 @@ impl AddressBook {
             .map_or_else(Vec::new, |known| known.hosts.clone())
     }
 
-    fn with(&self, peer: PeerId, change: impl FnOnce(&mut Known)) {
+    fn with(&self, peer: PeerId, change: impl FnOnce(&mut KnownAddresses)) {
         let mut book = self.lock();
         if book.len() >= PEERS_MAX && !book.contains_key(&peer) {
             // Ids are random, so evicting the first one evicts an arbitrary peer.
@@ -126,7 +126,7 @@ impl AddressBook {
         self.changed.notify_waiters();
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerId, Known>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerId, KnownAddresses>> {
         self.peers.lock().ignore_poison()
     }
 }
@@ -144,11 +144,11 @@ mod tests {
     #[test]
     fn observed_address_comes_first_and_is_not_duplicated() {
         let book = AddressBook::default();
-        book.name(PEER, &[address(1), address(2)]);
+        book.set_announced(PEER, &[address(1), address(2)]);
         assert_eq!(book.addresses(PEER), [address(1), address(2)]);
         book.observe(PEER, address(2));
         assert_eq!(book.addresses(PEER), [address(2), address(1)]);
-        book.name(PEER, &[address(3)]);
+        book.set_announced(PEER, &[address(3)]);
         assert_eq!(book.addresses(PEER), [address(2), address(3)]);
         book.forget(PEER);
         assert_eq!(book.addresses(PEER), []);
@@ -172,7 +172,7 @@ mod tests {
     fn a_peer_cannot_fill_the_book_with_addresses() {
         let book = AddressBook::default();
         let many: Vec<_> = (0..1_000).map(address).collect();
-        book.name(PEER, &many);
+        book.set_announced(PEER, &many);
         assert_eq!(book.addresses(PEER).len(), ADDRESSES_PER_PEER_MAX);
     }
 }

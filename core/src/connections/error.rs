@@ -39,7 +39,7 @@ pub enum LinkError {
     /// A peer without an id was dialled, but the network has no secret with which to authenticate
     /// it.
     #[error("a peer without an id cannot be authenticated, because the network has no secret")]
-    Unproved,
+    Unauthenticated,
     /// The peer is this node.
     #[error("the peer is this node itself")]
     LocalPeer,
@@ -51,7 +51,7 @@ pub enum LinkError {
     },
     /// The peer closed the link without a valid response.
     #[error("peer {peer} did not respond to the request")]
-    Unanswered {
+    NoResponse {
         /// The peer.
         peer: PeerId,
     },
@@ -90,10 +90,10 @@ impl LinkError {
             Self::Decode(_) | Self::Truncated | Self::Violation(_) => CloseCode::PROTOCOL_VIOLATION,
             Self::ShuttingDown => CloseCode::GRACEFUL_SHUTDOWN,
             Self::Dial(_)
-            | Self::Unproved
+            | Self::Unauthenticated
             | Self::LocalPeer
             | Self::Unstable { .. }
-            | Self::Unanswered { .. }
+            | Self::NoResponse { .. }
             | Self::Stream(_)
             | Self::Connection(_) => CloseCode::CANCELLED,
         }

@@ -53,7 +53,7 @@ impl FrameReader {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Bytes>, FrameReadError>> {
-        self.poll_by(cx, READ_LEN, FrameBuffer::next_frame)
+        self.poll_with(cx, READ_LEN, FrameBuffer::next_frame)
     }
 
     /// Polls for the next frame like [`poll_next`](Self::poll_next), but reads little beyond the
@@ -62,7 +62,7 @@ impl FrameReader {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Bytes>, FrameReadError>> {
-        self.poll_by(cx, FIRST_READ_LEN, FrameBuffer::next_frame)
+        self.poll_with(cx, FIRST_READ_LEN, FrameBuffer::next_frame)
     }
 
     /// Returns the number of bytes that were read from the stream but not returned yet.
@@ -75,10 +75,10 @@ impl FrameReader {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Chunks>, FrameReadError>> {
-        self.poll_by(cx, READ_LEN, FrameBuffer::next_frame_in_chunks)
+        self.poll_with(cx, READ_LEN, FrameBuffer::next_frame_in_chunks)
     }
 
-    fn poll_by<T>(
+    fn poll_with<T>(
         &mut self,
         cx: &mut Context<'_>,
         read_len: usize,
@@ -129,11 +129,11 @@ pub(crate) async fn write_all(
 
 /// Writes all of `chunks` without copying them, like [`write_all`].
 ///
-/// Calls `moved` with the number of bytes each time the transport accepts some.
+/// Calls `on_progress` with the number of bytes each time the transport accepts some.
 pub(crate) async fn write_chunks(
     stream: &mut Box<dyn SendStream>,
     mut chunks: &mut [Bytes],
-    mut moved: impl FnMut(usize),
+    mut on_progress: impl FnMut(usize),
 ) -> Result<(), StreamError> {
     loop {
         let written = chunks.iter().take_while(|chunk| chunk.is_empty()).count();
@@ -141,6 +141,6 @@ pub(crate) async fn write_chunks(
         if chunks.is_empty() {
             return Ok(());
         }
-        moved(poll_fn(|cx| stream.poll_write(cx, chunks)).await?);
+        on_progress(poll_fn(|cx| stream.poll_write(cx, chunks)).await?);
     }
 }

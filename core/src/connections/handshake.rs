@@ -24,7 +24,7 @@ pub(crate) struct LocalIdentity {
 
 /// The content of a peer's validated hello.
 #[derive(Clone, Copy)]
-pub(super) struct Greeted {
+pub(super) struct PeerHello {
     pub(super) incarnation: Incarnation,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Greeted {
 pub(super) async fn exchange(
     connection: &Arc<dyn Connection>,
     local: &LocalIdentity,
-) -> Result<Greeted, LinkError> {
+) -> Result<PeerHello, LinkError> {
     match run(connection, local).await {
         Err(LinkError::Stream(StreamError::Connection(ConnectionError::ClosedByPeer {
             code,
@@ -52,7 +52,7 @@ pub(super) async fn exchange(
 async fn run(
     connection: &Arc<dyn Connection>,
     local: &LocalIdentity,
-) -> Result<Greeted, LinkError> {
+) -> Result<PeerHello, LinkError> {
     let side = connection.side();
     let context = context(connection, local)?;
     let stream = match side {
@@ -63,20 +63,21 @@ async fn run(
     let mut frames = FrameReader::new(recv, HELLO_LEN_MAX);
     match side {
         Side::Dialer => {
-            say(&mut send, side, &context, local, local.secrets.first()).await?;
-            let (greeted, _) = hear(&mut frames, connection, &context, local).await?;
+            send_hello(&mut send, side, &context, local, local.secrets.first()).await?;
+            let (peer_hello, _) = receive_hello(&mut frames, connection, &context, local).await?;
             connection.admit();
-            Ok(greeted)
+            Ok(peer_hello)
         }
         Side::Acceptor => {
-            let (greeted, proved) = hear(&mut frames, connection, &context, local).await?;
+            let (peer_hello, proved) =
+                receive_hello(&mut frames, connection, &context, local).await?;
             // The new transport limits are sent with the hello, so the dialer need not wait for
             // them.
             connection.admit();
             // Respond with the secret that the dialer proved, because it may not know the other
             // secrets yet.
-            say(&mut send, side, &context, local, proved).await?;
-            Ok(greeted)
+            send_hello(&mut send, side, &context, local, proved).await?;
+            Ok(peer_hello)
         }
     }
 }
@@ -99,7 +100,7 @@ fn context(
     })
 }
 
-async fn say(
+async fn send_hello(
     send: &mut Box<dyn SendStream>,
     side: Side,
     context: &HelloContext,
@@ -114,12 +115,12 @@ async fn say(
     Ok(())
 }
 
-async fn hear<'a>(
+async fn receive_hello<'a>(
     frames: &mut FrameReader,
     connection: &Arc<dyn Connection>,
     context: &HelloContext,
     local: &'a LocalIdentity,
-) -> Result<(Greeted, Option<&'a NetworkSecret>), LinkError> {
+) -> Result<(PeerHello, Option<&'a NetworkSecret>), LinkError> {
     let frame = match frames.next().await {
         Ok(Some(frame)) => frame,
         Ok(None) | Err(FrameReadError::Truncated) => return Err(LinkError::Truncated),
@@ -132,13 +133,13 @@ async fn hear<'a>(
         Side::Acceptor => Side::Dialer,
     };
     let proved = hello
-        .judge(peer_side, context, &local.secrets)
+        .verify(peer_side, context, &local.secrets)
         .map_err(|error| LinkError::Hello {
             peer: connection.peer(),
             error: error.into(),
         })?;
-    let greeted = Greeted {
+    let peer_hello = PeerHello {
         incarnation: hello.incarnation,
     };
-    Ok((greeted, proved))
+    Ok((peer_hello, proved))
 }

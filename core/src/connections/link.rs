@@ -14,7 +14,7 @@ use smalti_base::wire::{Alpn, CloseCode, append_frame, append_header, decode, en
 use tokio_util::sync::CancellationToken;
 
 use super::framed::{FrameReadError, FrameReader, write_all};
-use super::{Lease, LinkError};
+use super::{ConnectionGuard, LinkError};
 use crate::runtime::{BiStream, Connection, SendStream};
 use crate::task::Tasks;
 
@@ -23,7 +23,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A live peer acknowledges a datagram within this time plus four round trips. A peer that sends
 /// nothing for two such periods is considered dead.
-const SILENT_FOR: Duration = Duration::from_millis(300);
+const ACK_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Payloads up to this size in bytes are copied, so that they are sent together with the preceding
 /// frames.
@@ -70,18 +70,18 @@ pub struct Link<P: Protocol> {
 }
 
 impl<P: Protocol> Link<P> {
-    pub(crate) fn new(lease: Lease, (send, recv): BiStream) -> Self {
-        let lease = Arc::new(lease);
+    pub(crate) fn new(guard: ConnectionGuard, (send, recv): BiStream) -> Self {
+        let guard = Arc::new(guard);
         Self {
             sender: LinkSender {
-                lease: lease.clone(),
+                guard: guard.clone(),
                 stream: send,
                 queued: BytesMut::new(),
                 writing: Bytes::new(),
                 protocol: PhantomData,
             },
             receiver: LinkReceiver {
-                lease,
+                guard,
                 frames: FrameReader::new(recv, P::MESSAGE_LEN_MAX),
                 protocol: PhantomData,
             },
@@ -128,13 +128,13 @@ impl<P: Protocol> Link<P> {
     }
 
     /// Returns the guard that keeps the link's connection open.
-    pub(crate) fn lease(&self) -> &Lease {
-        &self.sender.lease
+    pub(crate) fn guard(&self) -> &ConnectionGuard {
+        &self.sender.guard
     }
 
     /// Splits the link into its raw parts, for protocols that do their own framing.
-    pub(crate) fn into_parts(self) -> (Arc<Lease>, Box<dyn SendStream>, FrameReader) {
-        (self.sender.lease, self.sender.stream, self.receiver.frames)
+    pub(crate) fn into_parts(self) -> (Arc<ConnectionGuard>, Box<dyn SendStream>, FrameReader) {
+        (self.sender.guard, self.sender.stream, self.receiver.frames)
     }
 
     /// Splits the link into halves that can be used by different tasks.
@@ -147,7 +147,7 @@ impl<P: Protocol> Link<P> {
 /// The sending half of a [`Link`].
 #[doc(hidden)]
 pub struct LinkSender<P: Protocol> {
-    lease: Arc<Lease>,
+    guard: Arc<ConnectionGuard>,
     stream: Box<dyn SendStream>,
     /// The frames that have not been written to the stream yet.
     queued: BytesMut,
@@ -160,18 +160,18 @@ impl<P: Protocol> LinkSender<P> {
     /// Returns the id of the remote peer.
     #[must_use]
     pub fn peer(&self) -> PeerId {
-        self.lease.connection().peer()
+        self.guard.connection().peer()
     }
 
     /// Returns the connection that carries the link.
     #[must_use]
     pub fn connection(&self) -> &Arc<dyn Connection> {
-        self.lease.connection()
+        self.guard.connection()
     }
 
     /// Returns the incarnation of the remote peer.
     pub(crate) fn incarnation(&self) -> Incarnation {
-        self.lease.incarnation()
+        self.guard.incarnation()
     }
 
     /// Queues `message` for the next [`flush`](Self::flush).
@@ -268,7 +268,7 @@ impl<P: Protocol> LinkSender<P> {
 /// The receiving half of a [`Link`].
 #[doc(hidden)]
 pub struct LinkReceiver<P: Protocol> {
-    lease: Arc<Lease>,
+    guard: Arc<ConnectionGuard>,
     frames: FrameReader,
     protocol: PhantomData<fn() -> P>,
 }
@@ -277,7 +277,7 @@ impl<P: Protocol> LinkReceiver<P> {
     /// Returns the id of the remote peer.
     #[must_use]
     pub fn peer(&self) -> PeerId {
-        self.lease.connection().peer()
+        self.guard.connection().peer()
     }
 
     /// Receives the next message, or `None` if the peer has finished the stream.
@@ -329,14 +329,14 @@ impl<P: Protocol> LinkReceiver<P> {
 
     /// Reports a protocol violation, which closes the connection and sends the reason to the peer.
     pub(crate) fn violation(&self, error: LinkError) -> LinkError {
-        self.lease.report_violation(&error);
+        self.guard.report_violation(&error);
         error
     }
 }
 
 /// Waits until `closing` is cancelled and the link has had time to send its queued data. This
 /// prevents a dead peer, or one that does not read, from keeping the link open.
-pub(crate) async fn closed_for_long(
+pub(crate) async fn linger_expired(
     tasks: Tasks,
     closing: CancellationToken,
     connection: Arc<dyn Connection>,
@@ -344,19 +344,19 @@ pub(crate) async fn closed_for_long(
     closing.cancelled().await;
     let runtime = tasks.runtime();
     let end = runtime.now() + CLOSE_TIMEOUT;
-    let mut silences = 0;
-    while silences < 2 {
+    let mut missed_acks = 0;
+    while missed_acks < 2 {
         let received = connection.received();
         // A live peer's transport acknowledges this datagram even if the peer does not read.
         let _ = connection.send_datagram(Bytes::new());
-        let patience = SILENT_FOR + 4 * connection.rtt();
-        let next = end.min(runtime.now() + patience);
+        let timeout = ACK_TIMEOUT + 4 * connection.rtt();
+        let next = end.min(runtime.now() + timeout);
         runtime.sleep_until(next, "end of closed link").await;
         if next == end {
             return;
         }
-        silences = match connection.received() == received {
-            true => silences + 1,
+        missed_acks = match connection.received() == received {
+            true => missed_acks + 1,
             false => 0,
         };
     }

@@ -19,19 +19,19 @@ pub(crate) type Suspects = Arc<BTreeSet<PeerId>>;
 
 /// A handle to the failure detector.
 #[derive(Clone)]
-pub(crate) struct Liveness(Arc<Shared>);
+pub(crate) struct Liveness(Arc<LivenessShared>);
 
-struct Shared {
+struct LivenessShared {
     runtime: Arc<dyn Runtime>,
     local: PeerId,
     period: Duration,
-    state: Mutex<State>,
+    state: Mutex<LivenessState>,
     suspects: watch::Sender<Suspects>,
     /// Wakes the idle task when a watch starts.
     started: Notify,
 }
 
-struct State {
+struct LivenessState {
     detector: Detector,
     /// All admitted connections, including replaced ones that are still in use.
     connections: BTreeMap<PeerId, Vec<Arc<dyn Connection>>>,
@@ -48,11 +48,11 @@ fn sample(connections: Option<&Vec<Arc<dyn Connection>>>) -> Sample {
 impl Liveness {
     pub(super) fn start(tasks: &Tasks, local: PeerId, heartbeat_interval: Duration) -> Self {
         let detector = Detector::new(heartbeat_interval);
-        let liveness = Self(Arc::new(Shared {
+        let liveness = Self(Arc::new(LivenessShared {
             runtime: tasks.runtime().clone(),
             local,
             period: detector.period(),
-            state: Mutex::new(State {
+            state: Mutex::new(LivenessState {
                 detector,
                 connections: BTreeMap::new(),
             }),
@@ -117,7 +117,7 @@ impl Liveness {
     }
 
     /// Changes the state, and publishes the suspects if they have changed.
-    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut LivenessState) -> T) -> T {
         let mut state = self.0.state.lock().ignore_poison();
         let output = change(&mut state);
         let suspects = state.detector.suspects();
@@ -137,7 +137,7 @@ impl Liveness {
                 .sleep_until(runtime.now() + self.0.period, "failure detector")
                 .await;
             self.update(
-                |State {
+                |LivenessState {
                      detector,
                      connections,
                  }| {

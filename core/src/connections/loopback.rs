@@ -133,7 +133,7 @@ impl Connection for Loopback {
 
 /// One direction of a stream.
 #[derive(Default)]
-struct Pipe {
+struct LoopbackPipe {
     chunks: VecDeque<Bytes>,
     /// The total length of `chunks`.
     len: usize,
@@ -144,19 +144,22 @@ struct Pipe {
     writer: Option<Waker>,
 }
 
-struct Sender(Arc<Mutex<Pipe>>);
-struct Receiver(Arc<Mutex<Pipe>>);
+struct LoopbackSender(Arc<Mutex<LoopbackPipe>>);
+struct LoopbackReceiver(Arc<Mutex<LoopbackPipe>>);
 
 fn pipe() -> (Box<dyn SendStream>, Box<dyn RecvStream>) {
-    let pipe = Arc::<Mutex<Pipe>>::default();
-    (Box::new(Sender(pipe.clone())), Box::new(Receiver(pipe)))
+    let pipe = Arc::<Mutex<LoopbackPipe>>::default();
+    (
+        Box::new(LoopbackSender(pipe.clone())),
+        Box::new(LoopbackReceiver(pipe)),
+    )
 }
 
 fn wake(waker: &mut Option<Waker>) {
     waker.take().into_iter().for_each(Waker::wake);
 }
 
-impl SendStream for Sender {
+impl SendStream for LoopbackSender {
     fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
@@ -213,7 +216,7 @@ impl SendStream for Sender {
     }
 }
 
-impl Drop for Sender {
+impl Drop for LoopbackSender {
     fn drop(&mut self) {
         if !self.0.lock().ignore_poison().is_finished {
             self.reset(CloseCode::NONE);
@@ -221,7 +224,7 @@ impl Drop for Sender {
     }
 }
 
-impl RecvStream for Receiver {
+impl RecvStream for LoopbackReceiver {
     fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
@@ -267,7 +270,7 @@ impl RecvStream for Receiver {
     }
 }
 
-impl Drop for Receiver {
+impl Drop for LoopbackReceiver {
     fn drop(&mut self) {
         self.stop(CloseCode::NONE);
     }

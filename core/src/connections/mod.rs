@@ -4,16 +4,16 @@
 //! receives data from a peer until the handshake has admitted that peer.
 
 mod address_book;
-mod detour;
 mod error;
 pub(crate) mod framed;
+mod guard;
 mod handshake;
-mod lease;
 pub(crate) mod link;
 mod liveness;
 mod loopback;
 mod names;
 mod refusals;
+mod relay_fallback;
 mod requests;
 
 use std::collections::BTreeMap;
@@ -21,22 +21,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 pub(crate) use address_book::AddressBook;
-pub(crate) use detour::Detour;
-pub use detour::PeerPath;
 pub use error::LinkError;
-use handshake::Greeted;
+use guard::AdmittedConnection;
+pub(crate) use guard::ConnectionGuard;
 pub(crate) use handshake::LocalIdentity;
-use lease::Admitted;
-pub(crate) use lease::Lease;
+use handshake::PeerHello;
 pub(crate) use liveness::{Liveness, PeerWatch, Suspects};
 use loopback::Loopback;
 pub use refusals::RefusalReason;
+pub use relay_fallback::PeerPath;
+pub(crate) use relay_fallback::RelayRequest;
 use requests::Limits;
 pub(crate) use requests::Permit;
-use smalti_base::crossing;
-use smalti_base::crossing::Verdict;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::sync::IgnorePoison;
+use smalti_base::tie_break;
+use smalti_base::tie_break::Resolution;
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode, HELLO_TIMEOUT, HelloError, PeerAddr};
 use smalti_discovery::BootstrapPeer;
@@ -46,7 +46,7 @@ use tokio::sync::mpsc;
 use tracing::Instrument;
 
 use crate::connections::link::{Access, Link, Protocol};
-use crate::runtime::{BiStream, Budget, Connection, ConnectionError, Endpoint, Source};
+use crate::runtime::{BiStream, Budget, Connection, ConnectionError, Endpoint, SourceIp};
 use crate::task::Tasks;
 use crate::watch;
 
@@ -59,24 +59,24 @@ const INCOMING_STREAMS_MAX: usize = 64;
 
 /// A shared handle to the node's connection pool.
 #[derive(Clone)]
-pub(crate) struct Connections(Arc<Shared>);
+pub(crate) struct Connections(Arc<ConnectionsShared>);
 
-struct Shared {
+struct ConnectionsShared {
     tasks: Tasks,
     endpoint: Arc<dyn Endpoint>,
     local: LocalIdentity,
     addresses: AddressBook,
     liveness: Liveness,
-    table: Mutex<Table>,
+    table: Mutex<ConnectionTable>,
     protocols: Protocols,
     violations: Arc<AtomicU64>,
-    detours: mpsc::UnboundedSender<Detour>,
+    relay_requests: mpsc::UnboundedSender<RelayRequest>,
 }
 
 #[derive(Default)]
-struct Table {
+struct ConnectionTable {
     /// The connection in use for each peer and protocol.
-    open: BTreeMap<(PeerId, Alpn), Arc<Admitted>>,
+    open: BTreeMap<(PeerId, Alpn), Arc<AdmittedConnection>>,
     /// The dials in progress. All callers that need the same connection share one dial.
     dialing: BTreeMap<(PeerId, Alpn), Dialing>,
 }
@@ -85,14 +85,14 @@ struct Table {
 type Dialing = watch::Receiver<Option<Result<(), LinkError>>>;
 
 /// A stream that a peer has opened.
-pub(crate) struct Incoming {
-    lease: Lease,
+pub(crate) struct IncomingStream {
+    guard: ConnectionGuard,
     stream: BiStream,
 }
 
 /// A listener for the links that peers open with protocol `P`.
 pub(crate) struct Listener<P> {
-    incoming: mpsc::Receiver<Incoming>,
+    incoming: mpsc::Receiver<IncomingStream>,
     limits: Limits,
     protocol: std::marker::PhantomData<fn() -> P>,
 }
@@ -103,15 +103,15 @@ impl<P: Protocol> Listener<P> {
     /// The caller must bound the number of links per peer. Protocols that open a link for each
     /// request use [`serve`](Self::serve) instead.
     pub(crate) async fn accept(&mut self) -> Option<Link<P>> {
-        let Incoming { lease, stream } = self.incoming.recv().await?;
-        Some(Link::new(lease, stream))
+        let IncomingStream { guard, stream } = self.incoming.recv().await?;
+        Some(Link::new(guard, stream))
     }
 }
 
 /// The protocols that a node accepts, which are registered before its endpoint is bound.
 #[derive(Default)]
 pub(crate) struct Protocols {
-    listeners: BTreeMap<Alpn, (Access, mpsc::Sender<Incoming>)>,
+    listeners: BTreeMap<Alpn, (Access, mpsc::Sender<IncomingStream>)>,
     limits: Limits,
 }
 
@@ -119,8 +119,12 @@ impl Protocols {
     /// Registers protocol `P`. Panics if it is already registered.
     pub(crate) fn listen<P: Protocol>(&mut self) -> Listener<P> {
         let (sender, incoming) = mpsc::channel(INCOMING_STREAMS_MAX);
-        let former = self.listeners.insert(P::ALPN, (P::ACCESS, sender));
-        assert!(former.is_none(), "protocol {} is registered twice", P::ALPN);
+        let previous = self.listeners.insert(P::ALPN, (P::ACCESS, sender));
+        assert!(
+            previous.is_none(),
+            "protocol {} is registered twice",
+            P::ALPN
+        );
         Listener {
             incoming,
             limits: self.limits.clone(),
@@ -140,11 +144,11 @@ impl Connections {
         endpoint: Arc<dyn Endpoint>,
         local: LocalIdentity,
         protocols: Protocols,
-        detours: mpsc::UnboundedSender<Detour>,
+        relay_requests: mpsc::UnboundedSender<RelayRequest>,
         heartbeat_interval: Duration,
     ) -> Self {
         endpoint.require_admission();
-        let connections = Self(Arc::new(Shared {
+        let connections = Self(Arc::new(ConnectionsShared {
             liveness: Liveness::start(&tasks, local.peer, heartbeat_interval),
             tasks,
             endpoint,
@@ -153,7 +157,7 @@ impl Connections {
             table: Mutex::default(),
             protocols,
             violations: Arc::default(),
-            detours,
+            relay_requests,
         }));
         connections
             .tasks()
@@ -193,9 +197,9 @@ impl Connections {
     ///
     /// Cancel safe. A dial in progress continues for other callers.
     pub(crate) async fn open<P: Protocol>(&self, peer: PeerId) -> Result<Link<P>, LinkError> {
-        let lease = self.lease(peer, P::ALPN).await?;
-        let stream = lease.connection().open().await?;
-        Ok(Link::new(lease, stream))
+        let guard = self.guard(peer, P::ALPN).await?;
+        let stream = guard.connection().open().await?;
+        Ok(Link::new(guard, stream))
     }
 
     /// Dials the addresses of `at`, and returns the id and address of the node that responds. That
@@ -209,7 +213,7 @@ impl Connections {
         protocol: Alpn,
     ) -> Result<PeerAddr, LinkError> {
         if !self.has_secret() {
-            return Err(LinkError::Unproved);
+            return Err(LinkError::Unauthenticated);
         }
         let addresses = at.addresses.clone();
         let connection = self.connect(None, addresses, &at.hosts, protocol).await?;
@@ -245,7 +249,11 @@ impl Connections {
 
     /// Returns a guard for the connection to `peer` for `protocol`, and dials the peer if there is
     /// no connection.
-    pub(crate) async fn lease(&self, peer: PeerId, protocol: Alpn) -> Result<Lease, LinkError> {
+    pub(crate) async fn guard(
+        &self,
+        peer: PeerId,
+        protocol: Alpn,
+    ) -> Result<ConnectionGuard, LinkError> {
         let key = (peer, protocol);
         if peer == self.0.local.peer {
             return self.loopback(protocol);
@@ -254,7 +262,7 @@ impl Connections {
             let mut dialing = {
                 let mut table = self.table();
                 if let Some(admitted) = table.usable(key) {
-                    return Ok(admitted.lease());
+                    return Ok(admitted.guard());
                 }
                 match table.dialing.get(&key) {
                     Some(dialing) => dialing.clone(),
@@ -279,7 +287,7 @@ impl Connections {
     }
 
     /// Returns the connection of this node to itself, which only streams and functions may use.
-    fn loopback(&self, protocol: Alpn) -> Result<Lease, LinkError> {
+    fn loopback(&self, protocol: Alpn) -> Result<ConnectionGuard, LinkError> {
         if ![STREAMS_ALPN, FUNCTIONS_ALPN].contains(&protocol) {
             return Err(LinkError::LocalPeer);
         }
@@ -288,17 +296,18 @@ impl Connections {
         } = self.0.local;
         let mut table = self.table();
         if let Some(admitted) = table.usable((peer, protocol)) {
-            return Ok(admitted.lease());
+            return Ok(admitted.guard());
         }
         let connection = Arc::new(Loopback::new(peer, protocol));
         let (violations, tasks) = (self.0.violations.clone(), self.tasks().clone());
-        let admitted = Admitted::new(connection, Greeted { incarnation }, violations, tasks);
+        let admitted =
+            AdmittedConnection::new(connection, PeerHello { incarnation }, violations, tasks);
         table.open.insert((peer, protocol), admitted.clone());
         drop(table);
-        let lease = admitted.lease();
+        let guard = admitted.guard();
         self.tasks()
-            .spawn("connection", self.clone().look_after(admitted));
-        Ok(lease)
+            .spawn("connection", self.clone().run_connection(admitted));
+        Ok(guard)
     }
 
     /// Closes all connections with `code` and releases the socket.
@@ -310,7 +319,7 @@ impl Connections {
         &self.0.tasks
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, ConnectionTable> {
         // A panic cannot leave the table partially updated, so poisoning is ignored.
         self.0.table.lock().ignore_poison()
     }
@@ -337,10 +346,10 @@ impl Connections {
 
     async fn accept(self) {
         // The TLS handshake has validated the source address.
-        let unadmitted = Budget::new(Source::PENDING_MAX, Source::ALL_PENDING_MAX);
+        let unadmitted = Budget::new(SourceIp::PENDING_MAX, SourceIp::ALL_PENDING_MAX);
         while let Some(connection) = self.0.endpoint.accept().await {
             let address = connection.remote_address();
-            let reservation = unadmitted.reserve(Source::from(address), 1);
+            let reservation = unadmitted.reserve(SourceIp::from(address), 1);
             let this = self.clone();
             self.tasks().spawn("admit", async move {
                 let refusal = crate::select! {
@@ -373,10 +382,12 @@ impl Connections {
             None => Err(LinkError::HelloTimeout { peer }),
         };
         match result {
-            Ok(greeted) => {
+            Ok(peer_hello) => {
                 self.0.addresses.observe(peer, connection.remote_address());
                 let (violations, tasks) = (self.0.violations.clone(), self.tasks().clone());
-                self.put_to_use(&Admitted::new(connection, greeted, violations, tasks));
+                self.install(&AdmittedConnection::new(
+                    connection, peer_hello, violations, tasks,
+                ));
                 Ok(())
             }
             Err(error) => {
@@ -395,23 +406,23 @@ impl Connections {
         }
     }
 
-    fn put_to_use(&self, new: &Arc<Admitted>) {
+    fn install(&self, new: &Arc<AdmittedConnection>) {
         let key = (new.connection().peer(), new.connection().protocol());
         let mut table = self.table();
-        let verdict = table.usable(key).map(|old| {
+        let decision = table.usable(key).map(|old| {
             (
-                crossing::decide(self.0.local.peer, key.0, old.candidate(), new.candidate()),
+                tie_break::decide(self.0.local.peer, key.0, old.candidate(), new.candidate()),
                 old,
             )
         });
-        match verdict {
+        match decision {
             None => drop(table.open.insert(key, new.clone())),
-            Some((Verdict::RetireOld, old)) => {
+            Some((Resolution::RetireOld, old)) => {
                 table.open.insert(key, new.clone());
                 old.retire();
             }
-            Some((Verdict::RetireNew, _)) => new.retire(),
-            Some((Verdict::CloseOld, old)) => {
+            Some((Resolution::RetireNew, _)) => new.retire(),
+            Some((Resolution::CloseOld, old)) => {
                 table.open.insert(key, new.clone());
                 old.connection()
                     .close(CloseCode::REPLACED, "the peer has restarted");
@@ -419,11 +430,11 @@ impl Connections {
         }
         drop(table);
         self.tasks()
-            .spawn("connection", self.clone().look_after(new.clone()));
+            .spawn("connection", self.clone().run_connection(new.clone()));
     }
 
     /// Dispatches the peer's streams to their protocol until the connection is closed or idle.
-    async fn look_after(self, admitted: Arc<Admitted>) {
+    async fn run_connection(self, admitted: Arc<AdmittedConnection>) {
         let connection = admitted.connection().clone();
         let key = (connection.peer(), connection.protocol());
         let listener = self
@@ -437,7 +448,7 @@ impl Connections {
         loop {
             crate::select! {
                 () = monitor.as_mut() => (),
-                incoming = pass_on(&admitted, listener.as_ref()) => if incoming.is_err() {
+                incoming = dispatch_stream(&admitted, listener.as_ref()) => if incoming.is_err() {
                     self.table().remove(key, &admitted);
                     return;
                 },
@@ -457,13 +468,13 @@ impl Connections {
 }
 
 /// Accepts one stream from the peer and dispatches it to its protocol.
-async fn pass_on(
-    admitted: &Arc<Admitted>,
-    listener: Option<&mpsc::Sender<Incoming>>,
+async fn dispatch_stream(
+    admitted: &Arc<AdmittedConnection>,
+    listener: Option<&mpsc::Sender<IncomingStream>>,
 ) -> Result<(), ConnectionError> {
     let stream = admitted.connection().accept().await?;
-    let incoming = Incoming {
-        lease: admitted.lease(),
+    let incoming = IncomingStream {
+        guard: admitted.guard(),
         stream,
     };
     if let Some(listener) = listener {
@@ -474,9 +485,9 @@ async fn pass_on(
     Ok(())
 }
 
-impl Table {
+impl ConnectionTable {
     /// Returns the current connection, unless it is closed.
-    fn usable(&self, key: (PeerId, Alpn)) -> Option<Arc<Admitted>> {
+    fn usable(&self, key: (PeerId, Alpn)) -> Option<Arc<AdmittedConnection>> {
         let admitted = self.open.get(&key)?;
         admitted
             .connection()
@@ -486,7 +497,7 @@ impl Table {
     }
 
     /// Removes `admitted` if it is still the current connection.
-    fn remove(&mut self, key: (PeerId, Alpn), admitted: &Arc<Admitted>) {
+    fn remove(&mut self, key: (PeerId, Alpn), admitted: &Arc<AdmittedConnection>) {
         if self
             .open
             .get(&key)

@@ -35,17 +35,17 @@ impl Connections {
         }
         loop {
             let dial = self.0.endpoint.dial(peer, addresses.clone(), protocol);
-            let mut elsewhere = crate::select! {
+            let mut new_addresses = crate::select! {
                 connection = dial => return Ok(connection?),
-                elsewhere = self.moved(peer, hosts, &addresses) => elsewhere,
+                new_addresses = self.wait_for_new_addresses(peer, hosts, &addresses) => new_addresses,
             };
-            add(&mut elsewhere, addresses);
-            addresses = elsewhere;
+            add(&mut new_addresses, addresses);
+            addresses = new_addresses;
         }
     }
 
     /// Waits until `hosts` resolve to addresses that are not in `tried`, and returns them.
-    async fn moved(
+    async fn wait_for_new_addresses(
         &self,
         peer: Option<PeerId>,
         hosts: &[HostAddr],

@@ -72,7 +72,7 @@ impl<P: Protocol> Listener<P> {
     {
         while let Some(link) = self.accept().await {
             let permit = Permit(Arc::new(self.limits.budget.reserve(link.peer(), OVERHEAD)));
-            let connection = link.lease().connection().clone();
+            let connection = link.guard().connection().clone();
             let (timers, refusals) = (tasks.clone(), self.limits.refusals.clone());
             let handler = handler.clone();
             tasks.spawn(name, async move {

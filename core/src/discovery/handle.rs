@@ -7,7 +7,9 @@ use smalti_base::id::{PeerId, Tag};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::PeerAddr;
-use smalti_discovery::tickets::{Marks, TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass};
+use smalti_discovery::tickets::{
+    TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass, TicketVersionTags,
+};
 use smalti_discovery::{
     Catalog, Command, EntryError, EntryVersion, Event, LocalChange, OneOrMany, PeerEntry,
     RequestError, SignedPeerEntry, VerifiedEntry,
@@ -18,7 +20,7 @@ use super::catalog_watch::CatalogWatch;
 use super::predicate::PeerPredicate;
 use super::renewal::{self, RenewalError};
 use super::shared::LocalEntry;
-use super::wallet::{self, Audience, NotTaken, Wallet};
+use super::ticket_store::{self, AddTicketError, Audience, TicketStore};
 use super::worker::Event as WorkerEvent;
 use crate::connections::{Connections, LinkError};
 use crate::runtime::Endpoint;
@@ -40,10 +42,10 @@ use crate::watch;
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct Discovery(Arc<Parts>);
+pub struct Discovery(Arc<DiscoveryParts>);
 
 /// The state that all clones of a [`Discovery`] share.
-pub(super) struct Parts {
+pub(super) struct DiscoveryParts {
     pub(super) local: PeerId,
     pub(super) tasks: Tasks,
     pub(super) connections: Connections,
@@ -52,18 +54,18 @@ pub(super) struct Parts {
     pub(super) catalog: watch::Receiver<Catalog>,
     /// A copy of the catalog for which a new RTT measurement also counts as a change.
     pub(super) catalog_with_rtts: watch::Receiver<Catalog>,
-    pub(super) notices: broadcast::WeakSender<Event>,
-    pub(super) clock: ClockNews,
+    pub(super) subscribers: broadcast::WeakSender<Event>,
+    pub(super) clock: ClockSkewReport,
     /// The node's tickets.
-    pub(super) wallet: Wallet,
+    pub(super) ticket_store: TicketStore,
 }
 
 /// The time and the skew of the latest report that this node's clock is behind.
-pub(super) type ClockNews = Arc<Mutex<Option<(Instant, Duration)>>>;
+pub(super) type ClockSkewReport = Arc<Mutex<Option<(Instant, Duration)>>>;
 
 /// How long a clock skew report remains valid. The report is repeated every minute while the skew
 /// persists.
-const CLOCK_NEWS_HOLD: Duration = Duration::from_secs(150);
+const CLOCK_SKEW_REPORT_TTL: Duration = Duration::from_secs(150);
 
 /// An error of a discovery operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -104,16 +106,16 @@ impl From<RequestError> for Error {
 }
 
 impl Discovery {
-    pub(super) fn new(parts: Parts) -> Self {
+    pub(super) fn new(parts: DiscoveryParts) -> Self {
         Self(Arc::new(parts))
     }
 
     /// Returns a lower bound of how far this node's clock is behind those of most peers, or zero if
     /// it is not behind.
     pub(crate) fn clock_behind(&self) -> Duration {
-        let news = *self.0.clock.lock().ignore_poison();
+        let report = *self.0.clock.lock().ignore_poison();
         let now = self.0.tasks.runtime().now();
-        let latest = news.filter(|(at, _)| now.since(*at) < CLOCK_NEWS_HOLD);
+        let latest = report.filter(|(at, _)| now.since(*at) < CLOCK_SKEW_REPORT_TTL);
         latest.map_or(Duration::ZERO, |(_, behind)| behind)
     }
 
@@ -181,7 +183,7 @@ impl Discovery {
     /// ```
     #[must_use]
     pub fn events(&self) -> Events {
-        Events::new(&self.0.notices)
+        Events::new(&self.0.subscribers)
     }
 
     /// Returns this node's own catalog entry.
@@ -413,7 +415,7 @@ impl Discovery {
         peer: PeerId,
         class: TicketClass,
     ) -> Result<Vec<Bytes>, LinkError> {
-        wallet::ask(&self.0.connections, peer, class).await
+        ticket_store::fetch(&self.0.connections, peer, class).await
     }
 
     /// Adds a signed entry that was obtained out of band to the catalog, and gossips it.
@@ -491,14 +493,14 @@ impl Discovery {
     }
 
     /// Returns the store of this node's tickets.
-    pub(crate) fn wallet(&self) -> &Wallet {
-        &self.0.wallet
+    pub(crate) fn ticket_store(&self) -> &TicketStore {
+        &self.0.ticket_store
     }
 
     /// Returns the version of this node's tickets, or `None` if it has none. A request carries the
     /// version so that the receiver does not reject the request based on older tickets.
     pub(crate) fn ticket_version(&self) -> Option<EntryVersion> {
-        self.wallet().version()
+        self.ticket_store().version()
     }
 
     /// Adds `ticket` as the successor of `predecessor`, unless `predecessor` has been removed.
@@ -511,7 +513,7 @@ impl Discovery {
     }
 
     fn remove_tickets(&self, class: TicketClass, is_removed: impl Fn(&Ticket) -> bool) {
-        self.wallet().remove(class, is_removed);
+        self.ticket_store().remove(class, is_removed);
         // Fails only if the node has left the network, which withdraws the whole entry.
         let _ = self.announce_tickets();
     }
@@ -523,17 +525,20 @@ impl Discovery {
         renews: Option<&Ticket>,
     ) -> Result<(), Error> {
         let now = self.0.tasks.runtime().wall();
-        let put = self.wallet().put(ticket.clone(), audience, renews, now);
+        let put = self
+            .ticket_store()
+            .put(ticket.clone(), audience, renews, now);
         match put {
             Ok(()) => {}
-            Err(NotTaken::Full) => return Err(Error::TooManyTickets),
+            Err(AddTicketError::Full) => return Err(Error::TooManyTickets),
             // The application has removed the predecessor in the meantime, which also cancels the
             // renewal.
-            Err(NotTaken::Gone) => return Ok(()),
+            Err(AddTicketError::PredecessorRemoved) => return Ok(()),
         }
         let announced = self.announce_tickets();
         if announced.is_err() {
-            self.wallet().remove(ticket.class, |held| held == ticket);
+            self.ticket_store()
+                .remove(ticket.class, |held| held == ticket);
         }
         announced
     }
@@ -553,12 +558,13 @@ impl Discovery {
     /// Announces the version tags of this node's tickets in its entry.
     fn announce_tickets(&self) -> Result<(), Error> {
         loop {
-            let marks = self.wallet().marks();
-            let change = LocalChange::extension(Marks::EXTENSION, marks.to_bytes());
+            let version_tags = self.ticket_store().version_tags();
+            let change =
+                LocalChange::extension(TicketVersionTags::EXTENSION, version_tags.to_bytes());
             self.change(change)?;
-            self.wallet().record_announcement(&self.me());
+            self.ticket_store().record_announcement(&self.me());
             // Retry after a concurrent change, whose announcement this one may have overwritten.
-            if self.wallet().marks() == marks {
+            if self.ticket_store().version_tags() == version_tags {
                 return Ok(());
             }
         }
@@ -566,9 +572,9 @@ impl Discovery {
 
     /// Sends `event` to all subscribers.
     pub(crate) fn notify(&self, event: Event) {
-        if let Some(notices) = self.0.notices.upgrade() {
+        if let Some(subscribers) = self.0.subscribers.upgrade() {
             // Sending fails only if there are no subscribers.
-            let _ = notices.send(event);
+            let _ = subscribers.send(event);
         }
     }
 

@@ -47,13 +47,13 @@ impl KnownPeers {
     ) -> Self {
         let tasks = tasks.child();
         let closing = CancellationToken::new();
-        let keeper = Keeper {
+        let writer = KnownPeersWriter {
             runtime: tasks.runtime().clone(),
             disk,
             known,
             local: discovery.local_id(),
         };
-        let run = keeper.run(discovery.clone(), closing.clone());
+        let run = writer.run(discovery.clone(), closing.clone());
         // The task is not cancelled, because a write in progress holds the data directory.
         tasks.spawn_until_done("keep known peers", run);
         Self { tasks, closing }
@@ -70,7 +70,7 @@ impl KnownPeers {
     }
 }
 
-struct Keeper {
+struct KnownPeersWriter {
     runtime: Arc<dyn Runtime>,
     disk: Arc<dyn Disk>,
     /// The current content of the file.
@@ -78,7 +78,7 @@ struct Keeper {
     local: PeerId,
 }
 
-impl Keeper {
+impl KnownPeersWriter {
     async fn run(mut self, discovery: Discovery, closing: CancellationToken) {
         let mut watch = discovery.catalog_watch();
         loop {
@@ -106,7 +106,7 @@ impl Keeper {
     }
 
     async fn save(&mut self, catalog: &Catalog) {
-        let known = renewed(&self.known, catalog, self.local);
+        let known = peers_to_store(&self.known, catalog, self.local);
         if known == self.known {
             return;
         }
@@ -122,15 +122,15 @@ impl Keeper {
 /// In a large network, each node stores its successors on the ring of ids. If all nodes restart
 /// simultaneously, their dials then connect the whole network. That would not be the case if every
 /// node stored the same few peers and those had been removed.
-fn renewed(known: &[PeerAddr], catalog: &Catalog, local: PeerId) -> Vec<PeerAddr> {
+fn peers_to_store(known: &[PeerAddr], catalog: &Catalog, local: PeerId) -> Vec<PeerAddr> {
     let following = catalog.signed_peers().filter(|peer| *peer.id() > local);
     let others = catalog.signed_peers().filter(|peer| *peer.id() < local);
     let present = following.chain(others).map(|peer| peer.address());
     let present = present.filter(|peer| !peer.addresses.is_empty());
     let mut peers: Vec<_> = present.take(PEERS_MAX).collect();
-    for former in known {
-        if peers.len() < PEERS_MAX && peers.iter().all(|peer| peer.id != former.id) {
-            peers.push(former.clone());
+    for previous in known {
+        if peers.len() < PEERS_MAX && peers.iter().all(|peer| peer.id != previous.id) {
+            peers.push(previous.clone());
         }
     }
     peers
@@ -161,7 +161,7 @@ mod tests {
     }
 
     /// Returns node 0 with the nodes `others` in its catalog.
-    fn knowing(others: impl Iterator<Item = u16>) -> smalti_discovery::Discovery {
+    fn node_with_peers(others: impl Iterator<Item = u16>) -> smalti_discovery::Discovery {
         let mut machine = node(0);
         for index in others {
             let input = Input::Request {
@@ -177,27 +177,27 @@ mod tests {
     #[test]
     fn successors_on_the_id_ring_are_stored() {
         let count = PEERS_MAX as u16 + 20;
-        let node_0 = knowing(1..=count);
+        let node_0 = node_with_peers(1..=count);
         let local = *node_0.local().id();
-        let kept = renewed(&[], node_0.catalog(), local);
+        let stored = peers_to_store(&[], node_0.catalog(), local);
         let mut all: Vec<_> = (1..=count)
             .map(|index| node(index).local().address())
             .collect();
         all.sort_by_key(|peer| (peer.id < local, peer.id));
-        assert_eq!(kept, all[..PEERS_MAX]);
+        assert_eq!(stored, all[..PEERS_MAX]);
     }
 
     #[test]
     fn current_peers_are_stored_before_absent_ones() {
-        let former: Vec<_> = (1..=PEERS_MAX as u16)
+        let previous: Vec<_> = (1..=PEERS_MAX as u16)
             .map(|index| node(index).local().address())
             .collect();
-        let node_0 = knowing([5, 1_000].into_iter());
-        let kept = renewed(&former, node_0.catalog(), *node_0.local().id());
-        assert_eq!(kept.len(), PEERS_MAX);
-        let there = [5, 1_000].map(|index| node(index).local().address());
-        assert!(there.iter().all(|peer| kept[..2].contains(peer)));
-        let others = former.iter().filter(|peer| !there.contains(peer));
-        assert!(kept[2..].iter().eq(others.take(PEERS_MAX - 2)));
+        let node_0 = node_with_peers([5, 1_000].into_iter());
+        let stored = peers_to_store(&previous, node_0.catalog(), *node_0.local().id());
+        assert_eq!(stored.len(), PEERS_MAX);
+        let present = [5, 1_000].map(|index| node(index).local().address());
+        assert!(present.iter().all(|peer| stored[..2].contains(peer)));
+        let others = previous.iter().filter(|peer| !present.contains(peer));
+        assert!(stored[2..].iter().eq(others.take(PEERS_MAX - 2)));
     }
 }

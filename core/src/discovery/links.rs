@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::worker::Event;
-use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol, closed_for_long};
+use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol, linger_expired};
 use crate::connections::{Connections, LinkError};
 use crate::task::Tasks;
 use crate::watch;
@@ -40,7 +40,7 @@ pub(super) struct Links {
     events: mpsc::Sender<Event>,
     catalog: watch::Receiver<Catalog>,
     local: PeerId,
-    open: BTreeMap<PeerId, OpenLink>,
+    open: BTreeMap<PeerId, OpenGossipLink>,
     /// A counter for link ids, so that events of a previous link are not attributed to the current
     /// one.
     links_opened: u64,
@@ -48,13 +48,13 @@ pub(super) struct Links {
 
 /// The id of a gossip link. The number distinguishes successive links to the same peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LinkId {
+pub(super) struct GossipLinkId {
     pub(super) peer: PeerId,
     number: u64,
 }
 
-struct OpenLink {
-    id: LinkId,
+struct OpenGossipLink {
+    id: GossipLinkId,
     opened_by: PeerId,
     /// The send queue. Dropping it makes the link's task flush and stop. `None` means that the
     /// neighbour was too slow, and the link remains until the worker has handled its loss.
@@ -63,7 +63,7 @@ struct OpenLink {
     _closing: DropGuard,
 }
 
-impl OpenLink {
+impl OpenGossipLink {
     fn is_ending(&self) -> bool {
         self.queue.as_ref().is_none_or(mpsc::Sender::is_closed)
     }
@@ -110,8 +110,8 @@ impl Links {
     }
 
     /// Opens a link in the background to any node that responds at `at`. The state machine knows
-    /// that node by the placeholder id `stand_in`.
-    pub(super) fn connect_at(&self, stand_in: PeerId, at: BootstrapPeer) {
+    /// that node by the placeholder id `placeholder`.
+    pub(super) fn connect_at(&self, placeholder: PeerId, at: BootstrapPeer) {
         let (connections, events) = (self.connections.clone(), self.events.clone());
         self.receiving.spawn("open gossip link", async move {
             let opening = async {
@@ -122,13 +122,13 @@ impl Links {
                 Ok(link) => {
                     let peer = link.peer();
                     // Sending fails only if the worker has stopped.
-                    let _ = events.send(Event::Answered { stand_in, peer }).await;
+                    let _ = events.send(Event::Identified { placeholder, peer }).await;
                     let opened_by_us = true;
                     let _ = events.send(Event::LinkUp { link, opened_by_us }).await;
                 }
                 Err(error) => {
                     tracing::debug!(%at, %error, "failed to open gossip link");
-                    let _ = events.send(Event::LinkFailed(stand_in)).await;
+                    let _ = events.send(Event::LinkFailed(placeholder)).await;
                 }
             }
         });
@@ -142,30 +142,30 @@ impl Links {
     pub(super) fn adopt(&mut self, link: Link<Gossip>, opened_by_us: bool) -> bool {
         let peer = link.peer();
         let opened_by = if opened_by_us { self.local } else { peer };
-        if let Some(present) = self.open.get(&peer)
-            && present.opened_by != opened_by
-            && present.opened_by < opened_by
-            && !present.is_ending()
+        if let Some(current) = self.open.get(&peer)
+            && current.opened_by != opened_by
+            && current.opened_by < opened_by
+            && !current.is_ending()
         {
             return false;
         }
         self.links_opened += 1;
-        let id = LinkId {
+        let id = GossipLinkId {
             peer,
             number: self.links_opened,
         };
         let (queue, queued) = mpsc::channel(QUEUED_MESSAGES_MAX);
         let (events, catalog) = (self.events.clone(), self.catalog.clone());
         let closing = CancellationToken::new();
-        let connection = link.lease().connection().clone();
-        let closed = closed_for_long(self.tasks.clone(), closing.clone(), connection);
+        let connection = link.guard().connection().clone();
+        let closed = linger_expired(self.tasks.clone(), closing.clone(), connection);
         self.tasks.spawn(
             "gossip link",
             run(id, link, queued, closed, events, catalog),
         );
         self.open.insert(
             peer,
-            OpenLink {
+            OpenGossipLink {
                 id,
                 opened_by,
                 queue: Some(queue),
@@ -176,7 +176,7 @@ impl Links {
     }
 
     /// Returns whether `id` is the current link to its peer.
-    pub(super) fn is_current(&self, id: LinkId) -> bool {
+    pub(super) fn is_current(&self, id: GossipLinkId) -> bool {
         self.open.get(&id.peer).is_some_and(|open| open.id == id)
     }
 
@@ -211,7 +211,7 @@ impl Links {
 
 /// Runs a link until either end closes it.
 async fn run(
-    id: LinkId,
+    id: GossipLinkId,
     link: Link<Gossip>,
     queued: mpsc::Receiver<Bytes>,
     closed: impl Future<Output = ()>,
@@ -251,7 +251,7 @@ async fn send(
 }
 
 async fn receive(
-    id: LinkId,
+    id: GossipLinkId,
     mut receiver: LinkReceiver<Gossip>,
     events: &mpsc::Sender<Event>,
     catalog: &watch::Receiver<Catalog>,

@@ -42,7 +42,7 @@ mod predicate;
 mod renewal;
 mod sessions;
 mod shared;
-pub(crate) mod wallet;
+pub(crate) mod ticket_store;
 mod worker;
 
 pub use catalog_watch::CatalogWatch;
@@ -57,7 +57,7 @@ pub use smalti_discovery::{
     EntryVersion, Event, GroupInfo, PeerEntry, PeerInfo, RequestError, SignedPeerEntry, Status,
     StreamInfo, SyncFailure, VerifiedEntry,
 };
-pub(crate) use worker::{Listeners, start};
+pub(crate) use worker::{DiscoveryListeners, start};
 
 pub use crate::task::events::EventsLagged;
 pub use crate::task::stopped::Stopped;

@@ -54,12 +54,12 @@ where
             renewal_due(&tasks, start, expires).await;
             let mut pause = RETRY_FIRST;
             loop {
-                if !discovery.wallet().holds(&ticket) {
+                if !discovery.ticket_store().holds(&ticket) {
                     // The application has removed the ticket.
                     return;
                 }
                 match renew(&discovery, &tasks, &mut ticket, fetch()).await {
-                    Ok(()) if !ticket.expires.is_over(runtime.wall()) => break,
+                    Ok(()) if !ticket.expires.is_expired(runtime.wall()) => break,
                     Ok(()) => tracing::warn!(
                         retry_in = ?pause,
                         "renewed ticket has already expired; check the issuer and the local clock"

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::worker::Event;
-use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol, closed_for_long};
+use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol, linger_expired};
 use crate::connections::{Connections, LinkError};
 use crate::task::Tasks;
 use crate::watch;
@@ -47,7 +47,7 @@ struct OpenSession {
 }
 
 /// The state of a session's task.
-struct Running {
+struct SessionTask {
     session: SessionId,
     queued: mpsc::Receiver<Bytes>,
     closing: CancellationToken,
@@ -75,12 +75,12 @@ impl Sessions {
 
     /// Opens a session with `peer` in the background.
     pub(super) fn connect(&mut self, session: SessionId, peer: PeerId) {
-        let running = self.begin(session);
+        let task = self.begin(session);
         let connections = self.connections.clone();
         self.tasks.spawn("catalog session", async move {
             match connections.open::<CatalogSync>(peer).await {
-                Ok(link) => running.run(link).await,
-                Err(error) => running.end(peer, Err(error)).await,
+                Ok(link) => task.run(link).await,
+                Err(error) => task.end(peer, Err(error)).await,
             }
         });
     }
@@ -89,15 +89,15 @@ impl Sessions {
     pub(super) fn adopt(&mut self, link: Link<CatalogSync>) -> SessionId {
         self.incoming += 1;
         let session = SessionId::Incoming(self.incoming);
-        let running = self.begin(session);
-        self.tasks.spawn("catalog session", running.run(link));
+        let task = self.begin(session);
+        self.tasks.spawn("catalog session", task.run(link));
         session
     }
 
-    fn begin(&mut self, session: SessionId) -> Running {
+    fn begin(&mut self, session: SessionId) -> SessionTask {
         let (queue, queued) = mpsc::channel(QUEUED_MESSAGES_MAX);
         let closing = CancellationToken::new();
-        let running = Running {
+        let task = SessionTask {
             session,
             queued,
             closing: closing.clone(),
@@ -107,7 +107,7 @@ impl Sessions {
         };
         let _closing = closing.drop_guard();
         self.open.insert(session, OpenSession { queue, _closing });
-        running
+        task
     }
 
     pub(super) fn is_open(&self, session: SessionId) -> bool {
@@ -136,13 +136,13 @@ impl Sessions {
     }
 }
 
-impl Running {
+impl SessionTask {
     /// Runs the session until both ends have finished, or one fails.
     async fn run(mut self, link: Link<CatalogSync>) {
         let peer = link.peer();
         let (sender, receiver) = link.split();
         let connection = sender.connection().clone();
-        let closed = closed_for_long(self.tasks.clone(), self.closing.clone(), connection);
+        let closed = linger_expired(self.tasks.clone(), self.closing.clone(), connection);
         let result = crate::select! {
             result = send(sender, &mut self.queued) => result,
             result = receive(self.session, receiver, &self.events, &self.catalog) => result,

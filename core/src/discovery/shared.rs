@@ -17,12 +17,12 @@ use crate::watch;
 const WALL_DEVIATION_MAX: Duration = Duration::from_millis(100);
 
 /// The worker's reference to the state machine. Dropping it ends all watches of the catalog.
-pub(super) struct SharedMachine(Arc<Mutex<State>>);
+pub(super) struct SharedMachine(Arc<Mutex<SharedMachineState>>);
 
 /// A handle's reference to the state machine.
-pub(super) struct LocalEntry(Weak<Mutex<State>>);
+pub(super) struct LocalEntry(Weak<Mutex<SharedMachineState>>);
 
-struct State {
+struct SharedMachineState {
     machine: Discovery,
     runtime: Arc<dyn Runtime>,
     published: watch::Sender<Catalog>,
@@ -32,7 +32,7 @@ struct State {
     now: Instant,
 }
 
-impl State {
+impl SharedMachineState {
     /// Returns the time for the next input, and reports a jump of the wall clock.
     fn advance(&mut self, now: Instant) -> Instant {
         // Threads read the clock before they take the lock, so their readings can be out of order.
@@ -47,7 +47,7 @@ impl State {
 
 impl SharedMachine {
     pub(super) fn new(now: Instant, machine: Discovery, runtime: Arc<dyn Runtime>) -> Self {
-        Self(Arc::new(Mutex::new(State {
+        Self(Arc::new(Mutex::new(SharedMachineState {
             published: watch::Sender::new(machine.catalog().clone()),
             published_with_rtts: watch::Sender::new(machine.catalog().clone()),
             machine,
@@ -83,7 +83,7 @@ impl SharedMachine {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, SharedMachineState> {
         self.0.lock().ignore_poison()
     }
 }

@@ -10,22 +10,22 @@ use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_discovery as machine;
-use smalti_discovery::paths::Reachable;
+use smalti_discovery::paths::Reachability;
 use smalti_discovery::{
     BootstrapPeer, Catalog, Command, Config, Identity, Input, Message, Output, RequestError,
     RequestId, SessionId, SyncMessage,
 };
 use tokio::sync::{broadcast, mpsc, oneshot};
 
-use super::handle::{ClockNews, Discovery, Parts};
-use super::links::{Gossip, LinkId, Links};
+use super::handle::{ClockSkewReport, Discovery, DiscoveryParts};
+use super::links::{Gossip, GossipLinkId, Links};
 use super::sessions::{CatalogSync, Sessions};
 use super::shared::SharedMachine;
 use crate::connections::link::{Link, Protocol};
 use crate::connections::{Connections, Listener};
-use crate::discovery::wallet::Wallet;
+use crate::discovery::ticket_store::TicketStore;
 use crate::task::Tasks;
-use crate::task::driver::{Host, drive};
+use crate::task::driver::{MachineHost, drive};
 use crate::watch;
 
 /// The capacity of the worker's event queue. Links and handles wait while it is full.
@@ -37,14 +37,14 @@ pub(super) enum Event {
         link: Link<Gossip>,
         opened_by_us: bool,
     },
-    Answered {
-        stand_in: PeerId,
+    Identified {
+        placeholder: PeerId,
         peer: PeerId,
     },
     LinkFailed(PeerId),
-    LinkLost(LinkId),
+    LinkLost(GossipLinkId),
     Message {
-        link: LinkId,
+        link: GossipLinkId,
         message: Message,
     },
     SessionUp(Link<CatalogSync>),
@@ -69,7 +69,7 @@ pub(super) enum Event {
 }
 
 /// The listeners of discovery's protocols.
-pub(crate) struct Listeners {
+pub(crate) struct DiscoveryListeners {
     pub(crate) gossip: Listener<Gossip>,
     pub(crate) catalog: Listener<CatalogSync>,
 }
@@ -78,20 +78,20 @@ pub(crate) struct Listeners {
 pub(crate) fn start(
     tasks: &Tasks,
     connections: &Connections,
-    listeners: Listeners,
+    listeners: DiscoveryListeners,
     identity: Identity,
     config: Config,
 ) -> Discovery {
     let tasks = tasks.child();
     let (events, queue) = mpsc::channel(EVENTS_MAX);
-    let (notices, _) = broadcast::channel(config.events_backlog.max(1));
-    let listening = notices.downgrade();
+    let (subscribers, _) = broadcast::channel(config.events_backlog.max(1));
+    let listening = subscribers.downgrade();
     let local = identity.secret_key.peer_id();
     let runtime = tasks.runtime().clone();
     let rng = ChaCha8Rng::from_seed(runtime.seed("discovery"));
     let now = runtime.now();
     let without_id = config.bootstrap.iter().filter(|peer| peer.id.is_none());
-    let without_id = without_id.map(|peer| (peer.stand_in().id, peer.clone()));
+    let without_id = without_id.map(|peer| (peer.peer_or_placeholder().id, peer.clone()));
     let without_id = without_id.collect();
     let machine = machine::Discovery::new(now, identity, config, rng);
     runtime.record_name(machine.local());
@@ -103,8 +103,8 @@ pub(crate) fn start(
     let receiving = tasks.child();
     accept(&receiving, listeners, &events);
     let watched = catalog.clone();
-    let clock = ClockNews::default();
-    let worker = Worker {
+    let clock = ClockSkewReport::default();
+    let worker = DiscoveryWorker {
         links: Links::new(
             tasks.child(),
             receiving.clone(),
@@ -129,11 +129,11 @@ pub(crate) fn start(
         catalog,
         catalog_changed: None,
         rtt_measured: false,
-        notices,
+        subscribers,
         clock: clock.clone(),
         left: false,
     };
-    let handle = Discovery::new(Parts {
+    let handle = Discovery::new(DiscoveryParts {
         local,
         tasks: tasks.clone(),
         connections: connections.clone(),
@@ -141,9 +141,9 @@ pub(crate) fn start(
         entry: machine.local_entry(),
         catalog: watched,
         catalog_with_rtts: machine.catalog_with_rtts(),
-        notices: listening,
+        subscribers: listening,
         clock,
-        wallet: Wallet::new(runtime.seed("tickets of this run")),
+        ticket_store: TicketStore::new(runtime.seed("tickets of this run")),
     });
     let driver_tasks = tasks.clone();
     tasks.spawn("discovery", async move {
@@ -153,7 +153,7 @@ pub(crate) fn start(
 }
 
 /// Forwards incoming links and sessions to the worker.
-fn accept(tasks: &Tasks, mut listeners: Listeners, events: &mpsc::Sender<Event>) {
+fn accept(tasks: &Tasks, mut listeners: DiscoveryListeners, events: &mpsc::Sender<Event>) {
     let gossip = events.clone();
     tasks.spawn("accept gossip links", async move {
         while let Some(link) = listeners.gossip.accept().await {
@@ -179,7 +179,7 @@ fn accept(tasks: &Tasks, mut listeners: Listeners, events: &mpsc::Sender<Event>)
     });
 }
 
-struct Worker {
+struct DiscoveryWorker {
     receiving: Tasks,
     connections: Connections,
     events: mpsc::Sender<Event>,
@@ -198,12 +198,12 @@ struct Worker {
     catalog_changed: Option<bool>,
     /// Whether an RTT was measured in this turn.
     rtt_measured: bool,
-    notices: broadcast::Sender<machine::Event>,
-    clock: ClockNews,
+    subscribers: broadcast::Sender<machine::Event>,
+    clock: ClockSkewReport,
     left: bool,
 }
 
-impl Host for Worker {
+impl MachineHost for DiscoveryWorker {
     type Machine = SharedMachine;
     type Event = Event;
 
@@ -215,7 +215,9 @@ impl Host for Worker {
                     .adopt(link, opened_by_us)
                     .then_some(Input::Connected(peer))
             }
-            Event::Answered { stand_in, peer } => Some(Input::Answered { stand_in, peer }),
+            Event::Identified { placeholder, peer } => {
+                Some(Input::Identified { placeholder, peer })
+            }
             Event::LinkFailed(peer) => Some(Input::ConnectFailed(peer)),
             Event::LinkLost(link) => {
                 if !self.links.is_current(link) {
@@ -287,7 +289,7 @@ impl Host for Worker {
                 self.connections.addresses().learn(&peer);
                 self.probe(peer.id);
             }
-            Output::Event(event) => self.notice(event),
+            Output::Event(event) => self.publish_event(event),
             Output::CatalogChanged { content } => {
                 self.catalog_changed = Some(content || self.catalog_changed == Some(true));
             }
@@ -321,7 +323,7 @@ impl Host for Worker {
     }
 }
 
-impl Worker {
+impl DiscoveryWorker {
     /// Measures the round-trip time to `peer` on an existing connection, or on a new one if there
     /// is none.
     fn probe(&self, peer: PeerId) {
@@ -329,8 +331,8 @@ impl Worker {
         self.receiving.spawn("probe", async move {
             let sample = match connections.rtt(peer) {
                 Some(rtt) => Some(rtt),
-                None => match connections.lease(peer, CatalogSync::ALPN).await {
-                    Ok(lease) => Some(lease.connection().rtt()),
+                None => match connections.guard(peer, CatalogSync::ALPN).await {
+                    Ok(guard) => Some(guard.connection().rtt()),
                     Err(_) => None,
                 },
             };
@@ -338,7 +340,7 @@ impl Worker {
         });
     }
 
-    fn notice(&self, event: machine::Event) {
+    fn publish_event(&self, event: machine::Event) {
         let addresses = self.connections.addresses();
         match &event {
             machine::Event::PeerDiscovered(entry) | machine::Event::PeerUpdated(entry) => {
@@ -347,8 +349,8 @@ impl Worker {
                     let (peer, addresses) = (entry.id().short(), entry.addresses());
                     tracing::info!(%peer, ?addresses, "peer joined");
                 }
-                addresses.name(*entry.id(), entry.addresses());
-                addresses.seen_at(*entry.id(), Reachable::of(entry).seen);
+                addresses.set_announced(*entry.id(), entry.addresses());
+                addresses.set_public(*entry.id(), Reachability::of(entry).public_address);
             }
             machine::Event::PeerDeparted(peer) => {
                 tracing::info!(peer = %peer.short(), "peer left");
@@ -375,6 +377,6 @@ impl Worker {
             _ => {}
         }
         // Sending fails only if there are no subscribers.
-        let _ = self.notices.send(event);
+        let _ = self.subscribers.send(event);
     }
 }

@@ -4,14 +4,14 @@ use bytes::Bytes;
 use smalti_base::id::Incarnation;
 use smalti_base::wire::CloseCode;
 use smalti_messaging::datum::{Datum, DecodeError};
-use smalti_messaging::functions::{Call, CallRefusal, Message, PAYLOAD_LEN_MAX, Types};
+use smalti_messaging::functions::{Call, CallRefusal, Message, PAYLOAD_LEN_MAX, ReplyTypes};
 
-use super::call::Calls;
+use super::call::FunctionProtocol;
 use crate::connections::LinkError;
 use crate::connections::link::{Link, LinkReceiver, LinkSender};
 
 /// A handler's response to a call.
-pub(super) enum Answer {
+pub(super) enum HandlerResponse {
     /// The handler refused the call without starting the function.
     Refused(CallRefusal),
     /// A reply, and whether more may follow.
@@ -25,27 +25,27 @@ pub(super) enum Answer {
 }
 
 /// A call whose request has been sent to a handler.
-pub(super) struct Sent {
+pub(super) struct SentCall {
     /// Dropping the receiver cancels the call at the handler.
-    receiver: LinkReceiver<Calls>,
-    sender: LinkSender<Calls>,
+    receiver: LinkReceiver<FunctionProtocol>,
+    sender: LinkSender<FunctionProtocol>,
     /// The handler's types, if they differ from the caller's.
-    types: Option<Types>,
+    types: Option<ReplyTypes>,
     /// A received message whose payload has not been read yet.
-    begun: Option<Message>,
+    pending_message: Option<Message>,
 }
 
-impl Sent {
+impl SentCall {
     /// Sends a call to a handler. If this fails, the function cannot have run, because the handler
     /// has not received the complete request.
-    pub(super) async fn by(
-        link: Link<Calls>,
+    pub(super) async fn send(
+        link: Link<FunctionProtocol>,
         call: Call,
         request: Bytes,
     ) -> Result<Self, LinkError> {
         let (mut sender, mut receiver) = link.split();
         sender.queue(&Message::Call(Box::new(call)))?;
-        let begun = crate::select! {
+        let pending_message = crate::select! {
             sent = sender.send_payload(request, PAYLOAD_LEN_MAX) => {
                 match sent {
                     Ok(()) => {
@@ -56,9 +56,9 @@ impl Sent {
                     Err(error) => Some(receiver.recv().await.ok().flatten().ok_or(error)?),
                 }
             },
-            answer = receiver.recv() => Some(answer?.ok_or(LinkError::Unanswered { peer: receiver.peer() })?),
+            answer = receiver.recv() => Some(answer?.ok_or(LinkError::NoResponse { peer: receiver.peer() })?),
         };
-        if begun
+        if pending_message
             .as_ref()
             .is_some_and(|it| !matches!(it, Message::Refused(_)))
         {
@@ -69,12 +69,12 @@ impl Sent {
             receiver,
             sender,
             types: None,
-            begun,
+            pending_message,
         })
     }
 
     /// Returns the incarnation of the handler's node.
-    pub(super) fn run(&self) -> Incarnation {
+    pub(super) fn incarnation(&self) -> Incarnation {
         self.sender.incarnation()
     }
 
@@ -84,30 +84,30 @@ impl Sent {
     }
 
     /// Waits for the handler's next response. Cancel safe.
-    pub(super) async fn answer(&mut self) -> Result<Answer, LinkError> {
+    pub(super) async fn answer(&mut self) -> Result<HandlerResponse, LinkError> {
         loop {
             let peer = self.receiver.peer();
-            let message = match self.begun.clone() {
-                Some(begun) => begun,
+            let message = match self.pending_message.clone() {
+                Some(pending_message) => pending_message,
                 None => self
                     .receiver
                     .recv()
                     .await?
-                    .ok_or(LinkError::Unanswered { peer })?,
+                    .ok_or(LinkError::NoResponse { peer })?,
             };
-            self.begun = Some(message.clone());
+            self.pending_message = Some(message.clone());
             let answer = match message {
-                Message::Refused(refusal) => Answer::Refused(refusal),
+                Message::Refused(refusal) => HandlerResponse::Refused(refusal),
                 Message::Described(types) => {
                     self.types = Some(types);
-                    self.begun = None;
+                    self.pending_message = None;
                     continue;
                 }
-                Message::Item => Answer::Reply(self.payload().await?, true),
-                Message::Last => Answer::Reply(self.payload().await?, false),
-                Message::Failed => Answer::Failed(self.payload().await?),
-                Message::End => Answer::End,
-                Message::NoReply => Answer::NoReply,
+                Message::Item => HandlerResponse::Reply(self.payload().await?, true),
+                Message::Last => HandlerResponse::Reply(self.payload().await?, false),
+                Message::Failed => HandlerResponse::Failed(self.payload().await?),
+                Message::End => HandlerResponse::End,
+                Message::NoReply => HandlerResponse::NoReply,
                 Message::Call(_) | Message::Reserve { .. } | Message::Reserved { .. } => {
                     let error = LinkError::Violation(
                         "unexpected message in the reply to a call".to_owned(),
@@ -115,7 +115,7 @@ impl Sent {
                     return Err(self.receiver.violation(error));
                 }
             };
-            self.begun = None;
+            self.pending_message = None;
             return Ok(answer);
         }
     }
@@ -123,7 +123,7 @@ impl Sent {
     async fn payload(&mut self) -> Result<Bytes, LinkError> {
         let payload = self.receiver.recv_payload(PAYLOAD_LEN_MAX).await?;
         let peer = self.receiver.peer();
-        payload.ok_or(LinkError::Unanswered { peer })
+        payload.ok_or(LinkError::NoResponse { peer })
     }
 
     pub(super) fn read_reply<R: Datum>(&self, bytes: Bytes) -> Result<R, DecodeError> {

@@ -21,12 +21,12 @@ use crate::task::Tasks;
 use crate::watch;
 
 /// The time within which a caller must acknowledge the last message of a call.
-pub(super) const FAREWELL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The protocol between callers and handlers.
-pub(crate) struct Calls;
+pub(crate) struct FunctionProtocol;
 
-impl Protocol for Calls {
+impl Protocol for FunctionProtocol {
     const ALPN: Alpn = FUNCTIONS_ALPN;
     const ACCESS: Access = Access::Tickets;
     const MESSAGE_LEN_MAX: usize = CALL_LEN_MAX;
@@ -41,22 +41,26 @@ pub(super) fn schema<Q: Datum, R: Datum, E: Datum>() -> Digest {
 }
 
 /// A received call whose request payload has not been read yet.
-pub(super) struct Incoming {
+pub(super) struct IncomingCall {
     pub(super) caller: PeerId,
     pub(super) call: Call,
-    pub(super) sender: LinkSender<Calls>,
-    pub(super) receiver: LinkReceiver<Calls>,
+    pub(super) sender: LinkSender<FunctionProtocol>,
+    pub(super) receiver: LinkReceiver<FunctionProtocol>,
     /// Bounds the call until the limits of its handler cover it.
     pub(super) permit: Option<Permit>,
     /// The slot that was reserved for the call.
     pub(super) slot: Option<OwnedSemaphorePermit>,
 }
 
-pub(super) async fn refuse(mut sender: LinkSender<Calls>, refusal: CallRefusal, tasks: &Tasks) {
+pub(super) async fn refuse(
+    mut sender: LinkSender<FunctionProtocol>,
+    refusal: CallRefusal,
+    tasks: &Tasks,
+) {
     let refused = Message::Refused(refusal);
     // If the refusal is lost, the caller times out.
     if let Some(Ok(())) = tasks
-        .timeout(FAREWELL_TIMEOUT, "refusal", sender.send(&refused))
+        .timeout(FINAL_ACK_TIMEOUT, "refusal", sender.send(&refused))
         .await
     {
         end(&mut sender, tasks).await;
@@ -64,22 +68,22 @@ pub(super) async fn refuse(mut sender: LinkSender<Calls>, refusal: CallRefusal, 
 }
 
 /// Finishes the stream and holds the connection open until the caller has acknowledged it.
-pub(super) async fn end(sender: &mut LinkSender<Calls>, tasks: &Tasks) {
+pub(super) async fn end(sender: &mut LinkSender<FunctionProtocol>, tasks: &Tasks) {
     sender.finish();
     let _ = tasks
-        .timeout(FAREWELL_TIMEOUT, "end of a call", sender.stopped())
+        .timeout(FINAL_ACK_TIMEOUT, "end of a call", sender.stopped())
         .await;
 }
 
 /// A handler whose types have been erased.
 pub(super) trait Serve: Send + Sync {
     /// Serves one call to completion.
-    fn serve(self: Arc<Self>, incoming: Incoming) -> BoxFuture<'static, ()>;
+    fn serve(self: Arc<Self>, incoming: IncomingCall) -> BoxFuture<'static, ()>;
 
     /// Waits for a free slot, offers it to a dispatcher, and serves the call that follows.
     fn reserve(
         self: Arc<Self>,
-        link: Link<Calls>,
+        link: Link<FunctionProtocol>,
         tickets: Option<EntryVersion>,
         permit: Permit,
     ) -> BoxFuture<'static, ()>;
@@ -90,12 +94,12 @@ pub(super) trait Serve: Send + Sync {
 
 /// A message to a caller, and its payload.
 #[derive(Clone, Debug)]
-pub(super) struct Said {
+pub(super) struct OutgoingMessage {
     pub(super) message: Message,
     pub(super) payload: Option<Bytes>,
 }
 
-impl Said {
+impl OutgoingMessage {
     pub(super) const NO_REPLY: Self = Self {
         message: Message::NoReply,
         payload: None,
@@ -119,7 +123,10 @@ impl Said {
         self.payload.as_ref().map_or(0, Bytes::len)
     }
 
-    pub(super) async fn to(self, sender: &mut LinkSender<Calls>) -> Result<(), LinkError> {
+    pub(super) async fn send_to(
+        self,
+        sender: &mut LinkSender<FunctionProtocol>,
+    ) -> Result<(), LinkError> {
         sender.queue(&self.message)?;
         match self.payload {
             Some(payload) => sender.send_payload(payload, PAYLOAD_LEN_MAX).await,
@@ -129,4 +136,4 @@ impl Said {
 }
 
 /// The outcome of a call with a key, or `None` while the call is running.
-pub(super) type Awaited = watch::Receiver<Option<Said>>;
+pub(super) type PendingOutcome = watch::Receiver<Option<OutgoingMessage>>;

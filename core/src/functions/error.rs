@@ -37,7 +37,7 @@ impl Datum for Never {
 
 /// The reason why a request, reply or error cannot be sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Unsendable {
+pub(super) enum PayloadError {
     #[error("the value cannot be encoded: {0}")]
     Encode(#[source] EncodeError),
     #[error("a value of {0} bytes exceeds the maximum of {PAYLOAD_LEN_MAX}")]
@@ -45,20 +45,20 @@ pub(super) enum Unsendable {
 }
 
 /// Encodes a request, reply or error, and checks its size.
-pub(super) fn payload(datum: &impl Datum) -> Result<Bytes, Unsendable> {
+pub(super) fn payload(datum: &impl Datum) -> Result<Bytes, PayloadError> {
     let mut out = BytesMut::new();
-    datum.encode(&mut out).map_err(Unsendable::Encode)?;
+    datum.encode(&mut out).map_err(PayloadError::Encode)?;
     match out.len() {
         0..=PAYLOAD_LEN_MAX => Ok(out.freeze()),
-        len => Err(Unsendable::TooLarge(len)),
+        len => Err(PayloadError::TooLarge(len)),
     }
 }
 
-impl<E> From<Unsendable> for CallError<E> {
-    fn from(error: Unsendable) -> Self {
+impl<E> From<PayloadError> for CallError<E> {
+    fn from(error: PayloadError) -> Self {
         match error {
-            Unsendable::Encode(error) => Self::Encode(error),
-            Unsendable::TooLarge(len) => Self::TooLarge(len),
+            PayloadError::Encode(error) => Self::Encode(error),
+            PayloadError::TooLarge(len) => Self::TooLarge(len),
         }
     }
 }

@@ -10,12 +10,12 @@ use smalti_base::id::{Digest, FunctionId, Incarnation};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
 use smalti_discovery::LocalChange;
-use smalti_messaging::functions::outcomes::{KEPT_FOR, Outcomes};
+use smalti_messaging::functions::outcomes::{OUTCOME_TTL, Outcomes};
 use smalti_messaging::functions::pool::Pool;
-use smalti_messaging::functions::{CallRefusal, FUNCTIONS_MAX, Message, Offered};
+use smalti_messaging::functions::{CallRefusal, FUNCTIONS_MAX, Message, ServedFunctions};
 use tokio_util::sync::CancellationToken;
 
-use super::call::{Awaited, Calls, Incoming, Serve, refuse};
+use super::call::{FunctionProtocol, IncomingCall, PendingOutcome, Serve, refuse};
 use super::error::HandlerError;
 use crate::connections::link::Link;
 use crate::connections::{Connections, Listener, Permit};
@@ -40,15 +40,15 @@ use crate::tickets::Gates;
 /// ```
 #[derive(Clone)]
 #[doc(alias("rpc"))]
-pub struct Functions(pub(super) Arc<Shared>);
+pub struct Functions(pub(super) Arc<FunctionsShared>);
 
-pub(super) struct Shared {
+pub(super) struct FunctionsShared {
     pub(super) tasks: Tasks,
     pub(super) connections: Connections,
     pub(super) discovery: Discovery,
     pub(super) gates: Gates,
     pub(super) meters: FunctionMeters,
-    registry: Mutex<Registry>,
+    registry: Mutex<FunctionRegistry>,
     /// Cancelled when the node starts to shut down. Running handlers may still make calls.
     pub(super) draining: CancellationToken,
     /// Cancelled when the running calls and jobs have ended, or their grace period has.
@@ -56,10 +56,10 @@ pub(super) struct Shared {
 }
 
 #[derive(Default)]
-struct Registry {
-    served: BTreeMap<FunctionId, Registered>,
+struct FunctionRegistry {
+    served: BTreeMap<FunctionId, RegisteredFunction>,
     /// The outcomes of calls with a key. A handler that replaces another inherits its outcomes.
-    outcomes: BTreeMap<FunctionId, Arc<Mutex<Outcomes<Awaited>>>>,
+    outcomes: BTreeMap<FunctionId, Arc<Mutex<Outcomes<PendingOutcome>>>>,
     /// The time of the newest call among the outcomes that were released.
     released_at: Option<Instant>,
     generations: u64,
@@ -67,7 +67,7 @@ struct Registry {
     pools: BTreeMap<FunctionId, Arc<Mutex<Pool>>>,
 }
 
-impl Registry {
+impl FunctionRegistry {
     /// Releases the expired outcomes of functions that are no longer served.
     fn release_outcomes(&mut self, now: Instant) {
         self.outcomes.retain(|_, outcomes| {
@@ -75,7 +75,7 @@ impl Registry {
                 return true;
             };
             let used_at = outcomes.get_mut().ignore_poison().used_at();
-            let is_needed = used_at.is_some_and(|at| now.since(at) < KEPT_FOR);
+            let is_needed = used_at.is_some_and(|at| now.since(at) < OUTCOME_TTL);
             if !is_needed {
                 self.released_at = self.released_at.max(used_at);
             }
@@ -89,7 +89,7 @@ impl Registry {
         now: Instant,
         function: FunctionId,
         run: Incarnation,
-    ) -> Arc<Mutex<Outcomes<Awaited>>> {
+    ) -> Arc<Mutex<Outcomes<PendingOutcome>>> {
         self.release_outcomes(now);
         // Safety: the released outcomes may have been of this function, and a retry of one of those
         // calls must not run again.
@@ -109,40 +109,43 @@ impl Registry {
 
 /// Returns the change that makes the node's entry list exactly `functions`.
 fn offer(functions: impl Iterator<Item = (FunctionId, Digest)>) -> LocalChange {
-    LocalChange::extension(Offered::EXTENSION, Offered::new(functions).to_bytes())
+    LocalChange::extension(
+        ServedFunctions::EXTENSION,
+        ServedFunctions::new(functions).to_bytes(),
+    )
 }
 
-struct Registered {
+struct RegisteredFunction {
     schema: Digest,
     server: Arc<dyn Serve>,
     generation: u64,
 }
 
 /// The node services that functions depend on.
-pub(crate) struct Foundation<'a> {
+pub(crate) struct FunctionDependencies<'a> {
     pub(crate) tasks: &'a Tasks,
     pub(crate) connections: &'a Connections,
     pub(crate) discovery: &'a Discovery,
     pub(crate) gates: &'a Gates,
-    pub(crate) listener: Listener<Calls>,
+    pub(crate) listener: Listener<FunctionProtocol>,
 }
 
 /// Starts accepting calls. No function is served yet.
-pub(crate) fn start(foundation: Foundation<'_>) -> Functions {
-    let functions = Functions(Arc::new(Shared {
-        tasks: foundation.tasks.child(),
-        connections: foundation.connections.clone(),
-        discovery: foundation.discovery.clone(),
-        gates: foundation.gates.clone(),
-        meters: FunctionMeters::new(foundation.tasks),
+pub(crate) fn start(dependencies: FunctionDependencies<'_>) -> Functions {
+    let functions = Functions(Arc::new(FunctionsShared {
+        tasks: dependencies.tasks.child(),
+        connections: dependencies.connections.clone(),
+        discovery: dependencies.discovery.clone(),
+        gates: dependencies.gates.clone(),
+        meters: FunctionMeters::new(dependencies.tasks),
         registry: Mutex::default(),
         draining: CancellationToken::new(),
         shutdown: CancellationToken::new(),
     }));
-    let tasks = foundation.tasks;
+    let tasks = dependencies.tasks;
     tasks.spawn(
         "accept calls",
-        functions.clone().accept(foundation.listener),
+        functions.clone().accept(dependencies.listener),
     );
     functions
 }
@@ -160,7 +163,7 @@ impl Functions {
     }
 
     /// Registers and announces a function. Returns the generation that identifies the registration.
-    pub(super) fn enter(
+    pub(super) fn register(
         &self,
         function: FunctionId,
         schema: Digest,
@@ -185,7 +188,7 @@ impl Functions {
         }
         registry.generations += 1;
         let generation = registry.generations;
-        let registered = Registered {
+        let registered = RegisteredFunction {
             schema,
             server,
             generation,
@@ -195,7 +198,7 @@ impl Functions {
     }
 
     /// Returns the stored outcomes of the calls to `function` that have a key.
-    pub(super) fn outcomes(&self, function: FunctionId) -> Arc<Mutex<Outcomes<Awaited>>> {
+    pub(super) fn outcomes(&self, function: FunctionId) -> Arc<Mutex<Outcomes<PendingOutcome>>> {
         let (now, run) = (
             self.0.tasks.runtime().now(),
             self.0.connections.incarnation(),
@@ -220,7 +223,7 @@ impl Functions {
             .clone()
     }
 
-    pub(super) fn exit(&self, function: FunctionId, generation: u64) {
+    pub(super) fn unregister(&self, function: FunctionId, generation: u64) {
         let mut registry = self.registry();
         let served = registry.served.get(&function);
         if served.is_some_and(|it| it.generation == generation) {
@@ -234,7 +237,7 @@ impl Functions {
         }
     }
 
-    fn registry(&self) -> MutexGuard<'_, Registry> {
+    fn registry(&self) -> MutexGuard<'_, FunctionRegistry> {
         self.0.registry.lock().ignore_poison()
     }
 
@@ -254,13 +257,13 @@ impl Functions {
         self.0.shutdown.cancel();
     }
 
-    async fn accept(self, listener: Listener<Calls>) {
+    async fn accept(self, listener: Listener<FunctionProtocol>) {
         let tasks = self.0.tasks.clone();
         let serve = |link, request, permit| self.serve(link, request, permit);
         listener.serve(tasks, "serve a call", serve).await;
     }
 
-    async fn serve(self, link: Link<Calls>, request: Message, permit: Permit) {
+    async fn serve(self, link: Link<FunctionProtocol>, request: Message, permit: Permit) {
         let server = |function| {
             self.registry()
                 .served
@@ -281,7 +284,7 @@ impl Functions {
                 let (sender, receiver) = link.split();
                 let (permit, slot) = (Some(permit), None);
                 server
-                    .serve(Incoming {
+                    .serve(IncomingCall {
                         caller,
                         call: *call,
                         sender,
@@ -313,8 +316,8 @@ impl fmt::Debug for Functions {
 mod tests {
     use smalti_base::id::PeerId;
     use smalti_base::time::Duration;
-    use smalti_messaging::functions::Repeats;
-    use smalti_messaging::functions::outcomes::Known;
+    use smalti_messaging::functions::PriorAttempt;
+    use smalti_messaging::functions::outcomes::CallLookup;
 
     use super::*;
 
@@ -324,8 +327,8 @@ mod tests {
         let call = (PeerId::from_bytes([1; 32]), [1; 16]);
         let [closed, open, other] = ["closed", "open", "other"].map(FunctionId::from);
         let start = Instant::ZERO + Duration::from_secs(60);
-        let mut registry = Registry::default();
-        let take = |registry: &mut Registry, ago, repeats| {
+        let mut registry = FunctionRegistry::default();
+        let take = |registry: &mut FunctionRegistry, ago, repeats| {
             let (now, awaited) = (start + ago, crate::watch::channel(None).1);
             let outcomes = registry.outcomes(now, closed, run);
             outcomes.lock().unwrap().take(
@@ -336,19 +339,24 @@ mod tests {
                 (Digest::from_bytes([1; 32]), awaited),
             )
         };
-        let retry = |registry: &mut Registry, ago| take(registry, ago, Some(Repeats { run, ago }));
+        let retry = |registry: &mut FunctionRegistry, ago| {
+            take(registry, ago, Some(PriorAttempt { run, ago }))
+        };
         let _served = registry.outcomes(start, open, run);
         assert!(matches!(
             take(&mut registry, Duration::ZERO, None),
-            Known::New
+            CallLookup::New
         ));
         assert!(matches!(
-            retry(&mut registry, KEPT_FOR / 2),
-            Known::Begun(_)
+            retry(&mut registry, OUTCOME_TTL / 2),
+            CallLookup::Started(_)
         ));
-        registry.outcomes(start + KEPT_FOR, other, run);
+        registry.outcomes(start + OUTCOME_TTL, other, run);
         assert!(!registry.outcomes.contains_key(&closed));
         assert!(registry.outcomes.contains_key(&open));
-        assert!(matches!(retry(&mut registry, KEPT_FOR), Known::Forgotten));
+        assert!(matches!(
+            retry(&mut registry, OUTCOME_TTL),
+            CallLookup::Forgotten
+        ));
     }
 }

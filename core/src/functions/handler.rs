@@ -13,8 +13,8 @@ use smalti_messaging::datum::Datum;
 use super::call;
 use super::error::HandlerError;
 use super::handle::Functions;
-use super::serving::{CallContext, Server, Settings};
-use super::stats::{Counters, HandlerStats};
+use super::serving::{CallContext, FunctionServer, HandlerSettings};
+use super::stats::{HandlerCounters, HandlerStats};
 use crate::tickets::{TicketValidator, Validators};
 
 /// A handle that serves a function until it is dropped.
@@ -38,7 +38,7 @@ pub struct Handler {
     functions: Functions,
     function: FunctionId,
     generation: u64,
-    counters: Arc<Counters>,
+    counters: Arc<HandlerCounters>,
 }
 
 impl std::fmt::Debug for Handler {
@@ -63,7 +63,7 @@ impl Handler {
 
 impl Drop for Handler {
     fn drop(&mut self) {
-        self.functions.exit(self.function, self.generation);
+        self.functions.unregister(self.function, self.generation);
     }
 }
 
@@ -105,7 +105,7 @@ impl Functions {
 pub struct HandlerBuilder<Q, R, E> {
     functions: Functions,
     function: FunctionId,
-    settings: Settings,
+    settings: HandlerSettings,
     validators: Validators,
     types: PhantomData<fn(Q) -> (R, E)>,
 }
@@ -121,7 +121,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         Self {
             functions,
             function,
-            settings: Settings::default(),
+            settings: HandlerSettings::default(),
             validators: Validators::default(),
             types: PhantomData,
         }
@@ -166,7 +166,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     /// By default, the function's future is then dropped at its next await point. Calls with an
     /// idempotency key always run to completion, so that a retry finds their outcome.
     pub const fn run_to_completion(mut self) -> Self {
-        self.settings.runs_to_end = true;
+        self.settings.runs_to_completion = true;
         self
     }
 
@@ -194,7 +194,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         F: Fn(Q, CallContext) -> T + Send + Sync + 'static,
         T: Future<Output = Result<R, E>> + Send + 'static,
     {
-        self.enter(false, move |request, call| One {
+        self.register(false, move |request, call| SingleReply {
             run: Some(Box::pin(run(request, call))),
         })
     }
@@ -220,10 +220,10 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         F: Fn(Q, CallContext) -> S + Send + Sync + 'static,
         S: Stream<Item = Result<R, E>> + Send + 'static,
     {
-        self.enter(true, run)
+        self.register(true, run)
     }
 
-    fn enter<F, S>(self, gives_many: bool, run: F) -> Result<Handler, HandlerError>
+    fn register<F, S>(self, is_streaming: bool, run: F) -> Result<Handler, HandlerError>
     where
         F: Fn(Q, CallContext) -> S + Send + Sync + 'static,
         S: Stream<Item = Result<R, E>> + Send + 'static,
@@ -236,14 +236,14 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
             ..
         } = self;
         let gate = functions.0.gates.open(function.label(), validators);
-        let settings = Settings {
-            gives_many,
+        let settings = HandlerSettings {
+            is_streaming,
             ..settings
         };
-        let server = Server::new(&functions, function, settings, gate, run);
+        let server = FunctionServer::new(&functions, function, settings, gate, run);
         let schema = call::schema::<Q, R, E>();
         let counters = server.counters.clone();
-        let generation = functions.enter(function, schema, server)?;
+        let generation = functions.register(function, schema, server)?;
         Ok(Handler {
             functions,
             function,
@@ -254,11 +254,11 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
 }
 
 /// Adapts a future to a stream with a single reply.
-struct One<T> {
+struct SingleReply<T> {
     run: Option<Pin<Box<T>>>,
 }
 
-impl<T: Future> Stream for One<T> {
+impl<T: Future> Stream for SingleReply<T> {
     type Item = T::Output;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T::Output>> {

@@ -37,12 +37,12 @@ mod service;
 mod serving;
 mod stats;
 
-pub(crate) use call::Calls;
+pub(crate) use call::FunctionProtocol;
 pub use caller::{Caller, CallerBuilder, Condition, Replies, When};
 pub use dispatcher::{DispatchError, Dispatcher, DispatcherBuilder};
 pub use error::{CallError, HandlerError, Never};
 pub use handle::Functions;
-pub(crate) use handle::{Foundation, start};
+pub(crate) use handle::{FunctionDependencies, start};
 pub use handler::{Handler, HandlerBuilder};
 pub use serving::CallContext;
 pub use smalti_messaging::functions::{CallRefusal, Key, PAYLOAD_LEN_MAX};

@@ -16,16 +16,18 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 use smalti_messaging::datum::Datum;
-use smalti_messaging::functions::outcomes::{Known, Outcomes};
+use smalti_messaging::functions::outcomes::{CallLookup, Outcomes};
 use smalti_messaging::functions::{
-    Call, CallRefusal, Described, Key, Message, PAYLOAD_LEN_MAX, Repeats, Types,
+    Call, CallRefusal, Described, Key, Message, PAYLOAD_LEN_MAX, PriorAttempt, ReplyTypes,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 
 use super::call;
-use super::call::{Awaited, Calls, Incoming, Said, Serve, end, refuse};
+use super::call::{
+    FunctionProtocol, IncomingCall, OutgoingMessage, PendingOutcome, Serve, end, refuse,
+};
 use super::handle::Functions;
-use super::stats::Counters;
+use super::stats::HandlerCounters;
 use crate::connections::Permit;
 use crate::connections::link::{Link, LinkReceiver, LinkSender};
 use crate::meters::{FunctionMeter, FunctionRole};
@@ -84,20 +86,20 @@ pub struct CallContext {
 
 /// The settings of a handler.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Settings {
+pub(super) struct HandlerSettings {
     pub(super) max_concurrent: usize,
     pub(super) max_waiting: usize,
-    pub(super) runs_to_end: bool,
-    pub(super) gives_many: bool,
+    pub(super) runs_to_completion: bool,
+    pub(super) is_streaming: bool,
 }
 
-impl Default for Settings {
+impl Default for HandlerSettings {
     fn default() -> Self {
         Self {
             max_concurrent: 256,
             max_waiting: 1_024,
-            runs_to_end: false,
-            gives_many: false,
+            runs_to_completion: false,
+            is_streaming: false,
         }
     }
 }
@@ -106,36 +108,36 @@ impl Default for Settings {
 type Panic = Box<dyn Any + Send>;
 
 /// The state of a served function.
-pub(super) struct Server<Q, F> {
+pub(super) struct FunctionServer<Q, F> {
     tasks: Tasks,
     function: FunctionId,
-    settings: Settings,
+    settings: HandlerSettings,
     /// The digest of the function's types.
     schema: Digest,
     /// The reply and error schemas, for callers that have different types.
-    types: Types,
+    types: ReplyTypes,
     gate: Option<Gate>,
     run: F,
     /// Limits the admitted calls, both running and queued.
-    places: Arc<Semaphore>,
+    admitted: Arc<Semaphore>,
     running: Arc<Semaphore>,
     requests: Arc<Semaphore>,
     /// The outcomes of calls with a key, shared by all handlers of the function on this node.
-    outcomes: Arc<Mutex<Outcomes<Awaited>>>,
+    outcomes: Arc<Mutex<Outcomes<PendingOutcome>>>,
     meter: Arc<FunctionMeter>,
-    pub(super) counters: Arc<Counters>,
+    pub(super) counters: Arc<HandlerCounters>,
     request: PhantomData<fn(Q)>,
 }
 
 /// The permits that a call holds until it ends.
-struct Room {
+struct CallPermits {
     /// The permits for an admitted call and for the size of its request.
-    place: (OwnedSemaphorePermit, OwnedSemaphorePermit),
+    admission: (OwnedSemaphorePermit, OwnedSemaphorePermit),
     /// The permit for a running call.
     running: OwnedSemaphorePermit,
 }
 
-impl<Q, F, S, R, E> Server<Q, F>
+impl<Q, F, S, R, E> FunctionServer<Q, F>
 where
     Q: Datum,
     R: Datum,
@@ -146,7 +148,7 @@ where
     pub(super) fn new(
         functions: &Functions,
         function: FunctionId,
-        settings: Settings,
+        settings: HandlerSettings,
         gate: Option<Gate>,
         run: F,
     ) -> Arc<Self> {
@@ -158,13 +160,13 @@ where
             function,
             settings,
             schema: call::schema::<Q, R, E>(),
-            types: Types {
+            types: ReplyTypes {
                 reply: Described::of::<R>(),
                 error: Described::of::<E>(),
             },
             gate,
             run,
-            places: Arc::new(Semaphore::new(max_running + max_waiting)),
+            admitted: Arc::new(Semaphore::new(max_running + max_waiting)),
             running: Arc::new(Semaphore::new(max_running)),
             requests: Arc::new(Semaphore::new(REQUESTS_KIB)),
             outcomes: functions.outcomes(function),
@@ -181,13 +183,17 @@ where
         self.tasks.runtime().now()
     }
 
-    async fn by<T>(&self, deadline: Instant, future: impl Future<Output = T>) -> Option<T> {
+    async fn until_deadline<T>(
+        &self,
+        deadline: Instant,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
         let left = deadline.since(self.now());
         self.tasks.timeout(left, "end of a call", future).await
     }
 
-    async fn attend(self: Arc<Self>, incoming: Incoming) {
-        let Incoming {
+    async fn handle_call(self: Arc<Self>, incoming: IncomingCall) {
+        let IncomingCall {
             caller,
             call,
             mut sender,
@@ -197,15 +203,15 @@ where
         } = incoming;
         let arrived = self.now();
         let deadline = arrived + call.left.min(CALL_TIME_MAX);
-        let taken = crate::select! {
+        let admitted_call = crate::select! {
             // The caller has cancelled the call.
             _ = sender.stopped() => return,
-            taken = self.by(deadline, self.take(caller, &call, &mut receiver, &mut permit, slot)) => taken,
+            admitted_call = self.until_deadline(deadline, self.admit(caller, &call, &mut receiver, &mut permit, slot)) => admitted_call,
         };
-        let ((request, digest), room) = match taken {
-            Some(Ok(Some(taken))) => taken,
+        let ((request, digest), permits) = match admitted_call {
+            Some(Ok(Some(admitted_call))) => admitted_call,
             Some(Err(refusal)) => {
-                self.meter.refuse();
+                self.meter.record_rejection();
                 self.counters.refuse();
                 drop(receiver);
                 return refuse(sender, refusal, &self.tasks).await;
@@ -230,17 +236,17 @@ where
         match call.key.zip(digest) {
             Some(key) => {
                 let repeats = (arrived, call.repeats);
-                self.run_once(request, context, key, repeats, room, sender)
+                self.run_once(request, context, key, repeats, permits, sender)
                     .await;
             }
-            None => self.run_for(request, context, room, sender).await,
+            None => self.run_call(request, context, permits, sender).await,
         }
     }
 
     /// See [`Serve::reserve`].
     async fn offer_slot(
         self: Arc<Self>,
-        link: Link<Calls>,
+        link: Link<FunctionProtocol>,
         tickets: Option<EntryVersion>,
         permit: Permit,
     ) {
@@ -271,7 +277,7 @@ where
             Some(Ok(Some(Message::Call(call)))) => {
                 drop(charge);
                 let (permit, slot) = (None, Some(slot));
-                self.attend(Incoming {
+                self.handle_call(IncomingCall {
                     caller,
                     call: *call,
                     sender,
@@ -292,16 +298,16 @@ where
 
     /// Reads the request and waits for a slot. Returns `None` if the caller does not send the
     /// request. The digest of the request is computed only for a call with an idempotency key.
-    async fn take(
+    async fn admit(
         &self,
         caller: PeerId,
         call: &Call,
-        receiver: &mut LinkReceiver<Calls>,
+        receiver: &mut LinkReceiver<FunctionProtocol>,
         permit: &mut Option<Permit>,
         slot: Option<OwnedSemaphorePermit>,
-    ) -> Result<Option<((Q, Option<Digest>), Room)>, CallRefusal> {
+    ) -> Result<Option<((Q, Option<Digest>), CallPermits)>, CallRefusal> {
         self.authorize(&caller, call.tickets).await?;
-        if call.key.is_some() && self.settings.gives_many {
+        if call.key.is_some() && self.settings.is_streaming {
             return Err(CallRefusal::KeyRefused);
         }
         // Safety: the encoding contains no field names, so a request of a different type could be
@@ -312,8 +318,8 @@ where
         if !call.may_wait && slot.is_none() && self.running.available_permits() == 0 {
             return Err(CallRefusal::Busy);
         }
-        let place = self.places.clone().try_acquire_owned();
-        let place = place.map_err(|_| CallRefusal::Busy)?;
+        let admission = self.admitted.clone().try_acquire_owned();
+        let admission = admission.map_err(|_| CallRefusal::Busy)?;
         let len = (call.len as usize).min(PAYLOAD_LEN_MAX);
         let held = len + call.request.as_ref().map_or(0, Described::len);
         // Every call counts for at least 1 KiB.
@@ -343,11 +349,11 @@ where
         };
         // The caller's ticket may have expired while the call was queued.
         self.authorize(&caller, call.tickets).await?;
-        let room = Room {
-            place: (place, held),
+        let permits = CallPermits {
+            admission: (admission, held),
             running,
         };
-        Ok(Some(((request, digest), room)))
+        Ok(Some(((request, digest), permits)))
     }
 
     async fn authorize(
@@ -397,35 +403,38 @@ where
         request: Q,
         context: CallContext,
     ) -> impl Stream<Item = Result<Result<R, E>, Panic>> + Send {
-        let begun = async move { (self.run)(request, context) };
-        AssertUnwindSafe(stream::once(begun).flatten()).catch_unwind()
+        let started = async move { (self.run)(request, context) };
+        AssertUnwindSafe(stream::once(started).flatten()).catch_unwind()
     }
 
     /// Runs the function until the caller cancels the call, or to completion if so configured.
-    async fn run_for(
+    async fn run_call(
         &self,
         request: Q,
         context: CallContext,
-        room: Room,
-        mut sender: LinkSender<Calls>,
+        permits: CallPermits,
+        mut sender: LinkSender<FunctionProtocol>,
     ) {
-        let begun = self.now();
-        let ends_at = match self.settings.runs_to_end {
-            true => begun + CALL_TIME_MAX,
+        let started = self.now();
+        let ends_at = match self.settings.runs_to_completion {
+            true => started + CALL_TIME_MAX,
             false => context.deadline,
         };
         let replies = self.replies(request, context);
-        let told = self.tell(&mut sender, replies, &context);
-        let told = self.by(ends_at, told).await;
-        drop(room);
-        match told {
+        let delivery = self.send_replies(&mut sender, replies, &context);
+        let delivery = self.until_deadline(ends_at, delivery).await;
+        drop(permits);
+        match delivery {
             Some(Ok(true)) => {
-                self.meter.record(self.now().since(begun));
+                self.meter.record(self.now().since(started));
                 end(&mut sender, &self.tasks).await;
             }
             Some(Err(panic)) => {
                 if let Some(Ok(())) = self
-                    .by(context.deadline, Said::NO_REPLY.to(&mut sender))
+                    .until_deadline(
+                        context.deadline,
+                        OutgoingMessage::NO_REPLY.send_to(&mut sender),
+                    )
                     .await
                 {
                     end(&mut sender, &self.tasks).await;
@@ -440,9 +449,9 @@ where
     ///
     /// If the caller cancels the call or its ticket expires, the function's future is dropped,
     /// unless the function runs to the end.
-    async fn tell(
+    async fn send_replies(
         &self,
-        sender: &mut LinkSender<Calls>,
+        sender: &mut LinkSender<FunctionProtocol>,
         replies: impl Stream<Item = Result<Result<R, E>, Panic>>,
         call: &CallContext,
     ) -> Result<bool, Panic> {
@@ -450,7 +459,7 @@ where
         let mut replies = pin!(replies);
         let mut inflight = Some(self.counters.start(self.function));
         let mut is_wanted = true;
-        while is_wanted || self.settings.runs_to_end {
+        while is_wanted || self.settings.runs_to_completion {
             let reply = if is_wanted {
                 let next = async {
                     crate::select! {
@@ -470,25 +479,27 @@ where
                 replies.next().await
             };
             let reply = reply.transpose()?;
-            let said = match reply {
-                Some(Ok(reply)) if self.settings.gives_many => Said::new(Message::Item, &reply),
-                Some(Ok(reply)) => Said::new(Message::Last, &reply),
-                Some(Err(error)) => Said::new(Message::Failed, &error),
-                None => Said {
+            let outgoing = match reply {
+                Some(Ok(reply)) if self.settings.is_streaming => {
+                    OutgoingMessage::new(Message::Item, &reply)
+                }
+                Some(Ok(reply)) => OutgoingMessage::new(Message::Last, &reply),
+                Some(Err(error)) => OutgoingMessage::new(Message::Failed, &error),
+                None => OutgoingMessage {
                     message: Message::End,
                     payload: None,
                 },
             };
-            let is_last = said.message != Message::Item;
+            let is_last = outgoing.message != Message::Item;
             if let Some(inflight) = inflight.take_if(|_| is_last) {
-                inflight.finish(&said.message);
+                inflight.finish(&outgoing.message);
             }
             if is_wanted {
                 let until = match is_last {
-                    true => deadline.min(self.now() + transfer_timeout(said.len())),
+                    true => deadline.min(self.now() + transfer_timeout(outgoing.len())),
                     false => deadline,
                 };
-                let sending = self.by(until, said.to(sender));
+                let sending = self.until_deadline(until, outgoing.send_to(sender));
                 let sent = self.while_authorized(call, sending).await;
                 is_wanted = matches!(reset_if_expired(sent, sender), Some(Some(Ok(()))));
             }
@@ -506,34 +517,36 @@ where
         request: Q,
         context: CallContext,
         (key, digest): (Key, Digest),
-        (arrived, repeats): (Instant, Option<Repeats>),
-        room: Room,
-        mut sender: LinkSender<Calls>,
+        (arrived, repeats): (Instant, Option<PriorAttempt>),
+        permits: CallPermits,
+        mut sender: LinkSender<FunctionProtocol>,
     ) {
         let now = self.now();
-        let (decided, awaited) = watch::channel(None);
+        let (outcome_sender, awaited) = watch::channel(None);
         let call = (context.caller, key);
         let known =
             self.outcomes(|it| it.take(now, arrived, call, repeats, (digest, awaited.clone())));
-        let Room { place, running } = room;
+        let CallPermits { admission, running } = permits;
         let mut awaited = match known {
-            Known::Forgotten => {
-                drop((request, place, running));
+            CallLookup::Forgotten => {
+                drop((request, admission, running));
                 return refuse(sender, CallRefusal::Forgotten, &self.tasks).await;
             }
-            Known::Conflict => {
-                drop((request, place, running));
+            CallLookup::Conflict => {
+                drop((request, admission, running));
                 return refuse(sender, CallRefusal::KeyReused, &self.tasks).await;
             }
-            Known::Begun(awaited) => {
+            CallLookup::Started(awaited) => {
                 drop((request, running));
                 awaited
             }
-            Known::New => {
+            CallLookup::New => {
                 let server = self.clone();
                 // The function continues if the caller is lost, so that a retry finds the outcome.
                 self.tasks.spawn("call with a key", async move {
-                    let panic = server.decide(request, context, call, &decided).await;
+                    let panic = server
+                        .run_and_store(request, context, call, &outcome_sender)
+                        .await;
                     drop(running);
                     if let Some(panic) = panic {
                         resume_unwind(panic);
@@ -542,55 +555,57 @@ where
                 awaited
             }
         };
-        let told = async {
+        let delivery = async {
             // This fails only if the node shuts down.
             let outcome = awaited.wait_for(Option::is_some).await.ok()?.clone()?;
             let limit = transfer_timeout(outcome.len());
-            let telling = outcome.to(&mut sender);
-            self.tasks.timeout(limit, "reply", telling).await?.ok()?;
-            drop(place);
+            let sending = outcome.send_to(&mut sender);
+            self.tasks.timeout(limit, "reply", sending).await?.ok()?;
+            drop(admission);
             end(&mut sender, &self.tasks).await;
             Some(())
         };
-        let told = self.by(context.deadline, told);
-        let told = self.while_authorized(&context, told).await;
-        reset_if_expired(told, &mut sender);
+        let delivery = self.until_deadline(context.deadline, delivery);
+        let delivery = self.while_authorized(&context, delivery).await;
+        reset_if_expired(delivery, &mut sender);
     }
 
     /// Runs the function to completion and stores the outcome.
-    async fn decide(
+    async fn run_and_store(
         &self,
         request: Q,
         context: CallContext,
         call: (PeerId, Key),
-        decided: &watch::Sender<Option<Said>>,
+        outcome_sender: &watch::Sender<Option<OutgoingMessage>>,
     ) -> Option<Panic> {
-        let begun = self.now();
+        let started = self.now();
         let inflight = self.counters.start(self.function);
         let mut replies = pin!(self.replies(request, context));
-        let reply = self.by(begun + CALL_TIME_MAX, replies.next()).await;
+        let reply = self
+            .until_deadline(started + CALL_TIME_MAX, replies.next())
+            .await;
         let now = self.now();
-        self.meter.record(now.since(begun));
+        self.meter.record(now.since(started));
         let (outcome, panic) = match reply.flatten() {
-            Some(Ok(Ok(reply))) => (Said::new(Message::Last, &reply), None),
-            Some(Ok(Err(error))) => (Said::new(Message::Failed, &error), None),
-            Some(Err(panic)) => (Said::NO_REPLY, Some(panic)),
-            None => (Said::NO_REPLY, None),
+            Some(Ok(Ok(reply))) => (OutgoingMessage::new(Message::Last, &reply), None),
+            Some(Ok(Err(error))) => (OutgoingMessage::new(Message::Failed, &error), None),
+            Some(Err(panic)) => (OutgoingMessage::NO_REPLY, Some(panic)),
+            None => (OutgoingMessage::NO_REPLY, None),
         };
         inflight.finish(&outcome.message);
         let len = outcome.len();
-        decided.send_replace(Some(outcome));
+        outcome_sender.send_replace(Some(outcome));
         self.outcomes(|it| it.done(now, call, len));
         panic
     }
 
-    fn outcomes<T>(&self, change: impl FnOnce(&mut Outcomes<Awaited>) -> T) -> T {
+    fn outcomes<T>(&self, change: impl FnOnce(&mut Outcomes<PendingOutcome>) -> T) -> T {
         let outcomes = self.outcomes.lock();
         change(&mut outcomes.ignore_poison())
     }
 }
 
-impl<Q, F, S, R, E> Serve for Server<Q, F>
+impl<Q, F, S, R, E> Serve for FunctionServer<Q, F>
 where
     Q: Datum,
     R: Datum,
@@ -598,13 +613,13 @@ where
     F: Fn(Q, CallContext) -> S + Send + Sync + 'static,
     S: Stream<Item = Result<R, E>> + Send + 'static,
 {
-    fn serve(self: Arc<Self>, incoming: Incoming) -> BoxFuture<'static, ()> {
-        Box::pin(self.attend(incoming))
+    fn serve(self: Arc<Self>, incoming: IncomingCall) -> BoxFuture<'static, ()> {
+        Box::pin(self.handle_call(incoming))
     }
 
     fn reserve(
         self: Arc<Self>,
-        link: Link<Calls>,
+        link: Link<FunctionProtocol>,
         tickets: Option<EntryVersion>,
         permit: Permit,
     ) -> BoxFuture<'static, ()> {
@@ -619,7 +634,7 @@ where
 /// Notifies the caller if `output`, the result of `while_authorized`, reports an expired ticket.
 ///
 /// A reset works in the middle of a reply, and discards the replies that are still buffered.
-fn reset_if_expired<T>(output: Option<T>, sender: &mut LinkSender<Calls>) -> Option<T> {
+fn reset_if_expired<T>(output: Option<T>, sender: &mut LinkSender<FunctionProtocol>) -> Option<T> {
     if output.is_none() {
         sender.reset(CloseCode::CALL_TICKET_EXPIRED);
     }

@@ -48,9 +48,9 @@ impl HandlerStats {
 
 /// The counters that a handler shares with its calls.
 #[derive(Debug, Default)]
-pub(super) struct Counters(Mutex<HandlerStats>);
+pub(super) struct HandlerCounters(Mutex<HandlerStats>);
 
-impl Counters {
+impl HandlerCounters {
     pub(super) fn read(&self) -> HandlerStats {
         *self.0.lock().ignore_poison()
     }
@@ -71,7 +71,7 @@ impl Counters {
 
 /// A running call. It counts as failed if it is dropped before [`finish`](Self::finish).
 pub(super) struct Inflight<'a> {
-    counters: &'a Counters,
+    counters: &'a HandlerCounters,
     is_served: bool,
     span: Span,
 }

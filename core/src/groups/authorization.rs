@@ -146,7 +146,7 @@ impl Groups {
     /// Returns whether `gate` admits `peer` within [`TICKET_TIMEOUT`], or `true` without a gate.
     pub(crate) async fn has_tickets(&self, gate: Option<&Gate>, peer: PeerId) -> bool {
         let Some(gate) = gate else { return true };
-        gate.want(&peer);
+        gate.request_decision(&peer);
         let mut decisions = gate.decisions();
         let admitted = async {
             let admitted = decisions.wait_for(|it| it.get(&peer) == Some(&true));

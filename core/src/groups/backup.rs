@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use super::calls::Outcomes;
 use super::error::{QueryError, Stopped};
 use super::inbox::Event;
-use super::query::{Consistency, State};
+use super::query::{Consistency, QueryState};
 use super::registry::Groups;
 use crate::runtime::run_blocking;
 
@@ -36,7 +36,7 @@ const CHUNK_LEN: usize = 64 << 10;
 const PART_LEN: usize = 256 << 10;
 
 /// The maximum number of restore commands in flight.
-const PARTS_UNDER_WAY: usize = 16;
+const PARTS_IN_FLIGHT_MAX: usize = 16;
 
 /// A point-in-time copy of a group's state, taken with [`Groups::backup`].
 ///
@@ -55,12 +55,12 @@ const PARTS_UNDER_WAY: usize = 16;
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Backup {
-    about: About,
+    header: BackupHeader,
     state: Vec<Bytes>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct About {
+struct BackupHeader {
     group: GroupId,
     #[serde(deserialize_with = "text::deserialize")]
     name: Box<str>,
@@ -79,44 +79,44 @@ impl Backup {
     ) -> Self {
         // The first chunk holds the command schemas of this log, which mean nothing in another.
         state.drain(..1.min(state.len()));
-        let about = About {
+        let header = BackupHeader {
             group,
             name: name.into(),
             machine,
             version,
             taken,
         };
-        Self { about, state }
+        Self { header, state }
     }
 
     /// Returns the name under which a node stores this backup in its data directory.
     pub(super) fn file_name(&self) -> String {
-        let Version { generation, index } = self.about.version;
-        format!("{}-{generation}-{index}.backup", self.about.group.short())
+        let Version { generation, index } = self.header.version;
+        format!("{}-{generation}-{index}.backup", self.header.group.short())
     }
 
     /// Returns the id of the group that was backed up.
     #[must_use]
     pub const fn group(&self) -> GroupId {
-        self.about.group
+        self.header.group
     }
 
     /// Returns the name of the group on the node that took the backup.
     #[must_use]
     pub const fn name(&self) -> &str {
-        &self.about.name
+        &self.header.name
     }
 
     /// Returns the version of the last log entry that the backup includes.
     #[must_use]
     pub const fn version(&self) -> Version {
-        self.about.version
+        self.header.version
     }
 
     /// Returns the time at which the backup was taken, according to the node's clock.
     #[must_use]
     pub const fn created_at(&self) -> WallTime {
-        self.about.taken
+        self.header.taken
     }
 
     /// Encodes the backup in its file format, which later versions of Smalti can also read.
@@ -125,7 +125,7 @@ impl Backup {
     /// This method does not panic, because names and byte strings can always be encoded.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
-        let encoded = wire::encode(&(&self.about, &self.state));
+        let encoded = wire::encode(&(&self.header, &self.state));
         let encoded = encoded.expect("names and byte strings can always be encoded");
         let digest = Digest::of("smalti backup", &[&encoded]);
         Bytes::from([MAGIC, &encoded, digest.as_bytes()].concat())
@@ -134,18 +134,18 @@ impl Backup {
     /// Decodes a backup that was encoded with [`to_bytes`](Self::to_bytes).
     ///
     /// # Errors
-    /// - [`InvalidBackup::Other`] if the bytes are not a backup, or have the format of a later
+    /// - [`InvalidBackup::NotABackup`] if the bytes are not a backup, or have the format of a later
     ///   version.
-    /// - [`InvalidBackup::Damaged`] if the backup is corrupt or truncated.
+    /// - [`InvalidBackup::Corrupt`] if the backup is corrupt or truncated.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, InvalidBackup> {
-        let rest = bytes.strip_prefix(MAGIC).ok_or(InvalidBackup::Other)?;
+        let rest = bytes.strip_prefix(MAGIC).ok_or(InvalidBackup::NotABackup)?;
         let len = rest.len().checked_sub(DIGEST_LEN);
-        let (encoded, digest) = rest.split_at(len.ok_or(InvalidBackup::Damaged)?);
+        let (encoded, digest) = rest.split_at(len.ok_or(InvalidBackup::Corrupt)?);
         if Digest::of("smalti backup", &[encoded]).as_bytes() != digest {
-            return Err(InvalidBackup::Damaged);
+            return Err(InvalidBackup::Corrupt);
         }
-        let (about, state) = wire::decode(encoded).map_err(|_| InvalidBackup::Damaged)?;
-        Ok(Self { about, state })
+        let (header, state) = wire::decode(encoded).map_err(|_| InvalidBackup::Corrupt)?;
+        Ok(Self { header, state })
     }
 }
 
@@ -153,7 +153,7 @@ impl fmt::Debug for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let len: usize = self.state.iter().map(Bytes::len).sum();
         f.debug_struct("Backup")
-            .field("about", &self.about)
+            .field("about", &self.header)
             .field("len", &len)
             .finish_non_exhaustive()
     }
@@ -165,10 +165,10 @@ impl fmt::Debug for Backup {
 pub enum InvalidBackup {
     /// The bytes are not a backup, or were written in the format of a later version of Smalti.
     #[error("not a backup, or written by a later version of Smalti")]
-    Other,
+    NotABackup,
     /// The backup is corrupt or truncated.
     #[error("the backup is corrupt or truncated; use another backup")]
-    Damaged,
+    Corrupt,
     /// The backup exceeds the maximum of 4 GiB for transfers between nodes.
     #[error(
         "the backup exceeds the maximum of 4 GiB; call Groups::backup and Groups::restore in the \
@@ -241,12 +241,12 @@ impl Groups {
     pub async fn backup(&self, group: GroupId) -> Result<Backup, BackupError> {
         let taken = self.0.tasks.runtime().wall();
         // A sealed generation rejects strong reads, but its state no longer changes.
-        let consistency = match self.standing(group) {
+        let consistency = match self.status_and_access(group) {
             Some((status, _)) if status.is_sealed() => Consistency::Weak,
             _ => Consistency::Strong,
         };
         let (name, frozen) = self
-            .ask(group, consistency, |(machine, version)| {
+            .read_state(group, consistency, |(machine, version)| {
                 Ok((machine.signature(), machine.freeze(), version))
             })
             .await?;
@@ -300,41 +300,43 @@ impl Groups {
     /// # Ok(()) }
     /// ```
     pub async fn restore(&self, group: GroupId, backup: &Backup) -> Result<Version, BackupError> {
-        let (_, may_write) = self.standing(group).ok_or(BackupError::NotAMember)?;
+        let (_, may_write) = self
+            .status_and_access(group)
+            .ok_or(BackupError::NotAMember)?;
         if !may_write {
             return Err(BackupError::ReadOnly);
         }
-        let (machine, state) = (backup.about.machine, backup.state.clone());
+        let (machine, state) = (backup.header.machine, backup.state.clone());
         // Validate locally first, because members that cannot decode the backup would stop.
-        self.ask(group, Consistency::Weak, move |(ours, _)| {
+        self.read_state(group, Consistency::Weak, move |(ours, _)| {
             if ours.signature() != machine {
                 return Err(BackupError::StateMachineMismatch);
             }
-            let readable = ours.can_put_back(&state);
+            let readable = ours.can_restore_backup(&state);
             readable.map_err(|RestoreError(why)| BackupError::Undecodable(text::escape(&why)))
         })
         .await?;
         // If the group exists, the steps wait until the node has joined it.
         let _ = self.force_creation(group, true);
-        let bytes = RestoreStep::bytes_of(&backup.state);
-        let mut unfinished = Unfinished(Some((self, group)));
-        let mut under_way = VecDeque::new();
+        let bytes = RestoreStep::encode_state(&backup.state);
+        let mut guard = RestoreGuard(Some((self, group)));
+        let mut in_flight = VecDeque::new();
         for start in (0..bytes.len()).step_by(PART_LEN) {
-            if under_way.len() == PARTS_UNDER_WAY {
-                self.taken(under_way.pop_front()).await?;
+            if in_flight.len() == PARTS_IN_FLIGHT_MAX {
+                self.taken(in_flight.pop_front()).await?;
             }
             let part = RestoreStep::Part {
                 after: start as u64,
                 bytes: bytes.slice(start..bytes.len().min(start + PART_LEN)),
             };
-            under_way.push_back(self.send(group, &part)?);
+            in_flight.push_back(self.send(group, &part)?);
         }
-        while let Some(part) = under_way.pop_front() {
+        while let Some(part) = in_flight.pop_front() {
             self.taken(Some(part)).await?;
         }
         let digest = RestoreStep::digest(&bytes);
-        let put = self.send(group, &RestoreStep::Put { digest })?;
-        unfinished.0 = None;
+        let put = self.send(group, &RestoreStep::Commit { digest })?;
+        guard.0 = None;
         let version = outcome(put.await.unwrap_or_default())?;
         self.0.creation.send(group, GroupInput::Restored);
         Ok(version)
@@ -365,25 +367,25 @@ impl Groups {
             reply,
             sent: self.0.tasks.runtime().now(),
         };
-        match self.tell_member(group, event) {
+        match self.send_event(group, event) {
             Some(_) => Ok(outcomes),
             None => Err(BackupError::NotAMember),
         }
     }
 
     /// Runs `read` on the group's state, and returns the group's name with the result.
-    async fn ask<R: Send + 'static>(
+    async fn read_state<R: Send + 'static>(
         &self,
         group: GroupId,
         consistency: Consistency,
-        read: impl FnOnce(State<'_>) -> Result<R, BackupError> + Send + 'static,
+        read: impl FnOnce(QueryState<'_>) -> Result<R, BackupError> + Send + 'static,
     ) -> Result<(Arc<str>, R), BackupError> {
         let (reply, answer) = oneshot::channel();
-        let query = Box::new(move |state: Result<State<'_>, QueryError>| {
+        let query = Box::new(move |state: Result<QueryState<'_>, QueryError>| {
             // The caller may have dropped its future.
             let _ = reply.send(state.map_err(BackupError::from).and_then(read));
         });
-        let name = self.tell_member(group, Event::Query { query, consistency });
+        let name = self.send_event(group, Event::Query { query, consistency });
         let name = name.ok_or(BackupError::NotAMember)?;
         let answer = answer.await;
         let answer = answer.unwrap_or_else(|_| Err(QueryError::Stopped(Stopped::ShutDown).into()));
@@ -392,15 +394,15 @@ impl Groups {
 }
 
 /// A guard for a restore in progress. Dropping it makes the members discard the parts they have.
-struct Unfinished<'a>(Option<(&'a Groups, GroupId)>);
+struct RestoreGuard<'a>(Option<(&'a Groups, GroupId)>);
 
-impl Drop for Unfinished<'_> {
+impl Drop for RestoreGuard<'_> {
     fn drop(&mut self) {
         if let Some((groups, group)) = self.0.take() {
             // No state has this digest. If the node has left the group, its session ends, which
             // also discards the parts.
             let digest = Digest::from_bytes([0; 32]);
-            drop(groups.send(group, &RestoreStep::Put { digest }));
+            drop(groups.send(group, &RestoreStep::Commit { digest }));
         }
     }
 }
@@ -408,7 +410,7 @@ impl Drop for Unfinished<'_> {
 /// Returns the result of one restore step.
 fn outcome(outcomes: Outcomes) -> Result<Version, BackupError> {
     let mut result = Err(BackupError::Unknown);
-    outcomes.tell(1, |ended| {
+    outcomes.for_each_result(1, |ended| {
         result = match ended {
             Some(Ok((version, output))) => match wire::decode(output) {
                 Ok(RestoreOutcome::Done) => Ok(version),
@@ -416,7 +418,7 @@ fn outcome(outcomes: Outcomes) -> Result<Version, BackupError> {
                 Ok(RestoreOutcome::Refused(why)) => Err(BackupError::Undecodable(why)),
                 Err(_) => Err(BackupError::Unknown),
             },
-            Some(Err(Outcome::GivenUp)) => {
+            Some(Err(Outcome::Cancelled)) => {
                 Err(BackupError::Unavailable("the command timed out".to_owned()))
             }
             Some(Err(Outcome::Rejected(Rejection::Conflict(conflict)))) => {
@@ -437,11 +439,11 @@ mod tests {
 
     use super::*;
     use crate::collections::{Map, MapChange, Set};
-    use crate::network::alone::Alone;
+    use crate::network::isolated_runtime::IsolatedRuntime;
 
     #[test]
     fn backup_round_trips_through_bytes_and_restores() {
-        let runtime = Arc::new(Alone::default());
+        let runtime = Arc::new(IsolatedRuntime::default());
         let network = runtime.node();
         let groups = network.groups();
         let prices = Map::<String, u64>::builder(&network, StoreId::from("prices")).online_writer();
@@ -496,7 +498,7 @@ mod tests {
             generation: smalti_consensus::Generation(Digest::from_bytes([1; 32])),
             index: smalti_consensus::Index(7),
         };
-        let about = About {
+        let header = BackupHeader {
             group: GroupId::from("prices"),
             name: "prices".into(),
             machine: UniqueId::from("prices"),
@@ -504,7 +506,7 @@ mod tests {
             taken: WallTime::from_micros(1),
         };
         let state = vec![Bytes::from_static(b"state")];
-        let bytes = Backup { about, state }.to_bytes();
+        let bytes = Backup { header, state }.to_bytes();
         assert!(Backup::from_bytes(&bytes).is_ok());
         for at in 0..bytes.len() {
             let mut other = bytes.to_vec();

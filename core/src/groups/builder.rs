@@ -7,10 +7,10 @@ use smalti_base::time::Duration;
 use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
 use smalti_consensus::{Config, Position};
 
-use super::erased::Erased;
+use super::erased::ErasedMachine;
 use super::error::JoinError;
 use super::handle::Group;
-use super::join::{Joining, Storage};
+use super::join::{JoinOptions, Storage};
 use super::machine::{NoOp, StateMachine};
 use super::registry::Groups;
 use crate::tickets::{TicketValidator, Validators};
@@ -35,7 +35,7 @@ pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// ```
 #[must_use = "the group is not joined until `join` is awaited"]
 pub struct GroupBuilder<M: StateMachine> {
-    joining: Joining,
+    options: JoinOptions,
     /// The log entries to skip.
     skipped: BTreeSet<Position>,
     machine: M,
@@ -64,7 +64,7 @@ impl Groups {
     pub fn with_key(&self, key: impl Into<GroupKey>) -> GroupBuilder<NoOp> {
         let key = key.into();
         GroupBuilder {
-            joining: Joining {
+            options: JoinOptions {
                 groups: self.clone(),
                 name: key.name().map(Arc::from),
                 key,
@@ -89,8 +89,8 @@ impl Groups {
 
 impl<M: StateMachine> GroupBuilder<M> {
     /// Replaces the [required tickets](Self::require_ticket) with `validators`.
-    pub(crate) fn requiring(mut self, validators: Validators) -> Self {
-        self.joining.validators = validators;
+    pub(crate) fn with_validators(mut self, validators: Validators) -> Self {
+        self.options.validators = validators;
         self
     }
 
@@ -109,7 +109,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// ```
     pub fn with_state_machine<N: StateMachine>(self, machine: N) -> GroupBuilder<N> {
         GroupBuilder {
-            joining: self.joining,
+            options: self.options,
             skipped: self.skipped,
             machine,
         }
@@ -153,7 +153,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// # }
     /// ```
     pub fn with_write_key(mut self, key: WriteKey) -> Self {
-        self.joining.write_key = Some(key);
+        self.options.write_key = Some(key);
         self
     }
 
@@ -164,7 +164,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// [`ReadOnly`](super::CommandError::ReadOnly). By default, every node that has the group key
     /// may write.
     pub fn with_write_verifier(mut self, verifier: WriteVerifier) -> Self {
-        self.joining.write_verifier = Some(verifier);
+        self.options.write_verifier = Some(verifier);
         self
     }
 
@@ -180,7 +180,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// The other members treat a member whose ticket has expired as unreachable until it presents a
     /// new ticket. If that member is a voter, it counts as an unavailable voter.
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
-        self.joining.validators.push(validator);
+        self.options.validators.push(validator);
         self
     }
 
@@ -197,7 +197,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// # Ok(()) }
     /// ```
     pub fn with_storage(mut self, storage: Storage) -> Self {
-        self.joining.storage = storage;
+        self.options.storage = storage;
         self
     }
 
@@ -208,7 +208,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// [`Groups::restore`]. Set this option on all nodes before you restore a backup into a new
     /// cluster, so that the application never sees an empty group.
     pub const fn join_only(mut self) -> Self {
-        self.joining.join_only = true;
+        self.options.join_only = true;
         self
     }
 
@@ -218,7 +218,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// Members may use different settings, which can be changed by a rolling restart. Limits that
     /// must be equal on all members are taken from the leader.
     pub fn with_consensus_config(mut self, config: Config) -> Self {
-        self.joining.config = config;
+        self.options.config = config;
         self
     }
 
@@ -228,7 +228,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// The default is the name of a [named key](GroupKey::named), and otherwise the first ten
     /// hexadecimal digits of the group id.
     pub fn with_name(mut self, name: impl Into<Arc<str>>) -> Self {
-        self.joining.name = Some(name.into());
+        self.options.name = Some(name.into());
         self
     }
 
@@ -237,7 +237,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// If the outcome of a command is still undecided after twice the timeout, the command fails
     /// with [`Unknown`](super::CommandError::Unknown).
     pub fn with_command_timeout(mut self, timeout: Duration) -> Self {
-        self.joining.command_timeout = timeout;
+        self.options.command_timeout = timeout;
         self
     }
 
@@ -269,11 +269,11 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// # Ok(()) }
     /// ```
     pub async fn join(mut self) -> Result<Group<M>, JoinError> {
-        let variation = self.joining.groups.0.tasks.runtime().variation();
-        variation.apply_to(&mut self.joining.config);
-        let machine = Erased::new(self.machine).skipping(self.skipped);
+        let variation = self.options.groups.0.tasks.runtime().variation();
+        variation.apply_to(&mut self.options.config);
+        let machine = ErasedMachine::new(self.machine).skipping(self.skipped);
         let machine = machine.with_chunk_len(variation.chunk_len);
-        let membership = self.joining.join(machine).await?;
+        let membership = self.options.join(machine).await?;
         Ok(Group::new(Arc::new(membership)))
     }
 }

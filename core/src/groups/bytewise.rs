@@ -15,13 +15,13 @@ use smalti_consensus::{
     ApplyContext, FrozenState, Index, LeadershipPreference, OutputsBuilder, RestoreError, Version,
 };
 
-use super::commands::{Reader, Unread, Writer};
+use super::commands::{CommandReadError, CommandReader, CommandWriter};
 use super::error::Stopped;
 use super::machine::{Snapshot, StateMachine};
 
 /// The encoded result of a command, which must be identical on every member.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Answer<T> {
+pub(super) enum CommandReply<T> {
     /// The command was applied.
     Output(T),
     /// The command cannot be decoded, and was not applied.
@@ -32,10 +32,10 @@ pub(super) enum Answer<T> {
 
 /// State digests that snapshots have computed and the group has not collected yet.
 #[derive(Default)]
-pub(super) struct Digested(Mutex<Vec<(Index, Digest)>>);
+pub(super) struct PendingDigests(Mutex<Vec<(Index, Digest)>>);
 
-impl Digested {
-    fn note(&self, digest: (Index, Digest)) {
+impl PendingDigests {
+    fn record(&self, digest: (Index, Digest)) {
         let mut all = self.0.lock().ignore_poison();
         if all.last() != Some(&digest) {
             all.push(digest);
@@ -53,7 +53,7 @@ pub(super) trait Bytewise: Any + Send {
     fn leadership_preference(&self) -> LeadershipPreference;
     /// See [`consensus::StateMachine::expect`](smalti_consensus::StateMachine::expect).
     fn expect(&mut self, label: u64);
-    /// Applies all `commands` in order, and appends one [`Answer`] per command to `answers`.
+    /// Applies all `commands` in order, and appends one [`CommandReply`] per command to `answers`.
     fn apply(
         &mut self,
         context: ApplyContext,
@@ -63,15 +63,15 @@ pub(super) trait Bytewise: Any + Send {
     fn snapshot(&self, chunk_len: Option<usize>) -> Box<dyn FrozenState + Send>;
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError>;
     /// Replaces the state with that of a backup. The command schemas of the log are retained.
-    fn put_back(&mut self, state: &[Bytes]) -> Result<(), RestoreError>;
-    /// Checks that [`put_back`](Self::put_back) would succeed.
-    fn can_put_back(&self, state: &[Bytes]) -> Result<(), RestoreError>;
+    fn restore_backup(&mut self, state: &[Bytes]) -> Result<(), RestoreError>;
+    /// Checks that [`restore_backup`](Self::restore_backup) would succeed.
+    fn can_restore_backup(&self, state: &[Bytes]) -> Result<(), RestoreError>;
     fn is_canonical(&self) -> bool;
     fn needs_validation(&self) -> bool;
     fn validate(&self);
     fn publish(&self, version: Option<Version>);
     /// Returns the state digests that have not been collected yet.
-    fn digested(&self) -> &Digested;
+    fn digests(&self) -> &PendingDigests;
     /// Returns the digest of the encoded state, and its length in bytes.
     fn digest(&self) -> (Digest, usize);
     /// Returns the reason why this node must stop, if there is one.
@@ -79,13 +79,13 @@ pub(super) trait Bytewise: Any + Send {
 }
 
 /// An application's state machine, with the decoder for its commands.
-pub(super) struct Typed<M> {
+pub(super) struct TypedMachine<M> {
     pub(super) machine: M,
-    commands: Reader,
+    commands: CommandReader,
     /// The encoded size of the state in the last snapshot that was encoded, in bytes.
     state_len: Arc<AtomicUsize>,
     /// The state digests to compare with other members.
-    digested: Arc<Digested>,
+    digests: Arc<PendingDigests>,
     /// The index of the last applied command, or `None` if the state was restored since then.
     latest: Option<Index>,
     /// The schema difference of the first command that other members can decode but this node
@@ -93,20 +93,20 @@ pub(super) struct Typed<M> {
     unreadable: Option<Box<Difference>>,
 }
 
-impl<M: StateMachine> Typed<M> {
-    pub(super) fn new(machine: M, writer: Arc<Writer>) -> Self {
+impl<M: StateMachine> TypedMachine<M> {
+    pub(super) fn new(machine: M, writer: Arc<CommandWriter>) -> Self {
         Self {
             machine,
-            commands: Reader::new(writer),
+            commands: CommandReader::new(writer),
             state_len: Arc::default(),
-            digested: Arc::default(),
+            digests: Arc::default(),
             latest: None,
             unreadable: None,
         }
     }
 }
 
-impl<M: StateMachine> Bytewise for Typed<M> {
+impl<M: StateMachine> Bytewise for TypedMachine<M> {
     fn signature(&self) -> UniqueId {
         self.machine.signature()
     }
@@ -133,14 +133,14 @@ impl<M: StateMachine> Bytewise for Typed<M> {
         while let Some(decoded) = next.take() {
             let first = match decoded {
                 Ok(first) => first,
-                Err(Unread::Here(difference)) => {
+                Err(CommandReadError::Incompatible(difference)) => {
                     self.unreadable = Some(difference);
                     return;
                 }
                 Err(unread) => {
                     let answer = match unread {
-                        Unread::Unknown => Answer::<M::Output>::Unknown,
-                        _ => Answer::Undecodable,
+                        CommandReadError::UnknownSchema => CommandReply::<M::Output>::Unknown,
+                        _ => CommandReply::Undecodable,
                     };
                     push(answers, &answer);
                     next = read();
@@ -160,7 +160,7 @@ impl<M: StateMachine> Bytewise for Typed<M> {
             });
             let all = std::iter::once(first).chain(others.fuse());
             self.machine.apply_batch(all, context, |output| {
-                push(answers, &Answer::Output(output));
+                push(answers, &CommandReply::Output(output));
             });
             // Otherwise, commands would get no output or the output of another command.
             assert!(are_all_taken, "`apply_batch` must take all commands");
@@ -174,15 +174,15 @@ impl<M: StateMachine> Bytewise for Typed<M> {
 
     fn snapshot(&self, chunk_len: Option<usize>) -> Box<dyn FrozenState + Send> {
         let is_compared = M::Snapshot::CANONICAL && M::COMMANDS_DESCRIBE_THEMSELVES;
-        Box::new(State {
+        Box::new(FrozenSnapshot {
             commands: self.commands.chunk(),
             state: self.machine.snapshot(),
             len: self.state_len.clone(),
             chunk_len,
-            digested: self
+            digests: self
                 .latest
                 .filter(|_| is_compared)
-                .map(|index| (index, self.digested.clone())),
+                .map(|index| (index, self.digests.clone())),
         })
     }
 
@@ -196,18 +196,18 @@ impl<M: StateMachine> Bytewise for Typed<M> {
         self.latest = None;
         // Ignore digests that earlier snapshots compute from now on. They describe a replaced
         // state, such as that of a discarded generation.
-        self.digested = Arc::default();
+        self.digests = Arc::default();
         Ok(())
     }
 
-    fn put_back(&mut self, state: &[Bytes]) -> Result<(), RestoreError> {
+    fn restore_backup(&mut self, state: &[Bytes]) -> Result<(), RestoreError> {
         self.machine
             .restore_backup(M::Snapshot::from_chunks(state)?);
         self.latest = None;
         Ok(())
     }
 
-    fn can_put_back(&self, state: &[Bytes]) -> Result<(), RestoreError> {
+    fn can_restore_backup(&self, state: &[Bytes]) -> Result<(), RestoreError> {
         self.machine.can_restore(&M::Snapshot::from_chunks(state)?)
     }
 
@@ -227,12 +227,12 @@ impl<M: StateMachine> Bytewise for Typed<M> {
         self.machine.publish(version);
     }
 
-    fn digested(&self) -> &Digested {
-        &self.digested
+    fn digests(&self) -> &PendingDigests {
+        &self.digests
     }
 
     fn digest(&self) -> (Digest, usize) {
-        let state = self.machine.snapshot().chunks(DIGESTED_LEN);
+        let state = self.machine.snapshot().chunks(DIGEST_CHUNK_LEN);
         (digest(&state), state.iter().map(Bytes::len).sum())
     }
 
@@ -244,14 +244,14 @@ impl<M: StateMachine> Bytewise for Typed<M> {
     }
 }
 
-fn push<T: Serialize>(answers: &mut OutputsBuilder, answer: &Answer<T>) {
+fn push<T: Serialize>(answers: &mut OutputsBuilder, answer: &CommandReply<T>) {
     answers
         .push_with(|buffer| wire::encode_into(answer, buffer))
         .expect("the output of a command must be encodable");
 }
 
 /// A snapshot of an application's state machine, with the command schemas.
-struct State<S> {
+struct FrozenSnapshot<S> {
     commands: Bytes,
     state: S,
     len: Arc<AtomicUsize>,
@@ -259,11 +259,11 @@ struct State<S> {
     chunk_len: Option<usize>,
     /// The index of the last applied command, and the destination of the state's digest. `None` if
     /// other versions of the application may encode the same state differently.
-    digested: Option<(Index, Arc<Digested>)>,
+    digests: Option<(Index, Arc<PendingDigests>)>,
 }
 
 /// The approximate chunk size, in bytes, with which members digest their states for comparison.
-const DIGESTED_LEN: usize = 64 << 10;
+const DIGEST_CHUNK_LEN: usize = 64 << 10;
 
 fn digest(state: &[Bytes]) -> Digest {
     let parts: Vec<&[u8]> = state.iter().map(|chunk| &**chunk).collect();
@@ -272,20 +272,20 @@ fn digest(state: &[Bytes]) -> Digest {
 
 /// States of up to this many bytes are test-decoded at each snapshot point. Larger states are
 /// test-decoded only when the snapshot is requested.
-const READ_BACK_LEN: usize = 1 << 20;
+const EAGER_VERIFY_LEN_MAX: usize = 1 << 20;
 
 /// Larger states keep the usual chunk length, because the number of chunks is limited.
 const SHORT_CHUNKS_MAX: usize = 64;
 
-impl<S: Snapshot> FrozenState for State<S> {
+impl<S: Snapshot> FrozenState for FrozenSnapshot<S> {
     /// Also decodes the chunks, because a snapshot that cannot be restored must not replace the
     /// log.
     fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
         let mut state = self.state.chunks(len);
         let len = state.iter().map(Bytes::len).sum();
         self.len.store(len, Ordering::Relaxed);
-        if let Some((after, digested)) = &self.digested {
-            digested.note((*after, digest(&state)));
+        if let Some((after, digests)) = &self.digests {
+            digests.record((*after, digest(&state)));
         }
         if let Some(short) = self
             .chunk_len
@@ -303,6 +303,6 @@ impl<S: Snapshot> FrozenState for State<S> {
     }
 
     fn is_restorable(&self, len: usize) -> bool {
-        self.len.load(Ordering::Relaxed) > READ_BACK_LEN || self.chunks(len).is_some()
+        self.len.load(Ordering::Relaxed) > EAGER_VERIFY_LEN_MAX || self.chunks(len).is_some()
     }
 }

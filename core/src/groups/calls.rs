@@ -9,75 +9,79 @@ use tokio::sync::{Semaphore, oneshot};
 
 /// The outcomes of the calls of one request. Calls that the group did not decide in time have none.
 #[derive(Debug, Default)]
-pub(super) struct Outcomes(Vec<Known>);
+pub(super) struct Outcomes(Vec<OutcomeRun>);
 
 /// The outcome of a run of consecutive calls.
 #[derive(Debug)]
-struct Known {
+struct OutcomeRun {
     /// The offset of the first call within the request.
-    place: usize,
+    offset: usize,
     outcome: Outcome,
 }
 
 /// The result of one call: its version and output if it was applied, and otherwise its outcome.
-pub(super) type Ended<'a> = Result<(Version, &'a [u8]), Outcome>;
+pub(super) type CallResult<'a> = Result<(Version, &'a [u8]), Outcome>;
 
-impl Known {
+impl OutcomeRun {
     fn end(&self) -> usize {
-        self.place + self.outcome.count()
+        self.offset + self.outcome.count()
     }
 }
 
 impl Outcomes {
     /// Returns `count` copies of `outcome`.
     pub(super) fn all(count: usize, outcome: &Outcome) -> Self {
-        let known = |place| Known {
-            place,
+        let known = |offset| OutcomeRun {
+            offset,
             outcome: outcome.clone(),
         };
         Self((0..count).map(known).collect())
     }
 
-    fn in_order(mut self) -> Vec<Known> {
-        self.0.sort_by_key(|known| known.place);
+    fn in_order(mut self) -> Vec<OutcomeRun> {
+        self.0.sort_by_key(|known| known.offset);
         self.0
     }
 
     /// Passes the result of each of `count` calls to the callback in order, or `None` if undecided.
-    pub(super) fn tell(self, count: usize, mut tell: impl FnMut(Option<Ended<'_>>)) {
-        let mut told = 0;
+    pub(super) fn for_each_result(
+        self,
+        count: usize,
+        mut for_each_result: impl FnMut(Option<CallResult<'_>>),
+    ) {
+        let mut reported = 0;
         for known in self.in_order() {
-            (told..known.place).for_each(|_| tell(None));
-            told = known.end();
+            (reported..known.offset).for_each(|_| for_each_result(None));
+            reported = known.end();
             match known.outcome {
                 Outcome::Applied(version, outputs) => {
                     let outputs = outputs.iter();
-                    outputs.for_each(|output| tell(output.map(|it| Ok((version, it)))));
+                    outputs.for_each(|output| for_each_result(output.map(|it| Ok((version, it)))));
                 }
-                outcome => tell(Some(Err(outcome))),
+                outcome => for_each_result(Some(Err(outcome))),
             }
         }
-        (told..count).for_each(|_| tell(None));
+        (reported..count).for_each(|_| for_each_result(None));
     }
 }
 
 /// The pending calls of one group on this node, numbered in order of arrival.
 #[derive(Debug)]
-pub(super) struct Calls {
+pub(super) struct PendingCalls {
     next: u64,
     /// Ordered by the number of the first call. An answered request stays in the queue until all
     /// earlier requests are answered.
-    requests: VecDeque<Request>,
+    requests: VecDeque<CallRequest>,
     timeout: Duration,
     /// The backpressure budget. A request returns its permits when it is answered.
     budget: Arc<Semaphore>,
     /// The number of requests at the front of `requests` that have timed out.
-    given_up: usize,
+    timed_out: usize,
 }
 
 /// Calls that were submitted together, and are answered together.
 #[derive(Debug)]
-struct Request {
+struct CallRequest {
     first: u64,
     outcomes: Outcomes,
     /// The number of budget permits that the request holds.
@@ -92,7 +96,7 @@ struct Request {
     reply: Option<oneshot::Sender<Outcomes>>,
 }
 
-impl Request {
+impl CallRequest {
     fn answer(&mut self, budget: &Semaphore) {
         if let Some(reply) = self.reply.take() {
             budget.add_permits(self.cost);
@@ -105,7 +109,7 @@ impl Request {
     fn open_calls(&self) -> Vec<CallId> {
         let mut is_open = vec![true; self.count];
         for known in &self.outcomes.0 {
-            is_open[known.place..known.end()].fill(false);
+            is_open[known.offset..known.end()].fill(false);
         }
         let calls = (self.first..).map(CallId).zip(is_open);
         calls
@@ -114,7 +118,7 @@ impl Request {
     }
 }
 
-impl Calls {
+impl PendingCalls {
     /// Creates an empty queue. Calls time out after `timeout`, and are answered without an outcome
     /// after twice that time.
     pub(super) const fn new(timeout: Duration, budget: Arc<Semaphore>) -> Self {
@@ -123,7 +127,7 @@ impl Calls {
             requests: VecDeque::new(),
             timeout,
             budget,
-            given_up: 0,
+            timed_out: 0,
         }
     }
 
@@ -138,7 +142,7 @@ impl Calls {
     ) -> CallId {
         let first = self.next;
         self.next += count as u64;
-        self.requests.push_back(Request {
+        self.requests.push_back(CallRequest {
             first,
             outcomes: Outcomes::default(),
             cost,
@@ -164,45 +168,45 @@ impl Calls {
         let request = request.filter(|request| request.reply.is_some())?;
         let is_applied = matches!(outcome, Outcome::Applied(..));
         let sent = request.sent;
-        let place = (call.0 - request.first) as usize;
-        let known = Known { place, outcome };
-        let ended = known.end() - place;
+        let offset = (call.0 - request.first) as usize;
+        let known = OutcomeRun { offset, outcome };
+        let ended = known.end() - offset;
         debug_assert!(ended <= request.open, "a call has only one outcome");
         request.open = request.open.saturating_sub(ended);
         request.outcomes.0.push(known);
         if request.open == 0 {
             request.answer(&self.budget);
         }
-        self.forget_answered();
+        self.pop_answered();
         is_applied.then_some((sent, ended as u64))
     }
 
-    /// Returns the next instant at which [`due`](Self::due) must be called.
+    /// Returns the next instant at which [`handle_timeout`](Self::handle_timeout) must be called.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         // All requests have the same timeout, so the oldest is due first. The second timeout starts
         // when the first one expires.
-        let overdue = self.requests.front().filter(|_| self.given_up > 0);
+        let overdue = self.requests.front().filter(|_| self.timed_out > 0);
         let overdue = overdue.map(|request| request.deadline + self.timeout);
-        let waiting = self.requests.get(self.given_up);
+        let waiting = self.requests.get(self.timed_out);
         let waiting = waiting.map(|request| request.deadline);
         [overdue, waiting].into_iter().flatten().min()
     }
 
     /// Answers the requests whose second timeout has expired, and returns the calls that time out
     /// now.
-    pub(super) fn due(&mut self, now: Instant) -> Vec<CallId> {
-        while self.given_up > 0
+    pub(super) fn handle_timeout(&mut self, now: Instant) -> Vec<CallId> {
+        while self.timed_out > 0
             && let Some(request) = self.requests.front_mut()
             && request.deadline + self.timeout <= now
         {
             request.answer(&self.budget);
-            self.forget_answered();
+            self.pop_answered();
         }
         let mut calls = Vec::new();
-        while let Some(request) = self.requests.get(self.given_up)
+        while let Some(request) = self.requests.get(self.timed_out)
             && request.deadline <= now
         {
-            self.given_up += 1;
+            self.timed_out += 1;
             if request.reply.is_some() {
                 calls.extend(request.open_calls());
             }
@@ -215,17 +219,17 @@ impl Calls {
         for mut request in std::mem::take(&mut self.requests) {
             request.answer(&self.budget);
         }
-        self.given_up = 0;
+        self.timed_out = 0;
     }
 
-    fn forget_answered(&mut self) {
+    fn pop_answered(&mut self) {
         while self
             .requests
             .front()
             .is_some_and(|request| request.reply.is_none())
         {
             self.requests.pop_front();
-            self.given_up = self.given_up.saturating_sub(1);
+            self.timed_out = self.timed_out.saturating_sub(1);
         }
     }
 }
@@ -234,14 +238,14 @@ impl Calls {
 mod tests {
     use super::*;
 
-    fn calls() -> Calls {
-        Calls::new(SECOND, Arc::new(Semaphore::new(0)))
+    fn calls() -> PendingCalls {
+        PendingCalls::new(SECOND, Arc::new(Semaphore::new(0)))
     }
 
     const SECOND: Duration = Duration::from_secs(1);
 
     fn open(
-        calls: &mut Calls,
+        calls: &mut PendingCalls,
         at: u64,
         count: usize,
     ) -> (Vec<CallId>, oneshot::Receiver<Outcomes>) {
@@ -252,24 +256,27 @@ mod tests {
     }
 
     /// Returns the result of each call, or an empty vector if the request is not answered yet.
-    fn told(answer: &mut oneshot::Receiver<Outcomes>, count: usize) -> Vec<Option<Ended<'static>>> {
-        let mut told = Vec::new();
+    fn reported(
+        answer: &mut oneshot::Receiver<Outcomes>,
+        count: usize,
+    ) -> Vec<Option<CallResult<'static>>> {
+        let mut reported = Vec::new();
         if let Ok(outcomes) = answer.try_recv() {
-            outcomes.tell(count, |ended| {
-                told.push(ended.map(|ended| {
+            outcomes.for_each_result(count, |ended| {
+                reported.push(ended.map(|ended| {
                     ended.map(|(version, output)| (version, &*output.to_vec().leak()))
                 }));
             });
         }
-        told
+        reported
     }
 
-    fn unknown() -> Option<Ended<'static>> {
+    fn unknown() -> Option<CallResult<'static>> {
         Some(Err(Outcome::Unknown))
     }
 
-    fn given_up() -> Option<Ended<'static>> {
-        Some(Err(Outcome::GivenUp))
+    fn timed_out() -> Option<CallResult<'static>> {
+        Some(Err(Outcome::Cancelled))
     }
 
     fn at(seconds: u32) -> Instant {
@@ -282,13 +289,13 @@ mod tests {
         let (first, mut one) = open(&mut calls, 0, 1);
         let (second, mut three) = open(&mut calls, 0, 3);
         for call in second.iter().rev() {
-            assert_eq!(told(&mut three, 3), []);
+            assert_eq!(reported(&mut three, 3), []);
             calls.ended(*call, Outcome::Unknown);
         }
-        assert_eq!(told(&mut three, 3), [unknown(), unknown(), unknown()]);
-        calls.ended(first[0], Outcome::GivenUp);
+        assert_eq!(reported(&mut three, 3), [unknown(), unknown(), unknown()]);
+        calls.ended(first[0], Outcome::Cancelled);
         calls.ended(first[0], Outcome::Unknown);
-        assert_eq!(told(&mut one, 1), [given_up()]);
+        assert_eq!(reported(&mut one, 1), [timed_out()]);
         assert_eq!(calls.poll_timeout(), None);
         assert_eq!(calls.budget.available_permits(), 4);
     }
@@ -300,13 +307,13 @@ mod tests {
         let (later, mut other) = open(&mut calls, 1, 1);
         calls.ended(numbers[0], Outcome::Unknown);
         assert_eq!(calls.poll_timeout(), Some(at(1)));
-        assert_eq!(calls.due(at(1)), [numbers[1]]);
+        assert_eq!(calls.handle_timeout(at(1)), [numbers[1]]);
         assert_eq!(calls.poll_timeout(), Some(at(2)));
-        assert_eq!(calls.due(at(2)), later);
-        assert_eq!(told(&mut answer, 2), [unknown(), None]);
-        calls.ended(numbers[1], Outcome::GivenUp);
-        calls.ended(later[0], Outcome::GivenUp);
-        assert_eq!(told(&mut other, 1), [given_up()]);
+        assert_eq!(calls.handle_timeout(at(2)), later);
+        assert_eq!(reported(&mut answer, 2), [unknown(), None]);
+        calls.ended(numbers[1], Outcome::Cancelled);
+        calls.ended(later[0], Outcome::Cancelled);
+        assert_eq!(reported(&mut other, 1), [timed_out()]);
         assert_eq!(calls.poll_timeout(), None);
     }
 
@@ -316,13 +323,13 @@ mod tests {
         let (first, mut one) = open(&mut calls, 0, 1);
         let (second, mut two) = open(&mut calls, 0, 1);
         calls.ended(second[0], Outcome::Unknown);
-        assert_eq!(told(&mut two, 1), [unknown()]);
-        assert_eq!(calls.due(at(1)), first);
-        calls.ended(first[0], Outcome::GivenUp);
-        assert_eq!(told(&mut one, 1), [given_up()]);
+        assert_eq!(reported(&mut two, 1), [unknown()]);
+        assert_eq!(calls.handle_timeout(at(1)), first);
+        calls.ended(first[0], Outcome::Cancelled);
+        assert_eq!(reported(&mut one, 1), [timed_out()]);
         assert_eq!(calls.poll_timeout(), None);
         let (third, _) = open(&mut calls, 2, 1);
-        assert_eq!(calls.due(at(3)), third);
+        assert_eq!(calls.handle_timeout(at(3)), third);
     }
 
     #[test]
@@ -330,7 +337,7 @@ mod tests {
         let mut calls = calls();
         let (_, mut answer) = open(&mut calls, 0, 1);
         calls.end_all();
-        assert_eq!(told(&mut answer, 1), [None]);
+        assert_eq!(reported(&mut answer, 1), [None]);
         assert_eq!(calls.poll_timeout(), None);
     }
 }

@@ -16,48 +16,48 @@ use smalti_consensus::{
     RestoreError, Version,
 };
 
-use super::bytewise::{Answer, Bytewise, Typed};
-use super::commands::Writer;
+use super::bytewise::{Bytewise, CommandReply, TypedMachine};
+use super::commands::CommandWriter;
 use super::error::Stopped;
 use super::machine::StateMachine;
 use crate::observer::{self, Event};
 
 /// The reason why a state machine has stopped, which is set at most once.
-type Failed = Arc<OnceLock<Stopped>>;
+type FailureCell = Arc<OnceLock<Stopped>>;
 
 /// A type-erased state machine that catches the application's panics and stops only itself.
-pub(super) struct Erased {
+pub(super) struct ErasedMachine {
     machine: Box<dyn Bytewise>,
-    writer: Arc<Writer>,
+    writer: Arc<CommandWriter>,
     /// The log entries that an operator has told the members to skip.
     skipped: BTreeSet<Position>,
     chunk_len: Option<usize>,
-    failed: Failed,
+    failed: FailureCell,
     /// Whether the state has changed since it was last published.
     changed: Cell<bool>,
     /// The last published version.
     published: Cell<Option<Version>>,
 }
 
-impl Erased {
+impl ErasedMachine {
     pub(super) fn new<M: StateMachine>(machine: M) -> Self {
         let writer = Arc::new(match machine.values() {
-            Some(values) => Writer::of_values(values),
-            None => Writer::of::<M>(),
+            Some(values) => CommandWriter::of_values(values),
+            None => CommandWriter::of::<M>(),
         });
         Self {
-            machine: Box::new(Typed::new(machine, writer.clone())),
+            machine: Box::new(TypedMachine::new(machine, writer.clone())),
             writer,
             skipped: BTreeSet::new(),
             chunk_len: None,
-            failed: Failed::default(),
+            failed: FailureCell::default(),
             changed: Cell::new(false),
             published: Cell::new(None),
         }
     }
 
     /// Returns the encoder for this state machine's commands.
-    pub(super) const fn writer(&self) -> &Arc<Writer> {
+    pub(super) const fn writer(&self) -> &Arc<CommandWriter> {
         &self.writer
     }
 
@@ -73,13 +73,13 @@ impl Erased {
         self
     }
 
-    /// Checks that the state of a backup can be [restored](consensus::StateMachine::put_back) here.
+    /// Checks that the state of a backup can be [restored](consensus::StateMachine::restore_backup) here.
     ///
     /// # Errors
     /// Fails if the state cannot be decoded or is rejected, or if the state machine has failed.
-    pub(super) fn can_put_back(&self, chunks: &[Bytes]) -> Result<(), RestoreError> {
-        let judged = guard(&self.failed, || self.machine.can_put_back(chunks));
-        judged.unwrap_or_else(|| Err(RestoreError("the state machine has failed".to_owned())))
+    pub(super) fn can_restore_backup(&self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+        let checked = guard(&self.failed, || self.machine.can_restore_backup(chunks));
+        checked.unwrap_or_else(|| Err(RestoreError("the state machine has failed".to_owned())))
     }
 
     /// Returns the digest and the length in bytes of the encoded state, or `None` after a failure.
@@ -115,12 +115,12 @@ impl Erased {
     pub(super) fn validate(&self) {
         if self.needs_validation() {
             guard(&self.failed, || self.machine.validate());
-            self.look();
+            self.check_refusal();
         }
     }
 
     /// Marks the state as changed, and records a failure if the state machine refuses the state.
-    fn look(&self) {
+    fn check_refusal(&self) {
         self.changed.set(true);
         if let Some(Some(why)) = guard(&self.failed, || self.machine.refusal()) {
             // This cannot fail, because the guard does not run after an earlier failure.
@@ -138,7 +138,7 @@ impl Erased {
     ) -> Result<M::QueryResult, Stopped> {
         let machine: &dyn Any = &*self.machine;
         let answer = guard(&self.failed, || {
-            let machine = machine.downcast_ref::<Typed<M>>();
+            let machine = machine.downcast_ref::<TypedMachine<M>>();
             let machine = machine.expect("the query type matches the group's state machine");
             machine.machine.query(query)
         });
@@ -148,13 +148,13 @@ impl Erased {
 
 /// Runs application code. Returns `None` if the code panics or the state machine has already
 /// failed, in which case the state may be inconsistent.
-fn guard<R>(failed: &Failed, run: impl FnOnce() -> R) -> Option<R> {
+fn guard<R>(failed: &FailureCell, run: impl FnOnce() -> R) -> Option<R> {
     guard_with(failed, Stopped::Panicked, run)
 }
 
 /// Like [`guard`], but converts the panic message with `error`.
 fn guard_with<R>(
-    failed: &Failed,
+    failed: &FailureCell,
     error: impl FnOnce(String) -> Stopped,
     run: impl FnOnce() -> R,
 ) -> Option<R> {
@@ -165,17 +165,20 @@ fn guard_with<R>(
         Ok(result) => Some(result),
         Err(payload) => {
             // This cannot fail, because no application code runs after the first panic.
-            let _ = failed.set(error(words(&*payload)));
+            let _ = failed.set(error(panic_message(&*payload)));
             None
         }
     }
 }
 
 /// Returns the message of a panic.
-fn words(payload: &(dyn Any + Send)) -> String {
-    let words = payload.downcast_ref::<&str>().copied();
-    let words = words.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-    words.unwrap_or("panic without a message").to_owned()
+fn panic_message(payload: &(dyn Any + Send)) -> String {
+    let panic_message = payload.downcast_ref::<&str>().copied();
+    let panic_message =
+        panic_message.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
+    panic_message
+        .unwrap_or("panic without a message")
+        .to_owned()
 }
 
 const fn entry_of(context: ApplyContext) -> Position {
@@ -185,7 +188,7 @@ const fn entry_of(context: ApplyContext) -> Position {
     }
 }
 
-impl consensus::StateMachine for Erased {
+impl consensus::StateMachine for ErasedMachine {
     type Frozen = Frozen;
 
     fn signature(&self) -> UniqueId {
@@ -212,18 +215,18 @@ impl consensus::StateMachine for Erased {
     ) {
         let entry = entry_of(context);
         if self.skipped.contains(&entry) {
-            let refused = wire::encode(&Answer::<()>::Undecodable);
+            let refused = wire::encode(&CommandReply::<()>::Undecodable);
             let refused = refused.expect("a unit variant can be encoded");
             commands.for_each(|_| outputs.push(&refused));
             return;
         }
         let machine = &mut self.machine;
-        let poisoned = |why| Stopped::Poisoned { entry, why };
+        let poisoned = |why| Stopped::Poisoned { entry, reason: why };
         // The outputs are ignored after a panic.
         guard_with(&self.failed, poisoned, || {
             machine.apply(context, commands, outputs);
         });
-        self.look();
+        self.check_refusal();
     }
 
     fn freeze(&self) -> Frozen {
@@ -237,14 +240,18 @@ impl consensus::StateMachine for Erased {
         observer::report(Event::SnapshotRestored);
         let machine = &mut self.machine;
         let restored = guard(&self.failed, || machine.restore(chunks));
-        self.look();
+        self.check_refusal();
         match self.failed() {
             Some(why) => Err(RestoreError(why.to_string())),
             None => restored.unwrap_or(Ok(())),
         }
     }
 
-    fn put_back(&mut self, context: ApplyContext, chunks: &[Bytes]) -> Result<(), RestoreError> {
+    fn restore_backup(
+        &mut self,
+        context: ApplyContext,
+        chunks: &[Bytes],
+    ) -> Result<(), RestoreError> {
         let entry = entry_of(context);
         if self.skipped.contains(&entry) {
             return Err(RestoreError(
@@ -252,12 +259,14 @@ impl consensus::StateMachine for Erased {
             ));
         }
         let machine = &mut self.machine;
-        let poisoned = |why| Stopped::Poisoned { entry, why };
-        if let Some(Err(error)) = guard_with(&self.failed, poisoned, || machine.put_back(chunks)) {
+        let poisoned = |why| Stopped::Poisoned { entry, reason: why };
+        if let Some(Err(error)) =
+            guard_with(&self.failed, poisoned, || machine.restore_backup(chunks))
+        {
             // Another build may be able to decode the backup, so this member could diverge.
             let _ = self.failed.set(poisoned(error.0));
         }
-        self.look();
+        self.check_refusal();
         Ok(())
     }
 
@@ -266,7 +275,7 @@ impl consensus::StateMachine for Erased {
     }
 
     fn take_digests(&self) -> Vec<(Index, Digest)> {
-        self.machine.digested().take()
+        self.machine.digests().take()
     }
 }
 
@@ -274,7 +283,7 @@ impl consensus::StateMachine for Erased {
 pub(super) struct Frozen {
     /// `None` if the state machine has failed.
     snapshot: Option<Box<dyn FrozenState + Send>>,
-    failed: Failed,
+    failed: FailureCell,
 }
 
 impl FrozenState for Frozen {
@@ -285,8 +294,8 @@ impl FrozenState for Frozen {
 
     fn is_restorable(&self, len: usize) -> bool {
         let snapshot = self.snapshot.as_ref();
-        let looked = snapshot.and_then(|it| guard(&self.failed, || it.is_restorable(len)));
-        looked.unwrap_or_default()
+        let checked = snapshot.and_then(|it| guard(&self.failed, || it.is_restorable(len)));
+        checked.unwrap_or_default()
     }
 }
 
@@ -300,7 +309,7 @@ mod tests {
     use smalti_consensus::{Index, StateMachine as _, Term};
 
     use super::*;
-    use crate::groups::commands::introduced;
+    use crate::groups::commands::with_schema;
     use crate::groups::{Serialized, Snapshot};
 
     /// A sum that panics on the command 13, and refuses the state 100.
@@ -343,19 +352,19 @@ mod tests {
     };
 
     /// Applies an encoded command.
-    fn apply(machine: &mut Erased, command: &[u8]) -> Bytes {
+    fn apply(machine: &mut ErasedMachine, command: &[u8]) -> Bytes {
         let context = ApplyContext::new(Index(1), Term(1));
-        let command = introduced(machine.writer(), command);
+        let command = with_schema(machine.writer(), command);
         machine.apply(context, &command)
     }
 
     #[test]
     fn commands_and_snapshots_round_trip() {
-        let mut machine = Erased::new(Fragile::default());
+        let mut machine = ErasedMachine::new(Fragile::default());
         let answer = apply(&mut machine, &wire::encode(&7_u32).unwrap());
-        assert_eq!(wire::decode(&answer), Ok(Answer::Output(7_u32)));
+        assert_eq!(wire::decode(&answer), Ok(CommandReply::Output(7_u32)));
         let chunks = machine.freeze().chunks(1).unwrap();
-        let mut other = Erased::new(Fragile::default());
+        let mut other = ErasedMachine::new(Fragile::default());
         other.restore(&chunks).unwrap();
         assert_eq!(other.query::<Fragile>(1), Ok(8));
     }
@@ -404,24 +413,24 @@ mod tests {
 
     #[test]
     fn digest_of_a_replaced_state_is_not_compared() {
-        let mut machine = Erased::new(Compared::default());
+        let mut machine = ErasedMachine::new(Compared::default());
         let initial = machine.freeze().chunks(1).unwrap();
         let context = ApplyContext::new(Index(1), Term(1));
         machine.apply(context, &[7]);
-        let former = machine.freeze();
-        assert!(former.chunks(1).is_some());
+        let old_snapshot = machine.freeze();
+        assert!(old_snapshot.chunks(1).is_some());
         assert_eq!(machine.take_digests().len(), 1);
         machine.restore(&initial).unwrap();
         // This happens if the application reads the state of a discarded generation.
-        assert!(former.chunks(1).is_some());
+        assert!(old_snapshot.chunks(1).is_some());
         assert_eq!(machine.take_digests(), []);
     }
 
     /// Returns the sum of a batch as the output of each command, or no outputs if the sum is 13.
     #[derive(Default)]
-    struct Together(Vec<u32>);
+    struct BatchSum(Vec<u32>);
 
-    impl StateMachine for Together {
+    impl StateMachine for BatchSum {
         type Command = u32;
         type Output = u32;
         type Query = ();
@@ -459,13 +468,13 @@ mod tests {
 
     /// Applies encoded commands as one batch, and returns their results.
     fn apply_batch<T: DeserializeOwned>(
-        machine: &mut Erased,
+        machine: &mut ErasedMachine,
         commands: &[&[u8]],
-    ) -> Vec<Answer<T>> {
+    ) -> Vec<CommandReply<T>> {
         let context = ApplyContext::new(Index(1), Term(1));
         let commands = commands.iter();
         let commands: Vec<_> = commands
-            .map(|command| introduced(machine.writer(), command))
+            .map(|command| with_schema(machine.writer(), command))
             .collect();
         let mut outputs = OutputsBuilder::default();
         machine.apply_batch(context, &mut commands.iter().map(|it| &**it), &mut outputs);
@@ -478,40 +487,43 @@ mod tests {
 
     #[test]
     fn consecutive_commands_are_applied_as_one_batch() {
-        let mut machine = Erased::new(Together::default());
+        let mut machine = ErasedMachine::new(BatchSum::default());
         let commands: [&[u8]; 5] = [&[1], &[2], &[0xff; 9], &[0xff; 9], &[4]];
-        let (three, four) = (Answer::Output(3_u32), Answer::Output(4));
+        let (three, four) = (CommandReply::Output(3_u32), CommandReply::Output(4));
         assert_eq!(
             apply_batch(&mut machine, &commands),
             [
-                Answer::Output(3),
+                CommandReply::Output(3),
                 three,
-                Answer::Undecodable,
-                Answer::Undecodable,
+                CommandReply::Undecodable,
+                CommandReply::Undecodable,
                 four
             ]
         );
-        assert_eq!(machine.query::<Together>(()), Ok(vec![3, 4]));
+        assert_eq!(machine.query::<BatchSum>(()), Ok(vec![3, 4]));
         assert_eq!(
-            apply_batch::<u32>(&mut Erased::new(Fragile(5)), &commands).len(),
+            apply_batch::<u32>(&mut ErasedMachine::new(Fragile(5)), &commands).len(),
             5
         );
     }
 
     #[test]
     fn state_machine_stops_if_it_returns_too_few_outputs() {
-        let mut machine = Erased::new(Together::default());
+        let mut machine = ErasedMachine::new(BatchSum::default());
         apply_batch::<u32>(&mut machine, &[&[6], &[7]]);
-        let words = machine.failed().unwrap().to_string();
-        assert!(words.contains("one output for each command"), "{words}");
+        let panic_message = machine.failed().unwrap().to_string();
+        assert!(
+            panic_message.contains("one output for each command"),
+            "{panic_message}"
+        );
         assert_eq!(apply_batch::<u32>(&mut machine, &[&[1]]), []);
     }
 
     #[test]
     fn undecodable_command_is_answered_without_effect() {
-        let mut machine = Erased::new(Fragile::default());
+        let mut machine = ErasedMachine::new(Fragile::default());
         let answer = apply(&mut machine, &[0xff; 9]);
-        assert_eq!(wire::decode(&answer), Ok(Answer::<u32>::Undecodable));
+        assert_eq!(wire::decode(&answer), Ok(CommandReply::<u32>::Undecodable));
         assert_eq!(
             (machine.query::<Fragile>(0), machine.failed()),
             (Ok(0), None)
@@ -545,11 +557,14 @@ mod tests {
         }
 
         let endless = Bytes::from(vec![1; 1 << 20]);
-        let mut machine = Erased::new(Idle);
+        let mut machine = ErasedMachine::new(Idle);
         let answer = apply(&mut machine, &endless);
-        assert_eq!(wire::decode(&answer), Ok(Answer::<()>::Undecodable));
+        assert_eq!(wire::decode(&answer), Ok(CommandReply::<()>::Undecodable));
         let answers = apply_batch(&mut machine, &[&endless, &[0]]);
-        assert_eq!(answers, [Answer::Undecodable, Answer::Output(())]);
+        assert_eq!(
+            answers,
+            [CommandReply::Undecodable, CommandReply::Output(())]
+        );
         assert!(machine.restore(&[endless]).is_err());
         assert!(machine.failed().is_none());
     }
@@ -586,7 +601,7 @@ mod tests {
                 index: Index(index),
             })
         };
-        let mut machine = Erased::new(Publishing::default());
+        let mut machine = ErasedMachine::new(Publishing::default());
         machine.publish(None);
         machine.publish(version(1));
         apply(&mut machine, &wire::encode(&()).unwrap());
@@ -599,11 +614,11 @@ mod tests {
 
     #[test]
     fn after_a_panic_nothing_is_applied_answered_or_saved() {
-        let mut machine = Erased::new(Fragile::default());
+        let mut machine = ErasedMachine::new(Fragile::default());
         apply(&mut machine, &wire::encode(&13_u32).unwrap());
         let unlucky = Stopped::Poisoned {
             entry: ENTRY,
-            why: "unlucky".to_owned(),
+            reason: "unlucky".to_owned(),
         };
         assert_eq!(machine.failed(), Some(&unlucky));
         assert!(apply(&mut machine, &wire::encode(&1_u32).unwrap()).is_empty());
@@ -614,24 +629,27 @@ mod tests {
 
     #[test]
     fn skipped_entry_is_rejected_and_later_entries_are_applied() {
-        let mut machine = Erased::new(Fragile::default()).skipping([ENTRY].into());
+        let mut machine = ErasedMachine::new(Fragile::default()).skipping([ENTRY].into());
         let answer = apply(&mut machine, &wire::encode(&13_u32).unwrap());
-        assert_eq!(wire::decode(&answer), Ok(Answer::<u32>::Undecodable));
+        assert_eq!(wire::decode(&answer), Ok(CommandReply::<u32>::Undecodable));
         let context = ApplyContext::new(Index(2), Term(1));
-        let command = introduced(machine.writer(), &wire::encode(&1_u32).unwrap());
+        let command = with_schema(machine.writer(), &wire::encode(&1_u32).unwrap());
         let answer = machine.apply(context, &command);
-        assert_eq!(wire::decode(&answer), Ok(Answer::Output(1_u32)));
+        assert_eq!(wire::decode(&answer), Ok(CommandReply::Output(1_u32)));
     }
 
     #[test]
     fn refused_state_stops_the_state_machine() {
         let refused = Stopped::Refused("a hundred".to_owned());
-        let mut machine = Erased::new(Fragile::default());
+        let mut machine = ErasedMachine::new(Fragile::default());
         apply(&mut machine, &wire::encode(&100_u32).unwrap());
         assert_eq!(machine.failed(), Some(&refused));
         assert_eq!(machine.freeze().chunks(8), None);
-        let mut other = Erased::new(Fragile::default());
-        let mut chunks = Erased::new(Fragile::default()).freeze().chunks(8).unwrap();
+        let mut other = ErasedMachine::new(Fragile::default());
+        let mut chunks = ErasedMachine::new(Fragile::default())
+            .freeze()
+            .chunks(8)
+            .unwrap();
         chunks.splice(1.., Serialized(100_u32).chunks(8));
         assert!(other.restore(&chunks).is_err());
         assert_eq!(other.failed(), Some(&refused));

@@ -56,12 +56,12 @@ pub enum JoinError {
         error: StorageError,
     },
     /// The stored state cannot be restored into this state machine.
-    #[error("failed to restore the stored state of group {}: {why}", .group.short())]
+    #[error("failed to restore the stored state of group {}: {reason}", .group.short())]
     Restore {
         /// The id of the group.
         group: GroupId,
         /// The cause.
-        why: String,
+        reason: String,
     },
     /// The node's catalog entry has no room for another group.
     #[error("failed to announce the group: {0}")]
@@ -121,7 +121,7 @@ impl From<StopReason> for Stopped {
             StopReason::Left => Self::Left,
             StopReason::ShutDown => Self::ShutDown,
             StopReason::Storage(error) => Self::Storage(error),
-            StopReason::Snapshot(why) => Self::Snapshot(why),
+            StopReason::Snapshot(reason) => Self::Snapshot(reason),
             StopReason::Differs(difference) => Self::Incompatible(difference),
             StopReason::Diverged(index) => Self::Diverged(index),
         }
@@ -195,7 +195,7 @@ pub enum CommandError<C> {
         /// The command.
         command: C,
         /// The reason why the group stopped.
-        why: Stopped,
+        reason: Stopped,
     },
     /// The members cannot decode the command, or its log entry was skipped. It was not applied.
     Refused(C),
@@ -282,9 +282,9 @@ impl<C> CommandError<C> {
                 conflict,
             },
             Self::TimedOut(command) => CommandError::TimedOut(change(command)),
-            Self::Stopped { command, why } => CommandError::Stopped {
+            Self::Stopped { command, reason } => CommandError::Stopped {
                 command: change(command),
-                why,
+                reason,
             },
             Self::Refused(command) => CommandError::Refused(change(command)),
             Self::Unknown => CommandError::Unknown,
@@ -340,7 +340,7 @@ impl<C> fmt::Display for CommandError<C> {
                 "the command timed out and was not applied; check that a majority of the voters \
                  is reachable",
             ),
-            Self::Stopped { why, .. } => write!(f, "the command was not sent: {why}"),
+            Self::Stopped { reason, .. } => write!(f, "the command was not sent: {reason}"),
             Self::Refused(_) => f.write_str("the members of the group cannot decode the command"),
             Self::Unknown => {
                 f.write_str("the outcome of the command is unknown; it may have been applied")
@@ -406,13 +406,13 @@ pub enum QueryError {
 }
 
 impl QueryError {
-    pub(super) fn of(error: ReadError, why: impl FnOnce() -> Stopped) -> Self {
+    pub(super) fn of(error: ReadError, reason: impl FnOnce() -> Stopped) -> Self {
         match error {
             ReadError::Busy => Self::Busy,
             ReadError::Discarded => Self::Discarded,
             ReadError::Conflict(conflict) => Self::Conflict(conflict),
             ReadError::TimedOut => Self::TimedOut,
-            ReadError::Stopped => Self::Stopped(why()),
+            ReadError::Stopped => Self::Stopped(reason()),
         }
     }
 }

@@ -85,7 +85,7 @@ impl GroupEvent {
             consensus::Event::Restored(index) => Self::Restored(index),
             consensus::Event::Voting(votes) => Self::Voting(votes),
             consensus::Event::Discarded(it) => Self::Discarded(Arc::new((*it).into())),
-            consensus::Event::Stalled(stalled) => Self::QuorumLost {
+            consensus::Event::QuorumLost(stalled) => Self::QuorumLost {
                 generation: stalled.generation,
                 missing: stalled.missing.iter().map(|it| it.peer).collect(),
             },

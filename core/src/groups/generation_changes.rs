@@ -8,7 +8,7 @@ use smalti_base::sync::IgnorePoison;
 use super::event::{Discarded, Recovery};
 
 /// The maximum number of changes that are retained until the application takes them.
-const KEPT_MAX: usize = 4;
+const RETAINED_MAX: usize = 4;
 
 /// A switch of this node from one generation of a group to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,12 +22,12 @@ pub enum GenerationChange {
 
 /// A bounded queue of the changes that the application has not taken yet.
 #[derive(Debug, Default)]
-pub(super) struct GenerationChanges(Mutex<Kept>);
+pub(super) struct GenerationChanges(Mutex<GenerationChangeQueue>);
 
 #[derive(Debug, Default)]
-struct Kept {
+struct GenerationChangeQueue {
     /// The changes with their sequence numbers.
-    kept: VecDeque<(u64, GenerationChange)>,
+    changes: VecDeque<(u64, GenerationChange)>,
     latest: u64,
 }
 
@@ -38,18 +38,18 @@ impl GenerationChanges {
         inner.latest += 1;
         let number = inner.latest;
         // Evict the oldest change if the queue is full. The sequence numbers reveal the gap.
-        if inner.kept.len() == KEPT_MAX {
-            inner.kept.pop_front();
+        if inner.changes.len() == RETAINED_MAX {
+            inner.changes.pop_front();
         }
-        inner.kept.push_back((number, change));
+        inner.changes.push_back((number, change));
         number
     }
 
     pub(super) fn take(&self) -> Vec<(u64, GenerationChange)> {
-        std::mem::take(&mut self.lock().kept).into()
+        std::mem::take(&mut self.lock().changes).into()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kept> {
+    fn lock(&self) -> MutexGuard<'_, GenerationChangeQueue> {
         self.0.lock().ignore_poison()
     }
 }

@@ -139,9 +139,9 @@ impl<M: StateMachine> Group<M> {
         )
     }
 
-    /// See [`Membership::begins`].
-    pub(crate) async fn begins(&self) -> Result<(), CommandError<()>> {
-        self.membership.begins().await
+    /// See [`Membership::wait_for_voters`].
+    pub(crate) async fn wait_for_voters(&self) -> Result<(), CommandError<()>> {
+        self.membership.wait_for_voters().await
     }
 
     /// Checks that all voters can decode the `values` of a command, which are encoded in `schema`.
@@ -149,14 +149,14 @@ impl<M: StateMachine> Group<M> {
     ///
     /// # Errors
     /// [`CommandError::IncompatibleSchema`] if a voter cannot decode a value.
-    pub(crate) fn judge<'a>(
+    pub(crate) fn check_values<'a>(
         &self,
         schema: &Schema,
         values: &(impl Iterator<Item = &'a [u8]> + Clone),
         present: &(impl Iterator<Item = &'a Schema> + Clone),
     ) -> Result<(), CommandError<()>> {
-        let judged = self.membership.writer.judge(schema, values, present);
-        judged.map_err(CommandError::from)
+        let checked = self.membership.writer.check_values(schema, values, present);
+        checked.map_err(CommandError::from)
     }
 
     /// Returns the watchable status.
@@ -204,7 +204,7 @@ impl<M: StateMachine> Group<M> {
     /// Returns the current bonds with the other members.
     #[must_use]
     pub fn bonds(&self) -> Bonds {
-        let switchboard = &self.membership.switchboard;
+        let switchboard = &self.membership.multiplexer;
         Bonds(switchboard.topology(self.id()))
     }
 
@@ -411,13 +411,14 @@ impl<M: StateMachine> Group<M> {
         consistency: Consistency,
     ) -> Result<Queried<M::QueryResult>, QueryError> {
         let mut observed = Span::start(Activity::Query(&self.membership.name));
-        let (query, answer) = query::ask::<M>(query);
+        let (query, answer) = query::erase::<M>(query);
         // If the group has stopped, the query is dropped and `answer` fails.
-        self.membership.tell(Event::Query { query, consistency });
+        self.membership
+            .send_event(Event::Query { query, consistency });
         let span = tracing::debug_span!("query", group = %self.membership.name, ?consistency);
         let answer = answer.instrument(span).await;
         let result =
-            answer.unwrap_or_else(|_| Err(QueryError::Stopped(self.membership.why_stopped())));
+            answer.unwrap_or_else(|_| Err(QueryError::Stopped(self.membership.stop_reason())));
         observed.end(match &result {
             Ok(_) => Outcome::Ok,
             Err(error) => Outcome::Failed(error),
@@ -455,7 +456,7 @@ impl<M: StateMachine> Group<M> {
         if self.membership.creation.is_none() {
             return Err(OperationRefused::ReadOnly);
         }
-        let is_sent = self.membership.tell(Event::SetPreference(preference));
+        let is_sent = self.membership.send_event(Event::SetPreference(preference));
         is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
     }
 
@@ -491,7 +492,7 @@ impl<M: StateMachine> Group<M> {
         let (reply, result) = oneshot::channel();
         // The sender is dropped if the group has stopped.
         self.membership
-            .tell(Event::TransferLeadership(target, reply));
+            .send_event(Event::TransferLeadership(target, reply));
         result.await.unwrap_or(Err(TransferError::Stopped))
     }
 
@@ -512,7 +513,7 @@ impl<M: StateMachine> Group<M> {
     pub fn recover(&self) -> Result<(), OperationRefused> {
         let membership = &self.membership;
         self.status().check_recover(membership.creation.is_some())?;
-        let is_sent = membership.tell(Event::Recover);
+        let is_sent = membership.send_event(Event::Recover);
         is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
     }
 
@@ -546,7 +547,7 @@ impl<M: StateMachine> Group<M> {
         let membership = &self.membership;
         self.status()
             .check_resolve(keep, membership.creation.is_some())?;
-        let is_sent = membership.tell(Event::Resolve(keep));
+        let is_sent = membership.send_event(Event::Resolve(keep));
         is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
     }
 

@@ -14,10 +14,10 @@ use smalti_consensus::{
 use tokio::sync::{mpsc, oneshot};
 
 use super::calls::Outcomes;
+use super::multiplexer::BondInbox;
 use super::query::{Consistency, Query};
-use super::switchboard::Inbox;
 use super::transfers::TransferReply;
-use crate::task::tasks::Running;
+use crate::task::tasks::TaskGuard;
 
 /// The maximum size of the queued messages of writers, in bytes. Further messages are dropped,
 /// which consensus tolerates.
@@ -25,7 +25,7 @@ const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// The separate limit for messages of read-only members, so that they can neither displace the
 /// messages of writers nor delay them for long.
-const OF_READERS_MAX: usize = 8 << 20;
+const READER_MESSAGE_BYTES_MAX: usize = 8 << 20;
 
 /// The bytes that each queued message is charged in addition to its payload.
 const MESSAGE_OVERHEAD: usize = 256;
@@ -37,7 +37,7 @@ pub(super) enum Event {
         may_write: bool,
     },
     Unbonded(PeerId),
-    Heard(PeerId, bool),
+    Reachable(PeerId, bool),
     Refused(PeerId, BondRefusal),
     Message {
         peer: PeerId,
@@ -70,14 +70,14 @@ pub(super) enum Event {
     /// The node leaves the group permanently.
     Leave(LeaveRequest),
     /// Requests the leader's permission to stop this node.
-    AskToStop,
+    RequestStop,
 }
 
 /// A request to leave the group. The worker holds it until it refuses the request or ends.
 pub(super) struct LeaveRequest {
     pub(super) refusal: oneshot::Sender<LeaveRefusal>,
     /// Makes a new join wait for the outcome, even if the caller of `leave` no longer waits.
-    pub(super) _pending: Running,
+    pub(super) _pending: TaskGuard,
 }
 
 /// Forwards events from bonds and the store to a worker's queue.
@@ -89,8 +89,8 @@ pub(super) struct Mailbox {
 /// The size of the queued messages, in bytes.
 #[derive(Debug, Default)]
 pub(super) struct MessageBytes {
-    of_writers: AtomicUsize,
-    of_readers: AtomicUsize,
+    writer_bytes: AtomicUsize,
+    reader_bytes: AtomicUsize,
 }
 
 impl MessageBytes {
@@ -99,18 +99,18 @@ impl MessageBytes {
     }
 
     /// Returns the counter and the limit for writers or for read-only members.
-    const fn share(&self, may_write: bool) -> (&AtomicUsize, usize) {
+    const fn quota(&self, may_write: bool) -> (&AtomicUsize, usize) {
         if may_write {
-            (&self.of_writers, MESSAGE_BYTES_MAX)
+            (&self.writer_bytes, MESSAGE_BYTES_MAX)
         } else {
-            (&self.of_readers, OF_READERS_MAX)
+            (&self.reader_bytes, READER_MESSAGE_BYTES_MAX)
         }
     }
 
     /// Reserves space for a message, and returns whether it fits.
-    fn put(&self, may_write: bool, payload: &Bytes) -> bool {
+    fn reserve(&self, may_write: bool, payload: &Bytes) -> bool {
         let len = Self::of(payload);
-        let (queued, max) = self.share(may_write);
+        let (queued, max) = self.quota(may_write);
         let has_room = queued.fetch_add(len, Ordering::Relaxed) + len <= max;
         if !has_room {
             queued.fetch_sub(len, Ordering::Relaxed);
@@ -119,8 +119,8 @@ impl MessageBytes {
     }
 
     /// Releases the space of a message that the worker has dequeued.
-    pub(super) fn taken(&self, may_write: bool, payload: &Bytes) {
-        let (queued, _) = self.share(may_write);
+    pub(super) fn release(&self, may_write: bool, payload: &Bytes) {
+        let (queued, _) = self.quota(may_write);
         queued.fetch_sub(Self::of(payload), Ordering::Relaxed);
     }
 }
@@ -140,7 +140,7 @@ impl Mailbox {
     }
 }
 
-impl Inbox for Mailbox {
+impl BondInbox for Mailbox {
     fn bonded(&self, peer: PeerId, may_write: bool) {
         self.push(Event::Bonded { peer, may_write });
     }
@@ -149,8 +149,8 @@ impl Inbox for Mailbox {
         self.push(Event::Unbonded(peer));
     }
 
-    fn heard(&self, peer: PeerId, is_heard: bool) {
-        self.push(Event::Heard(peer, is_heard));
+    fn reachable(&self, peer: PeerId, is_heard: bool) {
+        self.push(Event::Reachable(peer, is_heard));
     }
 
     fn refused(&self, peer: PeerId, why: BondRefusal) {
@@ -158,7 +158,7 @@ impl Inbox for Mailbox {
     }
 
     fn message(&self, peer: PeerId, may_write: bool, payload: Bytes) {
-        if self.queued.put(may_write, &payload) {
+        if self.queued.reserve(may_write, &payload) {
             self.push(Event::Message {
                 peer,
                 may_write,
@@ -195,7 +195,7 @@ mod tests {
             payload,
         }) = queue.try_recv()
         {
-            queued.taken(may_write, &payload);
+            queued.release(may_write, &payload);
             senders.push(peer);
         }
         assert_eq!(senders.pop(), Some(writer));

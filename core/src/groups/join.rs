@@ -16,13 +16,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::announcement::Announcement;
 use super::authorization::Keyring;
-use super::erased::Erased;
+use super::erased::ErasedMachine;
 use super::error::JoinError;
 use super::inbox::{Event, Mailbox, MessageBytes};
 use super::membership::{BUDGET, Departure, Membership};
-use super::registry::{Groups, Joined};
+use super::registry::{Groups, JoinedGroup};
 use super::view::GroupStatus;
-use super::worker::{Backups, Ended, Parts, Worker};
+use super::worker::{Backups, GroupWorker, GroupWorkerParts, WorkerExit};
 use crate::meters::GroupMeter;
 use crate::runtime::BoxFuture;
 use crate::store::GroupStore;
@@ -52,7 +52,7 @@ pub enum Storage {
 }
 
 /// The options for joining a group, except for the state machine.
-pub(super) struct Joining {
+pub(super) struct JoinOptions {
     pub(super) groups: Groups,
     /// The group's name in logs and metrics.
     pub(super) name: Option<Arc<str>>,
@@ -67,16 +67,19 @@ pub(super) struct Joining {
     pub(super) validators: Validators,
 }
 
-impl Joining {
+impl JoinOptions {
     /// Joins the group. See [`GroupBuilder::join`](super::GroupBuilder::join).
     ///
     /// The future is boxed so that it is compiled in this crate. The future of an `async fn`, with
     /// all the code that it runs, is compiled in each crate that awaits it.
-    pub(super) fn join(self, machine: Erased) -> BoxFuture<'static, Result<Membership, JoinError>> {
+    pub(super) fn join(
+        self,
+        machine: ErasedMachine,
+    ) -> BoxFuture<'static, Result<Membership, JoinError>> {
         Box::pin(self.run(machine))
     }
 
-    async fn run(mut self, state: Erased) -> Result<Membership, JoinError> {
+    async fn run(mut self, state: ErasedMachine) -> Result<Membership, JoinError> {
         let access = self.validate()?;
         let group = self.key.group_id(access.verifier().as_ref());
         if !self.groups.wait_until_vacant(group).await {
@@ -101,17 +104,17 @@ impl Joining {
         // There must be no `await` below, because only the worker leaves the bond multiplexer.
         let announcement =
             Announcement::new(node.discovery.clone(), group, registration.name.clone())?;
-        let (key, switchboard) = (self.key.clone(), node.switchboard.clone());
-        switchboard.join(group, key, access.clone(), gate.clone(), mailbox);
+        let (key, multiplexer) = (self.key.clone(), node.multiplexer.clone());
+        multiplexer.join(group, key, access.clone(), gate.clone(), mailbox);
 
-        let parts = Parts {
+        let parts = GroupWorkerParts {
             group,
             tasks: node.tasks.clone(),
             writer: machine.state().writer().clone(),
             machine,
             events: queue,
             queued,
-            switchboard,
+            multiplexer,
             gate,
             creation: node.creation.clone(),
             name: registration.name.clone(),
@@ -130,7 +133,7 @@ impl Joining {
             after_leaving: Incarnation::from_rng(&mut self.groups.rng()),
         };
         let membership = self.membership(&registration, &parts, &access);
-        self.spawn_worker(parts, access, registration.entered);
+        self.spawn_worker(parts, access, registration.guard);
         Ok(membership)
     }
 
@@ -165,7 +168,7 @@ impl Joining {
             released: closing.child_token(),
             requests: Tasks::new(self.groups.0.tasks.runtime().clone()),
         };
-        let joined = Joined {
+        let joined = JoinedGroup {
             name: name.clone(),
             keyring: Keyring {
                 key: self.key.clone(),
@@ -179,13 +182,13 @@ impl Joining {
             departure: departure.clone(),
             ended: ended.clone(),
             is_durable: self.storage == Storage::Durable,
-            is_over: false,
+            has_failed: false,
             attachment: None,
         };
-        if !self.groups.enter(group, joined) {
+        if !self.groups.register(group, joined) {
             return Err(JoinError::AlreadyJoined(group));
         }
-        let entered = Entered {
+        let guard = RegistryGuard {
             groups: self.groups.clone(),
             group,
             ended: ended_sender,
@@ -200,7 +203,7 @@ impl Joining {
             closing,
             departure,
             ended,
-            entered,
+            guard,
         })
     }
 
@@ -226,9 +229,9 @@ impl Joining {
         &self,
         group: GroupId,
         access: &WriteAccess,
-        mut state: Erased,
+        mut state: ErasedMachine,
         recovered: Option<Recovered>,
-    ) -> Result<GroupMachine<Erased>, JoinError> {
+    ) -> Result<GroupMachine<ErasedMachine>, JoinError> {
         let node = &self.groups.0;
         let identity = Identity {
             group,
@@ -245,13 +248,13 @@ impl Joining {
         let (now, config) = (node.tasks.runtime().now(), self.config.clone());
         let machine = GroupMachine::new(now, identity, config, recovered, state, self.groups.rng());
         let machine = machine
-            .map_err(|RestoreError(why)| JoinError::Restore { group, why })?
+            .map_err(|RestoreError(why)| JoinError::Restore { group, reason: why })?
             .with_readiness_check()
             .with_durable_events();
         Ok(match access {
             WriteAccess::Open => machine,
-            WriteAccess::Reader(_) => machine.reading_only(),
-            WriteAccess::Writer(key) => machine.writing_with(key.clone()),
+            WriteAccess::Reader(_) => machine.read_only(),
+            WriteAccess::Writer(key) => machine.with_write_key(key.clone()),
         })
     }
 
@@ -259,7 +262,7 @@ impl Joining {
     fn membership(
         &self,
         registration: &Registration,
-        parts: &Parts,
+        parts: &GroupWorkerParts,
         access: &WriteAccess,
     ) -> Membership {
         Membership {
@@ -272,7 +275,7 @@ impl Joining {
             budget: parts.budget.clone(),
             notices: parts.notices.downgrade(),
             generation_changes: parts.generation_changes.clone(),
-            switchboard: parts.switchboard.clone(),
+            multiplexer: parts.multiplexer.clone(),
             closing: parts.closing.clone(),
             departure: registration.departure.clone(),
             ended: registration.ended.clone(),
@@ -287,14 +290,14 @@ impl Joining {
     }
 
     /// Spawns the task that runs the group and cleans up after it.
-    fn spawn_worker(self, parts: Parts, access: WriteAccess, entered: Entered) {
-        let (group, switchboard) = (parts.group, parts.switchboard.clone());
+    fn spawn_worker(self, parts: GroupWorkerParts, access: WriteAccess, guard: RegistryGuard) {
+        let (group, multiplexer) = (parts.group, parts.multiplexer.clone());
         let name = parts.name.clone();
-        let (key, worker) = (self.key, Worker::new(parts));
+        let (key, worker) = (self.key, GroupWorker::new(parts));
         self.groups.0.tasks.spawn("group", async move {
-            let Ended {
-                to_forget,
-                mut former,
+            let WorkerExit {
+                store_to_delete: to_forget,
+                mut departed,
             } = worker.run().await;
             if let Some(store) = to_forget
                 && let Err(error) = store.forget().await
@@ -305,12 +308,12 @@ impl Joining {
                     "failed to delete the stored state of a group"
                 );
                 // The node could restart as the same member, so it must not claim to have departed.
-                former = None;
+                departed = None;
             }
-            if let Some(former) = former {
-                switchboard.answer_for(former, group, key, access);
+            if let Some(departed) = departed {
+                multiplexer.respond_as_departed(departed, group, key, access);
             }
-            drop(entered);
+            drop(guard);
         });
     }
 
@@ -318,7 +321,7 @@ impl Joining {
     /// without one created the group, no other node would join it.
     fn await_own_ticket(&self, group: GroupId, gate: &Gate) {
         let (local, creation) = (self.groups.0.local, self.groups.0.creation.clone());
-        gate.want(&local);
+        gate.request_decision(&local);
         let mut decisions = gate.decisions();
         let tasks = &self.groups.0.tasks;
         tasks.spawn("await own ticket", async move {
@@ -364,20 +367,20 @@ struct Registration {
     closing: CancellationToken,
     departure: Departure,
     ended: watch::Receiver<bool>,
-    entered: Entered,
+    guard: RegistryGuard,
 }
 
 /// A guard that keeps the group in the node's registry until it is dropped.
-struct Entered {
+struct RegistryGuard {
     groups: Groups,
     group: GroupId,
     ended: watch::Sender<bool>,
 }
 
-impl Drop for Entered {
+impl Drop for RegistryGuard {
     fn drop(&mut self) {
         self.groups.0.creation.leave(self.group);
-        self.groups.exit(self.group);
+        self.groups.unregister(self.group);
         self.ended.send_replace(true);
     }
 }

@@ -15,8 +15,8 @@ use smalti_consensus::bonds::{FRAME_LEN_MAX, Frame, GROUPS_ALPN, LinkId};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::connections::framed::{FrameReadError, FrameReader};
-use crate::connections::link::{Access, Link, Protocol, closed_for_long};
-use crate::connections::{Connections, Lease, LinkError};
+use crate::connections::link::{Access, Link, Protocol, linger_expired};
+use crate::connections::{ConnectionGuard, Connections, LinkError};
 use crate::runtime::{ConnectionError, SendStream, StreamError};
 use crate::task::Tasks;
 
@@ -24,9 +24,9 @@ use crate::task::Tasks;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The protocol of bonds. The bond state machine encodes and decodes the frames itself.
-pub(crate) struct Groups;
+pub(crate) struct BondProtocol;
 
-impl Protocol for Groups {
+impl Protocol for BondProtocol {
     const ALPN: Alpn = GROUPS_ALPN;
     const ACCESS: Access = Access::GroupKeys;
     const MESSAGE_LEN_MAX: usize = FRAME_LEN_MAX;
@@ -34,7 +34,7 @@ impl Protocol for Groups {
 }
 
 /// The receiver of link events.
-pub(super) trait User: Clone + Send + Sync + 'static {
+pub(super) trait LinkHandler: Clone + Send + Sync + 'static {
     /// Called when a frame has arrived.
     fn frame(&self, link: LinkId, frame: Bytes);
     /// Called when the transport has accepted a frame.
@@ -48,8 +48,8 @@ pub(super) async fn open(
     tasks: &Tasks,
     connections: &Connections,
     peer: PeerId,
-) -> Option<Link<Groups>> {
-    let link = connections.open::<Groups>(peer);
+) -> Option<Link<BondProtocol>> {
+    let link = connections.open::<BondProtocol>(peer);
     match tasks.timeout(OPEN_TIMEOUT, "open bond link", link).await {
         Some(Ok(link)) => Some(link),
         Some(Err(error)) => {
@@ -67,10 +67,10 @@ pub(super) async fn open(
 ///
 /// Dropping the handle closes the link but not its connection. Reading stops, and queued frames are
 /// sent within the time limit for closed links.
-pub(super) struct Outlet {
-    pipe: Arc<Pipe>,
-    lease: Arc<Lease>,
-    codes: Arc<Codes>,
+pub(super) struct BondLinkHandle {
+    queue: Arc<FrameQueue>,
+    lease: Arc<ConnectionGuard>,
+    codes: Arc<CloseCodes>,
     _closing: DropGuard,
 }
 
@@ -78,9 +78,9 @@ pub(super) struct Outlet {
 ///
 /// A task that sends a frame writes as much as the transport accepts immediately, which avoids a
 /// task switch. The link's writer task writes the remainder.
-struct Pipe(Mutex<PipeState>);
+struct FrameQueue(Mutex<FrameQueueState>);
 
-struct PipeState {
+struct FrameQueueState {
     send: Box<dyn SendStream>,
     /// The chunks of the frames that the transport has not accepted yet. The first frame may be
     /// partly written. The state machine bounds the queue to two frames in flight, plus the frames
@@ -94,9 +94,9 @@ struct PipeState {
     failed: Option<StreamError>,
 }
 
-impl Pipe {
+impl FrameQueue {
     fn new(send: Box<dyn SendStream>) -> Arc<Self> {
-        Arc::new(Self(Mutex::new(PipeState {
+        Arc::new(Self(Mutex::new(FrameQueueState {
             send,
             frames: VecDeque::new(),
             waker: Waker::noop().clone(),
@@ -105,15 +105,15 @@ impl Pipe {
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, PipeState> {
+    fn lock(&self) -> MutexGuard<'_, FrameQueueState> {
         self.0.lock().ignore_poison()
     }
 }
 
-impl PipeState {
+impl FrameQueueState {
     /// Writes as much as the transport accepts now, and returns the number of completed frames.
     fn write(&mut self) -> usize {
-        let mut taken = 0;
+        let mut accepted = 0;
         // Register the writer task's waker, so that it resumes if the transport is full.
         let waker = self.waker.clone();
         let mut cx = Context::from_waker(&waker);
@@ -124,7 +124,7 @@ impl PipeState {
             let left = &mut frame[written..];
             if left.is_empty() {
                 self.frames.pop_front();
-                taken += 1;
+                accepted += 1;
                 continue;
             }
             match self.send.poll_write(&mut cx, left) {
@@ -136,31 +136,31 @@ impl PipeState {
                 Poll::Pending => break,
             }
         }
-        taken
+        accepted
     }
 }
 
 /// The close codes of the two ends of a link, if they have set any.
 #[derive(Default)]
-struct Codes {
+struct CloseCodes {
     own: OnceLock<CloseCode>,
     peer: OnceLock<CloseCode>,
 }
 
-impl Outlet {
+impl BondLinkHandle {
     /// Queues a frame, and returns the number of frames that the transport accepted during the
     /// call.
     ///
     /// If the peer has stopped the stream, no frame is accepted. The reader task detects that, or
     /// the state machine notices the missing responses.
     pub(super) fn send(&self, frame: Frame) -> usize {
-        let mut pipe = self.pipe.lock();
-        pipe.frames.push_back(frame.into_chunks());
+        let mut queue = self.queue.lock();
+        queue.frames.push_back(frame.into_chunks());
         // Earlier frames are waiting for the transport, which will wake the writer task.
-        if pipe.frames.len() > 1 {
+        if queue.frames.len() > 1 {
             return 0;
         }
-        pipe.write()
+        queue.write()
     }
 
     /// Closes the link with `code` once all queued frames are sent.
@@ -177,63 +177,63 @@ impl Outlet {
     }
 }
 
-impl Drop for Outlet {
+impl Drop for BondLinkHandle {
     fn drop(&mut self) {
-        let mut pipe = self.pipe.lock();
-        pipe.has_ended = true;
-        pipe.waker.wake_by_ref();
+        let mut queue = self.queue.lock();
+        queue.has_ended = true;
+        queue.waker.wake_by_ref();
     }
 }
 
 /// The resources for the two tasks of a link.
-pub(super) struct Ends {
-    lease: Arc<Lease>,
-    codes: Arc<Codes>,
+pub(super) struct BondLinkParts {
+    lease: Arc<ConnectionGuard>,
+    codes: Arc<CloseCodes>,
     closing: CancellationToken,
-    pipe: Arc<Pipe>,
+    queue: Arc<FrameQueue>,
     frames: FrameReader,
 }
 
 /// Splits a link into the multiplexer's handle and the resources for its tasks.
-pub(super) fn split(link: Link<Groups>) -> (Outlet, Ends) {
+pub(super) fn split(link: Link<BondProtocol>) -> (BondLinkHandle, BondLinkParts) {
     let (lease, send, frames) = link.into_parts();
-    let pipe = Pipe::new(send);
-    let (codes, closing) = (Arc::new(Codes::default()), CancellationToken::new());
-    let outlet = Outlet {
-        pipe: pipe.clone(),
+    let queue = FrameQueue::new(send);
+    let (codes, closing) = (Arc::new(CloseCodes::default()), CancellationToken::new());
+    let handle = BondLinkHandle {
+        queue: queue.clone(),
         lease: lease.clone(),
         codes: codes.clone(),
         _closing: closing.clone().drop_guard(),
     };
-    let ends = Ends {
+    let parts = BondLinkParts {
         lease,
         codes,
         closing,
-        pipe,
+        queue,
         frames,
     };
-    (outlet, ends)
+    (handle, parts)
 }
 
-impl Ends {
+impl BondLinkParts {
     /// Spawns the link's reader and writer tasks.
-    pub(super) fn start(self, id: LinkId, user: &impl User, tasks: &Tasks) {
+    pub(super) fn start(self, id: LinkId, handler: &impl LinkHandler, tasks: &Tasks) {
         let connection = self.lease.connection().clone();
-        let reader = Reader {
+        let reader = BondLinkReader {
             id,
-            user: user.clone(),
+            handler: handler.clone(),
             lease: self.lease.clone(),
             codes: self.codes.clone(),
             frames: self.frames,
         };
-        let writer = Writer {
+        let writer = BondLinkWriter {
             id,
-            user: user.clone(),
+            handler: handler.clone(),
             _lease: self.lease,
             codes: self.codes,
-            pipe: self.pipe,
+            queue: self.queue,
         };
-        let closed = closed_for_long(tasks.clone(), self.closing.clone(), connection);
+        let closed = linger_expired(tasks.clone(), self.closing.clone(), connection);
         tasks.spawn("read bond link", reader.run(self.closing));
         tasks.spawn("write bond link", async move {
             crate::select! {
@@ -244,15 +244,15 @@ impl Ends {
     }
 }
 
-struct Reader<U> {
+struct BondLinkReader<U> {
     id: LinkId,
-    user: U,
-    lease: Arc<Lease>,
-    codes: Arc<Codes>,
+    handler: U,
+    lease: Arc<ConnectionGuard>,
+    codes: Arc<CloseCodes>,
     frames: FrameReader,
 }
 
-impl<U: User> Reader<U> {
+impl<U: LinkHandler> BondLinkReader<U> {
     /// Forwards frames to the state machine until either end closes the link, and reports a close
     /// by the peer.
     async fn run(mut self, closing: CancellationToken) {
@@ -268,7 +268,7 @@ impl<U: User> Reader<U> {
                 frame = self.frames.next() => frame,
             };
             match frame {
-                Ok(Some(frame)) => self.user.frame(self.id, frame),
+                Ok(Some(frame)) => self.handler.frame(self.id, frame),
                 Ok(None) => return self.ended(None),
                 Err(error) => return self.lost(error),
             }
@@ -293,20 +293,20 @@ impl<U: User> Reader<U> {
 
     fn ended(&self, code: Option<CloseCode>) {
         let code = code.or_else(|| self.codes.peer.get().copied());
-        self.user.link_closed(self.id, code);
+        self.handler.link_closed(self.id, code);
     }
 }
 
-struct Writer<U> {
+struct BondLinkWriter<U> {
     id: LinkId,
-    user: U,
+    handler: U,
     /// Keeps the connection open until all frames are sent.
-    _lease: Arc<Lease>,
-    codes: Arc<Codes>,
-    pipe: Arc<Pipe>,
+    _lease: Arc<ConnectionGuard>,
+    codes: Arc<CloseCodes>,
+    queue: Arc<FrameQueue>,
 }
 
-impl<U: User> Writer<U> {
+impl<U: LinkHandler> BondLinkWriter<U> {
     /// Writes the frames that the transport did not accept immediately. Ends when the link is
     /// closed locally and all frames are sent, or when the peer stops the stream.
     ///
@@ -320,17 +320,17 @@ impl<U: User> Writer<U> {
 
     fn poll(&self, cx: &Context<'_>) -> Poll<Result<(), StreamError>> {
         loop {
-            let taken = {
-                let mut pipe = self.pipe.lock();
-                pipe.waker.clone_from(cx.waker());
-                pipe.write()
+            let accepted = {
+                let mut queue = self.queue.lock();
+                queue.waker.clone_from(cx.waker());
+                queue.write()
             };
             // The link's lock must be released here, because the handler's lock is ordered before
             // it.
-            for _ in 0..taken {
-                self.user.sent(self.id);
+            for _ in 0..accepted {
+                self.handler.sent(self.id);
             }
-            if taken == 0 {
+            if accepted == 0 {
                 return self.poll_end(cx);
             }
         }
@@ -338,17 +338,17 @@ impl<U: User> Writer<U> {
 
     /// Returns `Ready` once nothing more can be written.
     fn poll_end(&self, cx: &Context<'_>) -> Poll<Result<(), StreamError>> {
-        let mut pipe = self.pipe.lock();
-        let pipe = &mut *pipe;
-        if let Some(error) = &pipe.failed {
+        let mut queue = self.queue.lock();
+        let queue = &mut *queue;
+        if let Some(error) = &queue.failed {
             return Poll::Ready(Err(error.clone()));
         }
-        let is_done = pipe.has_ended && pipe.frames.is_empty();
+        let is_done = queue.has_ended && queue.frames.is_empty();
         if is_done {
-            pipe.send.finish();
+            queue.send.finish();
         }
         let mut cx = Context::from_waker(cx.waker());
-        match std::task::ready!(pipe.send.poll_stopped(&mut cx)) {
+        match std::task::ready!(queue.send.poll_stopped(&mut cx)) {
             Ok(_) if is_done => Poll::Ready(Ok(())),
             Ok(code) => Poll::Ready(Err(StreamError::Stopped(code.unwrap_or(CloseCode::NONE)))),
             Err(error) => Poll::Ready(Err(error)),

@@ -11,13 +11,13 @@ use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::calls::Outcomes;
-use super::commands::Writer;
+use super::commands::CommandWriter;
 use super::creation::{AfterDelete, Creation};
 use super::error::{CommandError, DeleteError, LeaveError, Stopped};
 use super::event::GroupEvent;
 use super::generation_changes::GenerationChanges;
 use super::inbox::{Event, LeaveRequest};
-use super::switchboard::Switchboard;
+use super::multiplexer::BondMultiplexer;
 use super::view::GroupStatus;
 use crate::task::Tasks;
 use crate::task::watched::{Edge, Watched};
@@ -33,13 +33,13 @@ pub(super) struct Membership {
     /// The group's name in logs and metrics.
     pub(super) name: Arc<str>,
     pub(super) config: Config,
-    pub(super) writer: Arc<Writer>,
+    pub(super) writer: Arc<CommandWriter>,
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) status: Arc<Watched<GroupStatus>>,
     pub(super) budget: Arc<Semaphore>,
     pub(super) notices: broadcast::WeakSender<GroupEvent>,
     pub(super) generation_changes: Arc<GenerationChanges>,
-    pub(super) switchboard: Switchboard,
+    pub(super) multiplexer: BondMultiplexer,
     pub(super) closing: CancellationToken,
     pub(super) departure: Departure,
     pub(super) ended: watch::Receiver<bool>,
@@ -72,7 +72,7 @@ impl Drop for Membership {
 
 impl Membership {
     /// Sends an event to the worker. Returns `false` if the group has stopped.
-    pub(super) fn tell(&self, event: Event) -> bool {
+    pub(super) fn send_event(&self, event: Event) -> bool {
         self.events.send(event).is_ok()
     }
 
@@ -80,7 +80,7 @@ impl Membership {
     ///
     /// # Errors
     /// Fails after the command timeout, or if the generation is sealed.
-    pub(super) async fn begins(&self) -> Result<(), CommandError<()>> {
+    pub(super) async fn wait_for_voters(&self) -> Result<(), CommandError<()>> {
         if self.knows_voters.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -113,12 +113,12 @@ impl Membership {
         let permits = u32::try_from(cost).unwrap_or(u32::MAX);
         // The worker returns the permits when it answers the request.
         self.budget.acquire_many(permits).await.ok()?.forget();
-        self.hand_over(commands, term, cost)
+        self.submit(commands, term, cost)
     }
 
     /// The synchronous part of [`send`](Self::send). It is a separate function so that it is
     /// compiled once, whereas an `async fn` is compiled in each crate that awaits it.
-    fn hand_over(
+    fn submit(
         &self,
         commands: Commands,
         term: Option<Term>,
@@ -132,14 +132,14 @@ impl Membership {
             reply,
             sent: self.tasks.runtime().now(),
         };
-        self.tell(event).then_some(answer)
+        self.send_event(event).then_some(answer)
     }
 
     /// See [`Group::leave`](super::Group::leave).
     pub(super) async fn leave(&self) -> Result<(), LeaveError> {
         let (sender, refusal) = oneshot::channel();
         // A worker that ends drops the sender.
-        self.tell(Event::Leave(LeaveRequest {
+        self.send_event(Event::Leave(LeaveRequest {
             refusal: sender,
             _pending: self.departure.requests.running(),
         }));
@@ -148,7 +148,7 @@ impl Membership {
             Ok(LeaveRefusal::NoQuorum) => return Err(LeaveError::NoQuorum),
             Err(_) => self.ended().await,
         }
-        match self.why_stopped() {
+        match self.stop_reason() {
             Stopped::Left | Stopped::Deleted => Ok(()),
             _ if self.config.storage == StorageClass::Volatile => Ok(()),
             why => Err(LeaveError::Stopped(why)),
@@ -187,7 +187,7 @@ impl Membership {
                 Some(Err(_)) => {}
             }
         }
-        match self.why_stopped() {
+        match self.stop_reason() {
             Stopped::Deleted => {
                 self.ended().await;
                 Ok(())
@@ -196,7 +196,7 @@ impl Membership {
         }
     }
 
-    pub(super) fn why_stopped(&self) -> Stopped {
+    pub(super) fn stop_reason(&self) -> Stopped {
         let stopped = self.status.get().stopped;
         stopped.unwrap_or(Stopped::ShutDown)
     }

@@ -57,7 +57,7 @@
 // | `backup` | taking and restoring backups |
 // | `authorization` | the credentials that admin commands require |
 // | `skipped` | the log entries that an operator has told this node to skip |
-// | `switchboard`, `links`, `peers` | bonds with the members of all groups |
+// | `multiplexer`, `links`, `peers` | bonds with the members of all groups |
 //
 // An application compiles `machine`, `bytewise`, `pending` and a few lines of `builder`, `handle`,
 // `query` and `erased` once per state machine type. Everything else, including consensus, is
@@ -84,13 +84,13 @@ mod log;
 mod machine;
 mod membership;
 pub(crate) mod metrics;
+mod multiplexer;
 mod operation;
 mod peers;
 mod pending;
 mod query;
 mod registry;
 mod skipped;
-mod switchboard;
 #[cfg(test)]
 mod tests;
 mod transfers;
@@ -110,13 +110,13 @@ pub use generation_changes::GenerationChange;
 pub use handle::Group;
 pub use health::Unavailable;
 pub use join::Storage;
-pub(crate) use links::Groups as BondLinks;
+pub(crate) use links::BondProtocol as BondLinks;
 pub use machine::{NoOp, Serialized, Snapshot, StateMachine};
 pub use operation::{Operation, OperationRefused};
 pub use pending::{Executed, Pending, PendingMany};
 pub use query::{Consistency, Queried};
 pub use registry::Groups;
-pub(crate) use registry::{Foundation, start};
+pub(crate) use registry::{GroupsSetup, start};
 pub(crate) use skipped::SkippedEntries;
 pub use smalti_consensus::bonds::{
     BondInfo, BondRefusal, BondState, Config as BondsConfig, ConfigError as BondsConfigError,

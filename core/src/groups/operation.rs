@@ -59,7 +59,7 @@ pub enum OperationRefused {
     NotAMember,
     /// The command requires the leader, and the node is not the leader.
     #[error("the node is not the leader of the group")]
-    NotTheLeader,
+    NotLeader,
     /// The node is a read-only member, whose state is not trusted.
     #[error("the node is a read-only member of the group; use a writer instead")]
     ReadOnly,

@@ -12,11 +12,11 @@ pub(super) fn changes(earlier: &Catalog, now: &Catalog) -> Vec<(PeerId, BTreeSet
     for peer in now.touched_since(earlier) {
         let (before, after) = (earlier.get(&peer), now.get(&peer));
         let in_groups = |entry: Option<&PeerEntry>| entry.is_some_and(|e| !e.groups().is_empty());
-        let says_the_same = match (before, after) {
+        let is_unchanged = match (before, after) {
             (Some(before), Some(after)) => after.has_same_content(before),
             (before, after) => before.is_none() && after.is_none(),
         };
-        if !says_the_same && (in_groups(before) || in_groups(after)) {
+        if !is_unchanged && (in_groups(before) || in_groups(after)) {
             let groups = after.map(|entry| entry.groups().keys().copied().collect());
             changes.push((peer, groups.unwrap_or_default()));
         }
@@ -38,12 +38,12 @@ mod tests {
     use super::*;
 
     /// The discovery state machine of a node.
-    struct Node {
+    struct TestPeer {
         machine: Discovery,
         now: Instant,
     }
 
-    impl Node {
+    impl TestPeer {
         fn new(name: &str) -> Self {
             let identity = Identity {
                 network: NetworkId::from("test"),
@@ -59,7 +59,7 @@ mod tests {
             Self { machine, now }
         }
 
-        fn asked(&mut self, command: Command) {
+        fn run_command(&mut self, command: Command) {
             let request = RequestId(1);
             let input = Input::Request { request, command };
             self.machine.handle(self.now, input);
@@ -67,13 +67,13 @@ mod tests {
         }
 
         fn changes(&mut self, change: LocalChange) {
-            self.asked(Command::Local(change));
+            self.run_command(Command::Local(change));
         }
 
         /// Receives the catalog entry of `peer`.
-        fn hears(&mut self, peer: &Self) {
+        fn receive_entry(&mut self, peer: &Self) {
             let entry = peer.machine.local().clone();
-            self.asked(Command::Feed(entry));
+            self.run_command(Command::Feed(entry));
         }
 
         fn id(&self) -> PeerId {
@@ -87,10 +87,10 @@ mod tests {
     }
 
     /// Tracks the changes of a node's catalog, like a catalog watch.
-    struct Watch(Catalog);
+    struct CatalogDiffer(Catalog);
 
-    impl Watch {
-        fn changes(&mut self, node: &Node) -> Vec<(PeerId, Vec<GroupId>)> {
+    impl CatalogDiffer {
+        fn changes(&mut self, node: &TestPeer) -> Vec<(PeerId, Vec<GroupId>)> {
             let now = node.machine.catalog().clone();
             let changes = changes(&self.0, &now).into_iter();
             let changes = changes.map(|(peer, groups)| (peer, groups.into_iter().collect()));
@@ -101,33 +101,33 @@ mod tests {
 
     #[test]
     fn each_change_of_a_group_member_is_reported_once() {
-        let (mut node, mut peer) = (Node::new("node"), Node::new("peer"));
-        let mut watch = Watch(Catalog::default());
+        let (mut node, mut peer) = (TestPeer::new("node"), TestPeer::new("peer"));
+        let mut watch = CatalogDiffer(Catalog::default());
         let (id, group) = (peer.id(), GroupId::from("g"));
         peer.changes(set("g"));
-        node.hears(&peer);
+        node.receive_entry(&peer);
         assert_eq!(watch.changes(&node), [(id, vec![group])]);
         assert_eq!(watch.changes(&node), []);
 
         // Any change of the entry may allow a bond that was previously refused.
         peer.changes(LocalChange::AddTags(vec![Tag::from("t")]));
-        node.hears(&peer);
+        node.receive_entry(&peer);
         assert_eq!(watch.changes(&node), [(id, vec![group])]);
 
         peer.changes(LocalChange::RemoveGroup(group));
-        node.hears(&peer);
+        node.receive_entry(&peer);
         assert_eq!(watch.changes(&node), [(id, vec![])]);
         peer.changes(LocalChange::RemoveTags(vec![Tag::from("t")]));
-        node.hears(&peer);
+        node.receive_entry(&peer);
         assert_eq!(watch.changes(&node), [], "the peer is in no group");
     }
 
     #[test]
     fn member_selection_reads_only_changed_entries() {
-        let mut node = Node::new("node");
+        let mut node = TestPeer::new("node");
         node.changes(set("g"));
-        let mut peers: Vec<Node> = (0..40)
-            .map(|number| Node::new(&format!("peer {number}")))
+        let mut peers: Vec<TestPeer> = (0..40)
+            .map(|number| TestPeer::new(&format!("peer {number}")))
             .collect();
         let is_member = |entry: &PeerEntry| !entry.groups().is_empty();
         let mut members = Selection::default();
@@ -135,10 +135,10 @@ mod tests {
             let peer = &mut peers[step % 40];
             match step % 3 {
                 0 => peer.changes(LocalChange::RemoveGroup(GroupId::from("g"))),
-                1 if step >= 120 => peer.asked(Command::Leave),
+                1 if step >= 120 => peer.run_command(Command::Leave),
                 _ => peer.changes(set("g")),
             }
-            node.hears(peer);
+            node.receive_entry(peer);
             let catalog = node.machine.catalog();
             members.update(catalog, |entry| {
                 assert_eq!(*entry.id(), peer.id(), "no other entry has changed");
@@ -155,16 +155,16 @@ mod tests {
 
     #[test]
     fn refreshed_entry_is_not_a_change() {
-        let (mut node, mut peer) = (Node::new("node"), Node::new("peer"));
+        let (mut node, mut peer) = (TestPeer::new("node"), TestPeer::new("peer"));
         peer.changes(set("g"));
-        node.hears(&peer);
-        let mut watch = Watch(node.machine.catalog().clone());
+        node.receive_entry(&peer);
+        let mut watch = CatalogDiffer(node.machine.catalog().clone());
         let before = peer.machine.local().version();
         peer.now += Duration::from_secs(60);
         peer.machine.handle_timeout(peer.now);
         assert_ne!(peer.machine.local().version(), before);
         node.now = peer.now;
-        node.hears(&peer);
+        node.receive_entry(&peer);
         assert_eq!(
             node.machine
                 .catalog()
@@ -177,29 +177,31 @@ mod tests {
 
     #[test]
     fn departed_peer_is_in_no_group() {
-        let (mut node, mut peer) = (Node::new("node"), Node::new("peer"));
+        let (mut node, mut peer) = (TestPeer::new("node"), TestPeer::new("peer"));
         peer.changes(set("g"));
-        node.hears(&peer);
-        let mut watch = Watch(node.machine.catalog().clone());
-        peer.asked(Command::Leave);
-        node.hears(&peer);
+        node.receive_entry(&peer);
+        let mut watch = CatalogDiffer(node.machine.catalog().clone());
+        peer.run_command(Command::Leave);
+        node.receive_entry(&peer);
         assert_eq!(watch.changes(&node), [(peer.id(), vec![])]);
         assert_eq!(watch.changes(&node), []);
     }
 
     #[test]
     fn only_changed_peers_are_reported() {
-        let mut node = Node::new("node");
-        let mut peers: Vec<_> = (0..300).map(|i| Node::new(&format!("peer {i}"))).collect();
+        let mut node = TestPeer::new("node");
+        let mut peers: Vec<_> = (0..300)
+            .map(|i| TestPeer::new(&format!("peer {i}")))
+            .collect();
         for peer in &mut peers {
             peer.changes(set("g"));
-            node.hears(peer);
+            node.receive_entry(peer);
         }
-        let mut watch = Watch(Catalog::default());
+        let mut watch = CatalogDiffer(Catalog::default());
         assert_eq!(watch.changes(&node).len(), peers.len());
         for peer in [7, 150, 299] {
             peers[peer].changes(set("h"));
-            node.hears(&peers[peer]);
+            node.receive_entry(&peers[peer]);
         }
         let mut expected = [7, 150, 299].map(|peer| peers[peer].id());
         expected.sort();

@@ -15,9 +15,9 @@ use smalti_consensus::{
 };
 use tokio::sync::oneshot;
 
-use super::bytewise::Answer;
-use super::calls::{Ended, Outcomes};
-use super::commands::{Incompatible, Writer};
+use super::bytewise::CommandReply;
+use super::calls::{CallResult, Outcomes};
+use super::commands::{CommandWriteError, CommandWriter};
 use super::error::CommandError;
 use super::machine::StateMachine;
 use super::membership::{BUDGET, Membership};
@@ -62,14 +62,14 @@ impl<O> From<Executed<O>> for Version {
 }
 
 /// The result of a command of `M`.
-type ExecutedOr<M> =
+type ExecuteResult<M> =
     Result<Executed<<M as StateMachine>::Output>, CommandError<<M as StateMachine>::Command>>;
 
-impl From<Incompatible> for CommandError<()> {
-    fn from(unsuitable: Incompatible) -> Self {
-        match unsuitable {
-            Incompatible::Unencodable(error) => Self::Unencodable { command: (), error },
-            Incompatible::For(peer, difference) => Self::IncompatibleSchema {
+impl From<CommandWriteError> for CommandError<()> {
+    fn from(write_error: CommandWriteError) -> Self {
+        match write_error {
+            CommandWriteError::Unencodable(error) => Self::Unencodable { command: (), error },
+            CommandWriteError::IncompatibleVoter(peer, difference) => Self::IncompatibleSchema {
                 command: (),
                 peer,
                 difference,
@@ -81,7 +81,7 @@ impl From<Incompatible> for CommandError<()> {
 /// Appends a command to a batch, and returns its cost in budget permits.
 fn encode<C: Serialize + DeserializeOwned + 'static>(
     command: &C,
-    writer: &Writer,
+    writer: &CommandWriter,
     to: &mut CommandsBuilder,
 ) -> Result<usize, CommandError<()>> {
     let before = to.len_bytes();
@@ -98,7 +98,7 @@ fn encode<C: Serialize + DeserializeOwned + 'static>(
 fn result<C, O: DeserializeOwned>(
     group: &Membership,
     command: C,
-    ended: Option<Ended<'_>>,
+    ended: Option<CallResult<'_>>,
 ) -> Result<Executed<O>, CommandError<C>> {
     match ended {
         Some(Ok((version, output))) => executed(command, version, output),
@@ -112,7 +112,7 @@ fn error(group: &Membership, outcome: Outcome) -> CommandError<()> {
     match outcome {
         // An applied command only gets here if its output is unavailable.
         Outcome::Applied(..) | Outcome::OutputLost { .. } => CommandError::OutputLost,
-        Outcome::GivenUp => CommandError::TimedOut(()),
+        Outcome::Cancelled => CommandError::TimedOut(()),
         Outcome::Unknown => CommandError::Unknown,
         Outcome::Discarded { generation, into } => CommandError::Discarded {
             command: (),
@@ -130,7 +130,7 @@ fn error(group: &Membership, outcome: Outcome) -> CommandError<()> {
             },
             Rejection::Stopped => CommandError::Stopped {
                 command: (),
-                why: group.why_stopped(),
+                reason: group.stop_reason(),
             },
         },
     }
@@ -143,8 +143,10 @@ fn executed<C, O: DeserializeOwned>(
     output: &[u8],
 ) -> Result<Executed<O>, CommandError<C>> {
     match wire::decode(output) {
-        Ok(Answer::Output(output)) => Ok(Executed { version, output }),
-        Ok(Answer::Undecodable | Answer::Unknown) => Err(CommandError::Refused(command)),
+        Ok(CommandReply::Output(output)) => Ok(Executed { version, output }),
+        Ok(CommandReply::Undecodable | CommandReply::Unknown) => {
+            Err(CommandError::Refused(command))
+        }
         Err(error) => Err(CommandError::Undecodable(error)),
     }
 }
@@ -188,9 +190,9 @@ impl<M: StateMachine> Pending<M> {
         term: Option<Term>,
     ) -> Result<Self, CommandError<M::Command>> {
         let mut span = Span::start(Activity::Command(&group.name));
-        let begun = group.begins().await;
+        let ready = group.wait_for_voters().await;
         let mut commands = group.writer.builder();
-        let cost = match begun.and_then(|()| encode(&command, &group.writer, &mut commands)) {
+        let cost = match ready.and_then(|()| encode(&command, &group.writer, &mut commands)) {
             Ok(cost) => cost,
             Err(error) => {
                 span.end(observer::Outcome::Failed(&error));
@@ -205,9 +207,12 @@ impl<M: StateMachine> Pending<M> {
                 span,
             }),
             None => {
-                let why = group.why_stopped();
+                let why = group.stop_reason();
                 span.end(observer::Outcome::Failed(&why));
-                Err(CommandError::Stopped { command, why })
+                Err(CommandError::Stopped {
+                    command,
+                    reason: why,
+                })
             }
         }
     }
@@ -220,7 +225,7 @@ impl<M: StateMachine> Future for Pending<M> {
         let outcomes = std::task::ready!(Pin::new(&mut self.answer).poll(cx));
         let mut command = self.command.take();
         let mut result = Err(CommandError::Unknown);
-        outcomes.unwrap_or_default().tell(1, |ended| {
+        outcomes.unwrap_or_default().for_each_result(1, |ended| {
             if let Some(command) = command.take() {
                 result = self::result(&self.group, command, ended);
             }
@@ -236,8 +241,8 @@ impl<M: StateMachine> Future for Pending<M> {
 /// The results are in the order of the commands. Dropping the future does not cancel the commands.
 #[must_use = "the results of the commands are lost unless the future is awaited"]
 pub struct PendingMany<M: StateMachine> {
-    requests: VecDeque<Sent<M>>,
-    results: Vec<ExecutedOr<M>>,
+    requests: VecDeque<SentBatch<M>>,
+    results: Vec<ExecuteResult<M>>,
     group: Arc<Membership>,
     span: Span,
 }
@@ -249,13 +254,13 @@ impl<M: StateMachine> std::fmt::Debug for PendingMany<M> {
 }
 
 /// Commands that are submitted in one request.
-struct Request<C> {
+struct CommandBatch<C> {
     commands: Vec<C>,
     /// The index and the error of each command that cannot be sent.
     refused: Vec<(usize, CommandError<()>)>,
 }
 
-impl<C> Default for Request<C> {
+impl<C> Default for CommandBatch<C> {
     fn default() -> Self {
         Self {
             commands: Vec::new(),
@@ -264,8 +269,8 @@ impl<C> Default for Request<C> {
     }
 }
 
-struct Sent<M: StateMachine> {
-    request: Request<M::Command>,
+struct SentBatch<M: StateMachine> {
+    request: CommandBatch<M::Command>,
     /// `None` if the group has stopped.
     answer: Option<oneshot::Receiver<Outcomes>>,
 }
@@ -280,7 +285,7 @@ impl<M: StateMachine> PendingMany<M> {
         commands: impl IntoIterator<Item = M::Command>,
     ) -> Self {
         let span = Span::start(Activity::Command(&group.name));
-        let begun = group.begins().await;
+        let ready = group.wait_for_voters().await;
         let commands = commands.into_iter();
         let count = commands.size_hint().0;
         let mut pending = Self {
@@ -289,17 +294,17 @@ impl<M: StateMachine> PendingMany<M> {
             group: group.clone(),
             span,
         };
-        let mut request = Request {
+        let mut request = CommandBatch {
             commands: Vec::with_capacity(count),
             refused: Vec::new(),
         };
         let (mut encoded, mut cost) = (group.writer.builder(), 0);
         for command in commands {
-            let written = begun
+            let written = ready
                 .clone()
                 .and_then(|()| encode(&command, &group.writer, &mut encoded));
             match written {
-                Ok(of_command) => cost += of_command,
+                Ok(command_cost) => cost += command_cost,
                 Err(error) => request.refused.push((request.commands.len(), error)),
             }
             request.commands.push(command);
@@ -316,7 +321,7 @@ impl<M: StateMachine> PendingMany<M> {
         pending
     }
 
-    async fn send(&mut self, request: Request<M::Command>, encoded: Commands, cost: usize) {
+    async fn send(&mut self, request: CommandBatch<M::Command>, encoded: Commands, cost: usize) {
         let answer = if encoded.is_empty() {
             let (reply, answer) = oneshot::channel();
             // This cannot fail, because the receiver is still in scope.
@@ -325,12 +330,12 @@ impl<M: StateMachine> PendingMany<M> {
         } else {
             self.group.send(encoded, None, cost).await
         };
-        self.requests.push_back(Sent { request, answer });
+        self.requests.push_back(SentBatch { request, answer });
     }
 
     /// Appends the results of a request. `outcomes` is `None` if the group had stopped.
-    fn take(&mut self, request: Request<M::Command>, outcomes: Option<Outcomes>) {
-        let Request { commands, refused } = request;
+    fn push_results(&mut self, request: CommandBatch<M::Command>, outcomes: Option<Outcomes>) {
+        let CommandBatch { commands, refused } = request;
         let sent = commands.len() - refused.len();
         let outcomes =
             outcomes.unwrap_or_else(|| Outcomes::all(sent, &Outcome::Rejected(Rejection::Stopped)));
@@ -338,14 +343,14 @@ impl<M: StateMachine> PendingMany<M> {
         let mut commands = (0..).zip(commands);
         let mut refused = refused.into_iter().peekable();
         // Returns the next command that was sent, after recording the errors of unsent commands.
-        let mut next = |results: &mut Vec<ExecutedOr<M>>| loop {
-            let (place, command) = commands.next()?;
-            match refused.next_if(|(at, _)| *at == place) {
+        let mut next = |results: &mut Vec<ExecuteResult<M>>| loop {
+            let (index, command) = commands.next()?;
+            match refused.next_if(|(at, _)| *at == index) {
                 Some((_, error)) => results.push(Err(error.map(|()| command))),
                 None => return Some(command),
             }
         };
-        outcomes.tell(sent, |ended| {
+        outcomes.for_each_result(sent, |ended| {
             if let Some(command) = next(results) {
                 results.push(result(group, command, ended));
             }
@@ -355,7 +360,7 @@ impl<M: StateMachine> PendingMany<M> {
 }
 
 impl<M: StateMachine> Future for PendingMany<M> {
-    type Output = Vec<ExecutedOr<M>>;
+    type Output = Vec<ExecuteResult<M>>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
@@ -369,7 +374,7 @@ impl<M: StateMachine> Future for PendingMany<M> {
             };
             let request = std::mem::take(&mut sent.request);
             this.requests.pop_front();
-            this.take(request, outcomes);
+            this.push_results(request, outcomes);
         }
         if this.span.is_open() {
             // A batch is reported with its first error, or else with the index of its last command.

@@ -5,7 +5,7 @@ use std::ops::Deref;
 use smalti_consensus::Version;
 use tokio::sync::oneshot;
 
-use super::erased::Erased;
+use super::erased::ErasedMachine;
 use super::error::QueryError;
 use super::machine::StateMachine;
 
@@ -55,18 +55,20 @@ impl<R> Deref for Queried<R> {
 }
 
 /// The result that the caller of a query of `M` receives.
-type Answer<M> = Result<Queried<<M as StateMachine>::QueryResult>, QueryError>;
+type QueryResponse<M> = Result<Queried<<M as StateMachine>::QueryResult>, QueryError>;
 
 /// A state that is recent enough for a query, and its version.
-pub(super) type State<'a> = (&'a Erased, Option<Version>);
+pub(super) type QueryState<'a> = (&'a ErasedMachine, Option<Version>);
 
 /// A type-erased query, which runs on the state and sends the result or the error to its caller.
-pub(super) type Query = Box<dyn FnOnce(Result<State<'_>, QueryError>) + Send>;
+pub(super) type Query = Box<dyn FnOnce(Result<QueryState<'_>, QueryError>) + Send>;
 
 /// Erases the type of a query of `M`, and returns it with the receiver for its result.
-pub(super) fn ask<M: StateMachine>(query: M::Query) -> (Query, oneshot::Receiver<Answer<M>>) {
+pub(super) fn erase<M: StateMachine>(
+    query: M::Query,
+) -> (Query, oneshot::Receiver<QueryResponse<M>>) {
     let (reply, answer) = oneshot::channel();
-    let query = Box::new(move |state: Result<State<'_>, QueryError>| {
+    let query = Box::new(move |state: Result<QueryState<'_>, QueryError>| {
         let answer = state.and_then(|(machine, version)| {
             let result = machine.query::<M>(query).map_err(QueryError::Stopped)?;
             Ok(Queried { version, result })

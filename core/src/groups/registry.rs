@@ -21,8 +21,8 @@ use super::creation::{self, AfterDelete, Creation};
 use super::health::Unavailable;
 use super::inbox::Event;
 use super::membership::Departure;
+use super::multiplexer::BondMultiplexer;
 use super::skipped::SkippedEntries;
-use super::switchboard::Switchboard;
 use super::view::GroupStatus;
 use super::{Stopped, links};
 use crate::connections::{Connections, Listener};
@@ -52,16 +52,16 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct Groups(pub(super) Arc<Shared>);
+pub struct Groups(pub(super) Arc<GroupsShared>);
 
-pub(super) struct Shared {
+pub(super) struct GroupsShared {
     pub(super) tasks: Tasks,
     pub(super) local: PeerId,
     pub(super) secret_key: SecretKey,
     /// The node's name, which identifies a process across restarts with a new key.
     pub(super) name: Option<Arc<str>>,
     pub(super) discovery: Discovery,
-    pub(super) switchboard: Switchboard,
+    pub(super) multiplexer: BondMultiplexer,
     pub(super) gates: Gates,
     pub(super) creation: Creation,
     pub(super) store: Option<Store>,
@@ -69,14 +69,14 @@ pub(super) struct Shared {
     pub(super) departure_window: Duration,
     pub(super) default_config: smalti_consensus::Config,
     pub(super) started_at: Instant,
-    members: Mutex<BTreeMap<GroupId, Joined>>,
+    members: Mutex<BTreeMap<GroupId, JoinedGroup>>,
     /// Notified when a group is added.
     added: Notify,
     shutdown: CancellationToken,
 }
 
 /// A group that the node has joined.
-pub(super) struct Joined {
+pub(super) struct JoinedGroup {
     /// The group's name in logs and metrics.
     pub(super) name: Arc<str>,
     pub(super) keyring: Keyring,
@@ -92,20 +92,20 @@ pub(super) struct Joined {
     pub(super) is_durable: bool,
     /// Whether the group has failed on this node, which may then join it again. The entry is
     /// retained so that operators can see the failure.
-    pub(super) is_over: bool,
+    pub(super) has_failed: bool,
     /// The state that a higher layer has attached to the group.
     pub(super) attachment: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 /// The dependencies and settings of a node's groups.
-pub(crate) struct Foundation<'a> {
+pub(crate) struct GroupsSetup<'a> {
     pub(crate) tasks: &'a Tasks,
     pub(crate) secret_key: SecretKey,
     pub(crate) name: Option<Arc<str>>,
     pub(crate) connections: &'a Connections,
     pub(crate) discovery: &'a Discovery,
     pub(crate) gates: &'a Gates,
-    pub(crate) listener: Listener<links::Groups>,
+    pub(crate) listener: Listener<links::BondProtocol>,
     pub(crate) creation: creation::Setup,
     pub(crate) store: Option<Store>,
     pub(crate) skipped: SkippedEntries,
@@ -115,37 +115,37 @@ pub(crate) struct Foundation<'a> {
 }
 
 /// Starts the bond multiplexer and group creation, and returns an empty registry.
-pub(crate) fn start(foundation: Foundation<'_>) -> Groups {
-    let tasks = foundation.tasks.child();
-    let switchboard = Switchboard::start(
+pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
+    let tasks = setup.tasks.child();
+    let multiplexer = BondMultiplexer::start(
         &tasks,
-        foundation.connections,
-        foundation.discovery,
-        foundation.listener,
-        foundation.bonds,
+        setup.connections,
+        setup.discovery,
+        setup.listener,
+        setup.bonds,
     );
-    let (connections, discovery) = (foundation.connections, foundation.discovery);
-    let name = foundation.name.clone();
-    let creation = Creation::start(&tasks, connections, discovery, name, foundation.creation);
-    let groups = Groups(Arc::new(Shared {
+    let (connections, discovery) = (setup.connections, setup.discovery);
+    let name = setup.name.clone();
+    let creation = Creation::start(&tasks, connections, discovery, name, setup.creation);
+    let groups = Groups(Arc::new(GroupsShared {
         tasks: tasks.clone(),
-        local: foundation.secret_key.peer_id(),
-        secret_key: foundation.secret_key,
-        name: foundation.name,
-        discovery: foundation.discovery.clone(),
-        switchboard,
-        gates: foundation.gates.clone(),
+        local: setup.secret_key.peer_id(),
+        secret_key: setup.secret_key,
+        name: setup.name,
+        discovery: setup.discovery.clone(),
+        multiplexer,
+        gates: setup.gates.clone(),
         creation,
-        store: foundation.store,
-        skipped: foundation.skipped,
-        default_config: foundation.consensus,
-        departure_window: foundation.departure_window,
+        store: setup.store,
+        skipped: setup.skipped,
+        default_config: setup.consensus,
+        departure_window: setup.departure_window,
         started_at: tasks.runtime().now(),
         members: Mutex::default(),
         added: Notify::new(),
         shutdown: CancellationToken::new(),
     }));
-    tasks.spawn("surroundings of groups", groups.clone().look_around());
+    tasks.spawn("surroundings of groups", groups.clone().watch_catalog());
     groups
 }
 
@@ -154,7 +154,7 @@ impl Groups {
     #[must_use]
     pub fn joined(&self) -> Vec<GroupId> {
         let members = self.members();
-        let joined = members.iter().filter(|(_, joined)| !joined.is_over);
+        let joined = members.iter().filter(|(_, joined)| !joined.has_failed);
         joined.map(|(group, _)| *group).collect()
     }
 
@@ -199,7 +199,9 @@ impl Groups {
         group: GroupId,
         is_restore: bool,
     ) -> Result<(), OperationRefused> {
-        let (status, may_write) = self.standing(group).ok_or(OperationRefused::NotAMember)?;
+        let (status, may_write) = self
+            .status_and_access(group)
+            .ok_or(OperationRefused::NotAMember)?;
         if !may_write {
             return Err(OperationRefused::ReadOnly);
         }
@@ -260,7 +262,7 @@ impl Groups {
         group: GroupId,
         operation: Operation,
     ) -> Result<(), OperationRefused> {
-        let skips = self.begin(group, operation)?;
+        let skips = self.dispatch_operation(group, operation)?;
         if operation == Operation::Delete {
             // The members would ignore the deletion.
             let gate = self.keyring(group).and_then(|it| it.gate);
@@ -269,7 +271,9 @@ impl Groups {
             }
             // The operator picks an arbitrary node. If that node is only waiting for the group, it
             // must continue like the other waiting nodes.
-            let generation = self.standing(group).and_then(|(it, _)| it.generation);
+            let generation = self
+                .status_and_access(group)
+                .and_then(|(it, _)| it.generation);
             let after = generation.map_or(AfterDelete::KeepWaiting, |_| AfterDelete::Stop);
             let stored = self.0.creation.delete(group, after);
             let stored = self
@@ -291,7 +295,7 @@ impl Groups {
 
     /// Validates an operation and forwards it to the group. For a skip, returns the generation and
     /// the entry to persist.
-    fn begin(
+    fn dispatch_operation(
         &self,
         group: GroupId,
         operation: Operation,
@@ -304,7 +308,7 @@ impl Groups {
                 drop(members);
                 return self.create(group).map(|()| None);
             }
-            Operation::Delete if joined.is_over => return Err(OperationRefused::NotAMember),
+            Operation::Delete if joined.has_failed => return Err(OperationRefused::NotAMember),
             Operation::Delete => return Ok(None),
             // The operator observes the result in the group's status.
             Operation::TransferLeadership if status.is_leader() => {
@@ -312,7 +316,7 @@ impl Groups {
             }
             Operation::Remove(peer) if status.is_leader() => Event::Remove(peer),
             Operation::TransferLeadership | Operation::Remove(_) => {
-                return Err(OperationRefused::NotTheLeader);
+                return Err(OperationRefused::NotLeader);
             }
             Operation::Recover if status.quorum_lost.is_some() => Event::Recover,
             Operation::Recover => return Err(OperationRefused::HasQuorum),
@@ -335,8 +339,8 @@ impl Groups {
                 return skipped.ok_or(OperationRefused::NotPoisoned);
             }
         };
-        let told = joined.events.send(event);
-        told.map_err(|_| OperationRefused::NotAMember)?;
+        let sent = joined.events.send(event);
+        sent.map_err(|_| OperationRefused::NotAMember)?;
         Ok(None)
     }
 
@@ -348,7 +352,7 @@ impl Groups {
 
     /// Sends an event to a group's worker, and returns the group's name. Returns `None` if the node
     /// is not a member.
-    pub(super) fn tell_member(&self, group: GroupId, event: Event) -> Option<Arc<str>> {
+    pub(super) fn send_event(&self, group: GroupId, event: Event) -> Option<Arc<str>> {
         let members = self.members();
         let joined = members.get(&group)?;
         joined.events.send(event).ok()?;
@@ -357,15 +361,15 @@ impl Groups {
 
     /// Returns the node's status in a group and whether it may write, or `None` if it is not a
     /// member.
-    pub(super) fn standing(&self, group: GroupId) -> Option<(GroupStatus, bool)> {
+    pub(super) fn status_and_access(&self, group: GroupId) -> Option<(GroupStatus, bool)> {
         let members = self.members();
-        let joined = members.get(&group).filter(|joined| !joined.is_over)?;
+        let joined = members.get(&group).filter(|joined| !joined.has_failed)?;
         Some((joined.status.get(), joined.keyring.may_write()))
     }
 
     /// Returns the number of bond protocol violations by peers since the node started.
     pub(crate) fn violations(&self) -> u64 {
-        self.0.switchboard.stats().violations
+        self.0.multiplexer.stats().violations
     }
 
     pub(crate) fn tasks(&self) -> &Tasks {
@@ -402,9 +406,9 @@ impl Groups {
     }
 
     /// Registers a group. Returns `false` if the node has already joined it.
-    pub(super) fn enter(&self, group: GroupId, joined: Joined) -> bool {
+    pub(super) fn register(&self, group: GroupId, joined: JoinedGroup) -> bool {
         let mut members = self.members();
-        if members.get(&group).is_some_and(|joined| !joined.is_over) {
+        if members.get(&group).is_some_and(|joined| !joined.has_failed) {
             return false;
         }
         members.insert(group, joined);
@@ -413,7 +417,7 @@ impl Groups {
         true
     }
 
-    pub(super) fn exit(&self, group: GroupId) {
+    pub(super) fn unregister(&self, group: GroupId) {
         let mut members = self.members();
         let Some(joined) = members.get_mut(&group) else {
             return;
@@ -422,7 +426,7 @@ impl Groups {
             None | Some(Stopped::Left | Stopped::ShutDown | Stopped::Deleted) => {
                 members.remove(&group);
             }
-            Some(_) => joined.is_over = true,
+            Some(_) => joined.has_failed = true,
         }
     }
 
@@ -439,7 +443,7 @@ impl Groups {
             self.0
                 .tasks
                 .timeout(LEAVE_TIMEOUT, "leave messages", self.0.creation.shut_down());
-        futures_util::future::join(left, self.0.switchboard.close()).await;
+        futures_util::future::join(left, self.0.multiplexer.close()).await;
     }
 
     /// Releases the data directory. All tasks of the node must have ended.
@@ -448,11 +452,11 @@ impl Groups {
     }
 
     /// Reports for each group whether the catalog lists a member, whenever that changes.
-    async fn look_around(self) {
+    async fn watch_catalog(self) {
         let mut watch = self.0.discovery.catalog_watch();
-        let mut fellows = Selection::default();
+        let mut co_members = Selection::default();
         loop {
-            self.tell(&watch.current(), &mut fellows);
+            self.report_advertised(&watch.current(), &mut co_members);
             crate::select! {
                 // Fails only if the node shuts down.
                 changed = watch.changed() => if changed.is_err() { return },
@@ -461,9 +465,9 @@ impl Groups {
         }
     }
 
-    /// Reports the changes in `catalog`. `fellows` caches the peers that share a group with this
+    /// Reports the changes in `catalog`. `co_members` caches the peers that share a group with this
     /// node.
-    fn tell(&self, catalog: &Catalog, fellows: &mut Selection) {
+    fn report_advertised(&self, catalog: &Catalog, co_members: &mut Selection) {
         let mut members = self.members();
         // A newly joined group must learn of all existing members immediately, or it may be created
         // a second time.
@@ -471,16 +475,16 @@ impl Groups {
             .values()
             .any(|membership| membership.is_advertised.is_none())
         {
-            *fellows = Selection::default();
+            *co_members = Selection::default();
         }
-        fellows.update(catalog, |entry| {
+        co_members.update(catalog, |entry| {
             entry
                 .groups()
                 .keys()
                 .any(|group| members.contains_key(group))
         });
         // A peer in the catalog is in few groups, but this node may be in many.
-        let groups = fellows.peers().flat_map(PeerEntry::groups);
+        let groups = co_members.peers().flat_map(PeerEntry::groups);
         let advertised = groups.filter_map(|(group, info)| info.generation.map(|_| *group));
         let advertised: BTreeSet<GroupId> = advertised.collect();
         for (group, membership) in &mut *members {
@@ -493,7 +497,7 @@ impl Groups {
         }
     }
 
-    fn members(&self) -> MutexGuard<'_, BTreeMap<GroupId, Joined>> {
+    fn members(&self) -> MutexGuard<'_, BTreeMap<GroupId, JoinedGroup>> {
         self.0.members.lock().ignore_poison()
     }
 }

@@ -12,7 +12,7 @@ use crate::runtime::{Disk, Runtime};
 use crate::store::text_file;
 
 /// The scope of a skipped entry. Another generation has different entries at the same positions.
-type Of = (GroupId, Generation);
+type SkipScope = (GroupId, Generation);
 
 /// The name of the file. Each line contains a group, a generation and an entry.
 const NAME: &str = "skipped";
@@ -21,13 +21,13 @@ const NAME: &str = "skipped";
 pub(crate) struct SkippedEntries {
     runtime: Arc<dyn Runtime>,
     /// Locked while the file is written, which serializes concurrent updates.
-    kept: Mutex<Kept>,
+    state: Mutex<SkippedState>,
 }
 
-struct Kept {
+struct SkippedState {
     /// `None` if the node has no data directory or has released it.
     disk: Option<Arc<dyn Disk>>,
-    all: BTreeMap<Of, BTreeSet<Position>>,
+    all: BTreeMap<SkipScope, BTreeSet<Position>>,
 }
 
 impl SkippedEntries {
@@ -37,7 +37,7 @@ impl SkippedEntries {
             Some(disk) => text_file::read(&*runtime, disk.clone(), NAME).await,
             None => String::new(),
         };
-        let mut all: BTreeMap<Of, BTreeSet<Position>> = BTreeMap::new();
+        let mut all: BTreeMap<SkipScope, BTreeSet<Position>> = BTreeMap::new();
         for line in text.lines() {
             let parsed = || {
                 let mut words = line.split(' ');
@@ -52,14 +52,14 @@ impl SkippedEntries {
         }
         Self {
             runtime,
-            kept: Mutex::new(Kept { disk, all }),
+            state: Mutex::new(SkippedState { disk, all }),
         }
     }
 
     /// Returns the skipped entries of a generation.
     pub(super) async fn of(&self, group: GroupId, generation: Generation) -> BTreeSet<Position> {
-        let kept = self.kept.lock().await;
-        let found = kept.all.get(&(group, generation));
+        let state = self.state.lock().await;
+        let found = state.all.get(&(group, generation));
         found.cloned().unwrap_or_default()
     }
 
@@ -71,11 +71,11 @@ impl SkippedEntries {
         generation: Generation,
         entry: Position,
     ) -> bool {
-        let mut kept = self.kept.lock().await;
-        let Some(disk) = kept.disk.clone() else {
+        let mut state = self.state.lock().await;
+        let Some(disk) = state.disk.clone() else {
             return false;
         };
-        let mut changed = kept.all.clone();
+        let mut changed = state.all.clone();
         let of = (group, generation);
         changed.entry(of).or_default().insert(entry);
         let lines = changed.iter().flat_map(|((group, generation), entries)| {
@@ -85,18 +85,18 @@ impl SkippedEntries {
         let text = lines.collect();
         let is_written = text_file::write(&*self.runtime, disk, NAME, text).await;
         if is_written {
-            kept.all = changed;
+            state.all = changed;
         }
         is_written
     }
 
     /// Returns the data directory, unless the node has none or has released it.
     pub(super) async fn disk(&self) -> Option<Arc<dyn Disk>> {
-        self.kept.lock().await.disk.clone()
+        self.state.lock().await.disk.clone()
     }
 
     /// Releases the data directory.
     pub(super) async fn close(&self) {
-        self.kept.lock().await.disk = None;
+        self.state.lock().await.disk = None;
     }
 }

@@ -19,7 +19,7 @@ use super::{
     Stopped, Storage,
 };
 use crate::Network;
-use crate::network::alone::{Alone, poll};
+use crate::network::isolated_runtime::{IsolatedRuntime, poll};
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 
@@ -29,7 +29,7 @@ async fn join(network: &Network) -> Result<Group, JoinError> {
 
 #[test]
 fn pending_operations_complete_if_the_worker_is_dropped() {
-    let runtime = Arc::new(Alone::default());
+    let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
     let group = runtime.run(join(&network)).unwrap();
     runtime.run(group.when().online()).unwrap();
@@ -50,22 +50,22 @@ fn pending_operations_complete_if_the_worker_is_dropped() {
         error,
         CommandError::Stopped {
             command: (),
-            why: why.clone()
+            reason: why.clone()
         }
     );
-    let never_taken = |result: &Result<_, CommandError<()>>| {
+    let is_rejected = |result: &Result<_, CommandError<()>>| {
         let error = result.as_ref().err();
         error.is_some_and(CommandError::is_rejected)
     };
-    assert!(matches!(poll(many), Poll::Ready(results) if results.iter().all(never_taken)));
+    assert!(matches!(poll(many), Poll::Ready(results) if results.iter().all(is_rejected)));
     assert_eq!(
         poll(strong),
         Poll::Ready(Err(QueryError::Stopped(why.clone())))
     );
     assert!(poll(offline).is_ready());
     assert_eq!(group.status().stopped, Some(why.clone()));
-    let told = runtime.run(events.recv());
-    assert_eq!(told, Some(Ok(GroupEvent::Stopped(why))));
+    let event = runtime.run(events.recv());
+    assert_eq!(event, Some(Ok(GroupEvent::Stopped(why))));
     runtime.run(group.ended());
     let again = runtime.run(join(&network)).unwrap();
     runtime.run(again.when().online()).unwrap();
@@ -73,7 +73,7 @@ fn pending_operations_complete_if_the_worker_is_dropped() {
 
 #[test]
 fn a_join_waits_for_a_pending_leave() {
-    let runtime = Arc::new(Alone::default());
+    let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
     let group = runtime.run(join(&network)).unwrap();
     runtime.run(group.when().online()).unwrap();
@@ -89,7 +89,7 @@ fn a_join_waits_for_a_pending_leave() {
 struct Sum {
     value: u32,
     /// The last published value.
-    shown: Arc<AtomicU32>,
+    published: Arc<AtomicU32>,
 }
 
 impl StateMachine for Sum {
@@ -117,7 +117,7 @@ impl StateMachine for Sum {
         self.value = snapshot.0;
     }
     fn publish(&self, _version: Option<Version>) {
-        self.shown.store(self.value, Ordering::Relaxed);
+        self.published.store(self.value, Ordering::Relaxed);
     }
 }
 
@@ -146,7 +146,7 @@ impl StateMachine for Lengths {
 
 #[test]
 fn maximum_size_commands_that_fill_the_queue_wait_for_budget() {
-    let runtime = Arc::new(Alone::default());
+    let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
     let builder = network.groups().with_key(KEY).with_state_machine(Lengths);
     let group = runtime.run(builder.join()).unwrap();
@@ -170,8 +170,8 @@ async fn join_sum(network: &Network, config: Config) -> Result<Group<Sum>, JoinE
     builder.with_consensus_config(config).join().await
 }
 
-fn query_sees_all_before_it(config: Config) {
-    let runtime = Arc::new(Alone::default());
+fn query_sees_earlier_commands(config: Config) {
+    let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
     let group = runtime.run(join_sum(&network, config)).unwrap();
     assert_eq!(*runtime.run(group.execute(1)).unwrap(), 1);
@@ -188,12 +188,12 @@ fn query_sees_all_before_it(config: Config) {
 
 #[test]
 fn weak_query_sees_all_earlier_commands() {
-    query_sees_all_before_it(Config::default());
+    query_sees_earlier_commands(Config::default());
 }
 
 #[test]
 fn read_only_member_rejects_commands_and_waits_for_a_writer() {
-    let runtime = Arc::new(Alone::default());
+    let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
     let key = WriteKey::from_bytes([2; 32]);
     let builder = || network.groups().with_key(KEY);
@@ -229,8 +229,8 @@ fn read_only_member_rejects_commands_and_waits_for_a_writer() {
     let both = builder().with_write_key(key.clone());
     let both = both.with_write_verifier(other.verifier()).join();
     let mismatch = WriteKeyMismatch {
-        of_key: key.verifier(),
-        given: other.verifier(),
+        expected: key.verifier(),
+        actual: other.verifier(),
     };
     assert_eq!(
         runtime.run(both).unwrap_err(),
@@ -240,7 +240,7 @@ fn read_only_member_rejects_commands_and_waits_for_a_writer() {
 
 #[test]
 fn durable_group_resumes_when_its_only_voter_regains_the_write_key() {
-    let runtime = Arc::new(Alone::default());
+    let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
     let key = WriteKey::from_bytes([2; 32]);
     let builder = || {
@@ -273,8 +273,8 @@ fn durable_group_resumes_when_its_only_voter_regains_the_write_key() {
     assert_eq!(runtime.run(read(&group)), 6);
 }
 
-fn nothing_is_told_of_a_torn_state(config: Config) {
-    let runtime = Arc::new(Alone::default());
+fn torn_state_is_not_reported(config: Config) {
+    let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
     let group = runtime.run(join_sum(&network, config)).unwrap();
     runtime.run(group.when().online()).expect("still running");
@@ -282,39 +282,39 @@ fn nothing_is_told_of_a_torn_state(config: Config) {
     let error = runtime.run(group.execute(13)).unwrap_err();
     assert_eq!(error, CommandError::Unknown);
     let stopped = group.status().stopped.unwrap();
-    let Stopped::Poisoned { why, .. } = &stopped else {
+    let Stopped::Poisoned { reason: why, .. } = &stopped else {
         panic!("{stopped}")
     };
     assert_eq!(why, "unlucky");
-    let told = runtime.run(events.recv());
-    assert_eq!(told, Some(Ok(GroupEvent::Stopped(stopped))));
+    let event = runtime.run(events.recv());
+    assert_eq!(event, Some(Ok(GroupEvent::Stopped(stopped))));
 }
 
 #[test]
 fn results_of_a_panicked_state_machine_are_not_reported() {
-    nothing_is_told_of_a_torn_state(Config::default());
+    torn_state_is_not_reported(Config::default());
 }
 
 /// A waker that records the published sum whenever it is woken.
 #[derive(Default)]
-struct Witness {
-    shown: Arc<AtomicU32>,
+struct PublishObserver {
+    published: Arc<AtomicU32>,
     seen: Mutex<Vec<u32>>,
 }
 
-impl Wake for Witness {
+impl Wake for PublishObserver {
     fn wake(self: Arc<Self>) {
-        let shown = self.shown.load(Ordering::Relaxed);
-        self.seen.lock().unwrap().push(shown);
+        let published = self.published.load(Ordering::Relaxed);
+        self.seen.lock().unwrap().push(published);
     }
 }
 
-fn outcome_is_told_after_its_effect_is_shown(config: Config) {
-    let runtime = Arc::new(Alone::default());
+fn outcome_is_reported_after_publish(config: Config) {
+    let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
-    let witness = Arc::new(Witness::default());
+    let observer = Arc::new(PublishObserver::default());
     let sum = Sum {
-        shown: witness.shown.clone(),
+        published: observer.published.clone(),
         ..Sum::default()
     };
     let builder = network.groups().with_key(KEY).with_state_machine(sum);
@@ -322,11 +322,11 @@ fn outcome_is_told_after_its_effect_is_shown(config: Config) {
     let group = group.unwrap();
     runtime.run(group.when().online()).expect("still running");
     let mut executed = pin!(group.execute(5));
-    let waker = Waker::from(witness.clone());
+    let waker = Waker::from(observer.clone());
     let pending = executed.as_mut().poll(&mut Context::from_waker(&waker));
     assert!(pending.is_pending());
     let seen = || {
-        let seen = witness.seen.lock().unwrap();
+        let seen = observer.seen.lock().unwrap();
         seen.first().copied()
     };
     let first = runtime.run(poll_fn(|_| seen().map_or(Poll::Pending, Poll::Ready)));
@@ -339,11 +339,11 @@ fn outcome_is_told_after_its_effect_is_shown(config: Config) {
 
 #[test]
 fn state_is_published_before_the_result_is_delivered() {
-    outcome_is_told_after_its_effect_is_shown(Config::default());
+    outcome_is_reported_after_publish(Config::default());
 }
 
-fn generation_is_told_once_it_is_durable(config: Config) {
-    let runtime = Arc::new(Alone::default());
+fn generation_is_reported_once_durable(config: Config) {
+    let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
     let builder = network.groups().with_key(KEY);
     let builder = builder.with_storage(Storage::Durable);
@@ -362,11 +362,11 @@ fn generation_is_told_once_it_is_durable(config: Config) {
 
 #[test]
 fn new_generation_is_reported_only_once_it_is_durable() {
-    generation_is_told_once_it_is_durable(Config::default());
+    generation_is_reported_once_durable(Config::default());
 }
 
 fn last_durable_copy_cannot_leave(config: Config) {
-    let runtime = Arc::new(Alone::default());
+    let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
     let join = |config: Config| {
         let builder = network.groups().with_key(KEY);
@@ -391,16 +391,16 @@ fn leave_refuses_to_delete_the_last_durable_copy() {
     reason = "the signature must match the other functions in the table"
 )]
 fn restarted_member_is_online_with_all_that_was_acknowledged(config: Config) {
-    let runtime = Arc::new(Alone::default());
+    let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
     let config = config.with_snapshot_interval(4);
     let join = || {
         let sum = Sum::default();
-        let shown = sum.shown.clone();
+        let published = sum.published.clone();
         let builder = network.groups().with_key(KEY).with_state_machine(sum);
         let builder = builder.with_storage(Storage::Durable);
         let joined = builder.with_consensus_config(config.clone()).join();
-        (runtime.run(joined).unwrap(), shown)
+        (runtime.run(joined).unwrap(), published)
     };
     let (mut group, _) = join();
     // The number of entries above the snapshot differs between the rounds.
@@ -410,11 +410,11 @@ fn restarted_member_is_online_with_all_that_was_acknowledged(config: Config) {
         }
         drop(group);
         assert!(runtime.run_without("", pending::<()>()).is_none());
-        let shown;
-        (group, shown) = join();
+        let published;
+        (group, published) = join();
         runtime.run(group.when().online()).expect("still running");
         // A query would wait until the node has applied the remaining entries.
-        assert_eq!(shown.load(Ordering::Relaxed), acknowledged);
+        assert_eq!(published.load(Ordering::Relaxed), acknowledged);
     }
 }
 
@@ -427,16 +427,16 @@ fn restarted_member_applies_entries_after_its_snapshot_before_it_is_online() {
 #[test]
 fn deliberate_bugs_are_detected() {
     use smalti_base::{Mutant, assert_noticed};
-    let noticed_by: [(Mutant, fn(Config)); 6] = [
-        (Mutant::QueryWithinTurn, query_sees_all_before_it),
-        (Mutant::TornStateTold, nothing_is_told_of_a_torn_state),
+    let detected_by: [(Mutant, fn(Config)); 6] = [
+        (Mutant::QueryWithinTurn, query_sees_earlier_commands),
+        (Mutant::TornStateTold, torn_state_is_not_reported),
         (
             Mutant::OutcomeBeforeEffect,
-            outcome_is_told_after_its_effect_is_shown,
+            outcome_is_reported_after_publish,
         ),
         (
             Mutant::GenerationToldBeforeDurable,
-            generation_is_told_once_it_is_durable,
+            generation_is_reported_once_durable,
         ),
         (Mutant::LastCopyDeleted, last_durable_copy_cannot_leave),
         (
@@ -444,7 +444,7 @@ fn deliberate_bugs_are_detected() {
             restarted_member_is_online_with_all_that_was_acknowledged,
         ),
     ];
-    assert_noticed(&noticed_by, |mutant| {
+    assert_noticed(&detected_by, |mutant| {
         Config::default().with_mutant(Some(mutant))
     });
 }

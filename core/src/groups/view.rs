@@ -126,7 +126,7 @@ impl GroupStatus {
             awaits_vote: status.awaits_vote,
             generation_changes: self.generation_changes,
             release: status.release,
-            quorum_lost: (status.stalled)
+            quorum_lost: (status.quorum_loss)
                 .map(|stalled| stalled.missing.iter().map(|it| it.peer).collect()),
             conflict: status.conflict,
             may_stop: status.may_stop,
@@ -260,7 +260,7 @@ impl When {
         Edge::new(self.status.clone())
     }
 
-    fn condition(&self, kind: Kind) -> Condition {
+    fn condition(&self, kind: GroupPredicate) -> Condition {
         Condition {
             edge: self.status(),
             kind,
@@ -273,7 +273,7 @@ impl When {
         LeaderCondition {
             edge: self.status(),
             previous: None,
-            forgets: true,
+            resets_without_leader: true,
         }
     }
 
@@ -284,13 +284,13 @@ impl When {
         LeaderCondition {
             edge: self.status(),
             previous: self.status.get().leader,
-            forgets: false,
+            resets_without_leader: false,
         }
     }
 
     /// Waits until `peer` is the leader.
     pub fn leader_is(&self, peer: PeerId) -> Condition {
-        self.condition(Kind::LedBy(peer))
+        self.condition(GroupPredicate::LedBy(peer))
     }
 
     /// Waits until this node is the leader.
@@ -305,12 +305,12 @@ impl When {
     /// # Ok(()) }
     /// ```
     pub fn is_leader(&self) -> Condition {
-        self.condition(Kind::Leads)
+        self.condition(GroupPredicate::Leads)
     }
 
     /// Waits until another node is the leader.
     pub fn is_follower(&self) -> Condition {
-        self.condition(Kind::Follows)
+        self.condition(GroupPredicate::Follows)
     }
 
     /// Waits until this node is online, which means that it serves commands and queries.
@@ -330,7 +330,7 @@ impl When {
     /// # Ok(()) }
     /// ```
     pub fn online(&self) -> Condition {
-        self.condition(Kind::Online)
+        self.condition(GroupPredicate::Online)
     }
 
     /// Waits until this node is online. This is an alias of [`online`](Self::online).
@@ -364,8 +364,8 @@ impl When {
     /// ```
     pub fn safe_to_stop(&self) -> Condition {
         // Sending fails only if the group has stopped.
-        let _ = self.events.send(Event::AskToStop);
-        self.condition(Kind::SafeToStop)
+        let _ = self.events.send(Event::RequestStop);
+        self.condition(GroupPredicate::SafeToStop)
     }
 
     /// Waits until the group has lost its quorum.
@@ -373,7 +373,7 @@ impl When {
     /// [`GroupStatus::quorum_lost`] lists the unreachable peers. If they have failed permanently,
     /// use [`recover`](super::Group::recover).
     pub fn quorum_lost(&self) -> Condition {
-        self.condition(Kind::QuorumLost)
+        self.condition(GroupPredicate::QuorumLost)
     }
 
     /// Waits for the next generation change, which follows a recovery or a split brain.
@@ -381,7 +381,7 @@ impl When {
     /// [`take_generation_changes`](super::Group::take_generation_changes) returns the details.
     pub fn generation_changed(&self) -> Condition {
         let now = self.status.get().generation_changes;
-        self.condition(Kind::GenerationChanged(now))
+        self.condition(GroupPredicate::GenerationChanged(now))
     }
 
     /// Waits until this node has applied all entries up to `version`.
@@ -401,14 +401,14 @@ impl When {
     /// # Ok(()) }
     /// ```
     pub fn reaches(&self, version: impl Into<Version>) -> Condition {
-        self.condition(Kind::Reached(version.into()))
+        self.condition(GroupPredicate::Reached(version.into()))
     }
 
     /// Waits until this node has applied another committed entry. Use [`Committed::reaches`] to
     /// wait for a specific index.
     pub fn committed(&self) -> Committed {
         let next = self.status.get().applied.next();
-        Committed(self.condition(Kind::Applied(next)))
+        Committed(self.condition(GroupPredicate::Applied(next)))
     }
 }
 
@@ -419,9 +419,9 @@ impl fmt::Debug for When {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum GroupPredicate {
     LedBy(PeerId),
-    LedByAnotherThan(Option<PeerId>),
+    LeaderOtherThan(Option<PeerId>),
     Leads,
     Follows,
     Online,
@@ -433,11 +433,11 @@ enum Kind {
     GenerationChanged(u64),
 }
 
-impl Kind {
+impl GroupPredicate {
     fn is_met(self, status: &GroupStatus) -> bool {
         match self {
             Self::LedBy(peer) => status.leader == Some(peer),
-            Self::LedByAnotherThan(former) => status.leader.is_some() && status.leader != former,
+            Self::LeaderOtherThan(previous) => status.leader.is_some() && status.leader != previous,
             Self::Leads => status.is_leader(),
             Self::Follows => status.leader.is_some() && !status.is_leader(),
             Self::Online => status.is_online,
@@ -457,7 +457,7 @@ impl Kind {
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Condition {
     edge: Edge<GroupStatus>,
-    kind: Kind,
+    kind: GroupPredicate,
     negated: bool,
 }
 
@@ -498,7 +498,7 @@ pub struct LeaderCondition {
     /// The leader that does not meet the condition.
     previous: Option<PeerId>,
     /// Whether the same leader meets the condition again after a period without a leader.
-    forgets: bool,
+    resets_without_leader: bool,
 }
 
 impl LeaderCondition {
@@ -517,8 +517,8 @@ impl LeaderCondition {
         self.kind().is_met(&self.edge.get())
     }
 
-    fn kind(&self) -> Kind {
-        Kind::LedByAnotherThan(self.previous.filter(|_| !self.forgets))
+    fn kind(&self) -> GroupPredicate {
+        GroupPredicate::LeaderOtherThan(self.previous.filter(|_| !self.resets_without_leader))
     }
 }
 
@@ -526,8 +526,8 @@ impl Clone for LeaderCondition {
     fn clone(&self) -> Self {
         Self {
             edge: self.edge.clone(),
-            previous: self.previous.filter(|_| !self.forgets),
-            forgets: self.forgets,
+            previous: self.previous.filter(|_| !self.resets_without_leader),
+            resets_without_leader: self.resets_without_leader,
         }
     }
 }
@@ -538,7 +538,7 @@ impl Future for LeaderCondition {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let (status, stopped) = self.edge.watch(cx);
         let leader = status.leader.filter(|_| status.leader != self.previous);
-        if leader.is_some() || self.forgets {
+        if leader.is_some() || self.resets_without_leader {
             self.previous = status.leader;
         }
         outcome(leader, stopped)
@@ -555,7 +555,7 @@ impl Committed {
     /// Waits until all entries up to `index` are committed and applied on this node.
     pub fn reaches(self, index: impl Into<Index>) -> Condition {
         Condition {
-            kind: Kind::Applied(index.into()),
+            kind: GroupPredicate::Applied(index.into()),
             ..self.0
         }
     }
@@ -595,7 +595,7 @@ impl Bonds {
 
     /// Returns the peers with an established bond.
     pub fn bonded(&self) -> impl Iterator<Item = PeerId> + '_ {
-        let up = self.iter().filter(|bond| is_up(bond));
+        let up = self.iter().filter(|bond| is_established(bond));
         up.map(|bond| bond.peer)
     }
 
@@ -612,7 +612,7 @@ impl Bonds {
     }
 }
 
-const fn is_up(bond: &Bond) -> bool {
+const fn is_established(bond: &Bond) -> bool {
     matches!(bond.state, BondState::Bonded { .. })
 }
 

@@ -12,7 +12,7 @@ const WARNS_AFTER: Duration = Duration::from_secs(10);
 
 /// The reason for which a group waits, and what was logged about it.
 #[derive(Default)]
-pub(super) struct Wait {
+pub(super) struct WaitTracker {
     /// The reason that group creation has reported.
     pub(super) reported: Option<Waiting>,
     /// The last member that was found to have an incompatible option.
@@ -22,7 +22,7 @@ pub(super) struct Wait {
     logged: Option<(Waiting, bool)>,
 }
 
-impl Wait {
+impl WaitTracker {
     pub(super) const fn differs(&mut self, peer: PeerId, difference: Difference) {
         self.differing = Some((peer, difference));
     }

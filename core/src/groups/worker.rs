@@ -14,7 +14,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant, wire};
 use smalti_consensus as consensus;
 use smalti_consensus::creation::{GroupInput, GroupOutput};
-use smalti_consensus::group::{Former, GroupMachine};
+use smalti_consensus::group::{DepartedMember, GroupMachine};
 use smalti_consensus::{
     self, Claim, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Replaced,
     StateMachine as _, StorageError, Term, Version, Write, WriteId,
@@ -25,21 +25,21 @@ use tokio_util::sync::CancellationToken;
 pub(super) use self::backups::Backups;
 use super::announcement::Announcement;
 use super::backup::Backup;
-use super::calls::{Calls, Outcomes};
-use super::commands::Writer;
+use super::calls::{Outcomes, PendingCalls};
+use super::commands::CommandWriter;
 use super::creation::Creation;
-use super::erased::Erased;
+use super::erased::ErasedMachine;
 use super::error::{QueryError, Stopped};
 use super::event::GroupEvent;
 use super::generation_changes::{GenerationChange, GenerationChanges};
 use super::inbox::{Event, LeaveRequest, MessageBytes};
 use super::log::GroupLog;
+use super::multiplexer::{BondMultiplexer, Outgoing};
 use super::query::{Consistency, Query};
-use super::switchboard::{Outgoing, Switchboard};
 use super::transfers::Transfers;
 use super::view::GroupStatus;
-use super::waiting::Wait;
-use crate::meters::{GroupMeter, Leader};
+use super::waiting::WaitTracker;
+use crate::meters::{ElectionTimer, GroupMeter};
 use crate::observer::{self, Span};
 use crate::store::GroupStore;
 use crate::task::timer::Timer;
@@ -55,15 +55,15 @@ const EVENTS_PER_TURN_MAX: usize = 1_024;
 const ENCODE_BUFFER_LEN: usize = 64 << 10;
 
 /// The resources of a worker.
-pub(super) struct Parts {
+pub(super) struct GroupWorkerParts {
     pub(super) group: GroupId,
     pub(super) name: Arc<str>,
     pub(super) tasks: Tasks,
-    pub(super) machine: GroupMachine<Erased>,
-    pub(super) writer: Arc<Writer>,
+    pub(super) machine: GroupMachine<ErasedMachine>,
+    pub(super) writer: Arc<CommandWriter>,
     pub(super) events: mpsc::UnboundedReceiver<Event>,
     pub(super) queued: Arc<MessageBytes>,
-    pub(super) switchboard: Switchboard,
+    pub(super) multiplexer: BondMultiplexer,
     /// Authorizes the senders of messages, if the group requires tickets.
     pub(super) gate: Option<Gate>,
     pub(super) creation: Creation,
@@ -85,30 +85,30 @@ pub(super) struct Parts {
 }
 
 /// The cleanup work for a group that has ended on this node.
-pub(super) struct Ended {
+pub(super) struct WorkerExit {
     /// The store to delete, if the node has left permanently.
-    pub(super) to_forget: Option<GroupStore>,
+    pub(super) store_to_delete: Option<GroupStore>,
     /// The responder for the other members, if the node never returns as the same member. It must
     /// not be used until the store is deleted.
-    pub(super) former: Option<Former>,
+    pub(super) departed: Option<DepartedMember>,
 }
 
 /// The worker of one group.
-pub(super) struct Worker {
-    parts: Parts,
-    calls: Calls,
+pub(super) struct GroupWorker {
+    parts: GroupWorkerParts,
+    calls: PendingCalls,
     /// The pending strong reads, each with its start time.
     reads: BTreeMap<ReadId, (Instant, Query)>,
-    reads_asked: u64,
+    next_read_id: u64,
     /// The weak reads, which run at the end of the turn. During a turn, consensus may have switched
     /// to another generation while the state still belongs to the previous one.
     weak_reads: Vec<Query>,
     outgoing: Vec<Outgoing>,
     buffer: BytesMut,
     bonded: BTreeSet<PeerId>,
-    wait: Wait,
-    shown: GroupStatus,
-    leader: Leader,
+    wait: WaitTracker,
+    published: GroupStatus,
+    leader: ElectionTimer,
     log: GroupLog,
     transfers: Transfers,
     /// The last write that was submitted to the store.
@@ -128,19 +128,19 @@ pub(super) struct Worker {
     leadership: Span,
 }
 
-impl Worker {
-    pub(super) fn new(parts: Parts) -> Self {
+impl GroupWorker {
+    pub(super) fn new(parts: GroupWorkerParts) -> Self {
         Self {
-            calls: Calls::new(parts.command_timeout, parts.budget.clone()),
+            calls: PendingCalls::new(parts.command_timeout, parts.budget.clone()),
             reads: BTreeMap::new(),
-            reads_asked: 0,
+            next_read_id: 0,
             weak_reads: Vec::new(),
             outgoing: Vec::new(),
             buffer: BytesMut::new(),
             bonded: BTreeSet::new(),
-            wait: Wait::default(),
-            shown: GroupStatus::new(),
-            leader: Leader::default(),
+            wait: WaitTracker::default(),
+            published: GroupStatus::new(),
+            leader: ElectionTimer::default(),
             log: GroupLog::new(parts.name.clone(), parts.machine.status().preference),
             transfers: Transfers::default(),
             written: WriteId::default(),
@@ -156,7 +156,7 @@ impl Worker {
     }
 
     /// Runs the group until it ends on this node.
-    pub(super) async fn run(mut self) -> Ended {
+    pub(super) async fn run(mut self) -> WorkerExit {
         let mut batch = Vec::new();
         let mut timer = Timer::new(self.parts.tasks.runtime().clone());
         let mut closing = pin!(self.parts.closing.clone().cancelled_owned());
@@ -173,7 +173,7 @@ impl Worker {
                     is_closing = true;
                     self.shut_down();
                 },
-                _ = timer.until(deadline) => self.due(),
+                _ = timer.until(deadline) => self.handle_timeout(),
                 result = parts.backups.finished() => self.backed_up(result),
                 taken = parts.events.recv_many(&mut batch, EVENTS_PER_TURN_MAX) => {
                     // The senders of the handles and the bonds are dropped only after `closing` is
@@ -208,14 +208,14 @@ impl Worker {
         [machine, calls, waiting].into_iter().flatten().min()
     }
 
-    fn due(&mut self) {
+    fn handle_timeout(&mut self) {
         let now = self.now();
         self.parts.machine.handle_timeout(now);
-        for call in self.calls.due(now) {
-            self.parts.machine.handle(now, Input::GiveUp(call));
+        for call in self.calls.handle_timeout(now) {
+            self.parts.machine.handle(now, Input::Cancel(call));
             // The command may have been sent, so only the group can decide that it timed out.
             if mutant!(self.config(), TimedOutUndecided) {
-                self.calls.ended(call, Outcome::GivenUp);
+                self.calls.ended(call, Outcome::Cancelled);
             }
         }
     }
@@ -229,14 +229,14 @@ impl Worker {
                 may_write,
                 payload,
             } => {
-                self.parts.queued.taken(may_write, &payload);
+                self.parts.queued.release(may_write, &payload);
                 // A bond that has ended may have left messages in the queue.
                 if !self.bonded.contains(&peer) {
                     return;
                 }
                 match wire::decode::<Envelope>(&payload) {
                     Ok(envelope) => {
-                        let Parts { machine, gate, .. } = &mut self.parts;
+                        let GroupWorkerParts { machine, gate, .. } = &mut self.parts;
                         machine.handle_authorized(now, peer, envelope, |sender| {
                             gate.as_ref().is_none_or(|gate| gate.admits(sender))
                         });
@@ -251,7 +251,9 @@ impl Worker {
                             %error,
                             "failed to decode a message from a member"
                         );
-                        self.parts.switchboard.garbled(self.parts.group, peer);
+                        self.parts
+                            .multiplexer
+                            .report_malformed(self.parts.group, peer);
                         return;
                     }
                 }
@@ -285,8 +287,8 @@ impl Worker {
                 self.notice(GroupEvent::Unbonded(peer));
                 Input::Unbonded(peer)
             }
-            Event::Heard(peer, true) => Input::Heard(peer),
-            Event::Heard(peer, false) => Input::Silent(peer),
+            Event::Reachable(peer, true) => Input::Reachable(peer),
+            Event::Reachable(peer, false) => Input::Unreachable(peer),
             Event::Refused(peer, why) => {
                 self.notice(GroupEvent::Refused(peer, why));
                 return;
@@ -316,18 +318,18 @@ impl Worker {
             Event::Remove(peer) => Input::Remove(peer),
             Event::Recover => Input::Recover,
             Event::Resolve(keep) => Input::Resolve(keep),
-            Event::AskToStop => Input::AskToStop,
+            Event::RequestStop => Input::RequestStop,
             Event::Leave(request) => {
                 self.leavers.push(request);
                 Input::LeaveBy(now + self.parts.departure_window)
             }
         };
         match input {
-            Input::Bonded(peer) | Input::Heard(peer) => {
-                self.log.reachability(&self.shown, peer, true);
+            Input::Bonded(peer) | Input::Reachable(peer) => {
+                self.log.reachability(&self.published, peer, true);
             }
-            Input::Unbonded(peer) | Input::Silent(peer) => {
-                self.log.reachability(&self.shown, peer, false);
+            Input::Unbonded(peer) | Input::Unreachable(peer) => {
+                self.log.reachability(&self.published, peer, false);
             }
             _ => {}
         }
@@ -357,8 +359,8 @@ impl Worker {
             }
             Consistency::Weak => self.weak_reads.push(query),
             Consistency::Strong => {
-                let id = ReadId(self.reads_asked);
-                self.reads_asked += 1;
+                let id = ReadId(self.next_read_id);
+                self.next_read_id += 1;
                 self.reads.insert(id, (now, query));
                 self.parts.machine.handle(now, Input::Read(id));
             }
@@ -401,9 +403,9 @@ impl Worker {
 
     /// Executes the state machine's outputs, and publishes the status.
     fn end_turn(&mut self) {
-        self.carry_out_all();
+        self.drain_outputs();
         while self.validate_state() {
-            self.carry_out_all();
+            self.drain_outputs();
         }
         let state = self.parts.machine.state();
         state.publish(self.version());
@@ -426,7 +428,7 @@ impl Worker {
         }
         if !self.outgoing.is_empty() {
             self.parts
-                .switchboard
+                .multiplexer
                 .send(self.parts.group, &mut self.outgoing);
             self.outgoing.clear();
         }
@@ -434,35 +436,35 @@ impl Worker {
         let status = self.parts.machine.status();
         let is_forming = status.generation.is_none();
         let waiting = self.wait.update(now, &self.parts.name, is_forming);
-        let mut status = self.shown.updated(&status, waiting);
+        let mut status = self.published.updated(&status, waiting);
         if self.is_unvalidated {
             // Conditions on the applied index promise that reads see those entries.
-            let is_same = status.generation == self.shown.generation;
+            let is_same = status.generation == self.published.generation;
             status.applied = if is_same {
-                self.shown.applied
+                self.published.applied
             } else {
                 Index::ZERO
             };
         }
-        if status != self.shown {
+        if status != self.published {
             let (leader, meter) = (&mut self.leader, &self.parts.meter);
             leader.update(now, status.leader.is_some(), meter);
-            self.log.status(&self.shown, &status);
+            self.log.status(&self.published, &status);
             self.report_status(&status);
-            if status.quorum_lost != self.shown.quorum_lost {
+            if status.quorum_lost != self.published.quorum_lost {
                 // Contact the missing voters even if the catalog no longer lists them as members.
                 // They may have left permanently, which they can confirm.
-                let sought = self.parts.machine.status().sought.clone();
-                self.parts.switchboard.seek(self.parts.group, sought);
+                let targets = self.parts.machine.status().missing_peers.clone();
+                self.parts.multiplexer.seek(self.parts.group, targets);
             }
-            self.shown.clone_from(&status);
+            self.published.clone_from(&status);
             self.parts.status.set(status);
         }
         self.log.progress(now, &self.parts.machine.status());
         self.publish_events();
     }
 
-    fn carry_out_all(&mut self) {
+    fn drain_outputs(&mut self) {
         while let Some(output) = self.parts.machine.poll_output() {
             // Outputs derived from an inconsistent state must reach neither the disk nor another
             // member.
@@ -481,25 +483,25 @@ impl Worker {
             if !mutant!(self.config(), OutcomeBeforeEffect) {
                 state.publish(self.version());
             }
-            self.carry_out(output);
+            self.handle_output(output);
         }
     }
 
-    fn carry_out(&mut self, output: Output) {
+    fn handle_output(&mut self, output: Output) {
         match output {
             Output::Send(peer, envelope) => self.send(peer, &envelope),
             Output::Persist(id, write) => self.persist(id, write),
             Output::Backup(replaced) => self.back_up(*replaced),
             Output::Ended(call, outcome) => {
-                let outcome = self.as_told(outcome);
+                let outcome = self.reported_outcome(outcome);
                 if let Some((sent, count)) = self.calls.ended(call, outcome) {
                     let took = self.now().since(sent);
                     self.parts.meter.commands.record(took, count);
                 }
             }
             Output::ReadReady(id, version) => {
-                if let Some((asked, query)) = self.reads.remove(&id) {
-                    let took = self.now().since(asked);
+                if let Some((started, query)) = self.reads.remove(&id) {
+                    let took = self.now().since(started);
                     self.parts.meter.strong_reads.record(took, 1);
                     self.read(query, Some(version));
                 }
@@ -513,7 +515,7 @@ impl Worker {
             Output::Claim(claim) => self.claim(claim),
             Output::Event(event) => self.event(event),
             // Removing the bond also discards the peer's queued messages.
-            Output::Overstepped(peer) => {
+            Output::AccessViolation(peer) => {
                 if self.bonded.remove(&peer) {
                     warn_limited!(
                         self.parts.tasks,
@@ -521,7 +523,9 @@ impl Worker {
                         peer = %peer.short(),
                         "disconnected a read-only member that sent a writer's message"
                     );
-                    self.parts.switchboard.overstepped(self.parts.group, peer);
+                    self.parts
+                        .multiplexer
+                        .report_unauthorized(self.parts.group, peer);
                 }
             }
             Output::Stopped(reason) => {
@@ -570,7 +574,7 @@ impl Worker {
     }
 
     /// Returns the outcome to report to the caller, which only a mutant changes.
-    fn as_told(&self, outcome: Outcome) -> Outcome {
+    fn reported_outcome(&self, outcome: Outcome) -> Outcome {
         match outcome {
             // A caller may retry a rejected command, which could then be applied twice.
             Outcome::Unknown if mutant!(self.config(), UnknownRejected) => {
@@ -616,11 +620,11 @@ impl Worker {
     fn publish_events(&mut self) {
         self.transfers.reply();
         for event in std::mem::take(&mut self.events) {
-            self.tell(event);
+            self.publish_event(event);
         }
     }
 
-    fn tell(&mut self, event: GroupEvent) {
+    fn publish_event(&mut self, event: GroupEvent) {
         let change = match &event {
             GroupEvent::Discarded(discarded) => {
                 Some(GenerationChange::Discarded(discarded.clone()))
@@ -631,10 +635,10 @@ impl Worker {
             _ => None,
         };
         if let Some(change) = change {
-            let mut shown = self.shown.clone();
-            shown.generation_changes = self.parts.generation_changes.add(change);
-            self.shown.clone_from(&shown);
-            self.parts.status.set(shown);
+            let mut published = self.published.clone();
+            published.generation_changes = self.parts.generation_changes.add(change);
+            self.published.clone_from(&published);
+            self.parts.status.set(published);
         }
         self.notice(event);
     }
@@ -646,7 +650,7 @@ impl Worker {
 
     // ---- Shutdown ----
 
-    fn end(&mut self, why: Stopped) -> Ended {
+    fn end(&mut self, why: Stopped) -> WorkerExit {
         self.has_ended = true;
         // A node leaves its in-memory groups when it shuts down, but the cause is the shutdown.
         let is_volatile = self.config().storage == consensus::StorageClass::Volatile;
@@ -663,10 +667,12 @@ impl Worker {
             }
         }
         self.publish_events();
-        self.parts.switchboard.leave(self.parts.group);
+        self.parts.multiplexer.leave(self.parts.group);
         // Publish the status first, so that callers that are rejected from now on can read the
         // reason.
-        self.parts.status.set(self.shown.after_stop(why.clone()));
+        self.parts
+            .status
+            .set(self.published.after_stop(why.clone()));
         self.parts.status.end(why.clone());
         self.parts.budget.close();
         self.parts.events.close();
@@ -689,17 +695,17 @@ impl Worker {
             query(Err(QueryError::Stopped(why.clone())));
         }
         self.notice(GroupEvent::Stopped(why));
-        let is_gone = self.parts.machine.ends_permanently();
+        let is_permanent = self.parts.machine.ends_permanently();
         let must_delete = self.parts.machine.must_delete_store();
-        let former = || self.parts.machine.former(self.parts.after_leaving);
-        Ended {
-            former: is_gone.then(former).flatten(),
-            to_forget: self.parts.store.take().filter(|_| must_delete),
+        let departed = || self.parts.machine.departed_member(self.parts.after_leaving);
+        WorkerExit {
+            departed: is_permanent.then(departed).flatten(),
+            store_to_delete: self.parts.store.take().filter(|_| must_delete),
         }
     }
 }
 
-impl Drop for Worker {
+impl Drop for GroupWorker {
     /// Cleans up after a worker that ends early, because it panicked or because its task was
     /// cancelled during a shutdown whose departure took too long. Pending callers must not wait
     /// forever, and the other members must not consider the worker alive. The node may join the
@@ -718,9 +724,9 @@ impl Drop for Worker {
     }
 }
 
-/// Awaits `future` if `matters` is `true`, and otherwise never completes.
-async fn only_if(matters: bool, future: impl Future<Output = ()>) {
-    if matters {
+/// Awaits `future` if `is_enabled` is `true`, and otherwise never completes.
+async fn only_if(is_enabled: bool, future: impl Future<Output = ()>) {
+    if is_enabled {
         future.await;
     } else {
         std::future::pending::<()>().await;

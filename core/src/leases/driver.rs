@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 
 use smalti_base::sync::IgnorePoison;
 use smalti_collections::leases::{
-    ClaimId, Client, Event, LeaseOperation, Moment, Request, Settings, UpdateReply,
+    ClaimId, Client, Event, LeaseOperation, LeaseRequest, Moment, Settings, UpdateReply,
 };
-use smalti_collections::{AnyKey, AnyValue, Key, Operations, Unwritable, Value};
+use smalti_collections::{AnyKey, AnyValue, ElementEncodeError, Key, Operations, Value};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -48,55 +48,55 @@ impl LeaseTasks {
         &self,
         table: Writer<TypedLeases<K, V>>,
         settings: Settings,
-    ) -> Arc<Port> {
+    ) -> Arc<LeaseTaskHandle> {
         let runtime = self.tasks.runtime();
         let random = runtime.seed("lease sessions").as_chunks().0[0];
         let (inputs, queue) = mpsc::unbounded_channel();
-        let port = Port {
+        let task = LeaseTaskHandle {
             runtime: runtime.clone(),
             inputs,
             next_claim: AtomicU64::new(0),
             deadline: Arc::default(),
             _in_use: table.release_guard(),
         };
-        let driver = Driver {
+        let driver = LeaseDriver {
             tasks: self.tasks.clone(),
             table,
             client: Client::new(settings, u64::from_le_bytes(random)),
-            deadline: port.deadline.clone(),
+            deadline: task.deadline.clone(),
             requests: BTreeMap::new(),
             leases: BTreeMap::new(),
             error: stopped(Stopped::ShutDown),
         };
         self.tasks
             .spawn("leases", driver.run(queue, self.stopping.clone()));
-        Arc::new(port)
+        Arc::new(task)
     }
 }
 
 /// The state of a granted lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum LeaseState {
     Held,
     Lost,
     Released,
 }
 
-pub(super) struct Grant {
+pub(super) struct LeaseGrant {
     pub(super) token: u64,
-    pub(super) state: watch::Receiver<State>,
+    pub(super) state: watch::Receiver<LeaseState>,
 }
 
-type Reply = oneshot::Sender<Result<Option<Grant>, LeaseError>>;
+type AcquireReply = oneshot::Sender<Result<Option<LeaseGrant>, LeaseError>>;
 
 enum Input {
     /// A request with its encoded size.
-    Acquire(Request, usize, Reply),
+    Acquire(LeaseRequest, usize, AcquireReply),
     Release(ClaimId),
 }
 
 /// Connects the application's handles and leases to the task.
-pub(super) struct Port {
+pub(super) struct LeaseTaskHandle {
     runtime: Arc<dyn Runtime>,
     inputs: mpsc::UnboundedSender<Input>,
     next_claim: AtomicU64,
@@ -106,16 +106,16 @@ pub(super) struct Port {
     _in_use: DropGuard,
 }
 
-impl Port {
+impl LeaseTaskHandle {
     /// Requests a key, and withdraws the request if the future is dropped.
     pub(super) async fn acquire(
         self: &Arc<Self>,
         key: AnyKey,
         value: AnyValue,
         may_wait: bool,
-    ) -> Result<Option<(Grant, ClaimGuard)>, LeaseError> {
+    ) -> Result<Option<(LeaseGrant, ClaimGuard)>, LeaseError> {
         let id = self.next_claim.fetch_add(1, Ordering::Relaxed);
-        let request = Request {
+        let request = LeaseRequest {
             id,
             may_wait,
             key,
@@ -126,13 +126,15 @@ impl Port {
         encoded.push(&request);
         if let Some(error) = encoded.error() {
             return Err(LeaseError::Refused(match error {
-                Unwritable::Unencodable(error) => error.to_string(),
-                Unwritable::Unordered => "the key does not compare equal to itself".to_owned(),
+                ElementEncodeError::Unencodable(error) => error.to_string(),
+                ElementEncodeError::Unordered => {
+                    "the key does not compare equal to itself".to_owned()
+                }
             }));
         }
         let (reply, result) = oneshot::channel();
         let claim = ClaimGuard {
-            port: self.clone(),
+            task: self.clone(),
             id,
         };
         // If the task has ended, the reply sender is dropped.
@@ -146,20 +148,20 @@ impl Port {
 
 /// Releases a lease, or withdraws a request, when it is dropped.
 pub(super) struct ClaimGuard {
-    port: Arc<Port>,
+    task: Arc<LeaseTaskHandle>,
     id: ClaimId,
 }
 
 impl ClaimGuard {
     pub(super) fn is_session_valid(&self) -> bool {
-        let deadline = *self.port.deadline.lock().ignore_poison();
-        !now(&*self.port.runtime).has_reached(deadline)
+        let deadline = *self.task.deadline.lock().ignore_poison();
+        !now(&*self.task.runtime).has_reached(deadline)
     }
 }
 
 impl Drop for ClaimGuard {
     fn drop(&mut self) {
-        let _ = self.port.inputs.send(Input::Release(self.id));
+        let _ = self.task.inputs.send(Input::Release(self.id));
     }
 }
 
@@ -171,16 +173,19 @@ fn now(runtime: &dyn Runtime) -> Moment {
 }
 
 fn stopped(why: Stopped) -> LeaseError {
-    LeaseError::Command(Box::new(CommandError::Stopped { command: (), why }))
+    LeaseError::Command(Box::new(CommandError::Stopped {
+        command: (),
+        reason: why,
+    }))
 }
 
-struct Driver<K: Key, V: Value> {
+struct LeaseDriver<K: Key, V: Value> {
     tasks: Tasks,
     table: Writer<TypedLeases<K, V>>,
     client: Client,
     deadline: Arc<Mutex<Moment>>,
-    requests: BTreeMap<ClaimId, Reply>,
-    leases: BTreeMap<ClaimId, (watch::Sender<State>, u64, Span)>,
+    requests: BTreeMap<ClaimId, AcquireReply>,
+    leases: BTreeMap<ClaimId, (watch::Sender<LeaseState>, u64, Span)>,
     /// The error for requests that fail.
     error: LeaseError,
 }
@@ -193,7 +198,7 @@ async fn optional<F: Future>(future: Option<F>) -> F::Output {
     }
 }
 
-impl<K: Key, V: Value> Driver<K, V> {
+impl<K: Key, V: Value> LeaseDriver<K, V> {
     async fn run(
         mut self,
         mut inputs: mpsc::UnboundedReceiver<Input>,
@@ -310,23 +315,23 @@ impl<K: Key, V: Value> Driver<K, V> {
         while let Some(event) = self.client.poll_event() {
             match event {
                 Event::Granted(claim, token) => {
-                    let (sender, state) = watch::channel(State::Held);
+                    let (sender, state) = watch::channel(LeaseState::Held);
                     let span = Span::start(Activity::Lease(self.table.id()));
                     self.leases.insert(claim, (sender, token, span));
-                    replies.push((claim, Ok(Some(Grant { token, state }))));
+                    replies.push((claim, Ok(Some(LeaseGrant { token, state }))));
                 }
                 Event::Denied(claim) => replies.push((claim, Ok(None))),
                 Event::Failed(claim) => replies.push((claim, Err(self.error.clone()))),
                 Event::Released(claim) => {
                     if let Some((state, ..)) = self.leases.remove(&claim) {
-                        state.send_replace(State::Released);
+                        state.send_replace(LeaseState::Released);
                     }
                 }
                 Event::Lost(claim) => {
                     let Some((state, token, mut span)) = self.leases.remove(&claim) else {
                         continue;
                     };
-                    state.send_replace(State::Lost);
+                    state.send_replace(LeaseState::Lost);
                     if is_closing {
                         span.end(Outcome::Ok);
                     } else {
@@ -349,10 +354,10 @@ impl<K: Key, V: Value> Driver<K, V> {
 }
 
 /// Nothing renews the leases once the task has ended.
-impl<K: Key, V: Value> Drop for Driver<K, V> {
+impl<K: Key, V: Value> Drop for LeaseDriver<K, V> {
     fn drop(&mut self) {
         for (state, ..) in self.leases.values() {
-            state.send_replace(State::Lost);
+            state.send_replace(LeaseState::Lost);
         }
     }
 }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use smalti_base::id::StoreId;
 use smalti_base::time::Duration;
-use smalti_collections::contents::{Probe, beside};
+use smalti_collections::contents::{Probe, comparator};
 use smalti_collections::leases::Settings;
 use smalti_collections::{AnyKey, AnyValue, Key, Value};
 
-use super::driver::Port;
+use super::driver::LeaseTaskHandle;
 use super::lease::Lease;
 use crate::Network;
 use crate::collections::kinds::TypedLeases;
@@ -40,7 +40,7 @@ const TTL_MIN: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct Leases<K: Key, V: Value = ()> {
     table: Writer<TypedLeases<K, V>>,
-    port: Arc<Port>,
+    task: Arc<LeaseTaskHandle>,
 }
 
 /// The settings of one node for a set of leases.
@@ -192,8 +192,8 @@ impl<K: Key, V: Value> Leases<K, V> {
             ttl: config.time_to_live,
             min_token: config.min_token,
         };
-        let port = network.lease_tasks().start(table.clone(), settings);
-        Ok(Self { table, port })
+        let task = network.lease_tasks().start(table.clone(), settings);
+        Ok(Self { table, task })
     }
 
     /// Acquires `key`, and publishes `value` for as long as the lease is held.
@@ -252,7 +252,7 @@ impl<K: Key, V: Value> Leases<K, V> {
         may_wait: bool,
     ) -> Result<Option<Lease<K>>, LeaseError> {
         let granted = self
-            .port
+            .task
             .acquire(AnyKey::new(key.clone()), AnyValue::new(value), may_wait);
         Ok(granted
             .await?
@@ -278,7 +278,7 @@ impl<K: Key, V: Value> Leases<K, V> {
         K: Borrow<Q>,
     {
         let view = self.table.view();
-        let value = view.table().get(&Probe::new(&beside::<K, Q>(key)));
+        let value = view.table().get(&Probe::new(&comparator::<K, Q>(key)));
         value.map(|value| value.get::<V>().clone())
     }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::driver::{ClaimGuard, Grant, State};
+use super::driver::{ClaimGuard, LeaseGrant, LeaseState};
 use crate::watch;
 
 /// A key that this node holds. Dropping the lease releases the key in the background.
@@ -24,12 +24,12 @@ use crate::watch;
 pub struct Lease<K> {
     key: K,
     token: u64,
-    state: watch::Receiver<State>,
+    state: watch::Receiver<LeaseState>,
     claim: ClaimGuard,
 }
 
 impl<K> Lease<K> {
-    pub(super) fn new(key: K, Grant { token, state }: Grant, claim: ClaimGuard) -> Self {
+    pub(super) fn new(key: K, LeaseGrant { token, state }: LeaseGrant, claim: ClaimGuard) -> Self {
         Self {
             key,
             token,
@@ -77,7 +77,7 @@ impl<K> Lease<K> {
     /// ```
     #[must_use]
     pub fn is_held(&self) -> bool {
-        *self.state.borrow() == State::Held && self.claim.is_session_valid()
+        *self.state.borrow() == LeaseState::Held && self.claim.is_session_valid()
     }
 
     /// Waits until the lease is lost, because it was not renewed in time or the node shuts down.
@@ -101,7 +101,7 @@ impl<K> Lease<K> {
         let _ = self
             .state
             .clone()
-            .wait_for(|state| *state == State::Lost)
+            .wait_for(|state| *state == LeaseState::Lost)
             .await;
     }
 
@@ -128,7 +128,7 @@ impl<K> Lease<K> {
             claim, mut state, ..
         } = self;
         drop(claim);
-        let _ = state.wait_for(|state| *state != State::Held).await;
+        let _ = state.wait_for(|state| *state != LeaseState::Held).await;
         was_held
     }
 }

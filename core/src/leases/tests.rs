@@ -6,13 +6,13 @@ use smalti_base::id::StoreId;
 use smalti_base::time::Duration;
 
 use super::{LeaseConfig, Leases};
-use crate::network::alone::Alone;
+use crate::network::isolated_runtime::IsolatedRuntime;
 
 const TIME_TO_LIVE: Duration = Duration::from_secs(8);
 
 #[test]
 fn key_is_exclusive_until_released() {
-    let runtime = Arc::new(Alone::default());
+    let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
     let id = StoreId::from("locks");
     let config = LeaseConfig::default().with_time_to_live(TIME_TO_LIVE);

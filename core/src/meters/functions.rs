@@ -48,7 +48,7 @@ impl FunctionCounters {
         self.calls.record(duration, 1);
     }
 
-    pub(crate) fn refuse(&self) {
+    pub(crate) fn record_rejection(&self) {
         self.refused.fetch_add(1, Ordering::Relaxed);
     }
 }

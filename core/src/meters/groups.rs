@@ -14,7 +14,7 @@ pub(crate) struct GroupMeter {
 
 /// Measures the periods during which this node knows no leader of a group.
 #[derive(Debug, Default)]
-pub(crate) enum Leader {
+pub(crate) enum ElectionTimer {
     /// No leader has been known yet.
     #[default]
     Never,
@@ -23,7 +23,7 @@ pub(crate) enum Leader {
     Lost(Instant),
 }
 
-impl Leader {
+impl ElectionTimer {
     /// Records whether a leader is currently known.
     pub(crate) fn update(&mut self, now: Instant, is_known: bool, meter: &GroupMeter) {
         match (&self, is_known) {

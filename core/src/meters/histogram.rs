@@ -6,7 +6,7 @@ use smalti_base::time::Duration;
 
 /// The inclusive upper bounds of the buckets in microseconds. An additional bucket counts longer
 /// durations.
-const ENDS: [u64; 16] = [
+const UPPER_BOUNDS: [u64; 16] = [
     50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
     1_000_000, 2_500_000, 10_000_000,
 ];
@@ -14,7 +14,7 @@ const ENDS: [u64; 16] = [
 /// A histogram of durations. Recording requires two atomic additions, and no lock or allocation.
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
-    counts: [AtomicU64; ENDS.len() + 1],
+    counts: [AtomicU64; UPPER_BOUNDS.len() + 1],
     nanos: AtomicU64,
 }
 
@@ -38,15 +38,15 @@ pub(crate) struct Histogram {
 pub struct HistogramSnapshot {
     /// The sum of all recorded durations.
     pub sum: Duration,
-    counts: [u64; ENDS.len() + 1],
+    counts: [u64; UPPER_BOUNDS.len() + 1],
 }
 
 impl Histogram {
-    /// Records `times` observations of the duration `took`.
-    pub(crate) fn record(&self, took: Duration, times: u64) {
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        let bucket = ENDS.partition_point(|end| *end < micros);
-        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+    /// Records `times` observations of the duration `duration`.
+    pub(crate) fn record(&self, duration: Duration, times: u64) {
+        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        let bucket = UPPER_BOUNDS.partition_point(|end| *end < micros);
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         self.counts[bucket].fetch_add(times, Ordering::Relaxed);
         self.nanos
             .fetch_add(nanos.saturating_mul(times), Ordering::Relaxed);
@@ -72,7 +72,9 @@ impl HistogramSnapshot {
     ///
     /// The counts are not cumulative. The last bucket has no upper bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Option<Duration>, u64)> {
-        let ends = ENDS.iter().map(|end| Some(Duration::from_micros(*end)));
+        let ends = UPPER_BOUNDS
+            .iter()
+            .map(|end| Some(Duration::from_micros(*end)));
         ends.chain([None]).zip(self.counts)
     }
 }

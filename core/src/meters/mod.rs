@@ -8,7 +8,7 @@ mod table;
 
 pub(crate) use self::functions::{FunctionMeter, FunctionMeters};
 pub use self::functions::{FunctionMetrics, FunctionRole};
-pub(crate) use self::groups::{GroupMeter, Leader};
+pub(crate) use self::groups::{ElectionTimer, GroupMeter};
 pub(crate) use self::histogram::Histogram;
 pub use self::histogram::HistogramSnapshot;
 pub use self::streams::{Direction, Retained, StreamMetrics};

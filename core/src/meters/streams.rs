@@ -76,11 +76,11 @@ impl StreamCounters {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(crate) fn miss(&self, messages: u64) {
+    pub(crate) fn record_missed(&self, messages: u64) {
         self.missed.fetch_add(messages, Ordering::Relaxed);
     }
 
-    pub(crate) fn delayed(&self, delay: Duration, messages: u64) {
+    pub(crate) fn record_delay(&self, delay: Duration, messages: u64) {
         self.delays.record(delay, messages);
     }
 }

@@ -60,7 +60,7 @@ pub struct NetworkBuilder {
     operators: Option<BTreeSet<PeerId>>,
     uses_dht: bool,
     relay_mode: Option<RelayMode>,
-    relays: bool,
+    is_relay: bool,
     config: Box<Config>,
 }
 
@@ -91,7 +91,7 @@ impl NetworkBuilder {
             operators: None,
             uses_dht: false,
             relay_mode: None,
-            relays: false,
+            is_relay: false,
             config: Box::default(),
         }
     }
@@ -338,7 +338,7 @@ impl NetworkBuilder {
     /// # Ok::<(), std::net::AddrParseError>(())
     /// ```
     pub const fn with_relaying(mut self) -> Self {
-        self.relays = true;
+        self.is_relay = true;
         self
     }
 
@@ -463,7 +463,7 @@ impl NetworkBuilder {
             .await
         {
             Ok((address, serving)) => {
-                network.metrics().are_served_at(address);
+                network.metrics().set_served_at(address);
                 network.tasks().spawn("serve metrics", serving);
                 Ok(network)
             }

@@ -14,7 +14,7 @@ use super::builder::NetworkBuilder;
 use crate::admin::inspection;
 use crate::admin::inspection::Inspection;
 use crate::admin::metrics::Metrics;
-use crate::admin::operations::{Client, OperationError, VerifiedMember};
+use crate::admin::operations::{AdminClient, OperationError, VerifiedMember};
 use crate::admin::reads::JsonReader;
 use crate::connections::{Connections, LinkError, PeerPath};
 use crate::discovery::Discovery;
@@ -51,10 +51,10 @@ use crate::watch;
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct Network(Arc<Handle>);
+pub struct Network(Arc<NetworkInner>);
 
 /// The state that all clones of a [`Network`] share. Dropping it starts the shutdown.
-struct Handle {
+struct NetworkInner {
     network: NetworkId,
     local: Local,
     discovery: Discovery,
@@ -69,7 +69,7 @@ struct Handle {
     departed: watch::Receiver<bool>,
 }
 
-impl Drop for Handle {
+impl Drop for NetworkInner {
     fn drop(&mut self) {
         self.depart.cancel();
     }
@@ -129,7 +129,7 @@ pub enum Error {
 }
 
 /// The components of a running node.
-pub(crate) struct Parts {
+pub(crate) struct NetworkParts {
     pub(crate) network: NetworkId,
     pub(crate) name: Option<Arc<str>>,
     pub(crate) secret_key: SecretKey,
@@ -189,7 +189,7 @@ impl Network {
     }
 
     /// Creates the handle of a running node, and spawns the task that shuts the node down.
-    pub(crate) fn assemble(parts: Parts) -> Self {
+    pub(crate) fn assemble(parts: NetworkParts) -> Self {
         let depart = CancellationToken::new();
         let (departed_sender, departed) = watch::channel(false);
         let local = Local {
@@ -223,18 +223,18 @@ impl Network {
             known_peers: parts.known_peers,
             departure_window: parts.departure_window,
         };
-        let asked = depart.clone();
+        let requested = depart.clone();
         // The supervisor is not one of the node's tasks, because it cancels them and waits for
         // them.
         parts.tasks.runtime().spawn(
             "network",
             Box::pin(async move {
-                asked.cancelled().await;
+                requested.cancelled().await;
                 supervisor.shut_down().await;
                 departed_sender.send_replace(true);
             }),
         );
-        Self(Arc::new(Handle {
+        Self(Arc::new(NetworkInner {
             network: parts.network,
             local,
             discovery: parts.discovery,
@@ -351,7 +351,7 @@ impl Network {
     /// # Ok(()) }
     /// ```
     pub async fn inspect(&self, peer: PeerId) -> Result<Inspection, LinkError> {
-        inspection::ask(&self.0.connections, peer).await
+        inspection::inspect(&self.0.connections, peer).await
     }
 
     /// Returns whether the connection to `peer` is direct or relayed, or `None` if there is
@@ -503,8 +503,8 @@ impl Network {
         JsonReader::open(connections, groups, peer, collection.into(), watch).await
     }
 
-    fn admin_client(&self, peer: PeerId, credentials: GroupCredentials) -> Client<'_> {
-        Client::new(&self.0.connections, &self.0.groups, peer, credentials)
+    fn admin_client(&self, peer: PeerId, credentials: GroupCredentials) -> AdminClient<'_> {
+        AdminClient::new(&self.0.connections, &self.0.groups, peer, credentials)
     }
 
     /// Returns the number of protocol violations by peers since the node started. Each violation

@@ -32,12 +32,12 @@
 //! - A node shuts down gracefully when [`Network::shutdown`] is called or the last handle is
 //!   dropped.
 
-#[cfg(test)]
-pub(crate) mod alone;
 mod backend;
 mod builder;
 mod config;
 mod handle;
+#[cfg(test)]
+pub(crate) mod isolated_runtime;
 mod name;
 
 pub use smalti_base::wire::{Alpn, CloseCode, FrameError, HelloError, Side, VersionRange};

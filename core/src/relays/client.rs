@@ -9,20 +9,20 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
-use smalti_discovery::paths::{Reachable, RelayedPath, is_made_up};
+use smalti_discovery::paths::{Reachability, RelayedPath, is_synthetic};
 use smalti_discovery::relays::{Input, LinkId, Output, RELAYS_MAX, RelaySelection};
 use smalti_discovery::{Catalog, LocalChange, Selection};
 use tokio::sync::mpsc;
 
-use super::{Message, RelayMode, Relaying, Told};
-use crate::connections::{Connections, Detour};
+use super::{PathParameters, RelayMessage, RelayMode, RelayProtocol};
+use crate::connections::{Connections, RelayRequest};
 use crate::discovery::Discovery;
 use crate::runtime::Endpoint;
 use crate::task::Tasks;
-use crate::task::driver::{Host, drive};
+use crate::task::driver::{MachineHost, drive};
 
 /// The timeout of a request to a relay.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The capacity of the worker's event queue. Senders wait while it is full.
 const EVENTS_MAX: usize = 16;
@@ -45,7 +45,7 @@ enum Event {
 }
 
 /// Carries out the outputs of [`RelaySelection`].
-struct Worker {
+struct RelayWorker {
     client: Relays,
     /// The peers that are relays and that the [`RelayMode`] allows.
     candidates: Selection,
@@ -53,7 +53,7 @@ struct Worker {
     events: mpsc::Sender<Event>,
 }
 
-impl Host for Worker {
+impl MachineHost for RelayWorker {
     type Machine = RelaySelection;
     type Event = Event;
 
@@ -61,7 +61,7 @@ impl Host for Worker {
         Some(match event {
             Event::Catalog(catalog) => {
                 self.candidates.update(&catalog, |entry| {
-                    Reachable::of(entry).relays && self.client.mode.allows(entry.id())
+                    Reachability::of(entry).is_relay && self.client.mode.allows(entry.id())
                 });
                 let relays = self.candidates.peers().map(|entry| *entry.id());
                 Input::CatalogChanged {
@@ -84,7 +84,7 @@ impl Host for Worker {
                 let (client, events) = (self.client.clone(), self.events.clone());
                 let tasks = client.tasks.child();
                 tasks.spawn("stay within reach", async move {
-                    client.stay(link, relay, &events).await;
+                    client.register(link, relay, &events).await;
                     // Sending fails only if the node is shutting down.
                     let _ = events.send(Event::Link(Input::Lost(link))).await;
                 });
@@ -96,10 +96,10 @@ impl Host for Worker {
                 }
             }
             Output::Announce(announcement) => {
-                self.client.say(&Reachable {
-                    relays: false,
-                    through: announcement.relays,
-                    seen: announcement.public_address,
+                self.client.announce(&Reachability {
+                    is_relay: false,
+                    via_relays: announcement.relays,
+                    public_address: announcement.public_address,
                 });
             }
         }
@@ -129,8 +129,12 @@ impl Relays {
     }
 
     /// Serves the requests of dials that need a relayed path.
-    pub(crate) async fn serve_requests(self, mut detours: mpsc::UnboundedReceiver<Detour>) {
-        while let Some(Detour { peer, answer }) = detours.recv().await {
+    pub(crate) async fn serve_requests(self, mut requests: mpsc::UnboundedReceiver<RelayRequest>) {
+        while let Some(RelayRequest {
+            peer,
+            reply: answer,
+        }) = requests.recv().await
+        {
             let relays = self.clone();
             self.tasks.spawn("find a relay", async move {
                 // The receiver is dropped if the direct dial has succeeded in the meantime.
@@ -143,11 +147,11 @@ impl Relays {
     /// itself only announces that.
     pub(crate) async fn run(self) {
         if self.relays {
-            let reachable = Reachable {
-                relays: true,
-                ..Reachable::default()
+            let reachable = Reachability {
+                is_relay: true,
+                ..Reachability::default()
             };
-            return self.say(&reachable);
+            return self.announce(&reachable);
         }
         let (events, queue) = mpsc::channel(EVENTS_MAX);
         let (mut catalog, sender) = (self.discovery.catalog_watch(), events.clone());
@@ -162,7 +166,7 @@ impl Relays {
         let rng = ChaCha8Rng::from_seed(self.tasks.runtime().seed("relay selection"));
         let machine = RelaySelection::new(self.discovery.local_id(), rng);
         let tasks = self.tasks.clone();
-        let worker = Worker {
+        let worker = RelayWorker {
             client: self,
             candidates: Selection::default(),
             links: BTreeMap::new(),
@@ -171,46 +175,52 @@ impl Relays {
         drive(&tasks, machine, worker, queue).await;
     }
 
-    fn say(&self, said: &Reachable) {
-        let change = LocalChange::SetExtension(Reachable::EXTENSION, said.to_bytes());
+    fn announce(&self, reachability: &Reachability) {
+        let change = LocalChange::SetExtension(Reachability::EXTENSION, reachability.to_bytes());
         if let Err(error) = self.discovery.change(change) {
             tracing::debug!(%error, "failed to announce relays");
         }
     }
 
     /// Registers this node with `relay`, and handles the relay's messages until the link ends.
-    async fn stay(&self, id: LinkId, relay: PeerId, events: &mpsc::Sender<Event>) {
-        let Ok(mut link) = self.connections.open::<Relaying>(relay).await else {
+    async fn register(&self, id: LinkId, relay: PeerId, events: &mpsc::Sender<Event>) {
+        let Ok(mut link) = self.connections.open::<RelayProtocol>(relay).await else {
             return;
         };
-        let address = link.lease().connection().remote_address();
-        if link.send(&Message::Stay).await.is_err() {
+        let address = link.guard().connection().remote_address();
+        if link.send(&RelayMessage::Register).await.is_err() {
             return;
         }
         while let Ok(Some(message)) = link.recv().await {
             match message {
-                Message::Way(peer, told) => drop(self.open(address, peer, &told)),
-                Message::Seen(address) => {
+                RelayMessage::Path(peer, parameters) => drop(self.open(address, peer, &parameters)),
+                RelayMessage::ObservedAddress(address) => {
                     let observed = Input::Observed { link: id, address };
                     // Sending fails only if the node is shutting down.
                     let _ = events.send(Event::Link(observed)).await;
                 }
-                Message::Stay | Message::Reach(_) | Message::NoWay(_) => {}
+                RelayMessage::Register | RelayMessage::RequestPath(_) | RelayMessage::NoPath(_) => {
+                }
             }
         }
     }
 
     /// Opens a relayed path to `peer`, and returns its synthetic address.
-    fn open(&self, relay: SocketAddr, peer: PeerId, told: &Told) -> Option<SocketAddr> {
-        let ways = self.endpoint.relay_paths()?;
+    fn open(
+        &self,
+        relay: SocketAddr,
+        peer: PeerId,
+        parameters: &PathParameters,
+    ) -> Option<SocketAddr> {
+        let paths = self.endpoint.relay_paths()?;
         let mut candidates = self.connections.addresses().addresses(peer);
-        candidates.insert(0, told.seen);
-        candidates.retain(|address| !is_made_up(address));
-        let address = ways.open(RelayedPath {
+        candidates.insert(0, parameters.observed);
+        candidates.retain(|address| !is_synthetic(address));
+        let address = paths.open(RelayedPath {
             relay,
-            to_peer: told.to_peer,
-            from_peer: told.from_peer,
-            secret: told.secret,
+            to_peer: parameters.to_peer,
+            from_peer: parameters.from_peer,
+            secret: parameters.secret,
             candidates,
         });
         tracing::debug!(peer = %peer.short(), %relay, %address, "relayed path opened");
@@ -221,27 +231,29 @@ impl Relays {
     /// relay provides a path.
     async fn find(&self, peer: PeerId) -> Option<SocketAddr> {
         let catalog = self.discovery.catalog();
-        let through = Reachable::of(catalog.get(&peer)?).through;
+        let through = Reachability::of(catalog.get(&peer)?).via_relays;
         for relay in through.into_iter().take(RELAYS_MAX) {
             if !self.mode.allows(&relay) || relay == self.discovery.local_id() {
                 continue;
             }
-            let asked = self
-                .tasks
-                .timeout(ANSWERS_WITHIN, "relay", self.ask(relay, peer));
-            if let Some(Some(address)) = asked.await {
+            let response =
+                self.tasks
+                    .timeout(REQUEST_TIMEOUT, "relay", self.request_path(relay, peer));
+            if let Some(Some(address)) = response.await {
                 return Some(address);
             }
         }
         None
     }
 
-    async fn ask(&self, relay: PeerId, peer: PeerId) -> Option<SocketAddr> {
-        let mut link = self.connections.open::<Relaying>(relay).await.ok()?;
-        let address = link.lease().connection().remote_address();
-        link.send(&Message::Reach(peer)).await.ok()?;
+    async fn request_path(&self, relay: PeerId, peer: PeerId) -> Option<SocketAddr> {
+        let mut link = self.connections.open::<RelayProtocol>(relay).await.ok()?;
+        let address = link.guard().connection().remote_address();
+        link.send(&RelayMessage::RequestPath(peer)).await.ok()?;
         match link.recv().await {
-            Ok(Some(Message::Way(to, told))) if to == peer => self.open(address, peer, &told),
+            Ok(Some(RelayMessage::Path(to, parameters))) if to == peer => {
+                self.open(address, peer, &parameters)
+            }
             _ => None,
         }
     }

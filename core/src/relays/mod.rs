@@ -25,45 +25,45 @@ use tokio::sync::mpsc;
 
 use self::client::Relays;
 use crate::connections::link::{Access, Protocol};
-use crate::connections::{Connections, Detour, Listener};
+use crate::connections::{Connections, Listener, RelayRequest};
 use crate::discovery::Discovery;
 use crate::runtime::Endpoint;
 use crate::task::Tasks;
 
 /// The protocol between relays and their clients.
-pub(crate) struct Relaying;
+pub(crate) struct RelayProtocol;
 
-impl Protocol for Relaying {
+impl Protocol for RelayProtocol {
     const ALPN: Alpn = RELAY_ALPN;
     const ACCESS: Access = Access::Network;
     const MESSAGE_LEN_MAX: usize = 1 << 10;
-    type Message = Message;
+    type Message = RelayMessage;
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Message {
+pub(crate) enum RelayMessage {
     /// Registers the client, which is reachable through the relay while the link is open.
-    Stay,
+    Register,
     /// Requests a path to this peer.
-    Reach(PeerId),
+    RequestPath(PeerId),
     /// Provides the path between the client and this peer. The relay sends it to both ends.
-    Way(PeerId, Box<Told>),
+    Path(PeerId, Box<PathParameters>),
     /// Reports that the peer is not registered with the relay, or that the relay has too many
     /// paths.
-    NoWay(PeerId),
+    NoPath(PeerId),
     /// Reports the client's address as the relay observes it, on registration and after each
     /// change.
-    Seen(SocketAddr),
+    ObservedAddress(SocketAddr),
 }
 
 /// The parameters of a path for one of its ends.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Told {
+pub(crate) struct PathParameters {
     to_peer: Route,
     from_peer: Route,
     secret: [u8; 32],
     /// The peer's address as the relay observes it.
-    seen: SocketAddr,
+    observed: SocketAddr,
 }
 
 /// The relays that a node may use. See
@@ -98,8 +98,8 @@ pub(crate) fn start(
     discovery: &Discovery,
     endpoint: &Arc<dyn Endpoint>,
     mode: RelayMode,
-    listener: Option<Listener<Relaying>>,
-    unreachable: mpsc::UnboundedReceiver<Detour>,
+    listener: Option<Listener<RelayProtocol>>,
+    requests: mpsc::UnboundedReceiver<RelayRequest>,
 ) {
     let relays = Relays::new(
         tasks.clone(),
@@ -108,7 +108,7 @@ pub(crate) fn start(
         endpoint.clone(),
         (mode, listener.is_some()),
     );
-    tasks.spawn("find relays", relays.clone().serve_requests(unreachable));
+    tasks.spawn("find relays", relays.clone().serve_requests(requests));
     if endpoint.relay_paths().is_some() {
         tasks.spawn("relays", relays.run());
     }

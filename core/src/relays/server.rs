@@ -11,10 +11,10 @@ use rand_chacha::ChaCha20Rng;
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
-use smalti_discovery::paths::{Route, is_made_up};
+use smalti_discovery::paths::{Route, is_synthetic};
 use tokio::sync::mpsc;
 
-use super::{Message, Relaying, Told};
+use super::{PathParameters, RelayMessage, RelayProtocol};
 use crate::connections::link::Link;
 use crate::connections::{Listener, Permit};
 use crate::runtime::{Connection, Endpoint};
@@ -29,55 +29,67 @@ const QUEUE_LEN: usize = 16;
 
 /// The interval at which a client's address is checked for changes. A relayed connection closes
 /// after 10 s without traffic, so forwarding must resume before then.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The mask of the 56 bits of a route.
 const ROUTE_MASK: Route = (1 << 56) - 1;
 
-struct Server {
+struct RelayServer {
     tasks: Tasks,
     endpoint: Arc<dyn Endpoint>,
-    clients: Mutex<BTreeMap<PeerId, Client>>,
+    clients: Mutex<BTreeMap<PeerId, RelayedNode>>,
     /// The number of links so far.
     links: AtomicU64,
     rng: Mutex<ChaCha20Rng>,
 }
 
 /// A client that is registered with this relay.
-struct Client {
+struct RelayedNode {
     link: u64,
     /// The client's connection, which provides its current address.
     connection: Arc<dyn Connection>,
-    queue: mpsc::Sender<Message>,
+    queue: mpsc::Sender<RelayMessage>,
 }
 
 /// Serves relay clients until the node shuts down.
-pub(crate) async fn serve(tasks: Tasks, endpoint: Arc<dyn Endpoint>, listener: Listener<Relaying>) {
+pub(crate) async fn serve(
+    tasks: Tasks,
+    endpoint: Arc<dyn Endpoint>,
+    listener: Listener<RelayProtocol>,
+) {
     let seed = tasks.runtime().seed("relay");
-    let server = Arc::new(Server {
+    let server = Arc::new(RelayServer {
         tasks: tasks.clone(),
         endpoint,
         clients: Mutex::default(),
         links: AtomicU64::new(0),
         rng: Mutex::new(ChaCha20Rng::from_seed(seed)),
     });
-    let attend = |link, request, permit| server.attend(link, request, permit);
-    listener.serve(tasks, "relay for a node", attend).await;
+    let handle_link = |link, request, permit| server.handle_link(link, request, permit);
+    listener.serve(tasks, "relay for a node", handle_link).await;
 }
 
-impl Server {
-    async fn attend(self: Arc<Self>, link: Link<Relaying>, request: Message, permit: Permit) {
+impl RelayServer {
+    async fn handle_link(
+        self: Arc<Self>,
+        link: Link<RelayProtocol>,
+        request: RelayMessage,
+        permit: Permit,
+    ) {
         let _reservation = permit.without_deadline();
         let number = self.links.fetch_add(1, Ordering::Relaxed);
         let mut first = Some(request);
         let client = link.peer();
-        let connection = link.lease().connection().clone();
+        let connection = link.guard().connection().clone();
         let (queue, mut queued) = mpsc::channel(QUEUE_LEN);
         let (mut sender, mut receiver) = link.split();
         let runtime = self.tasks.runtime().clone();
-        let mut seen = connection.remote_address();
+        let mut observed = connection.remote_address();
         loop {
-            let look = runtime.sleep_until(runtime.now() + LOOK_EVERY, "is a node still there");
+            let check = runtime.sleep_until(
+                runtime.now() + ADDRESS_CHECK_INTERVAL,
+                "is a node still there",
+            );
             let next = async {
                 match first.take() {
                     Some(request) => Ok(Some(request)),
@@ -86,34 +98,34 @@ impl Server {
             };
             crate::select! {
                 message = next => match message {
-                    Ok(Some(Message::Stay)) => {
-                        let added = Client {
+                    Ok(Some(RelayMessage::Register)) => {
+                        let added = RelayedNode {
                             link: number,
                             connection: connection.clone(),
                             queue: queue.clone(),
                         };
-                        if !self.add(client, added) || sender.send(&Message::Seen(seen)).await.is_err() {
+                        if !self.add(client, added) || sender.send(&RelayMessage::ObservedAddress(observed)).await.is_err() {
                             break;
                         }
                     }
-                    Ok(Some(Message::Reach(peer))) => {
+                    Ok(Some(RelayMessage::RequestPath(peer))) => {
                         let answer = self.connect((client, connection.remote_address()), peer);
-                        let answer = answer.unwrap_or(Message::NoWay(peer));
+                        let answer = answer.unwrap_or(RelayMessage::NoPath(peer));
                         if sender.send(&answer).await.is_err() {
                             break;
                         }
                     }
-                    Ok(Some(Message::Way(..) | Message::NoWay(_) | Message::Seen(_))) => {}
+                    Ok(Some(RelayMessage::Path(..) | RelayMessage::NoPath(_) | RelayMessage::ObservedAddress(_))) => {}
                     Ok(None) | Err(_) => break,
                 },
-                () = look => {
-                    let now_at = connection.remote_address();
-                    if now_at != seen {
-                        if let Some(ways) = self.endpoint.relay_paths() {
-                            ways.moved(seen, now_at);
+                () = check => {
+                    let current = connection.remote_address();
+                    if current != observed {
+                        if let Some(paths) = self.endpoint.relay_paths() {
+                            paths.moved(observed, current);
                         }
-                        seen = now_at;
-                        if sender.send(&Message::Seen(seen)).await.is_err() {
+                        observed = current;
+                        if sender.send(&RelayMessage::ObservedAddress(observed)).await.is_err() {
                             break;
                         }
                     }
@@ -134,60 +146,64 @@ impl Server {
     }
 
     /// Registers a client, and returns whether it was accepted.
-    fn add(&self, peer: PeerId, client: Client) -> bool {
+    fn add(&self, peer: PeerId, client: RelayedNode) -> bool {
         let mut clients = self.clients();
         // A client that is itself connected through a relay has a synthetic address, which other
         // nodes cannot use.
-        let is_straight = !is_made_up(&client.connection.remote_address());
+        let is_direct = !is_synthetic(&client.connection.remote_address());
         let has_room = clients.len() < CLIENTS_MAX || clients.contains_key(&peer);
-        if is_straight && has_room {
+        if is_direct && has_room {
             clients.insert(peer, client);
         }
-        is_straight && has_room
+        is_direct && has_room
     }
 
     /// Creates a path between the requester and `peer`, and notifies `peer`. Returns the response
     /// for the requester.
-    fn connect(&self, (asker, seen): (PeerId, SocketAddr), peer: PeerId) -> Option<Message> {
-        let ways = self.endpoint.relay_paths()?;
+    fn connect(
+        &self,
+        (requester, observed): (PeerId, SocketAddr),
+        peer: PeerId,
+    ) -> Option<RelayMessage> {
+        let paths = self.endpoint.relay_paths()?;
         let clients = self.clients();
         let client = clients.get(&peer)?;
-        let seen_peer = client.connection.remote_address();
-        if is_made_up(&seen) || is_made_up(&seen_peer) || peer == asker {
+        let peer_address = client.connection.remote_address();
+        if is_synthetic(&observed) || is_synthetic(&peer_address) || peer == requester {
             return None;
         }
-        let (to_peer, from_peer, secret) = self.draw();
-        if !ways.relay([to_peer, from_peer], [seen, seen_peer]) {
+        let (to_peer, from_peer, secret) = self.generate_path();
+        if !paths.relay([to_peer, from_peer], [observed, peer_address]) {
             warn_limited!(
                 self.tasks,
-                from = %asker.short(),
+                from = %requester.short(),
                 to = %peer.short(),
                 "relay is full; refused a path"
             );
             return None;
         }
-        let told = Told {
+        let parameters = PathParameters {
             to_peer: from_peer,
             from_peer: to_peer,
             secret,
-            seen,
+            observed,
         };
         // If the peer's queue is full, the requester retries.
         client
             .queue
-            .try_send(Message::Way(asker, Box::new(told)))
+            .try_send(RelayMessage::Path(requester, Box::new(parameters)))
             .ok()?;
-        let told = Told {
+        let parameters = PathParameters {
             to_peer,
             from_peer,
             secret,
-            seen: seen_peer,
+            observed: peer_address,
         };
-        Some(Message::Way(peer, Box::new(told)))
+        Some(RelayMessage::Path(peer, Box::new(parameters)))
     }
 
     /// Generates the routes for both directions and the secret of a path.
-    fn draw(&self) -> (Route, Route, [u8; 32]) {
+    fn generate_path(&self) -> (Route, Route, [u8; 32]) {
         let mut rng = self.rng.lock().ignore_poison();
         let routes = (rng.next_u64() & ROUTE_MASK, rng.next_u64() & ROUTE_MASK);
         let mut secret = [0; 32];
@@ -195,7 +211,7 @@ impl Server {
         (routes.0, routes.1, secret)
     }
 
-    fn clients(&self) -> MutexGuard<'_, BTreeMap<PeerId, Client>> {
+    fn clients(&self) -> MutexGuard<'_, BTreeMap<PeerId, RelayedNode>> {
         self.clients.lock().ignore_poison()
     }
 }

@@ -15,10 +15,10 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 /// by filling the budget first.
 #[derive(Clone, Debug)]
 #[doc(hidden)]
-pub struct Budget<K>(Arc<Mutex<State<K>>>);
+pub struct Budget<K>(Arc<Mutex<BudgetState<K>>>);
 
 #[derive(Debug)]
-struct State<K> {
+struct BudgetState<K> {
     owner_max: usize,
     total_max: usize,
     total: usize,
@@ -47,7 +47,7 @@ impl<K: Copy + Ord> Budget<K> {
     /// Creates a budget with a limit for each owner and a total limit.
     #[must_use]
     pub fn new(owner_max: usize, total_max: usize) -> Self {
-        Self(Arc::new(Mutex::new(State {
+        Self(Arc::new(Mutex::new(BudgetState {
             owner_max,
             total_max,
             total: 0,
@@ -75,7 +75,7 @@ impl<K: Copy + Ord> Budget<K> {
     }
 }
 
-impl<K: Copy + Ord> State<K> {
+impl<K: Copy + Ord> BudgetState<K> {
     fn set_cost(&mut self, key: K, id: u64, cost: usize) {
         let Some(owner) = self.owners.get_mut(&key) else {
             return;
@@ -148,16 +148,16 @@ impl<K: Copy + Ord> Drop for Reservation<K> {
 /// The origin of a connection: an IPv4 address, or the /64 prefix that one IPv6 host controls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[doc(hidden)]
-pub struct Source(IpAddr);
+pub struct SourceIp(IpAddr);
 
-impl Source {
+impl SourceIp {
     /// The maximum number of connections from one source in each stage of their admission.
     pub const PENDING_MAX: usize = 128;
     /// The maximum number of connections from all sources in each stage of their admission.
     pub const ALL_PENDING_MAX: usize = 512;
 }
 
-impl From<SocketAddr> for Source {
+impl From<SocketAddr> for SourceIp {
     fn from(address: SocketAddr) -> Self {
         Self(match address.ip().to_canonical() {
             IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn one_ipv6_prefix_is_one_source() {
-        let source = |text: &str| Source::from(text.parse::<SocketAddr>().unwrap());
+        let source = |text: &str| SourceIp::from(text.parse::<SocketAddr>().unwrap());
         assert_eq!(source("[2001:db8::1]:1"), source("[2001:db8::ff:2]:2"));
         assert_ne!(source("[2001:db8::1]:1"), source("[2001:db8:0:1::1]:1"));
         assert_eq!(source("[::ffff:10.0.0.1]:1"), source("10.0.0.1:2"));

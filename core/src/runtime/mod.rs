@@ -22,11 +22,11 @@
 mod budget;
 mod disk;
 pub mod limits;
-mod nearby;
+mod local_discovery;
+mod relay_paths;
 mod stores;
 mod transport;
 mod variation;
-mod ways;
 
 use std::future::Future;
 use std::io;
@@ -34,10 +34,11 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
-pub use budget::{Budget, Reservation, Source};
+pub use budget::{Budget, Reservation, SourceIp};
 pub use disk::{Disk, DiskFile};
-pub(crate) use nearby::Both;
-pub use nearby::{DhtKeys, LocalDiscovery, Presence};
+pub(crate) use local_discovery::MergedDiscovery;
+pub use local_discovery::{DhtKeys, LocalDiscovery, Presence};
+pub use relay_paths::RelayPaths;
 use smalti_base::time::{Instant, WallTime};
 use smalti_base::wire::HostAddr;
 use smalti_discovery::PeerEntry;
@@ -49,7 +50,6 @@ pub use transport::{
     RecvStream, SendDatagramError, SendStream, StreamError,
 };
 pub use variation::Variation;
-pub use ways::RelayPaths;
 
 /// A boxed future. Only control operations use one, so the data path does not allocate futures.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

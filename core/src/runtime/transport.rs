@@ -249,7 +249,7 @@ pub enum BindError {
 #[non_exhaustive]
 pub enum DialError {
     /// No address of the peer is known.
-    #[error("no address of {} is known", whom(peer.as_ref()))]
+    #[error("no address of {} is known", describe_target(peer.as_ref()))]
     NoAddress {
         /// The dialed peer, or `None` if any peer was acceptable.
         peer: Option<PeerId>,
@@ -263,7 +263,7 @@ pub enum DialError {
         reason: Arc<str>,
     },
     /// None of the peer's addresses responded.
-    #[error("{} does not answer at {addresses:?}", whom(peer.as_ref()))]
+    #[error("{} does not answer at {addresses:?}", describe_target(peer.as_ref()))]
     Unreachable {
         /// The dialed peer, or `None` if any peer was acceptable.
         peer: Option<PeerId>,
@@ -280,7 +280,7 @@ pub enum DialError {
     },
     /// The peer does not support the protocol (close code 100, or the TLS alert
     /// `no_application_protocol`).
-    #[error("{} does not support protocol {protocol}", whom(peer.as_ref()))]
+    #[error("{} does not support protocol {protocol}", describe_target(peer.as_ref()))]
     WrongAlpn {
         /// The dialed peer, or `None` if any peer was acceptable.
         peer: Option<PeerId>,
@@ -288,7 +288,7 @@ pub enum DialError {
         protocol: Alpn,
     },
     /// The connection ended during the handshake.
-    #[error("the handshake with {} failed: {error}", whom(peer.as_ref()))]
+    #[error("the handshake with {} failed: {error}", describe_target(peer.as_ref()))]
     Handshake {
         /// The dialed peer, or `None` if any peer was acceptable.
         peer: Option<PeerId>,
@@ -301,7 +301,7 @@ pub enum DialError {
 }
 
 /// Describes the target of a dial for an error message.
-fn whom(peer: Option<&PeerId>) -> String {
+fn describe_target(peer: Option<&PeerId>) -> String {
     peer.map_or_else(|| "the peer".to_owned(), |peer| format!("peer {peer}"))
 }
 

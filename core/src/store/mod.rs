@@ -22,15 +22,15 @@ use smalti_base::id::GroupId;
 use smalti_consensus::{Recovered, Storage, StorageError, Write, WriteId};
 use tokio::sync::oneshot;
 
-use self::round::Job;
-use self::write_queue::{Request, WriteQueue};
+use self::round::StoreJob;
+use self::write_queue::{StoreRequest, WriteQueue};
 use super::meters::HistogramSnapshot;
 use crate::task::Tasks;
 
 /// A callback that receives a group's last durable write after each sync, which implies that all
 /// earlier writes are durable. If the store fails, it is called once with the error. It must not
 /// block or call the store.
-pub(crate) type Done = Box<dyn Fn(Result<WriteId, StorageError>) + Send + Sync>;
+pub(crate) type DurabilityCallback = Box<dyn Fn(Result<WriteId, StorageError>) + Send + Sync>;
 
 /// A cloneable handle to the node's store.
 ///
@@ -44,7 +44,7 @@ pub(crate) type Done = Box<dyn Fn(Result<WriteId, StorageError>) + Send + Sync>;
 /// A queued write is small, because it shares its commands and chunks with the in-memory log.
 #[derive(Clone)]
 pub(crate) struct Store {
-    write_queue: Arc<Handle>,
+    write_queue: Arc<CloseOnDrop>,
     /// The number of calls to `open`, which is the number of the next handle.
     opened: Arc<AtomicU64>,
 }
@@ -54,14 +54,14 @@ impl Store {
     /// dropped. The store counts as a running task of `tasks` until then.
     pub(crate) fn new(tasks: &Tasks, storage: Box<dyn Storage>) -> Self {
         Self {
-            write_queue: Arc::new(Handle(WriteQueue::new(tasks, storage))),
+            write_queue: Arc::new(CloseOnDrop(WriteQueue::new(tasks, storage))),
             opened: Arc::default(),
         }
     }
 
     /// Opens `group` and returns its stored state.
     ///
-    /// `done` is called for the group's writes until the handle is dropped, and possibly once more
+    /// `on_durable` is called for the group's writes until the handle is dropped, and possibly once more
     /// for writes that are in flight at that time.
     ///
     /// # Errors
@@ -73,7 +73,7 @@ impl Store {
     pub(crate) async fn open(
         &self,
         group: GroupId,
-        done: Done,
+        on_durable: DurabilityCallback,
     ) -> Result<(GroupStore, Option<Recovered>), StorageError> {
         let handle = GroupStore {
             group,
@@ -81,10 +81,10 @@ impl Store {
             write_queue: self.write_queue.clone(),
         };
         let (reply, found) = oneshot::channel();
-        handle.request(Request::Open {
+        handle.request(StoreRequest::Open {
             group,
             number: handle.number,
-            done,
+            on_durable,
             reply,
         });
         let found = found.await.unwrap_or(Err(StorageError::Closed))?;
@@ -103,18 +103,18 @@ impl Store {
     /// This method is cancel safe. The store continues to close if the future is dropped.
     pub(crate) async fn close(&self) {
         let (reply, closed) = oneshot::channel();
-        self.write_queue.0.request(Request::Close(Some(reply)));
+        self.write_queue.0.request(StoreRequest::Close(Some(reply)));
         // There is no reply if the store was already closed.
         let _ = closed.await;
     }
 }
 
 /// The state that all handles share. Dropping it closes the store.
-struct Handle(Arc<WriteQueue>);
+struct CloseOnDrop(Arc<WriteQueue>);
 
-impl Drop for Handle {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        self.0.request(Request::Close(None));
+        self.0.request(StoreRequest::Close(None));
     }
 }
 
@@ -123,13 +123,13 @@ impl Drop for Handle {
 pub(crate) struct GroupStore {
     group: GroupId,
     number: u64,
-    write_queue: Arc<Handle>,
+    write_queue: Arc<CloseOnDrop>,
 }
 
 impl GroupStore {
     /// Queues a write. Writes are executed in the order of the calls.
     pub(crate) fn write(&self, id: WriteId, write: Box<Write>) {
-        self.request(Request::Do(Job::Write {
+        self.request(StoreRequest::Run(StoreJob::Write {
             group: self.group,
             number: self.number,
             id,
@@ -147,7 +147,7 @@ impl GroupStore {
     /// This method is cancel safe. The deletion continues if the future is dropped.
     pub(crate) async fn forget(self) -> Result<(), StorageError> {
         let (reply, forgotten) = oneshot::channel();
-        self.request(Request::Do(Job::Forget {
+        self.request(StoreRequest::Run(StoreJob::Forget {
             group: self.group,
             reply,
         }));
@@ -155,14 +155,14 @@ impl GroupStore {
     }
 
     /// Queues a request. A closed store drops the request, and has already notified the group.
-    fn request(&self, request: Request) {
+    fn request(&self, request: StoreRequest) {
         self.write_queue.0.request(request);
     }
 }
 
 impl Drop for GroupStore {
     fn drop(&mut self) {
-        self.request(Request::Release {
+        self.request(StoreRequest::Release {
             number: self.number,
         });
     }

@@ -10,15 +10,15 @@ use super::write_queue::WriteQueue;
 use crate::runtime::BlockingWork;
 
 /// The channel for the result of a job.
-pub(super) type Reply<T> = oneshot::Sender<Result<T, StorageError>>;
+pub(super) type JobReply<T> = oneshot::Sender<Result<T, StorageError>>;
 
 /// A storage operation, which also holds its result after it has run.
-pub(super) enum Job {
+pub(super) enum StoreJob {
     /// Reads the stored state of a group.
     Load {
         group: GroupId,
         found: Box<Option<Recovered>>,
-        reply: Reply<Option<Recovered>>,
+        reply: JobReply<Option<Recovered>>,
     },
     /// Executes a write, which is moved out of the job.
     Write {
@@ -28,19 +28,21 @@ pub(super) enum Job {
         write: Box<Write>,
     },
     /// Deletes the data of a group.
-    Forget { group: GroupId, reply: Reply<()> },
+    Forget { group: GroupId, reply: JobReply<()> },
 }
 
 /// Returns blocking work that runs one round and then reports the result to `write_queue`.
 pub(super) fn round(
     write_queue: Arc<WriteQueue>,
     mut storage: Box<dyn Storage>,
-    mut jobs: Vec<Job>,
+    mut jobs: Vec<StoreJob>,
 ) -> BlockingWork {
-    let under_way = UnderWay(Some(write_queue));
+    let guard = CompletionGuard(Some(write_queue));
     Box::new(move || {
-        let result = carry_out(&mut *storage, &mut jobs);
-        Box::new(move || under_way.ends(|write_queue| write_queue.ended(storage, jobs, &result)))
+        let result = execute(&mut *storage, &mut jobs);
+        Box::new(move || {
+            guard.complete(|write_queue| write_queue.round_completed(storage, jobs, &result));
+        })
     })
 }
 
@@ -50,26 +52,26 @@ pub(super) fn close(
     write_queue: Arc<WriteQueue>,
     storage: Option<Box<dyn Storage>>,
 ) -> BlockingWork {
-    let under_way = UnderWay(Some(write_queue));
+    let guard = CompletionGuard(Some(write_queue));
     Box::new(move || {
         drop(storage);
-        Box::new(move || under_way.ends(WriteQueue::closed))
+        Box::new(move || guard.complete(WriteQueue::closed))
     })
 }
 
 /// Notifies the write queue if blocking work is dropped before it completes, which happens if the
 /// storage panics or the runtime shuts down.
-struct UnderWay(Option<Arc<WriteQueue>>);
+struct CompletionGuard(Option<Arc<WriteQueue>>);
 
-impl UnderWay {
-    fn ends(mut self, tell: impl FnOnce(&Arc<WriteQueue>)) {
+impl CompletionGuard {
+    fn complete(mut self, notify: impl FnOnce(&Arc<WriteQueue>)) {
         if let Some(write_queue) = self.0.take() {
-            tell(&write_queue);
+            notify(&write_queue);
         }
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for CompletionGuard {
     fn drop(&mut self) {
         if let Some(write_queue) = self.0.take() {
             write_queue.lost();
@@ -79,16 +81,16 @@ impl Drop for UnderWay {
 
 /// Runs the jobs in order until one fails, and syncs if all succeed and any has changed the
 /// storage. Blocks.
-fn carry_out(storage: &mut dyn Storage, jobs: &mut [Job]) -> Result<(), StorageError> {
+fn execute(storage: &mut dyn Storage, jobs: &mut [StoreJob]) -> Result<(), StorageError> {
     let mut has_changed = false;
     for job in jobs {
         match job {
-            Job::Load { group, found, .. } => **found = storage.load(group)?,
-            Job::Write { group, write, .. } => {
+            StoreJob::Load { group, found, .. } => **found = storage.load(group)?,
+            StoreJob::Write { group, write, .. } => {
                 storage.write(group, std::mem::take(&mut **write))?;
                 has_changed = true;
             }
-            Job::Forget { group, .. } => {
+            StoreJob::Forget { group, .. } => {
                 storage.forget(group)?;
                 has_changed = true;
             }

@@ -19,11 +19,11 @@ use crate::runtime::{
 
 /// A runtime without a network or disk latency, whose tasks run only when the test polls them.
 #[derive(Default)]
-struct ByHand(Mutex<Vec<BoxFuture<'static, ()>>>);
+struct ManualRuntime(Mutex<Vec<BoxFuture<'static, ()>>>);
 
-impl ByHand {
+impl ManualRuntime {
     /// Polls each task once.
-    fn turn(&self) {
+    fn poll_tasks(&self) {
         let mut tasks = std::mem::take(&mut *self.0.lock().unwrap());
         let mut context = Context::from_waker(Waker::noop());
         tasks.retain_mut(|task| task.as_mut().poll(&mut context).is_pending());
@@ -31,7 +31,7 @@ impl ByHand {
     }
 }
 
-impl Spawner for ByHand {
+impl Spawner for ManualRuntime {
     fn spawn(&self, _name: &'static str, task: BoxFuture<'static, ()>) {
         self.0.lock().unwrap().push(task);
     }
@@ -45,7 +45,7 @@ impl Spawner for ByHand {
     }
 }
 
-impl Clock for ByHand {
+impl Clock for ManualRuntime {
     fn now(&self) -> Instant {
         Instant::ZERO
     }
@@ -59,20 +59,20 @@ impl Clock for ByHand {
     }
 }
 
-impl Entropy for ByHand {
+impl Entropy for ManualRuntime {
     fn seed(&self, _label: &str) -> [u8; 32] {
         [0; 32]
     }
 }
 
-impl Transport for ByHand {
+impl Transport for ManualRuntime {
     fn bind(&self, _config: EndpointConfig) -> BoxFuture<'_, Result<Arc<dyn Endpoint>, BindError>> {
         let refusal = BindError::Configuration("there is no network".into());
         Box::pin(std::future::ready(Err(refusal)))
     }
 }
 
-impl Stores for ByHand {
+impl Stores for ManualRuntime {
     fn open_store(
         &self,
         _directory: PathBuf,
@@ -84,14 +84,14 @@ impl Stores for ByHand {
 }
 
 /// A storage that records its calls, and fails or panics at the configured call.
-struct Scripted {
+struct MockStorage {
     log: Arc<Mutex<Vec<String>>>,
     fails_at: Option<&'static str>,
     panics_at: Option<&'static str>,
 }
 
-impl Scripted {
-    fn note(&self, call: String) -> Result<(), StorageError> {
+impl MockStorage {
+    fn record(&self, call: String) -> Result<(), StorageError> {
         let is = |at: Option<&str>| at == Some(call.as_str());
         let (fails, panics) = (is(self.fails_at), is(self.panics_at));
         self.log.lock().unwrap().push(call);
@@ -100,29 +100,29 @@ impl Scripted {
     }
 }
 
-impl Drop for Scripted {
+impl Drop for MockStorage {
     fn drop(&mut self) {
         self.log.lock().unwrap().push("closed".to_owned());
     }
 }
 
-impl Storage for Scripted {
+impl Storage for MockStorage {
     fn load(&mut self, group: &GroupId) -> Result<Option<Recovered>, StorageError> {
-        self.note(format!("load {}", name(group)))?;
+        self.record(format!("load {}", name(group)))?;
         Ok((*group == GroupId::from("a")).then(found))
     }
 
     fn write(&mut self, group: &GroupId, write: Write) -> Result<(), StorageError> {
         let boot = write.hard_state.map_or(0, |it| it.boot);
-        self.note(format!("write {boot} of {}", name(group)))
+        self.record(format!("write {boot} of {}", name(group)))
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
-        self.note("sync".to_owned())
+        self.record("sync".to_owned())
     }
 
     fn forget(&mut self, group: &GroupId) -> Result<(), StorageError> {
-        self.note(format!("forget {}", name(group)))
+        self.record(format!("forget {}", name(group)))
     }
 }
 
@@ -156,7 +156,7 @@ fn hard_state(boot: u64) -> HardState {
 
 fn broken() -> StorageError {
     StorageError::Disk {
-        doing: "testing",
+        operation: "testing",
         cause: "as scripted".to_owned(),
     }
 }
@@ -170,23 +170,23 @@ fn write(boot: u64) -> Box<Write> {
 }
 
 /// The store under test, and the log of its calls and callbacks.
-struct Bench {
-    runtime: Arc<ByHand>,
+struct Fixture {
+    runtime: Arc<ManualRuntime>,
     tasks: Tasks,
     store: Store,
     log: Arc<Mutex<Vec<String>>>,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
         Self::with(None, None)
     }
 
     fn with(fails_at: Option<&'static str>, panics_at: Option<&'static str>) -> Self {
-        let runtime = Arc::new(ByHand::default());
+        let runtime = Arc::new(ManualRuntime::default());
         let log = Arc::default();
         let tasks = Tasks::new(runtime.clone());
-        let storage = Scripted {
+        let storage = MockStorage {
             log: Arc::clone(&log),
             fails_at,
             panics_at,
@@ -209,14 +209,14 @@ impl Bench {
             if let Poll::Ready(output) = future.as_mut().poll(&mut context) {
                 return output;
             }
-            self.runtime.turn();
+            self.runtime.poll_tasks();
         }
         panic!("two rounds were not enough");
     }
 
     fn open(&self, group: &'static str) -> Result<(GroupStore, Option<Recovered>), StorageError> {
         let log = Arc::clone(&self.log);
-        let done: Done = Box::new(move |result| {
+        let done: DurabilityCallback = Box::new(move |result| {
             log.lock().unwrap().push(match result {
                 Ok(id) => format!("{group}: {} durable", id.0),
                 Err(StorageError::Closed) => format!("{group}: closed"),
@@ -238,22 +238,26 @@ impl Bench {
 
     /// Runs one round and returns its log entries.
     fn round(&self) -> Vec<String> {
-        self.runtime.turn();
+        self.runtime.poll_tasks();
         self.log()
     }
 }
 
 #[test]
 fn one_sync_covers_all_groups_and_acknowledges_their_last_writes() {
-    let bench = Bench::new();
-    let (a, b, _c) = (bench.opened("a"), bench.opened("b"), bench.opened("c"));
-    assert_eq!(bench.log(), ["load a", "load b", "load c"]);
+    let fixture = Fixture::new();
+    let (a, b, _c) = (
+        fixture.opened("a"),
+        fixture.opened("b"),
+        fixture.opened("c"),
+    );
+    assert_eq!(fixture.log(), ["load a", "load b", "load c"]);
     a.write(WriteId(1), write(11));
     // The store was idle, so the first write started a round on its own.
     b.write(WriteId(1), write(21));
     a.write(WriteId(2), write(12));
     a.write(WriteId(3), write(13));
-    assert_eq!(bench.round(), ["write 11 of a", "sync", "a: 1 durable"]);
+    assert_eq!(fixture.round(), ["write 11 of a", "sync", "a: 1 durable"]);
     let expected = [
         "write 21 of b",
         "write 12 of a",
@@ -262,56 +266,56 @@ fn one_sync_covers_all_groups_and_acknowledges_their_last_writes() {
         "a: 3 durable",
         "b: 1 durable",
     ];
-    assert_eq!(bench.round(), expected);
+    assert_eq!(fixture.round(), expected);
     assert_eq!(
-        bench.round(),
+        fixture.round(),
         [""; 0],
         "an empty queue must not cause a sync"
     );
     b.write(WriteId(2), write(22));
-    assert_eq!(bench.round(), ["write 22 of b", "sync", "b: 2 durable"]);
+    assert_eq!(fixture.round(), ["write 22 of b", "sync", "b: 2 durable"]);
 }
 
 #[test]
 fn group_loads_its_state_and_cannot_be_opened_twice() {
-    let bench = Bench::new();
-    let (a, a_found) = bench.open("a").unwrap();
+    let fixture = Fixture::new();
+    let (a, a_found) = fixture.open("a").unwrap();
     assert_eq!(a_found, Some(found()));
-    let (_b, b_found) = bench.open("b").unwrap();
+    let (_b, b_found) = fixture.open("b").unwrap();
     assert_eq!(b_found, None);
-    let refused = bench.open("a").map(drop);
-    assert!(matches!(refused, Err(StorageError::Contradiction { .. })));
+    let refused = fixture.open("a").map(drop);
+    assert!(matches!(refused, Err(StorageError::Inconsistent { .. })));
     a.write(WriteId(1), write(1));
-    bench.round();
+    fixture.round();
     drop(a);
     assert!(
-        bench.open("a").is_ok(),
+        fixture.open("a").is_ok(),
         "dropping a group must not close the store"
     );
 }
 
 #[test]
 fn writes_of_a_dropped_handle_precede_later_requests() {
-    let bench = Bench::new();
-    let a = bench.opened("a");
+    let fixture = Fixture::new();
+    let a = fixture.opened("a");
     a.write(WriteId(1), write(11));
     drop(a);
-    bench.log();
-    let again = bench.opened("a");
+    fixture.log();
+    let again = fixture.opened("a");
     let expected = ["write 11 of a", "sync", "a: 1 durable", "load a"];
-    assert_eq!(bench.log(), expected);
+    assert_eq!(fixture.log(), expected);
     again.write(WriteId(1), write(12));
-    assert_eq!(bench.round(), ["write 12 of a", "sync", "a: 1 durable"]);
+    assert_eq!(fixture.round(), ["write 12 of a", "sync", "a: 1 durable"]);
 }
 
 #[test]
 fn deletion_is_durable_and_follows_earlier_writes() {
-    let bench = Bench::new();
-    let (a, b) = (bench.opened("a"), bench.opened("b"));
+    let fixture = Fixture::new();
+    let (a, b) = (fixture.opened("a"), fixture.opened("b"));
     a.write(WriteId(1), write(11));
     b.write(WriteId(1), write(21));
-    bench.log();
-    assert_eq!(bench.wait(a.forget()), Ok(()));
+    fixture.log();
+    assert_eq!(fixture.wait(a.forget()), Ok(()));
     let expected = [
         "write 11 of a",
         "sync",
@@ -321,7 +325,7 @@ fn deletion_is_durable_and_follows_earlier_writes() {
         "sync",
         "b: 1 durable",
     ];
-    assert_eq!(bench.log(), expected);
+    assert_eq!(fixture.log(), expected);
 }
 
 #[test]
@@ -335,15 +339,19 @@ fn failure_notifies_every_group_and_closes_the_store_permanently() {
         ),
     ];
     for (fails_at, tried) in table {
-        let bench = Bench::with(Some(fails_at), None);
-        let (a, b) = (bench.opened("a"), bench.opened("b"));
-        bench.log();
+        let fixture = Fixture::with(Some(fails_at), None);
+        let (a, b) = (fixture.opened("a"), fixture.opened("b"));
+        fixture.log();
         a.write(WriteId(1), write(11));
         a.write(WriteId(2), write(12));
-        let told = [format!("a: {}", broken()), format!("b: {}", broken())];
-        let expected: Vec<_> = tried.iter().map(ToString::to_string).chain(told).collect();
+        let errors = [format!("a: {}", broken()), format!("b: {}", broken())];
+        let expected: Vec<_> = tried
+            .iter()
+            .map(ToString::to_string)
+            .chain(errors)
+            .collect();
         assert_eq!(
-            [bench.round(), bench.round()].concat(),
+            [fixture.round(), fixture.round()].concat(),
             expected,
             "{fails_at}"
         );
@@ -351,57 +359,57 @@ fn failure_notifies_every_group_and_closes_the_store_permanently() {
         a.write(WriteId(3), write(13));
         b.write(WriteId(1), write(21));
         assert_eq!(
-            bench.round(),
+            fixture.round(),
             [""; 0],
             "{fails_at}: writes must not be retried"
         );
-        assert_eq!(bench.open("c").map(drop), Err(StorageError::Closed));
-        assert_eq!(bench.wait(b.forget()), Err(StorageError::Closed));
+        assert_eq!(fixture.open("c").map(drop), Err(StorageError::Closed));
+        assert_eq!(fixture.wait(b.forget()), Err(StorageError::Closed));
         assert_eq!(
-            bench.log(),
+            fixture.log(),
             [""; 0],
             "{fails_at}: the storage must not be called"
         );
-        bench.wait(bench.store.close());
-        assert_eq!(bench.log(), ["closed"], "{fails_at}");
+        fixture.wait(fixture.store.close());
+        assert_eq!(fixture.log(), ["closed"], "{fails_at}");
     }
 }
 
 #[test]
 fn pending_requests_receive_the_failure() {
-    let bench = Bench::with(Some("load b"), None);
-    let a = bench.opened("a");
+    let fixture = Fixture::with(Some("load b"), None);
+    let a = fixture.opened("a");
     a.write(WriteId(1), write(11));
-    assert_eq!(bench.open("b").map(drop), Err(broken()));
+    assert_eq!(fixture.open("b").map(drop), Err(broken()));
 
-    let bench = Bench::with(Some("forget a"), None);
-    let a = bench.opened("a");
-    assert_eq!(bench.wait(a.forget()), Err(broken()));
+    let fixture = Fixture::with(Some("forget a"), None);
+    let a = fixture.opened("a");
+    assert_eq!(fixture.wait(a.forget()), Err(broken()));
 }
 
 #[test]
 fn storage_panic_fails_the_store() {
-    let bench = Bench::with(None, Some("sync"));
-    let a = bench.opened("a");
-    bench.log();
+    let fixture = Fixture::with(None, Some("sync"));
+    let a = fixture.opened("a");
+    fixture.log();
     a.write(WriteId(1), write(11));
-    let log = bench.round();
+    let log = fixture.round();
     assert_eq!(log[..3], ["write 11 of a", "sync", "closed"]);
     assert!(log[3].starts_with("a: the disk failed"), "{}", log[3]);
     a.write(WriteId(2), write(12));
-    assert_eq!(bench.round(), [""; 0]);
-    assert_eq!(bench.open("b").map(drop), Err(StorageError::Closed));
-    bench.wait(bench.store.close());
+    assert_eq!(fixture.round(), [""; 0]);
+    assert_eq!(fixture.open("b").map(drop), Err(StorageError::Closed));
+    fixture.wait(fixture.store.close());
 }
 
 #[test]
 fn close_makes_queued_writes_durable() {
-    let bench = Bench::new();
-    let (a, b) = (bench.opened("a"), bench.opened("b"));
-    bench.log();
+    let fixture = Fixture::new();
+    let (a, b) = (fixture.opened("a"), fixture.opened("b"));
+    fixture.log();
     a.write(WriteId(1), write(11));
-    let closing = bench.store.close();
-    bench.wait(closing);
+    let closing = fixture.store.close();
+    fixture.wait(closing);
     let expected = [
         "write 11 of a",
         "sync",
@@ -410,43 +418,43 @@ fn close_makes_queued_writes_durable() {
         "b: closed",
         "closed",
     ];
-    assert_eq!(bench.log(), expected);
-    bench.wait(bench.tasks.ended());
+    assert_eq!(fixture.log(), expected);
+    fixture.wait(fixture.tasks.ended());
     a.write(WriteId(2), write(12));
-    assert_eq!(bench.open("c").map(drop), Err(StorageError::Closed));
-    assert_eq!(bench.wait(b.forget()), Err(StorageError::Closed));
-    bench.wait(bench.store.close());
-    assert_eq!(bench.round(), [""; 0]);
+    assert_eq!(fixture.open("c").map(drop), Err(StorageError::Closed));
+    assert_eq!(fixture.wait(b.forget()), Err(StorageError::Closed));
+    fixture.wait(fixture.store.close());
+    assert_eq!(fixture.round(), [""; 0]);
 }
 
 #[test]
 fn dropping_all_handles_closes_the_store_after_queued_writes() {
-    let Bench {
+    let Fixture {
         runtime,
         tasks,
         store,
         log,
-    } = Bench::new();
-    let bench = Bench {
+    } = Fixture::new();
+    let fixture = Fixture {
         store: store.clone(),
         runtime,
         tasks,
         log,
     };
-    let a = bench.opened("a");
+    let a = fixture.opened("a");
     a.write(WriteId(1), write(11));
-    bench.tasks.cancel();
+    fixture.tasks.cancel();
     drop((a, store));
-    let Bench {
+    let Fixture {
         runtime,
         tasks,
         store,
         log,
-    } = bench;
+    } = fixture;
     drop(store);
     // One turn executes the write, and the next closes the store.
-    runtime.turn();
-    runtime.turn();
+    runtime.poll_tasks();
+    runtime.poll_tasks();
     let log = log.lock().unwrap().clone();
     let expected = ["load a", "write 11 of a", "sync", "a: 1 durable", "closed"];
     assert_eq!(log, expected);
@@ -455,13 +463,13 @@ fn dropping_all_handles_closes_the_store_after_queued_writes() {
 
 #[test]
 fn cancelled_open_releases_the_group() {
-    let bench = Bench::new();
-    let done: Done = Box::new(|_| ());
-    let mut opening = Box::pin(bench.store.open(GroupId::from("a"), done));
+    let fixture = Fixture::new();
+    let done: DurabilityCallback = Box::new(|_| ());
+    let mut opening = Box::pin(fixture.store.open(GroupId::from("a"), done));
     let mut context = Context::from_waker(Waker::noop());
     assert!(opening.as_mut().poll(&mut context).is_pending());
     drop(opening);
-    assert!(bench.open("a").is_ok());
+    assert!(fixture.open("a").is_ok());
 }
 
 #[test]
@@ -474,27 +482,27 @@ fn panicking_waker_does_not_stop_the_store() {
         }
     }
 
-    let bench = Bench::new();
-    let b = bench.opened("b");
-    let mut opening = Box::pin(bench.store.open(GroupId::from("a"), Box::new(|_| ())));
+    let fixture = Fixture::new();
+    let b = fixture.opened("b");
+    let mut opening = Box::pin(fixture.store.open(GroupId::from("a"), Box::new(|_| ())));
     let waker = Waker::from(Arc::new(Panics));
     let polled = opening.as_mut().poll(&mut Context::from_waker(&waker));
     assert!(polled.is_pending());
-    bench.round();
+    fixture.round();
     b.write(WriteId(1), write(21));
-    assert_eq!(bench.round(), ["write 21 of b", "sync", "b: 1 durable"]);
+    assert_eq!(fixture.round(), ["write 21 of b", "sync", "b: 1 durable"]);
 }
 
 #[test]
 fn concurrent_close_calls_both_wait() {
-    let bench = Bench::new();
-    let mut closings = [bench.store.close(), bench.store.close()].map(Box::pin);
+    let fixture = Fixture::new();
+    let mut closings = [fixture.store.close(), fixture.store.close()].map(Box::pin);
     let mut context = Context::from_waker(Waker::noop());
     let mut count_closed = || {
         let polled = closings.iter_mut().map(|it| it.as_mut().poll(&mut context));
         polled.filter(Poll::is_ready).count()
     };
     assert_eq!(count_closed(), 0);
-    assert_eq!(bench.round(), ["closed"]);
+    assert_eq!(fixture.round(), ["closed"]);
     assert_eq!(count_closed(), 2);
 }

@@ -13,27 +13,27 @@ use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{Recovered, Storage, StorageError};
 use tokio::sync::{Notify, oneshot};
 
-use super::Done;
-use super::round::{Job, Reply, close, round};
+use super::DurabilityCallback;
+use super::round::{JobReply, StoreJob, close, round};
 use crate::meters::{Histogram, HistogramSnapshot};
 use crate::runtime::Runtime;
 use crate::task::Tasks;
-use crate::task::tasks::Running;
+use crate::task::tasks::TaskGuard;
 
 /// The maximum number of jobs per sync, so that a long queue cannot delay acknowledgements
 /// indefinitely.
 const ROUND_MAX: usize = 1_024;
 
 /// A request to the store.
-pub(super) enum Request {
+pub(super) enum StoreRequest {
     Open {
         group: GroupId,
         number: u64,
-        done: Done,
-        reply: Reply<Option<Recovered>>,
+        on_durable: DurabilityCallback,
+        reply: JobReply<Option<Recovered>>,
     },
     /// Runs a write or a deletion.
-    Do(Job),
+    Run(StoreJob),
     /// Reports that the handle with this number was dropped.
     Release { number: u64 },
     /// Closes the store. The sender, if any, is notified on completion.
@@ -42,38 +42,38 @@ pub(super) enum Request {
 
 /// A notification that runs after the lock is released. It may wake a task of any executor, which
 /// may run arbitrary code inline and re-enter the queue.
-type Answer = Box<dyn FnOnce() + Send>;
+type DeferredReply = Box<dyn FnOnce() + Send>;
 
 /// Batches the requests of all groups into rounds. See the [module](self) documentation.
 pub(super) struct WriteQueue {
     runtime: Arc<dyn Runtime>,
-    state: Mutex<State>,
+    state: Mutex<WriteQueueState>,
     writes: Histogram,
     round_started: Notify,
 }
 
-struct State {
-    queue: VecDeque<Request>,
-    storage: Place,
+struct WriteQueueState {
+    queue: VecDeque<StoreRequest>,
+    storage: StorageState,
     has_failed: bool,
     /// The open groups, by handle number.
     open: BTreeMap<u64, Open>,
-    answers: Vec<Answer>,
+    replies: Vec<DeferredReply>,
     /// Notifies the caller that requested the close.
     closer: Option<oneshot::Sender<()>>,
     /// Makes the node's shutdown wait until the store is closed.
-    running: Option<Running>,
+    running: Option<TaskGuard>,
     /// The start time of the latest round.
-    begun: Instant,
+    round_started_at: Instant,
 }
 
 /// The state of the storage.
-enum Place {
+enum StorageState {
     /// The storage is idle. A failed storage is retained, so that its directory stays locked while
     /// the node runs.
-    Here(Box<dyn Storage>),
+    Idle(Box<dyn Storage>),
     /// A running round owns the storage.
-    Away,
+    Busy,
     /// The storage was dropped by a round that did not complete.
     Lost,
     /// The storage is being closed. New requests are answered when that is complete.
@@ -83,12 +83,12 @@ enum Place {
 
 struct Open {
     group: GroupId,
-    done: Done,
+    on_durable: DurabilityCallback,
 }
 
 /// The next blocking operation.
-enum Next {
-    Round(Box<dyn Storage>, Vec<Job>),
+enum NextOperation {
+    Round(Box<dyn Storage>, Vec<StoreJob>),
     Close(Option<Box<dyn Storage>>),
 }
 
@@ -96,15 +96,15 @@ impl WriteQueue {
     pub(super) fn new(tasks: &Tasks, storage: Box<dyn Storage>) -> Arc<Self> {
         Arc::new(Self {
             runtime: tasks.runtime().clone(),
-            state: Mutex::new(State {
+            state: Mutex::new(WriteQueueState {
                 queue: VecDeque::new(),
-                storage: Place::Here(storage),
+                storage: StorageState::Idle(storage),
                 has_failed: false,
                 open: BTreeMap::new(),
-                answers: Vec::new(),
+                replies: Vec::new(),
                 closer: None,
                 running: Some(tasks.running()),
-                begun: Instant::ZERO,
+                round_started_at: Instant::ZERO,
             }),
             writes: Histogram::default(),
             round_started: Notify::new(),
@@ -113,27 +113,27 @@ impl WriteQueue {
 
     /// Queues a request. If the store is closed, the request is dropped, which closes its reply
     /// channel.
-    pub(super) fn request(self: &Arc<Self>, request: Request) {
-        self.turn(|state| match state.storage {
-            Place::Closed => state.answers.push(Box::new(|| drop(request))),
+    pub(super) fn request(self: &Arc<Self>, request: StoreRequest) {
+        self.update(|state| match state.storage {
+            StorageState::Closed => state.replies.push(Box::new(|| drop(request))),
             _ => state.queue.push_back(request),
         });
     }
 
     /// Handles the completion of a round.
-    pub(super) fn ended(
+    pub(super) fn round_completed(
         self: &Arc<Self>,
         storage: Box<dyn Storage>,
-        jobs: Vec<Job>,
+        jobs: Vec<StoreJob>,
         result: &Result<(), StorageError>,
     ) {
         let now = self.runtime.now();
-        self.turn(|state| {
-            if jobs.iter().any(|job| matches!(job, Job::Write { .. })) {
-                self.writes.record(now.since(state.begun), 1);
+        self.update(|state| {
+            if jobs.iter().any(|job| matches!(job, StoreJob::Write { .. })) {
+                self.writes.record(now.since(state.round_started_at), 1);
             }
-            state.storage = Place::Here(storage);
-            state.tell(jobs, result);
+            state.storage = StorageState::Idle(storage);
+            state.complete_jobs(jobs, result);
             if let Err(error) = result {
                 state.fail(error);
             }
@@ -149,7 +149,7 @@ impl WriteQueue {
     pub(super) fn pending_for(&self) -> Option<Duration> {
         let now = self.runtime.now();
         let state = self.lock();
-        matches!(state.storage, Place::Away).then(|| now.since(state.begun))
+        matches!(state.storage, StorageState::Busy).then(|| now.since(state.round_started_at))
     }
 
     /// Waits until a round starts. Returns immediately if one has started since the last call.
@@ -159,71 +159,73 @@ impl WriteQueue {
 
     /// Records that the storage has been closed.
     pub(super) fn closed(self: &Arc<Self>) {
-        self.turn(State::closed);
+        self.update(WriteQueueState::closed);
     }
 
     /// Records that blocking work was dropped, together with the storage, before it completed.
     pub(super) fn lost(self: &Arc<Self>) {
-        self.turn(|state| {
-            if matches!(state.storage, Place::Closing) {
+        self.update(|state| {
+            if matches!(state.storage, StorageState::Closing) {
                 return state.closed();
             }
-            state.storage = Place::Lost;
+            state.storage = StorageState::Lost;
             state.fail(&StorageError::Disk {
-                doing: "writing to the store",
+                operation: "writing to the store",
                 cause: "the storage panicked or the runtime shut down".to_owned(),
             });
         });
     }
 
     /// Applies `change`, starts the next operation if possible, and then sends the pending replies.
-    fn turn(self: &Arc<Self>, change: impl FnOnce(&mut State)) {
-        let (next, answers) = {
+    fn update(self: &Arc<Self>, change: impl FnOnce(&mut WriteQueueState)) {
+        let (next, replies) = {
             let mut state = self.lock();
             change(&mut state);
             let next = state.next();
-            if matches!(next, Some(Next::Round(..))) {
-                state.begun = self.runtime.now();
+            if matches!(next, Some(NextOperation::Round(..))) {
+                state.round_started_at = self.runtime.now();
             }
-            (next, std::mem::take(&mut state.answers))
+            (next, std::mem::take(&mut state.replies))
         };
         // The lock must be released here. If the runtime rejects the work, it drops the work
         // immediately, which re-enters this method.
         match next {
-            Some(Next::Round(storage, jobs)) => {
+            Some(NextOperation::Round(storage, jobs)) => {
                 self.round_started.notify_one();
                 let round = round(self.clone(), storage, jobs);
                 self.runtime.blocking("store", round);
             }
-            Some(Next::Close(storage)) => {
+            Some(NextOperation::Close(storage)) => {
                 let close = close(self.clone(), storage);
                 self.runtime.blocking("close the store", close);
             }
             None => {}
         }
-        for answer in answers {
+        for answer in replies {
             answer();
         }
     }
 
     /// Ignores poisoning, because no panic under the lock leaves the state inconsistent.
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, WriteQueueState> {
         self.state.lock().ignore_poison()
     }
 }
 
-impl State {
+impl WriteQueueState {
     /// Returns the next operation that can start.
-    fn next(&mut self) -> Option<Next> {
+    fn next(&mut self) -> Option<NextOperation> {
         match self.storage {
-            Place::Here(_) | Place::Lost => {}
-            Place::Away | Place::Closing | Place::Closed => return None,
+            StorageState::Idle(_) | StorageState::Lost => {}
+            StorageState::Busy | StorageState::Closing | StorageState::Closed => return None,
         }
         let mut jobs = Vec::new();
         while jobs.len() < ROUND_MAX {
             match self.queue.pop_front() {
-                Some(Request::Close(reply)) if jobs.is_empty() => return Some(self.close(reply)),
-                Some(close @ Request::Close(_)) => {
+                Some(StoreRequest::Close(reply)) if jobs.is_empty() => {
+                    return Some(self.close(reply));
+                }
+                Some(close @ StoreRequest::Close(_)) => {
                     self.queue.push_front(close);
                     break;
                 }
@@ -234,65 +236,68 @@ impl State {
         if jobs.is_empty() {
             return None;
         }
-        match std::mem::replace(&mut self.storage, Place::Away) {
-            Place::Here(storage) => Some(Next::Round(storage, jobs)),
-            Place::Away | Place::Lost | Place::Closing | Place::Closed => {
+        match std::mem::replace(&mut self.storage, StorageState::Busy) {
+            StorageState::Idle(storage) => Some(NextOperation::Round(storage, jobs)),
+            StorageState::Busy
+            | StorageState::Lost
+            | StorageState::Closing
+            | StorageState::Closed => {
                 unreachable!("jobs are created only while the storage is idle")
             }
         }
     }
 
     /// Processes a request, and returns a job if the request requires the storage.
-    fn job(&mut self, request: Request) -> Option<Job> {
+    fn job(&mut self, request: StoreRequest) -> Option<StoreJob> {
         match request {
-            Request::Open { .. } | Request::Do(_) if self.has_failed => {
+            StoreRequest::Open { .. } | StoreRequest::Run(_) if self.has_failed => {
                 // Dropping the reply channel tells the caller that the store is closed.
-                self.answers.push(Box::new(|| drop(request)));
+                self.replies.push(Box::new(|| drop(request)));
                 None
             }
-            Request::Open {
+            StoreRequest::Open {
                 group,
                 number,
-                done,
+                on_durable,
                 reply,
             } => {
                 if self.open.values().any(|open| open.group == group) {
                     let how = format!("group {group} is open twice");
-                    self.reply_with(reply, Err(StorageError::Contradiction { how }));
+                    self.reply_with(reply, Err(StorageError::Inconsistent { detail: how }));
                     return None;
                 }
-                self.open.insert(number, Open { group, done });
-                Some(Job::Load {
+                self.open.insert(number, Open { group, on_durable });
+                Some(StoreJob::Load {
                     group,
                     found: Box::default(),
                     reply,
                 })
             }
-            Request::Do(job) => Some(job),
-            Request::Release { number } => {
+            StoreRequest::Run(job) => Some(job),
+            StoreRequest::Release { number } => {
                 self.open.remove(&number);
                 None
             }
-            Request::Close(_) => None,
+            StoreRequest::Close(_) => None,
         }
     }
 
     /// Replies to the completed jobs, and notifies each group of its last durable write.
-    fn tell(&mut self, jobs: Vec<Job>, result: &Result<(), StorageError>) {
+    fn complete_jobs(&mut self, jobs: Vec<StoreJob>, result: &Result<(), StorageError>) {
         let mut durable = BTreeMap::new();
         for job in jobs {
             match job {
-                Job::Load { found, reply, .. } => {
+                StoreJob::Load { found, reply, .. } => {
                     self.reply_with(reply, result.clone().map(|()| *found));
                 }
-                Job::Write { number, id, .. } => drop(durable.insert(number, id)),
-                Job::Forget { reply, .. } => self.reply_with(reply, result.clone()),
+                StoreJob::Write { number, id, .. } => drop(durable.insert(number, id)),
+                StoreJob::Forget { reply, .. } => self.reply_with(reply, result.clone()),
             }
         }
         if result.is_ok() {
             for (number, id) in durable {
                 if let Some(open) = self.open.get(&number) {
-                    (open.done)(Ok(id));
+                    (open.on_durable)(Ok(id));
                 }
             }
         }
@@ -304,34 +309,41 @@ impl State {
             return;
         }
         for open in self.open.values() {
-            (open.done)(Err(error.clone()));
+            (open.on_durable)(Err(error.clone()));
         }
     }
 
     /// Starts to close the idle store.
-    fn close(&mut self, closer: Option<oneshot::Sender<()>>) -> Next {
+    fn close(&mut self, closer: Option<oneshot::Sender<()>>) -> NextOperation {
         self.fail(&StorageError::Closed);
         self.closer = closer;
-        match std::mem::replace(&mut self.storage, Place::Closing) {
-            Place::Here(storage) => Next::Close(Some(storage)),
-            Place::Away | Place::Lost | Place::Closing | Place::Closed => Next::Close(None),
+        match std::mem::replace(&mut self.storage, StorageState::Closing) {
+            StorageState::Idle(storage) => NextOperation::Close(Some(storage)),
+            StorageState::Busy
+            | StorageState::Lost
+            | StorageState::Closing
+            | StorageState::Closed => NextOperation::Close(None),
         }
     }
 
     /// Marks the store as closed and notifies the caller. Requests that arrived in the meantime are
     /// dropped, which closes their reply channels.
     fn closed(&mut self) {
-        self.storage = Place::Closed;
+        self.storage = StorageState::Closed;
         let (queue, closer) = (std::mem::take(&mut self.queue), self.closer.take());
         let running = self.running.take();
-        self.answers.push(Box::new(move || {
+        self.replies.push(Box::new(move || {
             drop((running, queue));
             let _ = closer.map(|closer| closer.send(()));
         }));
     }
 
     /// Defers a reply until the lock is released. The caller may no longer be waiting.
-    fn reply_with<T: Send + 'static>(&mut self, reply: Reply<T>, answer: Result<T, StorageError>) {
-        self.answers.push(Box::new(|| drop(reply.send(answer))));
+    fn reply_with<T: Send + 'static>(
+        &mut self,
+        reply: JobReply<T>,
+        answer: Result<T, StorageError>,
+    ) {
+        self.replies.push(Box::new(|| drop(reply.send(answer))));
     }
 }

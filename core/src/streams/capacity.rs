@@ -7,10 +7,10 @@ use crate::runtime::Variation;
 pub(super) const BYTES_MAX: usize = 64 << 20;
 
 /// The number of small messages that can be enqueued after a single capacity check.
-pub(super) const FEW: u64 = 16;
+pub(super) const SMALL_BATCH_COUNT: u64 = 16;
 
 /// The maximum size in bytes of a small message.
-pub(super) const SHORT: usize = 1_024;
+pub(super) const SMALL_MESSAGE_LEN: usize = 1_024;
 
 /// The capacity of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,9 +52,12 @@ impl Capacity {
         messages.map_or(self, Self::of)
     }
 
-    /// Returns whether there is room for [`FEW`] more messages of up to [`SHORT`] bytes.
-    pub(super) const fn has_room_for_few(self, messages: u64, bytes: usize) -> bool {
-        !self.is_reached(messages + FEW, bytes + FEW as usize * SHORT)
+    /// Returns whether there is room for [`SMALL_BATCH_COUNT`] more messages of up to [`SMALL_MESSAGE_LEN`] bytes.
+    pub(super) const fn has_room_for_small_batch(self, messages: u64, bytes: usize) -> bool {
+        !self.is_reached(
+            messages + SMALL_BATCH_COUNT,
+            bytes + SMALL_BATCH_COUNT as usize * SMALL_MESSAGE_LEN,
+        )
     }
 
     /// Returns whether a queue with this number of messages and bytes is full.

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use smalti_base::id::Tag;
 use smalti_discovery::{OneOrMany, PeerEntry};
 
-use super::roster::{Key, Roster};
+use super::subscription_table::{SubscriptionKey, SubscriptionTable};
 use crate::discovery::PeerCondition;
 use crate::task::stopped::Stopped;
 use crate::task::watched::{Edge, Watched};
@@ -19,20 +19,24 @@ use crate::task::watched::{Edge, Watched};
 pub type Subscribers = PeerCondition;
 
 impl Subscribers {
-    pub(super) fn is_met(&self, roster: &Roster) -> bool {
+    pub(super) fn is_met(&self, subscriptions: &SubscriptionTable) -> bool {
         if self.counts_all() {
-            self.is_met_by(roster.subscribed())
+            self.is_met_by(subscriptions.subscribed())
         } else {
-            self.is_met_among(roster.entries())
+            self.is_met_among(subscriptions.entries())
         }
     }
 
     /// Evaluates the condition incrementally, using the result for an earlier state of the table.
-    pub(super) fn is_met_after(&self, counted: &mut Counted, roster: &Roster) -> bool {
+    pub(super) fn is_met_incrementally(
+        &self,
+        counted: &mut MatchCache,
+        subscriptions: &SubscriptionTable,
+    ) -> bool {
         self.is_met_by(if self.counts_all() {
-            roster.subscribed()
+            subscriptions.subscribed()
         } else {
-            counted.update(self, roster)
+            counted.update(self, subscriptions)
         })
     }
 }
@@ -40,29 +44,29 @@ impl Subscribers {
 /// The cached set of peers that match a condition. Only changed peers are evaluated, because
 /// evaluating all peers on every change would take quadratic time with thousands of peers.
 #[derive(Clone, Default)]
-pub(super) struct Counted {
-    roster: Roster,
-    counting: BTreeSet<Key>,
+pub(super) struct MatchCache {
+    subscriptions: SubscriptionTable,
+    matching: BTreeSet<SubscriptionKey>,
 }
 
-impl Counted {
-    fn update(&mut self, subscribers: &Subscribers, roster: &Roster) -> usize {
-        for (key, entry) in roster.changes_since(&self.roster) {
+impl MatchCache {
+    fn update(&mut self, subscribers: &Subscribers, subscriptions: &SubscriptionTable) -> usize {
+        for (key, entry) in subscriptions.changes_since(&self.subscriptions) {
             if entry.is_some_and(|entry| subscribers.counts(entry)) {
-                self.counting.insert(key);
+                self.matching.insert(key);
             } else {
-                self.counting.remove(&key);
+                self.matching.remove(&key);
             }
         }
-        self.roster = roster.clone();
-        self.counting.len()
+        self.subscriptions = subscriptions.clone();
+        self.matching.len()
     }
 }
 
-impl fmt::Debug for Counted {
+impl fmt::Debug for MatchCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Counted")
-            .field(&self.counting.len())
+            .field(&self.matching.len())
             .finish()
     }
 }
@@ -86,11 +90,11 @@ impl fmt::Debug for Counted {
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct When(Arc<Watched<Roster>>);
+pub struct When(Arc<Watched<SubscriptionTable>>);
 
 impl When {
-    pub(super) const fn new(roster: Arc<Watched<Roster>>) -> Self {
-        Self(roster)
+    pub(super) const fn new(subscriptions: Arc<Watched<SubscriptionTable>>) -> Self {
+        Self(subscriptions)
     }
 
     /// Returns a condition that is met while the stream is online, as defined by the builder's
@@ -120,7 +124,7 @@ impl When {
         Subscribed {
             edge: Edge::new(self.0.clone()),
             subscribers: Subscribers::default(),
-            counted: Counted::default(),
+            counted: MatchCache::default(),
         }
     }
 
@@ -147,7 +151,7 @@ impl fmt::Debug for When {
 /// A future that resolves when a stream goes online or offline. See [`When`].
 #[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
-pub struct Online(Edge<Roster>, bool);
+pub struct Online(Edge<SubscriptionTable>, bool);
 
 impl Online {
     /// Negates the condition.
@@ -168,7 +172,7 @@ impl Future for Online {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self(edge, online) = self.get_mut();
-        edge.poll(cx, |roster| roster.is_online() == *online)
+        edge.poll(cx, |subscriptions| subscriptions.is_online() == *online)
     }
 }
 
@@ -176,7 +180,7 @@ impl Future for Online {
 /// type. See [`When`].
 #[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
-pub struct Incompatible(Edge<Roster>, bool);
+pub struct Incompatible(Edge<SubscriptionTable>, bool);
 
 impl Incompatible {
     /// Negates the condition.
@@ -188,7 +192,7 @@ impl Incompatible {
     /// Returns whether the condition is currently met.
     #[must_use]
     pub fn is_condition_met(&self) -> bool {
-        self.0.get().unsuitable().is_some() == self.1
+        self.0.get().incompatible().is_some() == self.1
     }
 }
 
@@ -197,7 +201,9 @@ impl Future for Incompatible {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self(edge, met) = self.get_mut();
-        edge.poll(cx, |roster| roster.unsuitable().is_some() == *met)
+        edge.poll(cx, |subscriptions| {
+            subscriptions.incompatible().is_some() == *met
+        })
     }
 }
 
@@ -213,16 +219,16 @@ impl Future for Incompatible {
 #[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Subscribed {
-    edge: Edge<Roster>,
+    edge: Edge<SubscriptionTable>,
     subscribers: Subscribers,
-    counted: Counted,
+    counted: MatchCache,
 }
 
 impl Subscribed {
     fn map(mut self, change: impl FnOnce(Subscribers) -> Subscribers) -> Self {
         self.subscribers = change(self.subscribers);
         // The cached matches are no longer valid.
-        self.counted = Counted::default();
+        self.counted = MatchCache::default();
         self
     }
 
@@ -265,7 +271,9 @@ impl Future for Subscribed {
             subscribers,
             counted,
         } = self.get_mut();
-        edge.poll(cx, |roster| subscribers.is_met_after(counted, roster))
+        edge.poll(cx, |subscriptions| {
+            subscribers.is_met_incrementally(counted, subscriptions)
+        })
     }
 }
 
@@ -285,15 +293,16 @@ mod tests {
         Arc::new(entry.with_tags(tags.iter().map(|tag| Tag::from(*tag))))
     }
 
-    fn roster(tags: &[&[&str]]) -> Roster {
-        tags.iter()
-            .enumerate()
-            .fold(Roster::default(), |mut roster, (n, tags)| {
+    fn subscriptions(tags: &[&[&str]]) -> SubscriptionTable {
+        tags.iter().enumerate().fold(
+            SubscriptionTable::default(),
+            |mut subscriptions, (n, tags)| {
                 let entry = entry(n as u8, tags);
                 let key = (*entry.id(), 0);
-                roster.set_subscribed_for_test(key, entry);
-                roster
-            })
+                subscriptions.set_subscribed_for_test(key, entry);
+                subscriptions
+            },
+        )
     }
 
     fn is_ready(condition: &mut (impl Future + Unpin)) -> bool {
@@ -303,18 +312,18 @@ mod tests {
 
     #[test]
     fn a_condition_resolves_once_per_transition_to_met() {
-        let state = Arc::new(Watched::new(roster(&[])));
+        let state = Arc::new(Watched::new(subscriptions(&[])));
         let mut two = When::new(state.clone()).subscribed().minimum_of(2);
         assert!(!is_ready(&mut two));
-        state.set(roster(&[&[], &[]]));
+        state.set(subscriptions(&[&[], &[]]));
         assert!(two.is_condition_met());
         assert!(is_ready(&mut two));
         assert!(!is_ready(&mut two));
-        state.set(roster(&[&[], &[], &[]]));
+        state.set(subscriptions(&[&[], &[], &[]]));
         assert!(!is_ready(&mut two));
-        state.set(roster(&[&[]]));
+        state.set(subscriptions(&[&[]]));
         assert!(!is_ready(&mut two));
-        state.set(roster(&[&[], &[]]));
+        state.set(subscriptions(&[&[], &[]]));
         assert!(is_ready(&mut two));
     }
 
@@ -355,18 +364,18 @@ mod tests {
                 false,
             ),
         ];
-        let roster = roster(&[&["red"], &["red", "blue"], &["blue"]]);
+        let subscriptions = subscriptions(&[&["red"], &["red", "blue"], &["blue"]]);
         for (name, change, expected) in table {
             let subscribers = change(Subscribers::default());
-            assert_eq!(subscribers.is_met(&roster), expected, "{name}");
-            let counted = &mut Counted::default();
+            assert_eq!(subscribers.is_met(&subscriptions), expected, "{name}");
+            let counted = &mut MatchCache::default();
             assert_eq!(
-                subscribers.is_met_after(counted, &roster),
+                subscribers.is_met_incrementally(counted, &subscriptions),
                 expected,
                 "{name}"
             );
             assert_eq!(
-                subscribers.unmet().is_met(&roster),
+                subscribers.unmet().is_met(&subscriptions),
                 !expected,
                 "{name}, unmet"
             );
@@ -376,10 +385,10 @@ mod tests {
     #[test]
     fn a_condition_evaluates_only_changed_peers() {
         const PEERS: u8 = 200;
-        let asked = Arc::new(AtomicUsize::new(0));
-        let counted = asked.clone();
-        let mut roster = Roster::default();
-        let state = Arc::new(Watched::new(roster.clone()));
+        let evaluations = Arc::new(AtomicUsize::new(0));
+        let counted = evaluations.clone();
+        let mut subscriptions = SubscriptionTable::default();
+        let state = Arc::new(Watched::new(subscriptions.clone()));
         let mut all = When::new(state.clone())
             .subscribed()
             .minimum_of(usize::from(PEERS))
@@ -390,28 +399,28 @@ mod tests {
         for n in 0..PEERS {
             assert!(!is_ready(&mut all));
             let entry = entry(n, &[]);
-            roster.set_subscribed_for_test((*entry.id(), 0), entry);
-            state.set(roster.clone());
+            subscriptions.set_subscribed_for_test((*entry.id(), 0), entry);
+            state.set(subscriptions.clone());
         }
         assert!(is_ready(&mut all));
-        assert_eq!(asked.load(Ordering::Relaxed), usize::from(PEERS));
-        roster.remove(&(PeerId::from_bytes([7; 32]), 0));
-        state.set(roster.clone());
+        assert_eq!(evaluations.load(Ordering::Relaxed), usize::from(PEERS));
+        subscriptions.remove(&(PeerId::from_bytes([7; 32]), 0));
+        state.set(subscriptions.clone());
         assert!(!is_ready(&mut all));
         let entry = entry(7, &["again"]);
-        roster.set_subscribed_for_test((*entry.id(), 0), entry);
-        state.set(roster);
+        subscriptions.set_subscribed_for_test((*entry.id(), 0), entry);
+        state.set(subscriptions);
         assert!(is_ready(&mut all));
     }
 
     #[test]
     fn online_and_unsubscribed_follow_the_subscription_table() {
-        let state = Arc::new(Watched::new(roster(&[])));
+        let state = Arc::new(Watched::new(subscriptions(&[])));
         let when = When::new(state.clone());
         let (mut online, mut offline) = (when.online(), when.offline());
         let mut unsubscribed = when.unsubscribed();
         assert!(!is_ready(&mut online) && is_ready(&mut offline) && is_ready(&mut unsubscribed));
-        let mut with_one = roster(&[&[]]);
+        let mut with_one = subscriptions(&[&[]]);
         with_one.set_online(true);
         state.set(with_one);
         assert!(is_ready(&mut online) && !is_ready(&mut offline) && !is_ready(&mut unsubscribed));

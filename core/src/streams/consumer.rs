@@ -14,8 +14,8 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, PeerId, StreamId, Tag};
 use smalti_base::time::WallTime;
 use smalti_discovery::{OneOrMany, PeerEntry, PeerInfo};
-use smalti_messaging::datum::{Datum, decode_by};
-use smalti_messaging::streams::consumer::{Config, Event, Machine};
+use smalti_messaging::datum::{Datum, decode_with_schema};
+use smalti_messaging::streams::consumer::{Config, ConsumerMachine, Event};
 use smalti_messaging::streams::history::{Position, Start};
 use smalti_messaging::streams::{Backoff, ConsumerNumber, Criteria, Subscribe};
 use tokio::sync::broadcast;
@@ -26,9 +26,9 @@ use super::condition::{Subscribers, When};
 use super::consumer_worker;
 use super::error::{ConsumerError, TryRecvError};
 use super::handle::{Streams, name};
-use super::inbox::{Delivery, Inbox};
+use super::inbox::{ConsumerInbox, Delivery};
 use super::preference::Preference;
-use super::roster::{Roster, Stats};
+use super::subscription_table::{Stats, SubscriptionTable};
 use crate::discovery::PeerPredicate;
 use crate::meters::Direction;
 use crate::runtime::Runtime;
@@ -40,7 +40,7 @@ use crate::tickets::{TicketValidator, Validators};
 
 /// The maximum number of messages per `recv_many` call. Without a limit, fast producers could
 /// prevent the call from returning.
-const TOGETHER_MAX: usize = 16_384;
+const RECV_BATCH_MAX: usize = 16_384;
 
 /// The receiving end of a stream.
 ///
@@ -71,12 +71,12 @@ const TOGETHER_MAX: usize = 16_384;
 #[doc(alias("subscribe", "subscriber"))]
 pub struct Consumer<D> {
     stream: StreamId,
-    pub(super) inbox: Arc<Inbox>,
+    pub(super) inbox: Arc<ConsumerInbox>,
     /// The segment that is currently being read.
     current: Option<Delivery>,
     /// The position after the last fully consumed segment of each producer.
     position: Position,
-    pub(super) roster: Arc<Watched<Roster>>,
+    pub(super) table: Arc<Watched<SubscriptionTable>>,
     pub(super) events: broadcast::WeakSender<Event>,
     /// Cancelled to close the consumer.
     pub(super) close: CancellationToken,
@@ -161,7 +161,7 @@ impl<D: Datum> Consumer<D> {
     /// # }
     /// ```
     pub async fn recv_many(&mut self, messages: &mut Vec<D>, limit: usize) -> usize {
-        let (mut received, limit) = (0, limit.min(TOGETHER_MAX));
+        let (mut received, limit) = (0, limit.min(RECV_BATCH_MAX));
         poll_fn(|cx| {
             while received < limit {
                 match self.poll_recv(cx) {
@@ -214,14 +214,14 @@ impl<D: Datum> Consumer<D> {
             };
             let timestamp = delivery.segment.at();
             let Some((sequence, bytes)) = delivery.segment.take() else {
-                if let Some((producer, place)) = delivery.place() {
+                if let Some((producer, place)) = delivery.position() {
                     self.position.set(producer, place);
                 }
                 self.current = None;
                 continue;
             };
             let producer = delivery.from.peer;
-            match decode_by(bytes, delivery.from.writer.get()) {
+            match decode_with_schema(bytes, delivery.from.writer.get()) {
                 Ok(message) => {
                     let meta = Meta {
                         producer,
@@ -232,8 +232,8 @@ impl<D: Datum> Consumer<D> {
                 }
                 // Skip the message, because later ones may still be decodable.
                 Err(error) => {
-                    delivery.from.pass_over(sequence, &error);
-                    self.tell(Event::Lagged {
+                    delivery.from.skip_undecodable(sequence, &error);
+                    self.emit(Event::Lagged {
                         peer: producer,
                         messages: 1,
                     });
@@ -267,13 +267,13 @@ impl<D> Consumer<D> {
     #[must_use]
     pub fn position(&self) -> Position {
         let mut position = self.position.clone();
-        if let Some((producer, place)) = self.current.as_ref().and_then(Delivery::place) {
+        if let Some((producer, place)) = self.current.as_ref().and_then(Delivery::position) {
             position.set(producer, place);
         }
         position
     }
 
-    fn tell(&self, event: Event) {
+    fn emit(&self, event: Event) {
         if let Some(events) = self.events.upgrade() {
             // Sending fails only if there are no receivers.
             let _ = events.send(event);
@@ -289,7 +289,7 @@ impl<D> Consumer<D> {
     /// Returns the reason why the consumer has stopped, or `None` if it is running.
     #[must_use]
     pub fn stopped(&self) -> Option<Stopped> {
-        self.roster.stopped()
+        self.table.stopped()
     }
 
     /// Returns a factory for conditions on this consumer's subscriptions.
@@ -302,26 +302,26 @@ impl<D> Consumer<D> {
     /// # Ok(()) }
     /// ```
     pub fn when(&self) -> When {
-        When::new(self.roster.clone())
+        When::new(self.table.clone())
     }
 
     /// Returns whether the [`online_when`](ConsumerBuilder::online_when) condition is met.
     #[must_use]
     pub fn is_online(&self) -> bool {
-        self.roster.get().is_online()
+        self.table.get().is_online()
     }
 
     /// Returns the state and counters for each producer, including those that are not currently
     /// subscribed to.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        self.roster.get().stats(self.runtime.now())
+        self.table.get().stats(self.runtime.now())
     }
 
     /// Returns the producers that the consumer is currently subscribed to.
     #[must_use]
     pub fn producers(&self) -> Vec<PeerId> {
-        self.roster.get().peers().collect()
+        self.table.get().peers().collect()
     }
 
     /// Returns a receiver of future events, such as subscriptions, refusals and missed messages.
@@ -368,10 +368,10 @@ impl<D> fmt::Debug for Consumer<D> {
 }
 
 /// The fields of a [`Consumer`] that do not depend on the message type.
-struct Parts {
+struct ConsumerParts {
     stream: StreamId,
-    inbox: Arc<Inbox>,
-    roster: Arc<Watched<Roster>>,
+    inbox: Arc<ConsumerInbox>,
+    table: Arc<Watched<SubscriptionTable>>,
     events: broadcast::WeakSender<Event>,
     close: CancellationToken,
     runtime: Arc<dyn Runtime>,
@@ -379,12 +379,12 @@ struct Parts {
     position: Position,
 }
 
-impl<D> From<Parts> for Consumer<D> {
-    fn from(parts: Parts) -> Self {
-        let Parts {
+impl<D> From<ConsumerParts> for Consumer<D> {
+    fn from(parts: ConsumerParts) -> Self {
+        let ConsumerParts {
             stream,
             inbox,
-            roster,
+            table,
             events,
             close,
             runtime,
@@ -396,7 +396,7 @@ impl<D> From<Parts> for Consumer<D> {
             inbox,
             current,
             position,
-            roster,
+            table,
             events,
             close,
             runtime,
@@ -625,7 +625,7 @@ impl<D: Datum> ConsumerBuilder<D> {
     }
 
     /// Requests a folded state with this schema digest, followed by the later messages.
-    pub(super) const fn viewing(mut self, state: Digest) -> Self {
+    pub(super) const fn with_state_schema(mut self, state: Digest) -> Self {
         self.settings.config.state = Some(state);
         self
     }
@@ -700,9 +700,9 @@ impl Streams {
         }
         let schema = D::schema();
         let stream = settings.stream.unwrap_or_else(D::stream_id);
-        let (notices, _) = broadcast::channel(BACKLOG);
+        let (app_events, _) = broadcast::channel(BACKLOG);
         let capacity = settings.capacity.varied(self.0.tasks.runtime().variation());
-        let mut parts = self.consumer_parts(stream, capacity, notices.downgrade());
+        let mut parts = self.consumer_parts(stream, capacity, app_events.downgrade());
         if let Start::After(position) = &settings.config.start {
             parts.position = position.clone();
         }
@@ -712,7 +712,7 @@ impl Streams {
             &self.0.tasks,
             &self.0.connections,
             &self.0.discovery,
-            consumer_worker::Start {
+            consumer_worker::ConsumerWorkerParams {
                 subscribe: Subscribe {
                     stream,
                     schema,
@@ -722,14 +722,14 @@ impl Streams {
                 fit: D::fit,
                 excludes_local: settings.excludes_local,
                 has_producer_limit: settings.config.max_producers.is_some(),
-                machine: Machine::new(settings.config, rng),
+                machine: ConsumerMachine::new(settings.config, rng),
                 predicates: settings.predicates,
                 gate: self.0.gates.open(&*name, settings.validators),
                 preferences: settings.preferences,
                 online_when: settings.online_when,
                 inbox: parts.inbox.clone(),
-                roster: parts.roster.clone(),
-                notices,
+                table: parts.table.clone(),
+                app_events,
                 meter: self.0.meters.open((stream, Direction::Consumed), &name),
                 close: parts.close.clone(),
                 shutdown: self.0.shutdown.clone(),
@@ -743,11 +743,11 @@ impl Streams {
         stream: StreamId,
         capacity: Capacity,
         events: broadcast::WeakSender<Event>,
-    ) -> Parts {
-        Parts {
+    ) -> ConsumerParts {
+        ConsumerParts {
             stream,
-            inbox: Arc::new(Inbox::new(capacity)),
-            roster: Arc::new(Watched::new(Roster::default())),
+            inbox: Arc::new(ConsumerInbox::new(capacity)),
+            table: Arc::new(Watched::new(SubscriptionTable::default())),
             events,
             close: self.0.shutdown.child_token(),
             runtime: self.0.tasks.runtime().clone(),
@@ -759,7 +759,7 @@ impl Streams {
         let (ended, _) = broadcast::channel(1);
         let parts = self.consumer_parts(D::stream_id(), Capacity::of(0), ended.downgrade());
         parts.inbox.close();
-        parts.roster.end(reason);
+        parts.table.end(reason);
         parts.into()
     }
 }

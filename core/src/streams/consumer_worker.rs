@@ -10,26 +10,30 @@ use smalti_base::liveness::Traffic;
 use smalti_base::schema::{Compatibility, Schema};
 use smalti_base::time::Instant;
 use smalti_discovery::Catalog;
-use smalti_messaging::streams::consumer::{AttemptId, Candidate, Input, Machine, Output, State};
-use smalti_messaging::streams::{Beginning, Subscribe, consumer as machine};
+use smalti_messaging::streams::consumer::{
+    AttemptId, Candidate, ConsumerMachine, Input, Output, State,
+};
+use smalti_messaging::streams::{StartAt, Subscribe, consumer as machine};
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::condition::Subscribers;
-use super::inbox::Inbox;
+use super::inbox::ConsumerInbox;
 use super::preference;
 use super::preference::Preference;
-use super::reader::Reader;
-use super::roster::{Counters, Line, Roster, SubscriptionState, entry};
+use super::reader::SubscriptionReader;
 use super::shared::stop_reason;
 use super::subscription::{Event, Subscription};
+use super::subscription_table::{
+    SubscriptionCounters, SubscriptionRow, SubscriptionState, SubscriptionTable, entry,
+};
 use crate::connections::{Connections, PeerWatch};
 use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
 use crate::observer;
 use crate::runtime::Clock;
 use crate::task::Tasks;
-use crate::task::driver::{Host, drive};
+use crate::task::driver::{MachineHost, drive};
 use crate::task::watched::Watched;
 use crate::tickets::{Decisions, Gate, changes};
 
@@ -37,19 +41,19 @@ use crate::tickets::{Decisions, Gate, changes};
 const EVENTS_MAX: usize = 256;
 
 /// The parameters of a consumer's worker.
-pub(super) struct Start {
+pub(super) struct ConsumerWorkerParams {
     pub(super) subscribe: Subscribe,
     pub(super) fit: fn(&Schema) -> Compatibility,
-    pub(super) machine: Machine,
+    pub(super) machine: ConsumerMachine,
     pub(super) predicates: Vec<PeerPredicate>,
     pub(super) excludes_local: bool,
     pub(super) has_producer_limit: bool,
     pub(super) gate: Option<Gate>,
     pub(super) preferences: Vec<Preference>,
     pub(super) online_when: Subscribers,
-    pub(super) inbox: Arc<Inbox>,
-    pub(super) roster: Arc<Watched<Roster>>,
-    pub(super) notices: broadcast::Sender<machine::Event>,
+    pub(super) inbox: Arc<ConsumerInbox>,
+    pub(super) table: Arc<Watched<SubscriptionTable>>,
+    pub(super) app_events: broadcast::Sender<machine::Event>,
     pub(super) meter: Arc<StreamMeter>,
     /// Cancelled to close the consumer.
     pub(super) close: CancellationToken,
@@ -58,7 +62,12 @@ pub(super) struct Start {
 }
 
 /// Starts the worker.
-pub(super) fn start(tasks: &Tasks, connections: &Connections, discovery: &Discovery, start: Start) {
+pub(super) fn start(
+    tasks: &Tasks,
+    connections: &Connections,
+    discovery: &Discovery,
+    start: ConsumerWorkerParams,
+) {
     let (events, queue) = mpsc::channel(EVENTS_MAX);
     let catalog = discovery.catalog_watch_for(&start.predicates);
     tasks.spawn(
@@ -70,7 +79,7 @@ pub(super) fn start(tasks: &Tasks, connections: &Connections, discovery: &Discov
         tasks.spawn("watch tickets of producers", async move {
             while decisions.changed().await.is_ok() {
                 let decided = decisions.borrow().clone();
-                if events.send(Event::Decided(decided)).await.is_err() {
+                if events.send(Event::TicketsChanged(decided)).await.is_err() {
                     return;
                 }
             }
@@ -91,7 +100,7 @@ pub(super) fn start(tasks: &Tasks, connections: &Connections, discovery: &Discov
             }
         });
     }
-    let worker = Worker {
+    let worker = ConsumerWorker {
         excludes_local: start.excludes_local,
         watches: BTreeMap::new(),
         shutdown: start.shutdown,
@@ -106,17 +115,17 @@ pub(super) fn start(tasks: &Tasks, connections: &Connections, discovery: &Discov
         preferences: start.preferences,
         online_when: start.online_when,
         inbox: start.inbox,
-        published: start.roster,
-        notices: start.notices,
+        published: start.table,
+        app_events: start.app_events,
         events,
         catalog: Catalog::default(),
-        named: BTreeSet::new(),
+        listed: BTreeSet::new(),
         attempts: BTreeMap::new(),
         counters: BTreeMap::new(),
         meter: start.meter,
         since: BTreeMap::new(),
-        roster: Roster::default(),
-        roster_changed: true,
+        table: SubscriptionTable::default(),
+        table_changed: true,
         changed: BTreeSet::new(),
         follow_ups: VecDeque::new(),
         closed: false,
@@ -145,7 +154,7 @@ async fn watch(close: CancellationToken, mut catalog: CatalogWatch, events: mpsc
     }
 }
 
-struct Worker {
+struct ConsumerWorker {
     excludes_local: bool,
     /// The producers that the failure detector watches for this consumer.
     watches: BTreeMap<PeerId, Option<PeerWatch>>,
@@ -161,28 +170,28 @@ struct Worker {
     decisions: Decisions,
     preferences: Vec<Preference>,
     online_when: Subscribers,
-    inbox: Arc<Inbox>,
-    published: Arc<Watched<Roster>>,
-    notices: broadcast::Sender<machine::Event>,
+    inbox: Arc<ConsumerInbox>,
+    published: Arc<Watched<SubscriptionTable>>,
+    app_events: broadcast::Sender<machine::Event>,
     events: mpsc::Sender<Event>,
     catalog: Catalog,
     /// The peers that produce the stream.
-    named: BTreeSet<PeerId>,
+    listed: BTreeSet<PeerId>,
     attempts: BTreeMap<AttemptId, Arc<Subscription>>,
     /// The counters of each producer in the subscription table.
-    counters: BTreeMap<PeerId, Arc<Counters>>,
+    counters: BTreeMap<PeerId, Arc<SubscriptionCounters>>,
     meter: Arc<StreamMeter>,
     since: BTreeMap<PeerId, Instant>,
-    roster: Roster,
-    roster_changed: bool,
+    table: SubscriptionTable,
+    table_changed: bool,
     /// The producers whose row in the subscription table is out of date.
     changed: BTreeSet<PeerId>,
     follow_ups: VecDeque<Input>,
     closed: bool,
 }
 
-impl Host for Worker {
-    type Machine = Machine;
+impl MachineHost for ConsumerWorker {
+    type Machine = ConsumerMachine;
     type Event = Event;
 
     fn input(&mut self, event: Event) -> Option<Input> {
@@ -190,7 +199,7 @@ impl Host for Worker {
             Event::Catalog(catalog) => {
                 let before = std::mem::replace(&mut self.catalog, catalog);
                 let touched = self.catalog.touched_since(&before);
-                self.roster_changed |= self.roster.refresh(&self.catalog, &touched);
+                self.table_changed |= self.table.refresh(&self.catalog, &touched);
                 if let (Some(before), Some(now)) = (before.local(), self.catalog.local())
                     && !now.has_same_content(before)
                 {
@@ -198,31 +207,31 @@ impl Host for Worker {
                 }
                 Some(self.catalog_changed(touched))
             }
-            Event::Decided(decisions) => {
+            Event::TicketsChanged(decisions) => {
                 let touched = changes(&self.decisions, &decisions);
                 self.decisions = decisions;
                 Some(self.catalog_changed(touched))
             }
             Event::Suspects(suspects) => Some(Input::Suspects(suspects)),
             Event::Waiting { attempt, max } => Some(Input::Waiting { attempt, max }),
-            Event::Began { attempt, accepted } => Some(Input::Subscribed { attempt, accepted }),
+            Event::Accepted { attempt, accepted } => Some(Input::Subscribed { attempt, accepted }),
             Event::Live(attempt) => Some(Input::Live(attempt)),
-            Event::Entered { attempt, place } => Some(Input::Entered { attempt, place }),
+            Event::RunChanged { attempt, place } => Some(Input::RunChanged { attempt, place }),
             Event::Refused { attempt, refusal } => {
                 self.attempts.remove(&attempt);
                 Some(Input::Refused { attempt, refusal })
             }
-            Event::Unreadable {
+            Event::Incompatible {
                 attempt,
                 difference,
-            } => Some(Input::Unreadable {
+            } => Some(Input::Incompatible {
                 attempt,
                 difference,
             }),
-            Event::Differs {
+            Event::SchemaDiffers {
                 attempt,
                 difference,
-            } => Some(Input::Differs {
+            } => Some(Input::SchemaDiffers {
                 attempt,
                 difference,
             }),
@@ -247,8 +256,8 @@ impl Host for Worker {
             Output::Subscribe {
                 attempt,
                 peer,
-                beginning,
-            } => self.subscribe(attempt, peer, beginning),
+                start_at,
+            } => self.subscribe(attempt, peer, start_at),
             Output::Leave(attempt) => {
                 if let Some(subscription) = self.attempts.get(&attempt) {
                     subscription.leave.cancel();
@@ -256,7 +265,7 @@ impl Host for Worker {
             }
             Output::Review => {
                 let catalog = self.discovery.catalog();
-                let costs = self.named.iter().filter_map(|peer| {
+                let costs = self.listed.iter().filter_map(|peer| {
                     let entry = catalog.get(peer)?;
                     let cost = preference::cost(&self.preferences, entry, catalog.rtt(peer));
                     Some((*peer, cost))
@@ -301,7 +310,7 @@ impl Host for Worker {
                 }
                 tracing::debug!(stream = %stream.short(), ?event, "consumer");
                 // Sending fails only if there are no receivers.
-                let _ = self.notices.send(event);
+                let _ = self.app_events.send(event);
             }
         }
     }
@@ -310,8 +319,8 @@ impl Host for Worker {
         self.follow_ups.pop_front()
     }
 
-    fn end_turn(&mut self, machine: &Machine) -> ControlFlow<()> {
-        if std::mem::take(&mut self.roster_changed) || !self.changed.is_empty() {
+    fn end_turn(&mut self, machine: &ConsumerMachine) -> ControlFlow<()> {
+        if std::mem::take(&mut self.table_changed) || !self.changed.is_empty() {
             self.publish(machine);
             let (watched, liveness) = (machine.watched(), self.connections.liveness());
             self.watches.retain(|peer, _| watched.contains(peer));
@@ -329,22 +338,26 @@ impl Host for Worker {
     }
 }
 
-impl Worker {
+impl ConsumerWorker {
     /// Returns the catalog update for the peers in `touched`.
     fn catalog_changed(&mut self, touched: BTreeSet<PeerId>) -> Input {
-        let (mut named, mut gone, mut far) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut listed, mut unlisted, mut far) = (Vec::new(), Vec::new(), Vec::new());
         for peer in touched {
             match self.candidate(&peer) {
                 Some(candidate) => {
-                    self.named.insert(peer);
-                    named.push(candidate);
+                    self.listed.insert(peer);
+                    listed.push(candidate);
                 }
-                None if !self.named.remove(&peer) => {}
-                None if self.catalog.is_far(&peer) => far.push(peer),
-                None => gone.push(peer),
+                None if !self.listed.remove(&peer) => {}
+                None if self.catalog.exceeds_max_rtt(&peer) => far.push(peer),
+                None => unlisted.push(peer),
             }
         }
-        Input::CatalogChanged { named, gone, far }
+        Input::CatalogChanged {
+            listed,
+            unlisted,
+            far,
+        }
     }
 
     /// Returns `peer` as a candidate if it produces the stream.
@@ -363,23 +376,23 @@ impl Worker {
         })
     }
 
-    fn counters(&mut self, peer: PeerId) -> &Arc<Counters> {
-        let new = || Arc::new(Counters::new(self.meter.clone()));
+    fn counters(&mut self, peer: PeerId) -> &Arc<SubscriptionCounters> {
+        let new = || Arc::new(SubscriptionCounters::new(self.meter.clone()));
         self.counters.entry(peer).or_insert_with(new)
     }
 
-    fn subscribe(&mut self, attempt: AttemptId, peer: PeerId, beginning: Beginning) {
+    fn subscribe(&mut self, attempt: AttemptId, peer: PeerId, start_at: StartAt) {
         let subscription = Arc::new(Subscription::new(
             attempt,
             peer,
             self.counters(peer).clone(),
         ));
         self.attempts.insert(attempt, subscription.clone());
-        let reader = Reader {
+        let reader = SubscriptionReader {
             tasks: self.tasks.clone(),
             connections: self.connections.clone(),
             subscribe: self.subscribe.clone(),
-            beginning,
+            start_at,
             tickets: self.discovery.ticket_version(),
             state: BytesMut::new(),
             fit: self.fit,
@@ -391,10 +404,10 @@ impl Worker {
     }
 
     /// Updates the subscription table and publishes it to the application.
-    fn publish(&mut self, machine: &Machine) {
+    fn publish(&mut self, machine: &ConsumerMachine) {
         for peer in std::mem::take(&mut self.changed) {
             let Some(state) = machine.state(&peer) else {
-                self.roster.remove(&(peer, 0));
+                self.table.remove(&(peer, 0));
                 self.counters.remove(&peer);
                 continue;
             };
@@ -409,28 +422,28 @@ impl Worker {
                     (SubscriptionState::Incompatible, Some(difference))
                 }
             };
-            let line = Line {
+            let row = SubscriptionRow {
                 entry: entry(&self.catalog, &peer),
                 state,
                 difference: difference.map(Arc::new),
                 since: self.since.get(&peer).copied(),
                 counters: self.counters(peer).clone(),
             };
-            self.roster.set((peer, 0), line);
+            self.table.set((peer, 0), row);
         }
-        let online = !self.closed && self.online_when.is_met(&self.roster);
-        self.roster.set_online(online);
-        self.published.set(self.roster.clone());
+        let online = !self.closed && self.online_when.is_met(&self.table);
+        self.table.set_online(online);
+        self.published.set(self.table.clone());
     }
 }
 
-impl Drop for Worker {
+impl Drop for ConsumerWorker {
     /// Cleans up, even if the node stops before the consumer is closed.
     fn drop(&mut self) {
         for subscription in self.attempts.values() {
             subscription.cancelled.cancel();
         }
-        self.published.set(Roster::default());
+        self.published.set(SubscriptionTable::default());
         // Set the reason before closing the inbox, so that a receiver that sees the end can read
         // it.
         self.published.end(stop_reason(&self.shutdown));

@@ -132,7 +132,7 @@ impl SendError {
         match error {
             PushError::Encode(error) => Self::Encode(error),
             PushError::TooLarge(error) => Self::TooLarge { len: error.len },
-            PushError::Unreadable((peer, difference)) => {
+            PushError::IncompatibleSchema((peer, difference)) => {
                 Self::IncompatibleSchema { peer, difference }
             }
             PushError::Offline | PushError::Full | PushError::Closed => Self::Closed(stopped()),

@@ -29,9 +29,9 @@ pub(super) const STATE_LEN_MAX: usize = 64 << 20;
 /// The delay before messages are folded, unless a view requests the state.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum number of concurrent state transfers. Further views wait.
-const SENDING_MAX: usize = 16;
+const TRANSFERS_MAX: usize = 16;
 /// The time for which an encoded state is cached for other views.
-const SHARED_FOR: Duration = Duration::from_secs(1);
+const SNAPSHOT_TTL: Duration = Duration::from_secs(1);
 /// The approximate size in bytes of a batch.
 const BATCH_LEN: usize = 1 << 20;
 
@@ -69,7 +69,7 @@ pub trait Fold<D>: Clone + Default + Serialize + DeserializeOwned + Send + Sync 
 }
 
 /// A type-erased folded state.
-pub(super) trait State: Send {
+pub(super) trait ErasedFold: Send {
     fn fold(&mut self, message: Bytes);
     /// Encodes the state. Returns `None` if encoding fails or the result is too large.
     fn encode(&self) -> Option<Bytes>;
@@ -90,7 +90,7 @@ impl<D, S: Default> Default for Folded<D, S> {
     }
 }
 
-impl<D: Datum, S: Fold<D>> State for Folded<D, S> {
+impl<D: Datum, S: Fold<D>> ErasedFold for Folded<D, S> {
     fn fold(&mut self, message: Bytes) {
         match D::decode(message) {
             Ok(message) => self.state.fold(message),
@@ -126,42 +126,42 @@ impl<D: Datum, S: Fold<D>> State for Folded<D, S> {
 pub(super) struct Folding {
     /// The schema digest of the state type.
     pub(super) schema: Digest,
-    inner: Mutex<Inner>,
+    inner: Mutex<FoldingInner>,
     /// Limits concurrent state transfers, because states may be large and consumers may be slow.
-    places: Arc<Semaphore>,
+    transfer_permits: Arc<Semaphore>,
 }
 
-struct Inner {
-    state: Box<dyn State>,
+struct FoldingInner {
+    state: Box<dyn ErasedFold>,
     /// The most recent snapshot and its creation time, for views that subscribe at about the same
     /// time.
-    encoded: Option<(Instant, Encoded)>,
+    encoded: Option<(Instant, EncodedFoldState)>,
 }
 
 #[derive(Clone)]
-struct Encoded {
+struct EncodedFoldState {
     state: Bytes,
     /// The sequence number of the first message that the state does not include.
     next: u64,
 }
 
 /// A snapshot that is being sent to a view.
-pub(super) struct Snapshot {
+pub(super) struct FoldSnapshot {
     pub(super) state: Bytes,
     /// The sequence number of the first message that the state does not include.
     pub(super) next: u64,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Folding {
     pub(super) fn new<D: Datum, S: Fold<D>>() -> Self {
         Self {
             schema: <S as Datum>::schema(),
-            inner: Mutex::new(Inner {
+            inner: Mutex::new(FoldingInner {
                 state: Box::new(Folded::<D, S>::default()),
                 encoded: None,
             }),
-            places: Arc::new(Semaphore::new(SENDING_MAX)),
+            transfer_permits: Arc::new(Semaphore::new(TRANSFERS_MAX)),
         }
     }
 
@@ -172,7 +172,7 @@ impl Folding {
         runtime: Arc<dyn Runtime>,
         retire: CancellationToken,
     ) {
-        while poll_fn(|cx| fanout.poll_behind(Follower::Fold, cx)).await {
+        while poll_fn(|cx| fanout.poll_backlog(Follower::Fold, cx)).await {
             let pause = runtime.sleep_until(runtime.now() + INTERVAL, "fold batch delay");
             crate::select! {
                 () = retire.cancelled() => {},
@@ -183,7 +183,7 @@ impl Folding {
             if folded.await != Some(true) {
                 // The application's fold has panicked, which has already been reported. The stream
                 // continues without it.
-                fanout.follow_no_more(Follower::Fold);
+                fanout.remove_follower(Follower::Fold);
                 return;
             }
         }
@@ -205,34 +205,34 @@ impl Folding {
         fanout: Arc<Fanout>,
         runtime: &dyn Runtime,
         id: SubscriptionId,
-    ) -> Option<Snapshot> {
+    ) -> Option<FoldSnapshot> {
         // The semaphore is never closed.
-        let place = self.places.clone().acquire_owned().await.ok()?;
+        let permit = self.transfer_permits.clone().acquire_owned().await.ok()?;
         let now = runtime.now();
         let taking = run_blocking(runtime, "encode a state", move || {
             let encoded = self.encoded(&fanout, now)?;
             fanout.read_up_to(id, encoded.next);
             Some(encoded)
         });
-        let Encoded { state, next } = taking.await.flatten()?;
-        Some(Snapshot {
+        let EncodedFoldState { state, next } = taking.await.flatten()?;
+        Some(FoldSnapshot {
             state,
             next,
-            _place: place,
+            _permit: permit,
         })
     }
 
-    fn encoded(&self, fanout: &Fanout, now: Instant) -> Option<Encoded> {
+    fn encoded(&self, fanout: &Fanout, now: Instant) -> Option<EncodedFoldState> {
         let mut inner = self.inner.lock().ok()?;
         if let Some((at, encoded)) = &inner.encoded
-            && now.since(*at) < SHARED_FOR
+            && now.since(*at) < SNAPSHOT_TTL
             && fanout.has_from(encoded.next)
         {
             return Some(encoded.clone());
         }
         let next = catch_up(&mut *inner.state, fanout)?;
         let state = inner.state.encode()?;
-        let encoded = Encoded { state, next };
+        let encoded = EncodedFoldState { state, next };
         inner.encoded = Some((now, encoded.clone()));
         Some(encoded)
     }
@@ -240,11 +240,11 @@ impl Folding {
 
 /// Folds the messages that were sent before this call, and returns the next sequence number. The
 /// bound ensures that the call returns even if the producer keeps sending.
-fn catch_up(state: &mut dyn State, fanout: &Fanout) -> Option<u64> {
+fn catch_up(state: &mut dyn ErasedFold, fanout: &Fanout) -> Option<u64> {
     let until = fanout.next();
     let mut folded = 0;
     loop {
-        let (frames, end) = fanout.take_behind(Follower::Fold, BATCH_LEN)?;
+        let (frames, end) = fanout.take_backlog(Follower::Fold, BATCH_LEN)?;
         if frames.is_empty() || folded >= until {
             // A batch that was taken but not marked as processed is returned again next time.
             return Some(if frames.is_empty() { end } else { folded });
@@ -254,7 +254,7 @@ fn catch_up(state: &mut dyn State, fanout: &Fanout) -> Option<u64> {
                 state.fold(message);
             }
         }
-        fanout.followed(Follower::Fold, end);
+        fanout.mark_processed(Follower::Fold, end);
         folded = end;
     }
 }

@@ -15,16 +15,16 @@ use smalti_base::wire::{Alpn, CloseCode};
 use smalti_discovery::{EntryVersion, LocalChange};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::{
-    Beginning, HANDSHAKE_LEN_MAX, STREAMS_ALPN, SubscribeFrom, SubscriptionRefusal,
+    HANDSHAKE_LEN_MAX, STREAMS_ALPN, StartAt, SubscribeFrom, SubscriptionRefusal,
 };
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::answer::Answer;
 use super::archive::{Archive, DataDir};
 use super::json::Json;
-use super::request::{Event, Request};
-use super::shared::Handle;
+use super::reply_writer::ReplyWriter;
+use super::request::{Event, SubscriptionRequest};
+use super::shared::ProducerGuard;
 use crate::connections::link::{Access, Link, Protocol};
 use crate::connections::{Connections, Listener, Permit};
 use crate::discovery::Discovery;
@@ -68,15 +68,15 @@ impl Protocol for Subscriptions {
 /// ```
 #[derive(Clone)]
 #[doc(alias("pubsub", "topic"))]
-pub struct Streams(pub(super) Arc<Shared>);
+pub struct Streams(pub(super) Arc<StreamsShared>);
 
-pub(super) struct Shared {
+pub(super) struct StreamsShared {
     /// The tasks of all workers, readers and writers.
     pub(super) tasks: Tasks,
     pub(super) connections: Connections,
     pub(super) discovery: Discovery,
     pub(super) gates: Gates,
-    registry: Mutex<Registry>,
+    registry: Mutex<ProducerRegistry>,
     pub(super) consumers: AtomicU64,
     pub(super) meters: StreamMeters,
     /// The data directory, if the node has one.
@@ -86,20 +86,20 @@ pub(super) struct Shared {
 
 /// The node's producers.
 #[derive(Default)]
-pub(super) struct Registry {
-    pub(super) producers: BTreeMap<StreamId, Registered>,
+pub(super) struct ProducerRegistry {
+    pub(super) producers: BTreeMap<StreamId, RegisteredProducer>,
     /// For each durable history, a token that is cancelled when its newest writer has finished.
     pub(super) histories: BTreeMap<String, CancellationToken>,
     pub(super) generations: u64,
 }
 
-pub(super) struct Registered {
+pub(super) struct RegisteredProducer {
     pub(super) schema: Digest,
     /// The encoded schema for consumers of other types, if the type has a description.
     pub(super) description: Option<Bytes>,
     /// The name of the durable history.
     pub(super) history: Option<String>,
-    pub(super) handle: Weak<Handle>,
+    pub(super) handle: Weak<ProducerGuard>,
     pub(super) requests: mpsc::Sender<Event>,
     pub(super) admission: Admission,
     pub(super) archive: Option<Arc<Archive>>,
@@ -118,7 +118,7 @@ pub(super) struct Admission {
 }
 
 /// The data of a registered producer that is needed to handle a request.
-struct Produced {
+struct ProducerInfo {
     schema: Digest,
     description: Option<Bytes>,
     requests: mpsc::Sender<Event>,
@@ -136,7 +136,7 @@ pub(crate) fn start(
     disk: Option<Arc<dyn Disk>>,
     listener: Listener<Subscriptions>,
 ) -> Streams {
-    let streams = Streams(Arc::new(Shared {
+    let streams = Streams(Arc::new(StreamsShared {
         tasks: tasks.child(),
         connections: connections.clone(),
         discovery: discovery.clone(),
@@ -177,14 +177,14 @@ impl Streams {
         if registry
             .producers
             .get(&stream)
-            .is_some_and(|there| there.generation == generation)
+            .is_some_and(|registered| registered.generation == generation)
         {
             registry.producers.remove(&stream);
             self.0.discovery.withdraw(LocalChange::RemoveStream(stream));
         }
     }
 
-    pub(super) fn registry(&self) -> MutexGuard<'_, Registry> {
+    pub(super) fn registry(&self) -> MutexGuard<'_, ProducerRegistry> {
         self.0.registry.lock().ignore_poison()
     }
 
@@ -194,28 +194,28 @@ impl Streams {
         let registry = self.registry();
         for stream in &mut streams {
             if stream.direction == Direction::Produced
-                && let Some(there) = registry.producers.get(&stream.stream)
-                && let Some(handle) = there.handle.upgrade()
+                && let Some(registered) = registry.producers.get(&stream.stream)
+                && let Some(handle) = registered.handle.upgrade()
             {
-                stream.retained = handle.0.kept();
+                stream.retained = handle.0.retained();
             }
         }
         streams
     }
 
     /// Returns the incompatible consumers of this node's producers.
-    pub(crate) fn unread(&self) -> Vec<(StreamId, PeerId, Difference)> {
+    pub(crate) fn incompatible_consumers(&self) -> Vec<(StreamId, PeerId, Difference)> {
         let registry = self.registry();
         let producers = registry.producers.iter();
-        let produced =
-            producers.filter_map(|(stream, there)| Some((*stream, there.handle.upgrade()?)));
-        let unread = produced.flat_map(|(stream, handle)| {
-            let unsuitable = handle.0.roster.get().all_unsuitable();
-            unsuitable
+        let produced = producers
+            .filter_map(|(stream, registered)| Some((*stream, registered.handle.upgrade()?)));
+        let incompatible_consumers = produced.flat_map(|(stream, handle)| {
+            let incompatible = handle.0.table.get().all_incompatible();
+            incompatible
                 .into_iter()
                 .map(move |(peer, difference)| (stream, peer, (*difference).clone()))
         });
-        unread.collect()
+        incompatible_consumers.collect()
     }
 
     /// Accepts incoming subscription requests.
@@ -227,19 +227,19 @@ impl Streams {
 
     async fn answer(self, link: Link<Subscriptions>, request: SubscribeFrom, permit: Permit) {
         let peer = link.peer();
-        let (lease, send, frames) = link.into_parts();
+        let (guard, send, frames) = link.into_parts();
         let SubscribeFrom {
             subscribe,
-            beginning,
+            start_at,
             tickets,
         } = request;
         let produced = self.produced(&subscribe.stream);
-        let mut request = Request {
+        let mut request = SubscriptionRequest {
             peer,
             subscribe,
-            beginning,
-            lease,
-            answer: Answer::new(send),
+            start_at,
+            guard,
+            reply_writer: ReplyWriter::new(send),
             frames,
             permit: Some(permit),
         };
@@ -249,15 +249,15 @@ impl Streams {
                 .await;
             return;
         };
-        if let Beginning::State(asked) = beginning
-            && produced.state != Some(asked)
+        if let StartAt::State(requested) = start_at
+            && produced.state != Some(requested)
         {
             request
                 .refuse(SubscriptionRefusal::NoState, &self.0.tasks)
                 .await;
             return;
         }
-        let mut verdict = None;
+        let mut schema_check = None;
         let is_opaque =
             produced.description.is_none() && request.subscribe.schema == Json::schema();
         if produced.schema != request.subscribe.schema && !is_opaque {
@@ -267,26 +267,26 @@ impl Streams {
                 request.refuse(refusal, &self.0.tasks).await;
                 return;
             };
-            verdict = request.describe(description, &self.0.tasks).await;
-            if verdict.is_none() {
+            schema_check = request.describe(description, &self.0.tasks).await;
+            if schema_check.is_none() {
                 return;
             }
         }
         self.await_admission(&peer, tickets, &produced.admission)
             .await;
-        let is_past = beginning != Beginning::Now;
+        let is_past = start_at != StartAt::Now;
         if let Some(archive) = produced.archive.filter(|_| is_past) {
             let (opened, reason) = (archive.opened(), "history files to open");
             let opened = self.0.tasks.timeout(ADMISSION_TIMEOUT, reason, opened);
             if opened.await.is_none() {
                 // Make the consumer retry, so that it does not miss the history.
-                request.answer.send.reset(CloseCode::TIMED_OUT);
+                request.reply_writer.send.reset(CloseCode::TIMED_OUT);
                 return;
             }
         }
-        let event = Event::Request(Box::new(request), verdict.map(Box::new));
+        let event = Event::SubscriptionRequest(Box::new(request), schema_check.map(Box::new));
         let sent = produced.requests.send(event).await;
-        if let Err(mpsc::error::SendError(Event::Request(request, _))) = sent {
+        if let Err(mpsc::error::SendError(Event::SubscriptionRequest(request, _))) = sent {
             request
                 .refuse(SubscriptionRefusal::ShuttingDown, &self.0.tasks)
                 .await;
@@ -324,16 +324,16 @@ impl Streams {
             .await;
     }
 
-    fn produced(&self, stream: &StreamId) -> Option<Produced> {
+    fn produced(&self, stream: &StreamId) -> Option<ProducerInfo> {
         let registry = self.registry();
-        let there = registry.producers.get(stream)?;
-        Some(Produced {
-            schema: there.schema,
-            description: there.description.clone(),
-            requests: there.requests.clone(),
-            admission: there.admission.clone(),
-            archive: there.archive.clone(),
-            state: there.state,
+        let registered = registry.producers.get(stream)?;
+        Some(ProducerInfo {
+            schema: registered.schema,
+            description: registered.description.clone(),
+            requests: registered.requests.clone(),
+            admission: registered.admission.clone(),
+            archive: registered.archive.clone(),
+            state: registered.state,
         })
     }
 

@@ -28,25 +28,25 @@ pub(super) struct Delivery {
 impl Delivery {
     /// Returns the approximate memory use in bytes.
     fn cost(&self) -> usize {
-        self.segment.len() + self.from.described + DELIVERY_COST
+        self.segment.len() + self.from.schema_bytes + DELIVERY_COST
     }
 
     /// Returns the producer and the position of the next message.
-    pub(super) fn place(&self) -> Option<(PeerId, Place)> {
+    pub(super) fn position(&self) -> Option<(PeerId, Place)> {
         let instance = *self.from.instance.get()?;
         let next = self.segment.next_sequence();
         Some((self.from.peer, Place { instance, next }))
     }
 }
 
-pub(super) struct Inbox {
-    state: Mutex<State>,
+pub(super) struct ConsumerInbox {
+    state: Mutex<ConsumerInboxState>,
     /// The limit at which readers wait. An empty queue always accepts a segment.
     capacity: Capacity,
 }
 
 #[derive(Default)]
-struct State {
+struct ConsumerInboxState {
     deliveries: VecDeque<Delivery>,
     messages: u64,
     bytes: usize,
@@ -59,7 +59,7 @@ struct State {
     closed: bool,
 }
 
-impl State {
+impl ConsumerInboxState {
     const fn has_room(&self, capacity: Capacity) -> bool {
         !capacity.is_reached(self.messages, self.bytes)
     }
@@ -81,8 +81,8 @@ impl State {
 
     /// Removes `attempt` from the waiting list.
     fn leave(&mut self, attempt: AttemptId) -> Option<Waker> {
-        let place = self.readers.iter().position(|(of, _)| *of == attempt)?;
-        self.readers.remove(place).map(|(_, waker)| waker)
+        let position = self.readers.iter().position(|(of, _)| *of == attempt)?;
+        self.readers.remove(position).map(|(_, waker)| waker)
     }
 
     /// Returns the reader to wake after a change. No other reader is woken until this one has
@@ -93,7 +93,7 @@ impl State {
     }
 }
 
-impl Inbox {
+impl ConsumerInbox {
     pub(super) fn new(capacity: impl Into<Capacity>) -> Self {
         Self {
             state: Mutex::default(),
@@ -101,7 +101,7 @@ impl Inbox {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ConsumerInboxState> {
         self.state.lock().ignore_poison()
     }
 
@@ -217,7 +217,7 @@ mod tests {
     use smalti_messaging::streams::segment::{DatumTooLarge, SegmentWriter};
 
     use super::*;
-    use crate::streams::wakes::counted;
+    use crate::streams::wakes::counting_waker;
 
     const ATTEMPT: AttemptId = AttemptId(0);
 
@@ -245,20 +245,20 @@ mod tests {
         Some(Delivery { segment, from })
     }
 
-    fn push(inbox: &Inbox, mut delivery: Option<Delivery>) -> bool {
+    fn push(inbox: &ConsumerInbox, mut delivery: Option<Delivery>) -> bool {
         let cx = Context::from_waker(Waker::noop());
         inbox.poll_push(&cx, ATTEMPT, &mut delivery).is_ready()
     }
 
     /// Tries to push one message for `attempt`, and returns whether that succeeded.
-    fn push_as(inbox: &Inbox, attempt: AttemptId, waker: &Waker) -> bool {
+    fn push_as(inbox: &ConsumerInbox, attempt: AttemptId, waker: &Waker) -> bool {
         let mut delivery = delivery(0, 1);
         inbox
             .poll_push(&Context::from_waker(waker), attempt, &mut delivery)
             .is_ready()
     }
 
-    fn take(inbox: &Inbox) -> Option<u64> {
+    fn take(inbox: &ConsumerInbox) -> Option<u64> {
         match inbox.poll_take(&Context::from_waker(Waker::noop())) {
             Poll::Ready(Some(delivery)) => Some(delivery.segment.next_sequence()),
             Poll::Ready(None) | Poll::Pending => None,
@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn readers_wait_while_the_inbox_is_full() {
-        let inbox = Inbox::new(10);
+        let inbox = ConsumerInbox::new(10);
         inbox.begin(ATTEMPT, accepted(0));
         assert!(push(&inbox, delivery(0, 6)));
         assert!(push(&inbox, delivery(6, 6)));
@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn readers_are_served_in_fifo_order() {
-        let inbox = Inbox::new(1);
+        let inbox = ConsumerInbox::new(1);
         let [one, other, third] = [0, 1, 2].map(AttemptId);
         (0..3).for_each(|n| inbox.begin(AttemptId(n), accepted(0)));
         let noop = Waker::noop();
@@ -310,11 +310,11 @@ mod tests {
 
     #[test]
     fn removing_the_first_waiting_reader_wakes_the_next_one() {
-        let inbox = Inbox::new(1);
+        let inbox = ConsumerInbox::new(1);
         (0..3).for_each(|n| inbox.begin(AttemptId(n), accepted(0)));
         assert!(push_as(&inbox, AttemptId(2), Waker::noop()));
         let wakes = [0, 1].map(|n| {
-            let (wakes, waker) = counted();
+            let (wakes, waker) = counting_waker();
             assert!(!push_as(&inbox, AttemptId(n), &waker));
             wakes
         });
@@ -327,7 +327,7 @@ mod tests {
 
     #[test]
     fn segments_of_an_ended_subscription_are_dropped() {
-        let inbox = Inbox::new(10);
+        let inbox = ConsumerInbox::new(10);
         assert_eq!(inbox.end(ATTEMPT), None);
         inbox.begin(ATTEMPT, accepted(3));
         assert!(push(&inbox, delivery(3, 1)));
@@ -338,7 +338,7 @@ mod tests {
 
     #[test]
     fn queued_segments_can_be_taken_after_closing() {
-        let inbox = Inbox::new(10);
+        let inbox = ConsumerInbox::new(10);
         inbox.begin(ATTEMPT, accepted(0));
         assert!(push(&inbox, delivery(0, 1)));
         inbox.close();

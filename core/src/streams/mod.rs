@@ -45,7 +45,6 @@
 // decoded when the application receives it. Each queue is bounded and waits for the next one, so
 // backpressure propagates from the application to the producer.
 
-mod answer;
 pub(crate) mod archive;
 mod capacity;
 mod condition;
@@ -61,10 +60,11 @@ mod preference;
 mod producer;
 mod producer_worker;
 mod reader;
+mod reply_writer;
 mod request;
-mod roster;
 mod shared;
 mod subscription;
+mod subscription_table;
 mod undelivered;
 mod view;
 #[cfg(test)]
@@ -79,7 +79,6 @@ pub use handle::Streams;
 pub(crate) use handle::{Subscriptions, start};
 pub use json::Json;
 pub use producer::{Producer, ProducerBuilder, ProducerError};
-pub use roster::{Stats, SubscriptionState, SubscriptionStats};
 pub use smalti_base::schema::{Compatibility, Difference, ReadError, Schema};
 pub use smalti_messaging::datum::{Datum, DecodeError, EncodeError, Raw};
 pub use smalti_messaging::streams::consumer::Event as ConsumerEvent;
@@ -90,6 +89,7 @@ pub use smalti_messaging::streams::segment::DATUM_LEN_MAX;
 pub use smalti_messaging::streams::{
     Backoff, BackoffError, Criteria, CriteriaError, SubscriptionRefusal,
 };
+pub use subscription_table::{Stats, SubscriptionState, SubscriptionStats};
 pub use view::{View, ViewBuilder};
 
 pub use crate::admin::inspection::{HistoryReport, IncompatibleConsumer, StreamReport};

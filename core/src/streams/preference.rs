@@ -6,7 +6,7 @@ use std::sync::Arc;
 use smalti_base::id::Tag;
 use smalti_base::time::Duration;
 use smalti_discovery::PeerEntry;
-use smalti_messaging::streams::consumer::{Cost, Part};
+use smalti_messaging::streams::consumer::{Cost, CostComponent};
 
 /// One criterion for ranking producers.
 pub(super) enum Preference {
@@ -21,12 +21,12 @@ pub(super) enum Preference {
 /// Returns the cost of the producer with the given entry and round-trip time.
 pub(super) fn cost(preferences: &[Preference], entry: &PeerEntry, rtt: Option<Duration>) -> Cost {
     let part = |preference: &Preference| match preference {
-        Preference::Near => Part::Rtt(rtt),
+        Preference::Near => CostComponent::Rtt(rtt),
         Preference::Tags(tags) => {
             let lacking = tags.iter().filter(|tag| !entry.has_tag(tag)).count();
-            Part::Exact(lacking as u64)
+            CostComponent::Exact(lacking as u64)
         }
-        Preference::By(cost) => Part::Exact(cost(entry)),
+        Preference::By(cost) => CostComponent::Exact(cost(entry)),
     };
     Cost(preferences.iter().map(part).collect())
 }

@@ -16,19 +16,19 @@ use smalti_discovery::{LocalChange, PeerInfo, STREAMS_MAX, StreamInfo};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::ProducerInstance;
 use smalti_messaging::streams::history::{History, MessageType};
-use smalti_messaging::streams::producer::{Config, Event, Machine};
+use smalti_messaging::streams::producer::{Config, Event, ProducerMachine};
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
-use super::archive::{DataDir, Writing};
+use super::archive::{ArchiveWriterParams, DataDir};
 use super::capacity::Capacity;
 use super::condition::{Subscribers, When};
 use super::error::{NotSynced, SendError, TrySendError};
 use super::fanout::PushError;
 use super::folding::{Fold, Folding};
-use super::handle::{Admission, Registered, Registry, Streams, name};
-use super::roster::Stats;
-use super::shared::{Core, Handle, Queue, selects};
+use super::handle::{Admission, ProducerRegistry, RegisteredProducer, Streams, name};
+use super::shared::{ProducerCore, ProducerCoreConfig, ProducerGuard, selects};
+use super::subscription_table::Stats;
 use super::undelivered::UndeliveredSink;
 use super::{producer_worker, undelivered};
 use crate::discovery::{Error as DiscoveryError, PeerPredicate};
@@ -44,7 +44,7 @@ use crate::tickets::{TicketValidator, Validators};
 const READY_MAX: u32 = 1_024;
 
 /// The number of messages of a batch that are enqueued per lock acquisition.
-const TOGETHER: usize = 256;
+const SEND_BATCH_LEN: usize = 256;
 
 /// The sending end of a stream.
 ///
@@ -78,9 +78,9 @@ const TOGETHER: usize = 256;
 /// ```
 #[doc(alias("publish", "publisher"))]
 pub struct Producer<D> {
-    core: Arc<Core>,
+    core: Arc<ProducerCore>,
     /// Keeps the producer open. `None` after this handle has been closed.
-    handle: Option<Arc<Handle>>,
+    handle: Option<Arc<ProducerGuard>>,
     /// The id of this handle among the blocked senders.
     sender: u64,
     /// The number of sends since this handle last yielded.
@@ -89,7 +89,7 @@ pub struct Producer<D> {
 }
 
 impl<D: Datum> Producer<D> {
-    fn new(handle: Arc<Handle>) -> Self {
+    fn new(handle: Arc<ProducerGuard>) -> Self {
         let core = handle.0.clone();
         Self {
             sender: core.senders.fetch_add(1, Ordering::Relaxed),
@@ -126,13 +126,13 @@ impl<D: Datum> Producer<D> {
         }
         self.push(&message, false).map_err(|error| match error {
             PushError::Offline => TrySendError::Offline(message),
-            PushError::Unreadable((peer, difference)) => TrySendError::IncompatibleSchema {
+            PushError::IncompatibleSchema((peer, difference)) => TrySendError::IncompatibleSchema {
                 message,
                 peer,
                 difference,
             },
             PushError::Full => TrySendError::Full(message),
-            PushError::Closed => TrySendError::Closed(message, self.why_closed()),
+            PushError::Closed => TrySendError::Closed(message, self.close_reason()),
             PushError::Encode(error) => TrySendError::Encode { message, error },
             PushError::TooLarge(error) => TrySendError::TooLarge {
                 message,
@@ -168,7 +168,7 @@ impl<D: Datum> Producer<D> {
     ) -> Result<(), SendError> {
         let mut messages = messages.into_iter();
         loop {
-            let batch: Vec<D> = messages.by_ref().take(TOGETHER).collect();
+            let batch: Vec<D> = messages.by_ref().take(SEND_BATCH_LEN).collect();
             if batch.is_empty() {
                 return Ok(());
             }
@@ -187,14 +187,14 @@ impl<D: Datum> Producer<D> {
         let wall = || Clock::wall(&*core.runtime);
         let sent = core.fanout.poll_push_many(cx, self.sender, messages, wall);
         self.ready = if sent.is_ready() {
-            self.ready + TOGETHER as u32
+            self.ready + SEND_BATCH_LEN as u32
         } else {
             0
         };
         if matches!(sent, Poll::Ready(Ok(()))) {
             observer::report(observer::Event::Sent(self.core.stream));
         }
-        sent.map_err(|error| SendError::of(error, || self.why_closed()))
+        sent.map_err(|error| SendError::of(error, || self.close_reason()))
     }
 
     fn push(&self, message: &D, force: bool) -> Result<(), PushError> {
@@ -209,9 +209,9 @@ impl<D: Datum> Producer<D> {
 
 impl<D> Producer<D> {
     /// Returns the reason why the queue is closed although this handle is open.
-    fn why_closed(&self) -> Stopped {
+    fn close_reason(&self) -> Stopped {
         // During a shutdown, the queue closes while the worker is still draining it.
-        self.core.roster.stopped().unwrap_or(Stopped::ShutDown)
+        self.core.table.stopped().unwrap_or(Stopped::ShutDown)
     }
 
     /// Checks that this handle is open, and periodically yields to the executor.
@@ -243,27 +243,27 @@ impl<D> Producer<D> {
     /// # Ok(()) }
     /// ```
     pub fn when(&self) -> When {
-        When::new(self.core.roster.clone())
+        When::new(self.core.table.clone())
     }
 
     /// Returns whether the [`online_when`](ProducerBuilder::online_when) condition is met, so that
     /// messages can be sent.
     #[must_use]
     pub fn is_online(&self) -> bool {
-        self.core.roster.get().is_online()
+        self.core.table.get().is_online()
     }
 
     /// Returns the state and counters of each subscription.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        self.core.roster.get().stats(self.core.runtime.now())
+        self.core.table.get().stats(self.core.runtime.now())
     }
 
     /// Returns the nodes of the subscribed consumers. A node appears once for each of its
     /// consumers.
     #[must_use]
     pub fn consumers(&self) -> Vec<PeerId> {
-        self.core.roster.get().peers().collect()
+        self.core.table.get().peers().collect()
     }
 
     /// Waits until all messages that any handle sent before this call are durable.
@@ -324,7 +324,7 @@ impl<D: Datum> Sink<D> for Producer<D> {
         ready!(self.poll_turn(cx))?;
         let room = self.core.fanout.poll_room(cx, self.sender);
         self.ready = if room.is_ready() { self.ready + 1 } else { 0 };
-        room.map_err(|error| SendError::of(error, || self.why_closed()))
+        room.map_err(|error| SendError::of(error, || self.close_reason()))
     }
 
     fn start_send(self: Pin<&mut Self>, message: D) -> Result<(), SendError> {
@@ -334,7 +334,7 @@ impl<D: Datum> Sink<D> for Producer<D> {
         // Other handles may have filled the queue since `poll_ready`, so the queue can exceed its
         // capacity by one message per handle.
         self.push(&message, true)
-            .map_err(|error| SendError::of(error, || self.why_closed()))
+            .map_err(|error| SendError::of(error, || self.close_reason()))
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Result<(), SendError>> {
@@ -367,7 +367,7 @@ impl<D> Clone for Producer<D> {
 
 impl<D> Drop for Producer<D> {
     fn drop(&mut self) {
-        self.core.fanout.forget_sender(self.sender);
+        self.core.fanout.remove_sender(self.sender);
     }
 }
 
@@ -569,7 +569,7 @@ impl<D: Datum> ProducerBuilder<D> {
     /// ```
     pub fn with_history(mut self, history: History) -> Self {
         self.settings.history = Some(history);
-        self.settings.config.keeps_history = true;
+        self.settings.config.has_history = true;
         self
     }
 
@@ -590,7 +590,7 @@ impl<D: Datum> ProducerBuilder<D> {
     /// See [`View`](super::View) for an example.
     pub fn with_fold<S: Fold<D>>(mut self) -> Self {
         self.settings.folding = Some(Folding::new::<D, S>());
-        self.settings.config.keeps_history = true;
+        self.settings.config.has_history = true;
         self
     }
 
@@ -730,7 +730,7 @@ impl Streams {
         // A fold requires a history, because a view also receives the messages after its snapshot.
         let history = settings
             .history
-            .or_else(|| settings.folding.is_some().then(History::beside_a_state));
+            .or_else(|| settings.folding.is_some().then(History::for_fold));
         if history.is_some() && settings.undelivered.is_some() {
             return Err(ProducerError::HistoryAndUndelivered);
         }
@@ -774,26 +774,26 @@ impl Streams {
         let minimum = usize::from(history.is_none());
         let online_when = settings.online_when;
         let online_when = online_when.unwrap_or_else(|| Subscribers::default().minimum_of(minimum));
-        let (notices, _) = broadcast::channel(BACKLOG);
+        let (app_events, _) = broadcast::channel(BACKLOG);
         let core = self.core(
             stream,
-            &Queue {
+            &ProducerCoreConfig {
                 capacity: settings.capacity.varied(self.0.tasks.runtime().variation()),
                 max_egress: settings.max_egress,
-                keeps_undelivered: settings.undelivered.is_some(),
+                collects_undelivered: settings.undelivered.is_some(),
                 history,
                 folding: settings.folding.map(Arc::new),
                 disk: self.0.disk.clone(),
                 selects: selects::<D>,
                 message_type: message_type.clone(),
             },
-            notices.downgrade(),
+            app_events.downgrade(),
         );
         if let Some(sink) = settings.undelivered {
-            let passing_on = undelivered::pass_on(core.clone(), self.0.tasks.clone(), sink);
+            let forwarding = undelivered::forward(core.clone(), self.0.tasks.clone(), sink);
             self.0
                 .tasks
-                .spawn("forward undelivered messages", passing_on);
+                .spawn("forward undelivered messages", forwarding);
         }
         let instance = ProducerInstance::from_bytes(self.0.tasks.runtime().seed("producer"));
         if let Some(folding) = &core.folding {
@@ -809,7 +809,7 @@ impl Streams {
                 .histories
                 .retain(|_, writer| !writer.is_cancelled());
             let finished = CancellationToken::new();
-            let writing = archive.clone().write(Writing {
+            let writing = archive.clone().write(ArchiveWriterParams {
                 fanout: core.fanout.clone(),
                 retire: core.retire.clone(),
                 message_type: message_type.clone(),
@@ -828,10 +828,10 @@ impl Streams {
         let requests = producer_worker::start(
             &self.0.tasks,
             &self.0.discovery,
-            producer_worker::Start {
+            producer_worker::ProducerWorkerParams {
                 core: core.clone(),
-                notices,
-                machine: Machine::new(settings.config, instance),
+                app_events,
+                machine: ProducerMachine::new(settings.config, instance),
                 predicates: settings.predicates,
                 gate: admission.gate.clone(),
                 online_when,
@@ -842,8 +842,8 @@ impl Streams {
         );
         let archive = core.archive.clone();
         let state = core.folding.as_ref().map(|folding| folding.schema);
-        let handle = Arc::new(Handle(core));
-        let registered = Registered {
+        let handle = Arc::new(ProducerGuard(core));
+        let registered = RegisteredProducer {
             schema,
             description: message_type.description,
             history: stored,
@@ -863,12 +863,12 @@ impl Streams {
     fn stored<D>(
         &self,
         history: Option<&History>,
-        registry: &Registry,
+        registry: &ProducerRegistry,
     ) -> Result<Option<String>, ProducerError<D>> {
         let Some((history, name)) = history.and_then(|it| Some((it, it.name.clone()?))) else {
             return Ok(None);
         };
-        if !history.has_good_name() {
+        if !history.has_valid_name() {
             return Err(ProducerError::HistoryName(name));
         }
         let mut others = registry.producers.values();
@@ -884,19 +884,19 @@ impl Streams {
     fn core(
         &self,
         stream: StreamId,
-        queue: &Queue,
+        queue: &ProducerCoreConfig,
         events: broadcast::WeakSender<Event>,
-    ) -> Arc<Core> {
+    ) -> Arc<ProducerCore> {
         let runtime = self.0.tasks.runtime().clone();
         let retire = self.0.shutdown.child_token();
-        Arc::new(Core::new(stream, queue, runtime, retire, events))
+        Arc::new(ProducerCore::new(stream, queue, runtime, retire, events))
     }
 
     fn ended_producer<D: Datum>(&self, reason: Stopped) -> Producer<D> {
-        let nothing = Queue {
+        let empty_config = ProducerCoreConfig {
             capacity: Capacity::of(0),
             max_egress: None,
-            keeps_undelivered: false,
+            collects_undelivered: false,
             history: None,
             folding: None,
             disk: DataDir::default(),
@@ -904,10 +904,10 @@ impl Streams {
             message_type: message_type::<D>(),
         };
         let (ended, _) = broadcast::channel(1);
-        let core = self.core(D::stream_id(), &nothing, ended.downgrade());
+        let core = self.core(D::stream_id(), &empty_config, ended.downgrade());
         core.fanout.close();
-        core.roster.end(reason);
-        Producer::new(Arc::new(Handle(core)))
+        core.table.end(reason);
+        Producer::new(Arc::new(ProducerGuard(core)))
     }
 }
 

@@ -10,35 +10,38 @@ use smalti_base::time::WallTime;
 use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
 use smalti_messaging::streams::history::Origin;
-use smalti_messaging::streams::producer::{Input, Machine, Output, SubscriptionId};
+use smalti_messaging::streams::producer::{Input, Output, ProducerMachine, SubscriptionId};
 use smalti_messaging::streams::{
-    Beginning, Criteria, Place, SchemaCheck, Subscribe, SubscriptionRefusal, producer as machine,
+    Criteria, Place, SchemaCheck, StartAt, Subscribe, SubscriptionRefusal, producer as machine,
 };
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 use super::condition::Subscribers;
 use super::handle::Streams;
-use super::request::{Event, Request};
-use super::roster::{Counters, Key, Line, Roster, SubscriptionState, entry};
-use super::shared::{Core, stop_reason};
-use super::writer::{End, Grant, Verdict, serve, wait};
+use super::request::{Event, SubscriptionRequest};
+use super::shared::{ProducerCore, stop_reason};
+use super::subscription_table::{
+    SubscriptionCounters, SubscriptionKey, SubscriptionRow, SubscriptionState, SubscriptionTable,
+    entry,
+};
+use super::writer::{AcceptedSubscription, WaitlistDecision, WriterControl, serve, wait};
 use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
 use crate::runtime::Clock;
-use crate::task::driver::{Host, drive};
+use crate::task::driver::{MachineHost, drive};
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
 
 /// The capacity of the worker's event queue. Subscription requests wait while it is full.
 const EVENTS_MAX: usize = 256;
 /// The maximum number of incompatible consumers that are tracked.
-const UNSUITABLE_MAX: usize = 1_024;
+const INCOMPATIBLE_MAX: usize = 1_024;
 
 /// The parameters of a producer's worker.
-pub(super) struct Start {
-    pub(super) core: Arc<Core>,
-    pub(super) notices: broadcast::Sender<machine::Event>,
-    pub(super) machine: Machine,
+pub(super) struct ProducerWorkerParams {
+    pub(super) core: Arc<ProducerCore>,
+    pub(super) app_events: broadcast::Sender<machine::Event>,
+    pub(super) machine: ProducerMachine,
     pub(super) predicates: Vec<PeerPredicate>,
     pub(super) gate: Option<Gate>,
     pub(super) online_when: Subscribers,
@@ -49,11 +52,15 @@ pub(super) struct Start {
 }
 
 /// Starts the worker, and returns the sender for subscription requests.
-pub(super) fn start(tasks: &Tasks, discovery: &Discovery, start: Start) -> mpsc::Sender<Event> {
+pub(super) fn start(
+    tasks: &Tasks,
+    discovery: &Discovery,
+    start: ProducerWorkerParams,
+) -> mpsc::Sender<Event> {
     let (events, queue) = mpsc::channel(EVENTS_MAX);
-    let Start {
+    let ProducerWorkerParams {
         core,
-        notices,
+        app_events,
         machine,
         predicates,
         gate,
@@ -74,18 +81,18 @@ pub(super) fn start(tasks: &Tasks, discovery: &Discovery, start: Start) -> mpsc:
         let (mut decisions, events) = (gate.decisions(), events.clone());
         tasks.spawn("watch tickets of consumers", async move {
             while decisions.changed().await.is_ok() {
-                if events.send(Event::Decided).await.is_err() {
+                if events.send(Event::TicketsChanged).await.is_err() {
                     return;
                 }
             }
         });
     }
-    let online = online_when.is_met(&Roster::default());
+    let online = online_when.is_met(&SubscriptionTable::default());
     core.fanout.set_online(online, None);
-    let worker = Worker {
+    let worker = ProducerWorker {
         tasks: tasks.clone(),
         core,
-        notices,
+        app_events,
         streams,
         meter,
         generation,
@@ -100,9 +107,9 @@ pub(super) fn start(tasks: &Tasks, discovery: &Discovery, start: Start) -> mpsc:
         finishing: Vec::new(),
         leaving: Vec::new(),
         next_id: 0,
-        roster: Roster::default(),
-        roster_changed: true,
-        unsuitable: 0,
+        table: SubscriptionTable::default(),
+        table_changed: true,
+        incompatible: 0,
         follow_ups: VecDeque::new(),
         draining: false,
         ended: false,
@@ -115,7 +122,7 @@ pub(super) fn start(tasks: &Tasks, discovery: &Discovery, start: Start) -> mpsc:
 }
 
 /// Forwards catalog changes, full-queue notifications and the close signal to the worker.
-async fn watch(core: Arc<Core>, mut catalog: CatalogWatch, events: mpsc::Sender<Event>) {
+async fn watch(core: Arc<ProducerCore>, mut catalog: CatalogWatch, events: mpsc::Sender<Event>) {
     loop {
         let event = crate::select! {
             () = core.retire.cancelled() => Event::Retire,
@@ -133,31 +140,31 @@ async fn watch(core: Arc<Core>, mut catalog: CatalogWatch, events: mpsc::Sender<
 }
 
 /// An accepted subscription.
-struct Live {
+struct ActiveSubscription {
     peer: PeerId,
-    end: Arc<End>,
+    control: Arc<WriterControl>,
 }
 
 /// The result of starting a subscription in the history.
 #[derive(Clone, Copy)]
-enum Past {
-    Unwanted,
-    Missing,
+enum HistoryStart {
+    NotRequested,
+    Unavailable,
     From(Origin),
 }
 
 /// A consumer on the waiting list.
-struct Waiting {
+struct WaitingConsumer {
     peer: PeerId,
     subscribe: Subscribe,
-    beginning: Beginning,
-    verdict: oneshot::Sender<Verdict>,
+    start_at: StartAt,
+    decision: oneshot::Sender<WaitlistDecision>,
 }
 
-struct Worker {
+struct ProducerWorker {
     tasks: Tasks,
-    core: Arc<Core>,
-    notices: broadcast::Sender<machine::Event>,
+    core: Arc<ProducerCore>,
+    app_events: broadcast::Sender<machine::Event>,
     streams: Streams,
     meter: Arc<StreamMeter>,
     generation: u64,
@@ -167,43 +174,43 @@ struct Worker {
     catalog: Catalog,
     events: mpsc::Sender<Event>,
     /// The requests that the state machine has not answered yet.
-    requests: BTreeMap<SubscriptionId, Request>,
+    requests: BTreeMap<SubscriptionId, SubscriptionRequest>,
     /// The consumers on the waiting list.
-    waiting: BTreeMap<SubscriptionId, Waiting>,
-    live: BTreeMap<SubscriptionId, Live>,
+    waiting: BTreeMap<SubscriptionId, WaitingConsumer>,
+    live: BTreeMap<SubscriptionId, ActiveSubscription>,
     /// The subscriptions that began a graceful close in this turn.
     finishing: Vec<SubscriptionId>,
     /// The subscriptions that ended in this turn and are still registered in the queue.
     leaving: Vec<SubscriptionId>,
     next_id: u64,
-    roster: Roster,
-    roster_changed: bool,
+    table: SubscriptionTable,
+    table_changed: bool,
     /// The number of tracked incompatible consumers.
-    unsuitable: usize,
+    incompatible: usize,
     follow_ups: VecDeque<Input>,
     draining: bool,
     ended: bool,
 }
 
-impl Host for Worker {
-    type Machine = Machine;
+impl MachineHost for ProducerWorker {
+    type Machine = ProducerMachine;
     type Event = Event;
 
     fn input(&mut self, event: Event) -> Option<Input> {
         match event {
-            Event::Gone(key) => {
-                self.roster.remove(&key);
-                self.roster_changed = true;
-                self.unsuitable -= 1;
+            Event::IncompatibleLeft(key) => {
+                self.table.remove(&key);
+                self.table_changed = true;
+                self.incompatible -= 1;
                 None
             }
-            Event::Request(request, judged) => {
+            Event::SubscriptionRequest(request, schema_check) => {
                 let request = *request;
                 let id = SubscriptionId(self.next_id);
                 self.next_id += 1;
                 let peer = request.peer;
                 let stream = self.core.stream.label();
-                match judged.map(|it| *it) {
+                match schema_check.map(|it| *it) {
                     None | Some(SchemaCheck::Readable(None)) => {}
                     Some(SchemaCheck::Readable(Some(difference))) => {
                         let difference = difference.shortened();
@@ -214,7 +221,7 @@ impl Host for Worker {
                             %difference,
                             "consumer cannot decode some messages"
                         );
-                        self.follow_ups.push_back(Input::Differs {
+                        self.follow_ups.push_back(Input::SchemaDiffers {
                             peer,
                             difference,
                             is_readable: true,
@@ -229,8 +236,8 @@ impl Host for Worker {
                             %difference,
                             "consumer has an incompatible schema"
                         );
-                        self.keep(id, request, difference.clone());
-                        return Some(Input::Differs {
+                        self.track_incompatible(id, request, difference.clone());
+                        return Some(Input::SchemaDiffers {
                             peer,
                             difference,
                             is_readable: false,
@@ -256,13 +263,13 @@ impl Host for Worker {
             Event::Catalog(catalog) => {
                 let before = std::mem::replace(&mut self.catalog, catalog);
                 let touched = self.catalog.touched_since(&before);
-                self.roster_changed |= self.roster.refresh(&self.catalog, &touched);
+                self.table_changed |= self.table.refresh(&self.catalog, &touched);
                 if self.predicates.is_empty() {
                     return None;
                 }
-                Some(self.verdicts(|peer| touched.contains(peer)))
+                Some(self.evaluate_consumers(|peer| touched.contains(peer)))
             }
-            Event::Decided => Some(self.verdicts(|_| true)),
+            Event::TicketsChanged => Some(self.evaluate_consumers(|_| true)),
             Event::QueueFull => Some(Input::QueueFull),
             Event::Retire => Some(Input::Retire),
         }
@@ -271,27 +278,27 @@ impl Host for Worker {
     fn carry_out(&mut self, output: Output) {
         match output {
             Output::Accept { id, instance } => self.accept(id, instance),
-            Output::Wait { id, max } => self.let_wait(id, max),
+            Output::Wait { id, max } => self.add_to_waiting_list(id, max),
             Output::Finish(id) => {
                 // A leaving consumer receives no new messages, so it no longer counts as
                 // subscribed.
                 if let Some(live) = self.live.get(&id) {
-                    self.roster.remove(&key(live.peer, id));
-                    self.roster_changed = true;
+                    self.table.remove(&key(live.peer, id));
+                    self.table_changed = true;
                     self.finishing.push(id);
                 }
             }
-            Output::GoBack(id) => {
+            Output::SwitchToHistory(id) => {
                 tracing::debug!(
                     stream = %self.core.stream.short(),
                     "serving a lagging consumer from the history"
                 );
-                self.core.fanout.go_back(id);
+                self.core.fanout.switch_to_history(id);
             }
             Output::Refuse { id, refusal } => {
                 if let Some(waiting) = self.waiting.remove(&id) {
                     // Sending fails if the consumer has just left.
-                    let _ = waiting.verdict.send(Verdict::Refused(refusal));
+                    let _ = waiting.decision.send(WaitlistDecision::Refused(refusal));
                 } else if let Some(request) = self.requests.remove(&id) {
                     let tasks = self.tasks.clone();
                     self.tasks.spawn("refuse", async move {
@@ -301,40 +308,40 @@ impl Host for Worker {
             }
             Output::Disconnect { id, code } => {
                 if let Some(waiting) = self.waiting.remove(&id) {
-                    let _ = waiting.verdict.send(Verdict::Ended(code));
+                    let _ = waiting.decision.send(WaitlistDecision::Ended(code));
                 }
                 if let Some(live) = self.live.remove(&id) {
-                    live.end.with(code);
+                    live.control.close(code);
                 }
                 self.leaving.push(id);
             }
             Output::Examine => {
                 let (full, waiting) = self.core.fanout.examine();
-                let moved = self.moved_by_node();
+                let bytes_sent = self.bytes_sent_by_node();
                 let waiting = waiting.into_iter().filter_map(|id| {
-                    let Live { peer, end } = self.live.get(&id)?;
-                    let moved = *moved.get(peer)?;
+                    let ActiveSubscription { peer, control } = self.live.get(&id)?;
+                    let bytes_sent = *bytes_sent.get(peer)?;
                     // A consumer that is throttled by the egress limit is not lagging.
-                    (!end.is_held()).then(|| (id, moved, end.drain_time()))
+                    (!control.is_throttled()).then(|| (id, bytes_sent, control.drain_time()))
                 });
                 let waiting = waiting.collect();
                 self.follow_ups.push_back(Input::Examined { full, waiting });
             }
             Output::Drain => {
                 self.draining = true;
-                self.roster_changed = true;
+                self.table_changed = true;
                 self.streams.retired(self.core.stream, self.generation);
                 self.core.fanout.close();
             }
             Output::Ended => self.ended = true,
             Output::Event(event) => {
                 if let machine::Event::Unsubscribed { id, peer, .. } = &event {
-                    self.roster.remove(&key(*peer, *id));
-                    self.roster_changed = true;
+                    self.table.remove(&key(*peer, *id));
+                    self.table_changed = true;
                 }
                 tracing::debug!(stream = %self.core.stream.short(), ?event, "producer");
                 // Sending fails only if there are no receivers.
-                let _ = self.notices.send(event);
+                let _ = self.app_events.send(event);
             }
         }
     }
@@ -343,14 +350,14 @@ impl Host for Worker {
         self.follow_ups.pop_front()
     }
 
-    fn end_turn(&mut self, _: &Machine) -> ControlFlow<()> {
-        if std::mem::take(&mut self.roster_changed) {
-            let online = !self.draining && self.online_when.is_met(&self.roster);
-            self.roster.set_online(online);
+    fn end_turn(&mut self, _: &ProducerMachine) -> ControlFlow<()> {
+        if std::mem::take(&mut self.table_changed) {
+            let online = !self.draining && self.online_when.is_met(&self.table);
+            self.table.set_online(online);
             self.core
                 .fanout
-                .set_online(online, self.roster.unsuitable());
-            self.core.roster.set(self.roster.clone());
+                .set_online(online, self.table.incompatible());
+            self.core.table.set(self.table.clone());
         }
         // Remove subscriptions only after updating the online status. Otherwise the queue could be
         // online without a subscription, and a `Sink` would lose messages.
@@ -368,7 +375,7 @@ impl Host for Worker {
     }
 }
 
-impl Worker {
+impl ProducerWorker {
     /// Returns the bytes that the transport has accepted for each node, excluding consumers that
     /// are reading from the history.
     ///
@@ -377,22 +384,22 @@ impl Worker {
     /// connection and QUIC gives the send window to the first writer that asks. One consumer can
     /// therefore receive nothing for seconds while the others use the whole window. If that
     /// consumer really blocks the queue, the others run out of messages.
-    fn moved_by_node(&self) -> BTreeMap<PeerId, u64> {
-        let mut moved = BTreeMap::new();
+    fn bytes_sent_by_node(&self) -> BTreeMap<PeerId, u64> {
+        let mut bytes_sent = BTreeMap::new();
         for id in self.core.fanout.queued() {
-            if let Some(Live { peer, end }) = self.live.get(&id) {
-                *moved.entry(*peer).or_default() += end.moved();
+            if let Some(ActiveSubscription { peer, control }) = self.live.get(&id) {
+                *bytes_sent.entry(*peer).or_default() += control.bytes_sent();
             }
         }
-        moved
+        bytes_sent
     }
 
-    /// Evaluates the predicates and tickets of the consumers whose node satisfies `is_asked`.
-    fn verdicts(&self, is_asked: impl Fn(&PeerId) -> bool) -> Input {
+    /// Evaluates the predicates and tickets of the consumers whose node satisfies `should_evaluate`.
+    fn evaluate_consumers(&self, should_evaluate: impl Fn(&PeerId) -> bool) -> Input {
         let waiting = self.waiting.values().map(|waiting| waiting.peer);
         let peers = self.live.values().map(|live| live.peer).chain(waiting);
-        let peers = peers.filter(|peer| is_asked(peer));
-        Input::Verdicts(peers.map(|peer| (peer, self.accepts(&peer))).collect())
+        let peers = peers.filter(|peer| should_evaluate(peer));
+        Input::PredicateResults(peers.map(|peer| (peer, self.accepts(&peer))).collect())
     }
 
     fn accepts(&self, peer: &PeerId) -> bool {
@@ -404,61 +411,60 @@ impl Worker {
 
     fn accept(&mut self, id: SubscriptionId, instance: UniqueId) {
         let waiting = self.waiting.remove(&id);
-        let (peer, subscribe, beginning, verdict) = match (waiting, self.requests.get(&id)) {
+        let (peer, subscribe, start_at, decision) = match (waiting, self.requests.get(&id)) {
             (Some(waiting), _) => {
-                let verdict = Some(waiting.verdict);
-                (waiting.peer, waiting.subscribe, waiting.beginning, verdict)
+                let decision = Some(waiting.decision);
+                (waiting.peer, waiting.subscribe, waiting.start_at, decision)
             }
             (None, Some(request)) => {
                 let subscribe = request.subscribe.clone();
-                (request.peer, subscribe, request.beginning, None)
+                (request.peer, subscribe, request.start_at, None)
             }
             (None, None) => return,
         };
-        let end = Arc::new(End::default());
-        let counters = Arc::new(Counters::new(self.meter.clone()));
+        let control = Arc::new(WriterControl::default());
+        let counters = Arc::new(SubscriptionCounters::new(self.meter.clone()));
         let criteria = subscribe.criteria;
-        let past = self.begin_in_the_past(id, criteria.as_ref(), beginning, instance);
-        let origin = match past {
-            Past::From(origin) => origin,
-            Past::Unwanted | Past::Missing => {
+        let history_start = self.start_in_history(id, criteria.as_ref(), start_at, instance);
+        let origin = match history_start {
+            HistoryStart::From(origin) => origin,
+            HistoryStart::NotRequested | HistoryStart::Unavailable => {
                 let next = self.core.fanout.subscribe(id, criteria.clone());
                 Place { instance, next }.into()
             }
         };
-        let line = Line {
+        let row = SubscriptionRow {
             entry: entry(&self.catalog, &peer),
             state: SubscriptionState::Subscribed,
             difference: None,
             since: Some(Clock::now(&*self.core.runtime)),
             counters: counters.clone(),
         };
-        self.roster.set(key(peer, id), line);
-        self.roster_changed = true;
+        self.table.set(key(peer, id), row);
+        self.table_changed = true;
         self.live.insert(
             id,
-            Live {
+            ActiveSubscription {
                 peer,
-                end: end.clone(),
+                control: control.clone(),
             },
         );
-        let grant = Grant {
+        let grant = AcceptedSubscription {
             tasks: self.tasks.clone(),
             core: self.core.clone(),
             id,
             origin,
             instance,
             criteria,
-            has_no_past: matches!(past, Past::Missing),
-            folding: (self.core.folding.clone())
-                .filter(|_| matches!(beginning, Beginning::State(_))),
+            lacks_history: matches!(history_start, HistoryStart::Unavailable),
+            folding: (self.core.folding.clone()).filter(|_| matches!(start_at, StartAt::State(_))),
             counters,
-            end,
+            end: control,
             events: self.events.clone(),
         };
-        if let Some(verdict) = verdict {
+        if let Some(decision) = decision {
             // Sending fails if the consumer has just left, and its task then reports the end.
-            let _ = verdict.send(Verdict::Accepted(grant));
+            let _ = decision.send(WaitlistDecision::Accepted(grant));
         } else if let Some(request) = self.requests.remove(&id) {
             self.tasks.spawn("stream writer", serve(request, grant));
         }
@@ -466,51 +472,56 @@ impl Worker {
 
     /// Adds a subscription that reads from the history, if it requests past messages and a history
     /// exists.
-    fn begin_in_the_past(
+    fn start_in_history(
         &self,
         id: SubscriptionId,
         criteria: Option<&Criteria>,
-        beginning: Beginning,
+        start_at: StartAt,
         instance: UniqueId,
-    ) -> Past {
+    ) -> HistoryStart {
         let core = &self.core;
-        if beginning == Beginning::Now {
-            return Past::Unwanted;
+        if start_at == StartAt::Now {
+            return HistoryStart::NotRequested;
         }
-        if let (Beginning::State(_), Some(_)) = (beginning, &core.folding) {
+        if let (StartAt::State(_), Some(_)) = (start_at, &core.folding) {
             // The start position is set later, from the snapshot that the view receives.
             let now = WallTime::default();
-            let next = core.fanout.subscribe_from(id, None, &beginning, now);
-            return next.map_or(Past::Missing, |next| {
-                Past::From(Place { instance, next }.into())
+            let next = core.fanout.subscribe_from(id, None, &start_at, now);
+            return next.map_or(HistoryStart::Unavailable, |next| {
+                HistoryStart::From(Place { instance, next }.into())
             });
         }
         if let Some(archive) = &core.archive {
             // The request has already waited for the files to open.
             let Some(index) = archive.index() else {
-                return Past::Missing;
+                return HistoryStart::Unavailable;
             };
             let now = Clock::wall(&*core.runtime);
             let offset = core.fanout.subscribe_stored(id, criteria, |next_offset| {
-                index.beginning(&beginning, archive.limits(), next_offset, now)
+                index.start_at(&start_at, archive.limits(), next_offset, now)
             });
-            let Some(origin) = offset.and_then(|offset| index.origin(&beginning, offset)) else {
+            let Some(origin) = offset.and_then(|offset| index.origin(&start_at, offset)) else {
                 core.fanout.unsubscribe(id);
-                return Past::Missing;
+                return HistoryStart::Unavailable;
             };
-            return Past::From(origin);
+            return HistoryStart::From(origin);
         }
-        let beginning = beginning.within_run(instance);
+        let start_at = start_at.within_run(instance);
         let now = Clock::wall(&*core.runtime);
-        let first = core.fanout.subscribe_from(id, criteria, &beginning, now);
-        first.map_or(Past::Missing, |next| {
-            Past::From(Place { instance, next }.into())
+        let first = core.fanout.subscribe_from(id, criteria, &start_at, now);
+        first.map_or(HistoryStart::Unavailable, |next| {
+            HistoryStart::From(Place { instance, next }.into())
         })
     }
 
     /// Tracks an incompatible consumer until it disconnects.
-    fn keep(&mut self, id: SubscriptionId, request: Request, difference: Difference) {
-        if self.unsuitable >= UNSUITABLE_MAX {
+    fn track_incompatible(
+        &mut self,
+        id: SubscriptionId,
+        request: SubscriptionRequest,
+        difference: Difference,
+    ) {
+        if self.incompatible >= INCOMPATIBLE_MAX {
             let tasks = self.tasks.clone();
             self.tasks.spawn("refuse", async move {
                 let refusal = SubscriptionRefusal::IncompatibleSchema(difference.reversed());
@@ -518,36 +529,36 @@ impl Worker {
             });
             return;
         }
-        self.unsuitable += 1;
+        self.incompatible += 1;
         let key = key(request.peer, id);
-        let line = Line {
+        let row = SubscriptionRow {
             entry: entry(&self.catalog, &request.peer),
             state: SubscriptionState::Incompatible,
             difference: Some(Arc::new(difference)),
             since: None,
             counters: Arc::default(),
         };
-        self.roster.set(key, line);
-        self.roster_changed = true;
+        self.table.set(key, row);
+        self.table_changed = true;
         let (retire, events) = (self.core.retire.clone(), self.events.clone());
         self.tasks.spawn("incompatible consumer", async move {
-            request.keep(retire).await;
-            let _ = events.send(Event::Gone(key)).await;
+            request.hold_open(retire).await;
+            let _ = events.send(Event::IncompatibleLeft(key)).await;
         });
     }
 
-    fn let_wait(&mut self, id: SubscriptionId, max: u64) {
+    fn add_to_waiting_list(&mut self, id: SubscriptionId, max: u64) {
         let Some(request) = self.requests.remove(&id) else {
             return;
         };
-        let (verdict, decided) = oneshot::channel();
+        let (decision, decided) = oneshot::channel();
         self.waiting.insert(
             id,
-            Waiting {
+            WaitingConsumer {
                 peer: request.peer,
                 subscribe: request.subscribe.clone(),
-                beginning: request.beginning,
-                verdict,
+                start_at: request.start_at,
+                decision,
             },
         );
         let (tasks, events) = (self.tasks.clone(), self.events.clone());
@@ -559,23 +570,23 @@ impl Worker {
     }
 }
 
-impl Drop for Worker {
+impl Drop for ProducerWorker {
     /// Cleans up, even if the node stops before the producer is closed.
     fn drop(&mut self) {
         self.streams.retired(self.core.stream, self.generation);
         self.core.fanout.close();
         for (id, live) in &self.live {
-            live.end.with(CloseCode::CANCELLED);
+            live.control.close(CloseCode::CANCELLED);
             self.core.fanout.unsubscribe(*id);
         }
         for id in &self.leaving {
             self.core.fanout.unsubscribe(*id);
         }
-        self.core.roster.set(Roster::default());
-        self.core.roster.end(stop_reason(&self.streams.0.shutdown));
+        self.core.table.set(SubscriptionTable::default());
+        self.core.table.end(stop_reason(&self.streams.0.shutdown));
     }
 }
 
-const fn key(peer: PeerId, id: SubscriptionId) -> Key {
+const fn key(peer: PeerId, id: SubscriptionId) -> SubscriptionKey {
     (peer, id.0)
 }

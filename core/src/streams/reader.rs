@@ -14,17 +14,17 @@ use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, Segment, has_messages, parse_marker,
 };
 use smalti_messaging::streams::{
-    Beginning, HANDSHAKE_LEN_MAX, Marker, Place, Reply, STREAMS_ALPN, SchemaCheck, Subscribe,
+    HANDSHAKE_LEN_MAX, Marker, Place, Reply, STREAMS_ALPN, SchemaCheck, StartAt, Subscribe,
     SubscribeFrom, SubscriptionRefusal,
 };
 use tokio::sync::mpsc;
 
 use super::folding::STATE_LEN_MAX;
-use super::inbox::{Delivery, Inbox};
+use super::inbox::{ConsumerInbox, Delivery};
 use super::json::Json;
 use super::subscription::{Event, Subscription};
 use crate::connections::framed::{FrameReadError, FrameReader, write_all};
-use crate::connections::{Connections, Lease, LinkError};
+use crate::connections::{ConnectionGuard, Connections, LinkError};
 use crate::runtime::{ConnectionError, RecvStream, SendStream, StreamError};
 use crate::task::{Tasks, warn_limited};
 
@@ -42,11 +42,11 @@ const IN_PACKETS_MAX: usize = 2 << 20;
 const DELAY_MAX: Duration = Duration::from_secs(3_600);
 
 /// The reader of one subscription.
-pub(super) struct Reader {
+pub(super) struct SubscriptionReader {
     pub(super) tasks: Tasks,
     pub(super) connections: Connections,
     pub(super) subscribe: Subscribe,
-    pub(super) beginning: Beginning,
+    pub(super) start_at: StartAt,
     /// The version of this node's tickets.
     pub(super) tickets: Option<EntryVersion>,
     /// The received chunks of a view's initial state.
@@ -54,19 +54,19 @@ pub(super) struct Reader {
     /// Checks whether the consumer's type can decode another schema.
     pub(super) fit: fn(&Schema) -> Compatibility,
     pub(super) subscription: Arc<Subscription>,
-    pub(super) inbox: Arc<Inbox>,
+    pub(super) inbox: Arc<ConsumerInbox>,
     pub(super) events: mpsc::Sender<Event>,
 }
 
 /// The reason why a subscription ended.
-enum End {
+enum SubscriptionEnd {
     Refused(SubscriptionRefusal),
     /// The producer ended the subscription with this code.
     Code(CloseCode),
     Failed(LinkError),
 }
 
-impl From<LinkError> for End {
+impl From<LinkError> for SubscriptionEnd {
     fn from(error: LinkError) -> Self {
         match error {
             LinkError::Stream(StreamError::Reset(code)) => Self::Code(code),
@@ -75,43 +75,43 @@ impl From<LinkError> for End {
     }
 }
 
-impl From<StreamError> for End {
+impl From<StreamError> for SubscriptionEnd {
     fn from(error: StreamError) -> Self {
         LinkError::from(error).into()
     }
 }
 
-impl From<ConnectionError> for End {
+impl From<ConnectionError> for SubscriptionEnd {
     fn from(error: ConnectionError) -> Self {
         LinkError::from(error).into()
     }
 }
 
 /// Both halves of a subscription's stream. The sending half stays open until the consumer leaves.
-struct Halves {
+struct SubscriptionStream {
     send: Box<dyn SendStream>,
     frames: FrameReader,
 }
 
-impl Reader {
+impl SubscriptionReader {
     pub(super) async fn run(mut self) {
         let cancelled = self.subscription.cancelled.clone();
         let end = crate::select! {
             // The worker cancelled the subscription, so no event is needed.
             () = cancelled.cancelled() => return,
             result = self.read() => match result {
-                Ok(()) => End::Code(CloseCode::STREAM_ENDED),
+                Ok(()) => SubscriptionEnd::Code(CloseCode::STREAM_ENDED),
                 Err(end) => end,
             },
         };
         let attempt = self.subscription.attempt;
         let event = match end {
-            End::Refused(refusal) => Event::Refused { attempt, refusal },
-            End::Code(code) => Event::Ended {
+            SubscriptionEnd::Refused(refusal) => Event::Refused { attempt, refusal },
+            SubscriptionEnd::Code(code) => Event::Ended {
                 attempt,
                 code: Some(code),
             },
-            End::Failed(error) => {
+            SubscriptionEnd::Failed(error) => {
                 let peer = self.subscription.peer;
                 tracing::debug!(peer = %peer.short(), %error, "subscription failed");
                 Event::Ended {
@@ -120,18 +120,18 @@ impl Reader {
                 }
             }
         };
-        self.tell(event).await;
+        self.emit(event).await;
     }
 
     /// Subscribes, and reads until the producer ends the subscription.
-    async fn read(&mut self) -> Result<(), End> {
-        let lease = self
+    async fn read(&mut self) -> Result<(), SubscriptionEnd> {
+        let guard = self
             .connections
-            .lease(self.subscription.peer, STREAMS_ALPN)
+            .guard(self.subscription.peer, STREAMS_ALPN)
             .await?;
-        let lease = (self.subscription.lease.get_or_init(|| Arc::new(lease))).clone();
-        let lease = &*lease;
-        let (mut halves, accepted) = self.ask(lease).await?;
+        let guard = (self.subscription.guard.get_or_init(|| Arc::new(guard))).clone();
+        let guard = &*guard;
+        let (mut halves, accepted) = self.handshake(guard).await?;
         // The run must be set before the first message is delivered.
         let _ = self.subscription.instance.set(accepted.instance);
         self.inbox.begin(self.subscription.attempt, accepted);
@@ -140,7 +140,7 @@ impl Reader {
             self.inbox.end(self.subscription.attempt);
             return Ok(());
         }
-        self.tell(Event::Began {
+        self.emit(Event::Accepted {
             attempt: self.subscription.attempt,
             accepted,
         })
@@ -159,10 +159,10 @@ impl Reader {
                 }
                 halves.frames.poll_next_in_chunks(cx)
             });
-            let Some(frame) = checked(frame.await, lease)? else {
+            let Some(frame) = checked(frame.await, guard)? else {
                 return Ok(());
             };
-            self.take(frame, &mut progress, lease).await?;
+            self.take(frame, &mut progress, guard).await?;
         }
     }
 
@@ -171,13 +171,13 @@ impl Reader {
         &mut self,
         frame: Chunks,
         progress: &mut Progress,
-        lease: &Lease,
-    ) -> Result<(), End> {
+        guard: &ConnectionGuard,
+    ) -> Result<(), SubscriptionEnd> {
         if !has_messages(&frame)
             && let Some((first, marker)) = parse_marker(&frame.clone().into_bytes())
-                .map_err(|error| violation(lease, &error))?
+                .map_err(|error| violation(guard, &error))?
         {
-            return self.heed(first, marker, progress, lease).await;
+            return self.handle_marker(first, marker, progress, guard).await;
         }
         let len = frame.remaining();
         let segment = if self.subscribe.criteria.is_some() {
@@ -185,13 +185,13 @@ impl Reader {
         } else {
             Segment::parse(frame)
         };
-        let segment = segment.map_err(|error| violation(lease, &error))?;
+        let segment = segment.map_err(|error| violation(guard, &error))?;
         let count = segment.left();
         let (sent, now) = (segment.at(), self.tasks.runtime().wall());
         let missing = progress
             .advance_over(&segment)
-            .map_err(|error| violation(lease, &error))?;
-        self.miss(missing).await?;
+            .map_err(|error| violation(guard, &error))?;
+        self.report_missing(missing).await?;
         self.put(segment).await;
         let counters = &self.subscription.counters;
         counters.add(count.into(), len);
@@ -203,39 +203,42 @@ impl Reader {
     }
 
     /// Handles a marker that applies from sequence number `first` on.
-    async fn heed(
+    async fn handle_marker(
         &mut self,
         first: u64,
         marker: Marker,
         progress: &mut Progress,
-        lease: &Lease,
-    ) -> Result<(), End> {
+        guard: &ConnectionGuard,
+    ) -> Result<(), SubscriptionEnd> {
         let (end, is_live) = match marker {
             Marker::Until { end, is_live } => (end, is_live),
-            Marker::Life {
+            Marker::Run {
                 place,
                 missing,
                 schema,
                 description,
             } => {
                 let description = description.unwrap_or_default();
-                let described = description.len() * SCHEMA_COST;
+                let schema_bytes = description.len() * SCHEMA_COST;
                 let is_opaque = description.is_empty() && self.subscribe.schema == Json::schema();
                 let writer = if schema == self.subscribe.schema || is_opaque {
                     None
                 } else {
                     let writer = Schema::from_bytes(&description);
-                    Some(writer.map_err(|error| violation(lease, &error))?)
+                    Some(writer.map_err(|error| violation(guard, &error))?)
                 };
-                self.miss(missing).await?;
+                self.report_missing(missing).await?;
                 *progress = Progress::new(place.next);
-                self.enter(place, writer, described).await;
+                self.switch_run(place, writer, schema_bytes).await;
                 return Ok(());
             }
-            Marker::State { part, is_last } => {
+            Marker::State {
+                chunk: part,
+                is_last,
+            } => {
                 self.state.extend_from_slice(&part);
                 if self.state.len() > STATE_LEN_MAX {
-                    return Err(violation(lease, &"the state exceeds the maximum size"));
+                    return Err(violation(guard, &"the state exceeds the maximum size"));
                 }
                 if is_last {
                     *self.subscription.state() = Some(self.state.split().freeze());
@@ -245,35 +248,37 @@ impl Reader {
             }
         };
         let missing = progress
-            .pass_over(first, end)
-            .map_err(|error| violation(lease, &error))?;
-        self.miss(missing).await?;
+            .skip(first, end)
+            .map_err(|error| violation(guard, &error))?;
+        self.report_missing(missing).await?;
         self.put(Segment::empty(end)).await;
         if is_live {
-            self.tell(Event::Live(self.subscription.attempt)).await;
+            self.emit(Event::Live(self.subscription.attempt)).await;
         }
         Ok(())
     }
 
     /// Switches to another run of the producer. `writer` is the run's schema if that differs from
     /// the consumer's.
-    async fn enter(&mut self, place: Place, writer: Option<Schema>, described: usize) {
+    async fn switch_run(&mut self, place: Place, writer: Option<Schema>, schema_bytes: usize) {
         let attempt = self.subscription.attempt;
-        let there = self.subscription.in_life(place.instance, writer, described);
-        self.subscription = Arc::new(there);
+        let in_new_run = self
+            .subscription
+            .for_run(place.instance, writer, schema_bytes);
+        self.subscription = Arc::new(in_new_run);
         self.inbox.enter(attempt, place);
         self.put(Segment::empty(place.next)).await;
-        self.tell(Event::Entered { attempt, place }).await;
+        self.emit(Event::RunChanged { attempt, place }).await;
     }
 
     /// Reports missing messages. A gap invalidates the state of a view, so its subscription ends
     /// and a new snapshot is requested.
-    async fn miss(&self, messages: u64) -> Result<(), End> {
+    async fn report_missing(&self, messages: u64) -> Result<(), SubscriptionEnd> {
         if messages > 0 {
             let attempt = self.subscription.attempt;
-            self.tell(Event::Missing { attempt, messages }).await;
-            if matches!(self.beginning, Beginning::State(_)) {
-                return Err(End::Code(CloseCode::STREAM_TOO_SLOW));
+            self.emit(Event::Missing { attempt, messages }).await;
+            if matches!(self.start_at, StartAt::State(_)) {
+                return Err(SubscriptionEnd::Code(CloseCode::STREAM_TOO_SLOW));
             }
         }
         Ok(())
@@ -282,7 +287,7 @@ impl Reader {
     /// Pushes a segment into the inbox, and waits for capacity.
     async fn put(&self, mut segment: Segment) {
         if self.inbox.bytes() + segment.len() > IN_PACKETS_MAX {
-            segment.gather();
+            segment.compact();
         }
         let from = self.subscription.clone();
         let mut delivery = Some(Delivery { segment, from });
@@ -291,56 +296,64 @@ impl Reader {
     }
 
     /// Performs the handshake, including any time on the producer's waiting list.
-    async fn ask(&self, lease: &Lease) -> Result<(Halves, Place), End> {
-        let asked = self
-            .tasks
-            .timeout(REPLY_TIMEOUT, "reply to a subscription", self.open(lease));
-        let Some(asked) = asked.await else {
+    async fn handshake(
+        &self,
+        guard: &ConnectionGuard,
+    ) -> Result<(SubscriptionStream, Place), SubscriptionEnd> {
+        let request =
+            self.tasks
+                .timeout(REPLY_TIMEOUT, "reply to a subscription", self.open(guard));
+        let Some(request) = request.await else {
             return Err(StreamError::Reset(CloseCode::TIMED_OUT).into());
         };
-        let (mut halves, mut reply) = asked?;
+        let (mut halves, mut reply) = request?;
         if let Reply::Described(schema) = &reply {
-            self.judge(schema, &mut halves, lease).await?;
-            reply = reply_of(&mut halves.frames, lease).await?;
+            self.check_schema(schema, &mut halves, guard).await?;
+            reply = read_reply(&mut halves.frames, guard).await?;
         }
         if let Reply::Waiting { max } = reply {
             let attempt = self.subscription.attempt;
-            self.tell(Event::Waiting { attempt, max }).await;
-            reply = reply_of(&mut halves.frames, lease).await?;
+            self.emit(Event::Waiting { attempt, max }).await;
+            reply = read_reply(&mut halves.frames, guard).await?;
         }
         match reply {
             Reply::Accepted(accepted) => Ok((halves, accepted)),
-            Reply::Refused(refusal) => Err(End::Refused(refusal)),
+            Reply::Refused(refusal) => Err(SubscriptionEnd::Refused(refusal)),
             Reply::Waiting { .. } | Reply::Described(_) => {
-                Err(violation(lease, &"the producer repeated a handshake reply"))
+                Err(violation(guard, &"the producer repeated a handshake reply"))
             }
         }
     }
 
     /// Checks the producer's schema and sends the result. If the schema is incompatible, the
     /// producer replies again only when it ends or already tracks too many incompatible consumers.
-    async fn judge(&self, schema: &[u8], halves: &mut Halves, lease: &Lease) -> Result<(), End> {
-        let writer = Schema::from_bytes(schema).map_err(|error| violation(lease, &error))?;
+    async fn check_schema(
+        &self,
+        schema: &[u8],
+        halves: &mut SubscriptionStream,
+        guard: &ConnectionGuard,
+    ) -> Result<(), SubscriptionEnd> {
+        let writer = Schema::from_bytes(schema).map_err(|error| violation(guard, &error))?;
         let Compatibility {
             is_readable,
             differences,
         } = (self.fit)(&writer);
         let difference = differences.into_iter().next().map(Difference::shortened);
         // A view must decode every message, or its state would be wrong.
-        let is_whole = difference.is_none() || !matches!(self.beginning, Beginning::State(_));
-        let is_readable = is_readable && is_whole;
+        let is_lossless = difference.is_none() || !matches!(self.start_at, StartAt::State(_));
+        let is_readable = is_readable && is_lossless;
         let attempt = self.subscription.attempt;
         let stream = self.subscribe.stream.label();
         let peer = self.subscription.peer.short();
-        let turned = difference.clone().map(Difference::reversed);
-        let verdict = match (is_readable, turned) {
+        let reversed = difference.clone().map(Difference::reversed);
+        let result = match (is_readable, reversed) {
             (false, Some(difference)) => SchemaCheck::Unreadable(difference),
-            (_, turned) => SchemaCheck::Readable(turned),
+            (_, reversed) => SchemaCheck::Readable(reversed),
         };
         // The schema must be set before the first message is delivered.
         let _ = self.subscription.writer.set(writer);
         let mut frame = BytesMut::new();
-        encode_frame(&verdict, HANDSHAKE_LEN_MAX, &mut frame).map_err(LinkError::from)?;
+        encode_frame(&result, HANDSHAKE_LEN_MAX, &mut frame).map_err(LinkError::from)?;
         write_all(&mut halves.send, &mut frame.freeze()).await?;
         let Some(difference) = difference else {
             return Ok(());
@@ -353,7 +366,7 @@ impl Reader {
                 %difference,
                 "cannot decode some messages of a producer"
             );
-            self.tell(Event::Differs {
+            self.emit(Event::SchemaDiffers {
                 attempt,
                 difference,
             })
@@ -366,7 +379,7 @@ impl Reader {
                 %difference,
                 "producer has an incompatible schema"
             );
-            self.tell(Event::Unreadable {
+            self.emit(Event::Incompatible {
                 attempt,
                 difference,
             })
@@ -376,54 +389,63 @@ impl Reader {
     }
 
     /// Sends the request and returns the first reply.
-    async fn open(&self, lease: &Lease) -> Result<(Halves, Reply), End> {
-        let stream = lease.connection().open().await?;
+    async fn open(
+        &self,
+        guard: &ConnectionGuard,
+    ) -> Result<(SubscriptionStream, Reply), SubscriptionEnd> {
+        let stream = guard.connection().open().await?;
         let (mut send, recv): (Box<dyn SendStream>, Box<dyn RecvStream>) = stream;
         let mut frame = BytesMut::new();
-        let asked = SubscribeFrom {
+        let request = SubscribeFrom {
             subscribe: self.subscribe.clone(),
-            beginning: self.beginning,
+            start_at: self.start_at,
             tickets: self.tickets,
         };
-        encode_frame(&asked, HANDSHAKE_LEN_MAX, &mut frame).map_err(LinkError::from)?;
+        encode_frame(&request, HANDSHAKE_LEN_MAX, &mut frame).map_err(LinkError::from)?;
         write_all(&mut send, &mut frame.freeze()).await?;
         let mut frames = FrameReader::new(recv, FRAME_LEN_MAX);
-        let reply = reply_of(&mut frames, lease).await?;
-        Ok((Halves { send, frames }, reply))
+        let reply = read_reply(&mut frames, guard).await?;
+        Ok((SubscriptionStream { send, frames }, reply))
     }
 
-    async fn tell(&self, event: Event) {
+    async fn emit(&self, event: Event) {
         // Sending fails only if the consumer has ended.
         let _ = self.events.send(event).await;
     }
 }
 
-async fn reply_of(frames: &mut FrameReader, lease: &Lease) -> Result<Reply, End> {
-    let Some(reply) = checked(frames.next().await, lease)? else {
+async fn read_reply(
+    frames: &mut FrameReader,
+    guard: &ConnectionGuard,
+) -> Result<Reply, SubscriptionEnd> {
+    let Some(reply) = checked(frames.next().await, guard)? else {
         return Err(StreamError::Reset(CloseCode::CANCELLED).into());
     };
-    decode(&reply).map_err(|error| violation(lease, &error))
+    decode(&reply).map_err(|error| violation(guard, &error))
 }
 
-fn checked<T>(frame: Result<T, FrameReadError>, lease: &Lease) -> Result<T, End> {
+fn checked<T>(
+    frame: Result<T, FrameReadError>,
+    guard: &ConnectionGuard,
+) -> Result<T, SubscriptionEnd> {
     match frame {
         Ok(frame) => Ok(frame),
         Err(FrameReadError::Stream(error)) => Err(error.into()),
         Err(FrameReadError::Frame(error)) => {
             let error = LinkError::from(error);
-            lease.report_violation(&error);
+            guard.report_violation(&error);
             Err(error.into())
         }
         Err(FrameReadError::Truncated) => {
-            lease.report_violation(&LinkError::Truncated);
+            guard.report_violation(&LinkError::Truncated);
             Err(LinkError::Truncated.into())
         }
     }
 }
 
 /// Closes the connection because of a protocol violation, and reports the reason to the producer.
-fn violation(lease: &Lease, error: &impl std::fmt::Display) -> End {
+fn violation(guard: &ConnectionGuard, error: &impl std::fmt::Display) -> SubscriptionEnd {
     let error = LinkError::Violation(error.to_string());
-    lease.report_violation(&error);
+    guard.report_violation(&error);
     error.into()
 }

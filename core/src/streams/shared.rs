@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 use bytes::Bytes;
 use smalti_base::id::StreamId;
 use smalti_base::schema::Schema;
-use smalti_messaging::datum::{Datum, decode_by};
+use smalti_messaging::datum::{Datum, decode_with_schema};
 use smalti_messaging::streams::Criteria;
 use smalti_messaging::streams::egress::BURST;
 use smalti_messaging::streams::history::{Follower, History, MessageType, Selects};
@@ -19,16 +19,16 @@ use super::archive::{Archive, DataDir};
 use super::capacity::Capacity;
 use super::fanout::Fanout;
 use super::folding::Folding;
-use super::roster::Roster;
+use super::subscription_table::SubscriptionTable;
 use crate::meters::Retained;
 use crate::runtime::Runtime;
 use crate::task::stopped::Stopped;
 use crate::task::watched::Watched;
 
 /// Keeps a producer open. The producer starts to drain when its last handle is dropped.
-pub(super) struct Handle(pub(super) Arc<Core>);
+pub(super) struct ProducerGuard(pub(super) Arc<ProducerCore>);
 
-impl Drop for Handle {
+impl Drop for ProducerGuard {
     fn drop(&mut self) {
         self.0.retire.cancel();
     }
@@ -46,10 +46,10 @@ pub(super) fn stop_reason(shutdown: &CancellationToken) -> Stopped {
 }
 
 /// The state that the handles, the worker and the writers of a producer share.
-pub(super) struct Core {
+pub(super) struct ProducerCore {
     pub(super) stream: StreamId,
     pub(super) fanout: Arc<Fanout>,
-    pub(super) roster: Arc<Watched<Roster>>,
+    pub(super) table: Arc<Watched<SubscriptionTable>>,
     pub(super) events: broadcast::WeakSender<Event>,
     /// Cancelled when the producer must drain and end.
     pub(super) retire: CancellationToken,
@@ -67,11 +67,11 @@ pub(super) struct Core {
     pub(super) senders: AtomicU64,
 }
 
-/// The configuration of a [`Core`].
-pub(super) struct Queue {
+/// The configuration of a [`ProducerCore`].
+pub(super) struct ProducerCoreConfig {
     pub(super) capacity: Capacity,
     pub(super) max_egress: Option<u64>,
-    pub(super) keeps_undelivered: bool,
+    pub(super) collects_undelivered: bool,
     pub(super) history: Option<History>,
     pub(super) folding: Option<Arc<Folding>>,
     pub(super) disk: DataDir,
@@ -86,10 +86,10 @@ pub(super) fn selects<D: Datum>(
     encoded: Bytes,
     writer: Option<&Schema>,
 ) -> bool {
-    decode_by::<D>(encoded, writer).is_ok_and(|message| message.is_wanted(criteria))
+    decode_with_schema::<D>(encoded, writer).is_ok_and(|message| message.is_wanted(criteria))
 }
 
-impl Queue {
+impl ProducerCoreConfig {
     /// Returns the segment size. A low rate limit requires short segments for an even flow.
     fn segment_len(&self) -> usize {
         let burst = |rate: u64| {
@@ -101,22 +101,22 @@ impl Queue {
     }
 }
 
-impl Core {
+impl ProducerCore {
     pub(super) fn new(
         stream: StreamId,
-        queue: &Queue,
+        queue: &ProducerCoreConfig,
         runtime: Arc<dyn Runtime>,
         retire: CancellationToken,
         events: broadcast::WeakSender<Event>,
     ) -> Self {
         let segment_len = queue.segment_len();
-        let mut fanout = Fanout::new(queue.capacity, segment_len, queue.keeps_undelivered);
+        let mut fanout = Fanout::new(queue.capacity, segment_len, queue.collects_undelivered);
         let mut archive = None;
         if let Some(history) = &queue.history {
             let disk = history.name.as_ref().map(|_| Follower::Disk);
             let fold = queue.folding.as_ref().map(|_| Follower::Fold);
             let followers: Vec<Follower> = disk.into_iter().chain(fold).collect();
-            fanout = fanout.keeping(history.clone(), &followers);
+            fanout = fanout.with_history(history.clone(), &followers);
             archive = history.name.clone().map(|name| {
                 let (runtime, disk) = (runtime.clone(), queue.disk.clone());
                 Arc::new(Archive::new(runtime, disk, name, history.clone()))
@@ -125,7 +125,7 @@ impl Core {
         Self {
             stream,
             fanout: Arc::new(fanout),
-            roster: Arc::new(Watched::new(Roster::default())),
+            table: Arc::new(Watched::new(SubscriptionTable::default())),
             events,
             retire,
             runtime,
@@ -139,9 +139,9 @@ impl Core {
     }
 
     /// Returns the size of the history, if the producer has one.
-    pub(super) fn kept(&self) -> Option<Retained> {
+    pub(super) fn retained(&self) -> Option<Retained> {
         let Some(archive) = &self.archive else {
-            return self.fanout.kept();
+            return self.fanout.retained();
         };
         let index = archive.index().unwrap_or_default();
         Some(Retained {

@@ -14,21 +14,21 @@ use smalti_messaging::streams::consumer::AttemptId;
 use smalti_messaging::streams::{Place, ProducerInstance, SubscriptionRefusal};
 use tokio_util::sync::CancellationToken;
 
-use super::roster::Counters;
-use crate::connections::Lease;
+use super::subscription_table::SubscriptionCounters;
+use crate::connections::ConnectionGuard;
 use crate::tickets::Decisions;
 
 /// The state that a subscription's reader shares with the worker and the application.
 pub(super) struct Subscription {
     pub(super) attempt: AttemptId,
     pub(super) peer: PeerId,
-    pub(super) counters: Arc<Counters>,
+    pub(super) counters: Arc<SubscriptionCounters>,
     /// Cancelled to end the subscription immediately.
     pub(super) cancelled: CancellationToken,
     /// Cancelled to ask the producer to send its queued messages and then end the subscription.
     pub(super) leave: CancellationToken,
     /// The connection, once it is established.
-    pub(super) lease: OnceLock<Arc<Lease>>,
+    pub(super) guard: OnceLock<Arc<ConnectionGuard>>,
     /// The producer's schema, if it differs from the consumer's.
     pub(super) writer: OnceLock<Schema>,
     /// The producer's run, once the producer has accepted the subscription.
@@ -36,24 +36,28 @@ pub(super) struct Subscription {
     /// The initial state of a view, until the view takes it.
     state: Mutex<Option<Bytes>>,
     /// The approximate memory use in bytes of an earlier run's schema.
-    pub(super) described: usize,
+    pub(super) schema_bytes: usize,
     /// Whether a decoding error has been logged as a warning.
     has_warned: AtomicBool,
 }
 
 impl Subscription {
-    pub(super) fn new(attempt: AttemptId, peer: PeerId, counters: Arc<Counters>) -> Self {
+    pub(super) fn new(
+        attempt: AttemptId,
+        peer: PeerId,
+        counters: Arc<SubscriptionCounters>,
+    ) -> Self {
         Self {
             attempt,
             peer,
             counters,
             cancelled: CancellationToken::new(),
             leave: CancellationToken::new(),
-            lease: OnceLock::new(),
+            guard: OnceLock::new(),
             writer: OnceLock::new(),
             instance: OnceLock::new(),
             state: Mutex::default(),
-            described: 0,
+            schema_bytes: 0,
             has_warned: AtomicBool::new(false),
         }
     }
@@ -68,11 +72,11 @@ impl Subscription {
     }
 
     /// Returns a copy of the subscription for the messages of another run of the producer.
-    pub(super) fn in_life(
+    pub(super) fn for_run(
         &self,
         instance: ProducerInstance,
         writer: Option<Schema>,
-        described: usize,
+        schema_bytes: usize,
     ) -> Self {
         Self {
             attempt: self.attempt,
@@ -80,17 +84,17 @@ impl Subscription {
             counters: self.counters.clone(),
             cancelled: self.cancelled.clone(),
             leave: self.leave.clone(),
-            lease: self.lease.clone(),
+            guard: self.guard.clone(),
             writer: writer.map_or_else(OnceLock::new, OnceLock::from),
             instance: OnceLock::from(instance),
             state: Mutex::default(),
-            described,
+            schema_bytes,
             has_warned: AtomicBool::new(self.has_warned.load(Ordering::Relaxed)),
         }
     }
 
     /// Counts and logs a message that is skipped because it cannot be decoded.
-    pub(super) fn pass_over(&self, sequence: u64, error: &DecodeError) {
+    pub(super) fn skip_undecodable(&self, sequence: u64, error: &DecodeError) {
         self.counters.miss(1);
         let peer = self.peer.short();
         if self.has_warned.swap(true, Ordering::Relaxed) {
@@ -110,19 +114,19 @@ impl Subscription {
 pub(super) enum Event {
     Catalog(Catalog),
     /// The results of validating the producers' tickets have changed.
-    Decided(Decisions),
+    TicketsChanged(Decisions),
     /// The failure detector suspects these peers now.
     Suspects(std::collections::BTreeSet<PeerId>),
     Waiting {
         attempt: AttemptId,
         max: u64,
     },
-    Began {
+    Accepted {
         attempt: AttemptId,
         accepted: Place,
     },
     Live(AttemptId),
-    Entered {
+    RunChanged {
         attempt: AttemptId,
         place: Place,
     },
@@ -130,11 +134,11 @@ pub(super) enum Event {
         attempt: AttemptId,
         refusal: SubscriptionRefusal,
     },
-    Unreadable {
+    Incompatible {
         attempt: AttemptId,
         difference: Difference,
     },
-    Differs {
+    SchemaDiffers {
         attempt: AttemptId,
         difference: Difference,
     },

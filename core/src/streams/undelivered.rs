@@ -11,7 +11,7 @@ use futures_util::SinkExt;
 use smalti_base::time::Duration;
 use smalti_messaging::datum::Datum;
 
-use super::shared::Core;
+use super::shared::ProducerCore;
 use crate::task::{Tasks, warn_limited};
 
 /// The timeout for each message after the producer has closed, and for closing the sink.
@@ -29,7 +29,11 @@ pub(super) fn sink<D: 'static>(sink: impl Sink<D> + Send + 'static) -> Undeliver
 }
 
 /// Forwards undelivered messages until the producer has ended or the sink fails.
-pub(super) async fn pass_on<D: Datum>(core: Arc<Core>, tasks: Tasks, mut sink: UndeliveredSink<D>) {
+pub(super) async fn forward<D: Datum>(
+    core: Arc<ProducerCore>,
+    tasks: Tasks,
+    mut sink: UndeliveredSink<D>,
+) {
     while let Some(encoded) = next(&core, &mut sink).await {
         match D::decode(encoded) {
             Ok(message) => {
@@ -40,13 +44,13 @@ pub(super) async fn pass_on<D: Datum>(core: Arc<Core>, tasks: Tasks, mut sink: U
                     break;
                 }
             }
-            Err(error) => warn_limited!(tasks, 
+            Err(error) => warn_limited!(tasks,
                 stream = %core.stream.label(),
                 %error,
                 "dropped an undelivered message that cannot be decoded"),
         }
     }
-    core.fanout.forget_undelivered();
+    core.fanout.disable_undelivered();
     let closed = poll_fn(|cx| sink.as_mut().poll_close(cx));
     // Messages that the sink has not flushed by then are lost. Any earlier failure has been logged.
     let _ = tasks
@@ -55,7 +59,7 @@ pub(super) async fn pass_on<D: Datum>(core: Arc<Core>, tasks: Tasks, mut sink: U
 }
 
 /// Waits for the next message, and flushes the sink while there is none.
-async fn next<D>(core: &Core, sink: &mut UndeliveredSink<D>) -> Option<Bytes> {
+async fn next<D>(core: &ProducerCore, sink: &mut UndeliveredSink<D>) -> Option<Bytes> {
     poll_fn(|cx| {
         let next = core.fanout.poll_undelivered(cx);
         if next.is_pending() {
@@ -69,7 +73,7 @@ async fn next<D>(core: &Core, sink: &mut UndeliveredSink<D>) -> Option<Bytes> {
 
 /// Sends a message to the sink. After the producer has closed, the wait is bounded by a timeout.
 async fn feed<D>(
-    core: &Core,
+    core: &ProducerCore,
     tasks: &Tasks,
     sink: &mut UndeliveredSink<D>,
     message: D,

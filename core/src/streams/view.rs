@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use smalti_base::id::{PeerId, StreamId};
 use smalti_base::sync::IgnorePoison;
 use smalti_discovery::PeerInfo;
-use smalti_messaging::datum::{Datum, decode_by};
+use smalti_messaging::datum::{Datum, decode_with_schema};
 use smalti_messaging::streams::consumer::Event;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
@@ -20,8 +20,8 @@ use super::error::ConsumerError;
 use super::folding::Fold;
 use super::handle::Streams;
 use super::inbox::Delivery;
-use super::roster::Roster;
 use super::subscription::Subscription;
+use super::subscription_table::SubscriptionTable;
 use crate::runtime::{Runtime, run_blocking};
 use crate::task::events::Events;
 use crate::task::stopped::Stopped;
@@ -64,16 +64,16 @@ use crate::watch;
 /// ```
 #[derive(Clone)]
 pub struct View<S> {
-    states: Arc<States<S>>,
+    states: Arc<ViewStates<S>>,
     changes: watch::Receiver<u64>,
-    roster: Arc<Watched<Roster>>,
+    table: Arc<Watched<SubscriptionTable>>,
     events: broadcast::WeakSender<Event>,
-    _closing: Arc<Closing>,
+    _close_guard: Arc<ViewCloseGuard>,
 }
 
-struct States<S>(Mutex<BTreeMap<PeerId, Arc<S>>>);
+struct ViewStates<S>(Mutex<BTreeMap<PeerId, Arc<S>>>);
 
-impl<S> States<S> {
+impl<S> ViewStates<S> {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerId, Arc<S>>> {
         // If the application's code has panicked, the view has stopped and its last states remain
         // readable.
@@ -82,9 +82,9 @@ impl<S> States<S> {
 }
 
 /// Closes the underlying consumer when it is dropped.
-struct Closing(CancellationToken);
+struct ViewCloseGuard(CancellationToken);
 
-impl Drop for Closing {
+impl Drop for ViewCloseGuard {
     fn drop(&mut self) {
         self.0.cancel();
     }
@@ -126,8 +126,8 @@ impl<S> View<S> {
         if self.changes.changed().await.is_ok() {
             return Ok(());
         }
-        let mut roster = Edge::new(self.roster.clone());
-        match poll_fn(|cx| roster.poll(cx, |_| false)).await {
+        let mut table = Edge::new(self.table.clone());
+        match poll_fn(|cx| table.poll(cx, |_| false)).await {
             // While the view exists, only a panic closes its consumer.
             Err(Stopped::Closed) => Err(Stopped::Failed(
                 "the view panicked while it was folding or decoding a state".to_owned(),
@@ -146,13 +146,13 @@ impl<S> View<S> {
 
     /// Returns a factory for conditions on this view's subscriptions.
     pub fn when(&self) -> When {
-        When::new(self.roster.clone())
+        When::new(self.table.clone())
     }
 
     /// Returns the producers that the view is currently subscribed to.
     #[must_use]
     pub fn producers(&self) -> Vec<PeerId> {
-        self.roster.get().peers().collect()
+        self.table.get().peers().collect()
     }
 
     /// Returns a receiver of future subscription events. For example, a producer without a state of
@@ -194,7 +194,7 @@ pub struct ViewBuilder<D, S> {
 impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
     fn new(consumer: ConsumerBuilder<D>) -> Self {
         Self {
-            consumer: consumer.viewing(<S as Datum>::schema()),
+            consumer: consumer.with_state_schema(<S as Datum>::schema()),
             state: PhantomData,
         }
     }
@@ -229,13 +229,13 @@ impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
     pub fn build(self) -> Result<View<S>, ConsumerError> {
         let (consumer, tasks) = self.consumer.build_with_tasks()?;
         let (changed, changes) = watch::channel(0);
-        let states = Arc::new(States(Mutex::new(BTreeMap::new())));
+        let states = Arc::new(ViewStates(Mutex::new(BTreeMap::new())));
         let view = View {
             states: states.clone(),
             changes,
-            roster: consumer.roster.clone(),
+            table: consumer.table.clone(),
             events: consumer.events.clone(),
-            _closing: Arc::new(Closing(consumer.close.clone())),
+            _close_guard: Arc::new(ViewCloseGuard(consumer.close.clone())),
         };
         let runtime = tasks.runtime().clone();
         let following = follow::<D, S>(runtime, consumer, states, changed);
@@ -254,7 +254,7 @@ impl<D, S> fmt::Debug for ViewBuilder<D, S> {
 async fn follow<D: Datum, S: Fold<D>>(
     runtime: Arc<dyn Runtime>,
     consumer: Consumer<D>,
-    states: Arc<States<S>>,
+    states: Arc<ViewStates<S>>,
     changed: watch::Sender<u64>,
 ) {
     let mut begun: BTreeMap<PeerId, Arc<Subscription>> = BTreeMap::new();
@@ -287,14 +287,14 @@ async fn follow<D: Datum, S: Fold<D>>(
             .get(&from.peer)
             .is_some_and(|it| Arc::ptr_eq(it, from))
         {
-            take::<D, S>(&states, delivery);
+            fold_segment::<D, S>(&states, delivery);
             changed.send_modify(|changes| *changes += 1);
         }
     }
 }
 
 /// Folds the messages of a segment.
-fn take<D: Datum, S: Fold<D>>(states: &States<S>, mut delivery: Delivery) {
+fn fold_segment<D: Datum, S: Fold<D>>(states: &ViewStates<S>, mut delivery: Delivery) {
     let mut states = states.lock();
     let Some(state) = states.get_mut(&delivery.from.peer) else {
         return;
@@ -302,9 +302,9 @@ fn take<D: Datum, S: Fold<D>>(states: &States<S>, mut delivery: Delivery) {
     // The state is cloned only if the application still holds a snapshot of it.
     let state = Arc::make_mut(state);
     while let Some((sequence, bytes)) = delivery.segment.take() {
-        match decode_by::<D>(bytes, delivery.from.writer.get()) {
+        match decode_with_schema::<D>(bytes, delivery.from.writer.get()) {
             Ok(message) => state.fold(message),
-            Err(error) => delivery.from.pass_over(sequence, &error),
+            Err(error) => delivery.from.skip_undecodable(sequence, &error),
         }
     }
 }

@@ -12,7 +12,7 @@ const EVENTS_PER_TURN_MAX: usize = 64;
 
 /// Connects a state machine to its environment by converting events to inputs and executing
 /// outputs.
-pub(crate) trait Host: Send {
+pub(crate) trait MachineHost: Send {
     /// The state machine.
     type Machine: Machine;
     /// An event from the environment.
@@ -42,30 +42,30 @@ pub(crate) trait Host: Send {
 }
 
 /// A source of events.
-pub(crate) trait Events<E>: Send {
+pub(crate) trait EventSource<E>: Send {
     /// Waits for at least one event, and appends up to `limit` events to `batch`. Returns their
     /// number, which is zero once all senders have been dropped.
     fn take(&mut self, batch: &mut Vec<E>, limit: usize) -> impl Future<Output = usize> + Send;
 }
 
-impl<E: Send> Events<E> for mpsc::Receiver<E> {
+impl<E: Send> EventSource<E> for mpsc::Receiver<E> {
     async fn take(&mut self, batch: &mut Vec<E>, limit: usize) -> usize {
         self.recv_many(batch, limit).await
     }
 }
 
-impl<E: Send> Events<E> for mpsc::UnboundedReceiver<E> {
+impl<E: Send> EventSource<E> for mpsc::UnboundedReceiver<E> {
     async fn take(&mut self, batch: &mut Vec<E>, limit: usize) -> usize {
         self.recv_many(batch, limit).await
     }
 }
 
 /// Runs `machine` until its host ends the loop or all event senders have been dropped.
-pub(crate) async fn drive<H: Host>(
+pub(crate) async fn drive<H: MachineHost>(
     tasks: &Tasks,
     mut machine: H::Machine,
     mut host: H,
-    mut events: impl Events<H::Event>,
+    mut events: impl EventSource<H::Event>,
 ) {
     let mut batch = Vec::with_capacity(EVENTS_PER_TURN_MAX);
     let mut timer = Timer::new(tasks.runtime().clone());
@@ -99,14 +99,14 @@ pub(crate) async fn drive<H: Host>(
     }
 }
 
-fn handle_due<H: Host>(machine: &mut H::Machine, host: &mut H, now: Instant) {
+fn handle_due<H: MachineHost>(machine: &mut H::Machine, host: &mut H, now: Instant) {
     if let Some(input) = host.input_at(now) {
         machine.handle(now, input);
         drain(machine, host, now);
     }
 }
 
-fn drain<H: Host>(machine: &mut H::Machine, host: &mut H, now: Instant) {
+fn drain<H: MachineHost>(machine: &mut H::Machine, host: &mut H, now: Instant) {
     loop {
         while let Some(output) = machine.poll_output() {
             host.carry_out(output);

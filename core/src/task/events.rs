@@ -38,11 +38,11 @@ pub struct EventsLagged(pub u64);
 /// }
 /// # }
 /// ```
-pub struct Events<E>(ReusableBoxFuture<'static, Received<E>>);
+pub struct Events<E>(ReusableBoxFuture<'static, RecvOutput<E>>);
 
-type Received<E> = (Result<E, RecvError>, broadcast::Receiver<E>);
+type RecvOutput<E> = (Result<E, RecvError>, broadcast::Receiver<E>);
 
-async fn receive<E: Clone>(mut receiver: broadcast::Receiver<E>) -> Received<E> {
+async fn receive<E: Clone>(mut receiver: broadcast::Receiver<E>) -> RecvOutput<E> {
     (receiver.recv().await, receiver)
 }
 

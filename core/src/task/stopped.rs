@@ -64,14 +64,14 @@ pub enum Stopped {
     /// If every member stops at this entry again after each restart, start all members with
     /// [`skip_entry`](crate::groups::GroupBuilder::skip_entry).
     #[error(
-        "the state machine has panicked at entry {entry} of the log: {why}; fix the state machine \
+        "the state machine has panicked at entry {entry} of the log: {reason}; fix the state machine \
          and restart, or run `smalti group skip GROUP {entry}` for every member that stops there"
     )]
     Poisoned {
         /// The position of the entry.
         entry: Position,
         /// The panic message.
-        why: String,
+        reason: String,
     },
     /// The local state differs from that of a majority of the voters at this log index. Join the
     /// group again to fetch their state. For a durable group, use an empty data directory.

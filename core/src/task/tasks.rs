@@ -16,18 +16,18 @@ use crate::watch;
 pub(crate) struct Tasks {
     runtime: Arc<dyn Runtime>,
     cancelled: CancellationToken,
-    running: Arc<Counter>,
+    running: Arc<TaskCounter>,
     /// Shared by all owners of a node.
     log_limits: Arc<LogLimits>,
 }
 
 /// The number of running tasks of an owner and its descendants.
-struct Counter {
+struct TaskCounter {
     count: watch::Sender<usize>,
-    parent: Option<Arc<Counter>>,
+    parent: Option<Arc<TaskCounter>>,
 }
 
-impl Counter {
+impl TaskCounter {
     fn new(parent: Option<Arc<Self>>) -> Arc<Self> {
         Arc::new(Self {
             count: watch::Sender::new(0),
@@ -48,7 +48,7 @@ impl Tasks {
         Self {
             runtime,
             cancelled: CancellationToken::new(),
-            running: Counter::new(None),
+            running: TaskCounter::new(None),
             log_limits: Arc::default(),
         }
     }
@@ -59,7 +59,7 @@ impl Tasks {
         Self {
             runtime: self.runtime.clone(),
             cancelled: self.cancelled.child_token(),
-            running: Counter::new(Some(self.running.clone())),
+            running: TaskCounter::new(Some(self.running.clone())),
             log_limits: self.log_limits.clone(),
         }
     }
@@ -103,8 +103,8 @@ impl Tasks {
     }
 
     /// Returns a guard that counts as a running task until it is dropped.
-    pub(crate) fn running(&self) -> Running {
-        Running::new(self.running.clone())
+    pub(crate) fn running(&self) -> TaskGuard {
+        TaskGuard::new(self.running.clone())
     }
 
     /// Cancels the tasks without waiting for them.
@@ -140,16 +140,16 @@ impl Tasks {
 
 /// A guard that counts a task as running until the task is dropped, whether it returns, panics or
 /// is never polled.
-pub(crate) struct Running(Arc<Counter>);
+pub(crate) struct TaskGuard(Arc<TaskCounter>);
 
-impl Running {
-    fn new(counter: Arc<Counter>) -> Self {
+impl TaskGuard {
+    fn new(counter: Arc<TaskCounter>) -> Self {
         counter.change(|count| *count += 1);
         Self(counter)
     }
 }
 
-impl Drop for Running {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
         self.0.change(|count| *count -= 1);
     }

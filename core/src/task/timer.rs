@@ -58,12 +58,12 @@ mod tests {
 
     /// A manually advanced clock that counts its timers.
     #[derive(Default)]
-    struct ByHand {
+    struct ManualClock {
         now: Arc<AtomicU64>,
         timers: AtomicU64,
     }
 
-    impl Clock for ByHand {
+    impl Clock for ManualClock {
         fn now(&self) -> Instant {
             Instant::from_nanos(self.now.load(Relaxed))
         }
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn moving_deadline_needs_few_runtime_timers() {
-        let clock = Arc::new(ByHand::default());
+        let clock = Arc::new(ManualClock::default());
         let mut timer = Timer::new(clock.clone());
         for (now, deadline, is_due, timers) in [
             (0, Some(10), false, 1),

@@ -29,12 +29,12 @@ use tokio::sync::Notify;
 
 pub use super::stopped::Stopped;
 
-struct Shared<T> {
-    state: RwLock<State<T>>,
+struct WatchChannel<T> {
+    state: RwLock<WatchState<T>>,
     changed: Notify,
 }
 
-struct State<T> {
+struct WatchState<T> {
     value: T,
     /// The number of changes of the value.
     version: u64,
@@ -42,12 +42,12 @@ struct State<T> {
     senders: usize,
 }
 
-impl<T> Shared<T> {
-    fn read(&self) -> RwLockReadGuard<'_, State<T>> {
+impl<T> WatchChannel<T> {
+    fn read(&self) -> RwLockReadGuard<'_, WatchState<T>> {
         self.state.read().ignore_poison()
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, State<T>> {
+    fn write(&self) -> RwLockWriteGuard<'_, WatchState<T>> {
         self.state.write().ignore_poison()
     }
 }
@@ -75,17 +75,17 @@ pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
 /// sender.send_modify(|count| *count += 1);
 /// assert_eq!(*receiver.borrow(), 1);
 /// ```
-pub struct Sender<T>(Arc<Shared<T>>);
+pub struct Sender<T>(Arc<WatchChannel<T>>);
 
 impl<T> Sender<T> {
     /// Creates a channel with an initial value and no receivers.
     pub fn new(value: T) -> Self {
-        let state = State {
+        let state = WatchState {
             value,
             version: 0,
             senders: 1,
         };
-        Self(Arc::new(Shared {
+        Self(Arc::new(WatchChannel {
             state: RwLock::new(state),
             changed: Notify::new(),
         }))
@@ -175,7 +175,7 @@ impl<T: fmt::Debug> fmt::Debug for Sender<T> {
 /// }
 /// ```
 pub struct Receiver<T> {
-    shared: Arc<Shared<T>>,
+    shared: Arc<WatchChannel<T>>,
     seen: u64,
 }
 
@@ -270,7 +270,7 @@ impl<T: fmt::Debug> fmt::Debug for Receiver<T> {
 /// A read guard for the value of a watch channel.
 ///
 /// Senders block while a guard exists, so do not hold it across an `.await`.
-pub struct Ref<'a, T>(RwLockReadGuard<'a, State<T>>);
+pub struct Ref<'a, T>(RwLockReadGuard<'a, WatchState<T>>);
 
 impl<T> Deref for Ref<'_, T> {
     type Target = T;
@@ -297,12 +297,12 @@ mod tests {
     use super::*;
 
     /// A waker that records the order in which tasks are woken.
-    struct Noted {
+    struct RecordingWaker {
         number: usize,
         order: Arc<Mutex<Vec<usize>>>,
     }
 
-    impl Wake for Noted {
+    impl Wake for RecordingWaker {
         fn wake(self: Arc<Self>) {
             self.order.lock().unwrap().push(self.number);
         }
@@ -320,7 +320,7 @@ mod tests {
             .collect();
         for (number, future) in waiting.iter_mut().enumerate() {
             let order = Arc::clone(&order);
-            let waker = Waker::from(Arc::new(Noted { number, order }));
+            let waker = Waker::from(Arc::new(RecordingWaker { number, order }));
             assert!(
                 future
                     .poll_unpin(&mut Context::from_waker(&waker))

@@ -10,9 +10,9 @@ use smalti_base::sync::IgnorePoison;
 use super::stopped::Stopped;
 
 /// A value and the wakers of the tasks that wait for it to change.
-pub(crate) struct Watched<T>(Mutex<Inner<T>>);
+pub(crate) struct Watched<T>(Mutex<WatchedState<T>>);
 
-struct Inner<T> {
+struct WatchedState<T> {
     value: T,
     /// Set once the value can no longer change.
     stopped: Option<Stopped>,
@@ -23,7 +23,7 @@ struct Inner<T> {
 
 impl<T: Clone> Watched<T> {
     pub(crate) const fn new(value: T) -> Self {
-        Self(Mutex::new(Inner {
+        Self(Mutex::new(WatchedState {
             value,
             stopped: None,
             wakers: BTreeMap::new(),
@@ -38,10 +38,10 @@ impl<T: Clone> Watched<T> {
     /// Replaces the value and wakes all watchers.
     pub(crate) fn set(&self, value: T) {
         let mut inner = self.lock();
-        let former = std::mem::replace(&mut inner.value, value);
+        let previous = std::mem::replace(&mut inner.value, value);
         let wakers = std::mem::take(&mut inner.wakers);
         drop(inner);
-        drop(former);
+        drop(previous);
         wakers.into_values().for_each(Waker::wake);
     }
 
@@ -74,12 +74,12 @@ impl<T: Clone> Watched<T> {
     }
 
     /// Removes the waker of `watcher`.
-    pub(crate) fn forget(&self, watcher: u64) {
+    pub(crate) fn unregister(&self, watcher: u64) {
         let waker = self.lock().wakers.remove(&watcher);
         drop(waker);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner<T>> {
+    fn lock(&self) -> MutexGuard<'_, WatchedState<T>> {
         self.0.lock().ignore_poison()
     }
 }
@@ -143,7 +143,7 @@ impl<T: Clone> Clone for Edge<T> {
 
 impl<T: Clone> Drop for Edge<T> {
     fn drop(&mut self) {
-        self.watched.forget(self.watcher);
+        self.watched.unregister(self.watcher);
     }
 }
 

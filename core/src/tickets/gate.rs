@@ -72,7 +72,7 @@ impl Gates {
         // Sending fails only if the node is shutting down, in which case all peers remain
         // undecided.
         let _ = self.events.send(opened);
-        Some(Gate(Arc::new(Open {
+        Some(Gate(Arc::new(GateInner {
             id,
             name,
             events: self.events.clone(),
@@ -84,16 +84,16 @@ impl Gates {
 /// A handle to a gate that admits peers based on their tickets. The gate closes when the last clone
 /// is dropped.
 #[derive(Clone)]
-pub(crate) struct Gate(Arc<Open>);
+pub(crate) struct Gate(Arc<GateInner>);
 
-struct Open {
+struct GateInner {
     id: GateId,
     name: Arc<str>,
     events: mpsc::UnboundedSender<Event>,
     decisions: watch::Receiver<Decisions>,
 }
 
-impl Drop for Open {
+impl Drop for GateInner {
     fn drop(&mut self) {
         let _ = self.events.send(Event::Closed(self.id));
     }
@@ -114,13 +114,13 @@ impl Gate {
     pub(crate) fn decision(&self, peer: &PeerId) -> Option<bool> {
         let decision = self.0.decisions.borrow().get(peer).copied();
         if decision.is_none() {
-            self.want(peer);
+            self.request_decision(peer);
         }
         decision
     }
 
     /// Requests a decision on `peer`, which is then kept up to date.
-    pub(crate) fn want(&self, peer: &PeerId) {
+    pub(crate) fn request_decision(&self, peer: &PeerId) {
         // Sending fails only if the node is shutting down.
         let _ = self.0.events.send(Event::Wanted(self.0.id, *peer));
     }

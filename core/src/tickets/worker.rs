@@ -11,7 +11,8 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 use smalti_discovery::tickets::{
-    Decision, Expiration, GateId, Input, Machine, Mark, Marks, Output, Shown, TicketClass,
+    Decision, Expiration, GateId, Input, Machine, Output, PresentedTickets, TicketClass,
+    TicketVersionTag, TicketVersionTags,
 };
 use smalti_discovery::{Catalog, EntryVersion, Event as Notice};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -20,15 +21,15 @@ use tokio_util::sync::CancellationToken;
 use super::gate::{Decisions, Gates, Validators};
 use super::validator::{Holder, InvalidTicket, TicketValidator};
 use crate::connections::{Connections, Listener};
-use crate::discovery::{Discovery, wallet};
-use crate::task::driver::{Host, drive};
+use crate::discovery::{Discovery, ticket_store};
+use crate::task::driver::{MachineHost, drive};
 use crate::task::{Tasks, warn_limited};
 use crate::watch;
 
 /// The timeout for fetching a peer's tickets, including the dial.
-const ASK_TIMEOUT: Duration = Duration::from_secs(10);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent fetches.
-const ASKED_MAX: usize = 64;
+const CONCURRENT_FETCHES_MAX: usize = 64;
 
 /// An event for the ticket worker.
 pub(crate) enum Event {
@@ -42,10 +43,10 @@ pub(crate) enum Event {
     Wanted(GateId, PeerId),
     Awaited(Waiter),
     KeysChanged(GateId),
-    Answered {
+    Fetched {
         peer: PeerId,
         class: TicketClass,
-        mark: Mark,
+        version_tag: TicketVersionTag,
         tickets: Option<Arc<[Bytes]>>,
     },
     /// The catalog has changed. The permit limits the queue to one such event.
@@ -66,13 +67,13 @@ pub(crate) fn start(
     tasks: &Tasks,
     connections: &Connections,
     discovery: &Discovery,
-    listener: Listener<wallet::Showing>,
+    listener: Listener<ticket_store::TicketProtocol>,
 ) -> Gates {
-    let showing = wallet::serve(tasks.clone(), discovery.wallet().clone(), listener);
-    tasks.spawn("show tickets to peers", showing);
+    let server = ticket_store::serve(tasks.clone(), discovery.ticket_store().clone(), listener);
+    tasks.spawn("show tickets to peers", server);
     let (events, queue) = mpsc::unbounded_channel();
     let rng = ChaCha8Rng::from_seed(tasks.runtime().seed("tickets"));
-    let worker = Worker {
+    let worker = TicketWorker {
         tasks: tasks.clone(),
         connections: connections.clone(),
         discovery: discovery.clone(),
@@ -80,7 +81,7 @@ pub(crate) fn start(
         events: events.clone(),
         gates: BTreeMap::new(),
         changed: BTreeSet::new(),
-        asked: Arc::new(Semaphore::new(ASKED_MAX)),
+        fetch_slots: Arc::new(Semaphore::new(CONCURRENT_FETCHES_MAX)),
         follow_ups: VecDeque::new(),
         waiters: Vec::new(),
     };
@@ -100,31 +101,31 @@ pub(crate) fn start(
 }
 
 /// The worker's state of one gate.
-struct Gate {
+struct GateState {
     name: Arc<str>,
     validators: Validators,
     decisions: Decisions,
     decided: watch::Sender<Decisions>,
     /// The last reported rejection of each peer, so that each reason is reported only once.
-    told: BTreeMap<PeerId, InvalidTicket>,
+    reported: BTreeMap<PeerId, InvalidTicket>,
     closed: CancellationToken,
 }
 
-struct Worker {
+struct TicketWorker {
     tasks: Tasks,
     connections: Connections,
     discovery: Discovery,
     catalog: Catalog,
     events: mpsc::UnboundedSender<Event>,
-    gates: BTreeMap<GateId, Gate>,
+    gates: BTreeMap<GateId, GateState>,
     /// The gates whose decisions have changed in this turn.
     changed: BTreeSet<GateId>,
-    asked: Arc<Semaphore>,
+    fetch_slots: Arc<Semaphore>,
     follow_ups: VecDeque<Input>,
     waiters: Vec<Waiter>,
 }
 
-impl Host for Worker {
+impl MachineHost for TicketWorker {
     type Machine = Machine;
     type Event = Event;
 
@@ -142,12 +143,12 @@ impl Host for Worker {
                     self.watch_keys(gate, &**validator, closed.clone());
                 }
                 let decisions = Decisions::new();
-                let opened = Gate {
+                let opened = GateState {
                     name,
                     validators,
                     decisions,
                     decided,
-                    told: BTreeMap::new(),
+                    reported: BTreeMap::new(),
                     closed,
                 };
                 self.gates.insert(gate, opened);
@@ -162,8 +163,12 @@ impl Host for Worker {
                 if peer == self.discovery.local_id() {
                     self.refresh_catalog();
                 }
-                let marks = self.catalog.get(&peer).map(Marks::of);
-                Input::Wanted { gate, peer, marks }
+                let version_tags = self.catalog.get(&peer).map(TicketVersionTags::of);
+                Input::Wanted {
+                    gate,
+                    peer,
+                    version_tags,
+                }
             }
             Event::Awaited(waiter) => {
                 let wanted = Event::Wanted(waiter.gate, waiter.peer);
@@ -171,15 +176,15 @@ impl Host for Worker {
                 return self.input(wanted);
             }
             Event::KeysChanged(gate) => Input::KeysChanged(gate),
-            Event::Answered {
+            Event::Fetched {
                 peer,
                 class,
-                mark,
+                version_tag,
                 tickets,
-            } => Input::Answered {
+            } => Input::Fetched {
                 peer,
                 class,
-                mark,
+                version_tag,
                 tickets,
             },
             Event::Catalog(_turn) => {
@@ -195,27 +200,31 @@ impl Host for Worker {
 
     fn carry_out(&mut self, output: Output) {
         match output {
-            Output::Ask { peer, class, mark } => self.ask(peer, class, mark),
-            Output::Judge {
+            Output::Fetch {
+                peer,
+                class,
+                version_tag,
+            } => self.fetch(peer, class, version_tag),
+            Output::Validate {
                 gate,
                 peer,
                 tickets,
-            } => self.judge(gate, peer, &tickets),
+            } => self.validate(gate, peer, &tickets),
             Output::Decided {
                 gate,
                 peer,
                 decision,
             } => {
-                let Some(decider) = self.gates.get_mut(&gate) else {
+                let Some(state) = self.gates.get_mut(&gate) else {
                     return;
                 };
                 if decision != Decision::Refused {
-                    decider.told.remove(&peer);
+                    state.reported.remove(&peer);
                 }
                 match decision {
-                    Decision::Undecided => drop(decider.decisions.remove(&peer)),
-                    Decision::Admitted => drop(decider.decisions.insert(peer, true)),
-                    Decision::Refused => drop(decider.decisions.insert(peer, false)),
+                    Decision::Undecided => drop(state.decisions.remove(&peer)),
+                    Decision::Admitted => drop(state.decisions.insert(peer, true)),
+                    Decision::Refused => drop(state.decisions.insert(peer, false)),
                 }
                 self.changed.insert(gate);
             }
@@ -244,14 +253,15 @@ impl Host for Worker {
     }
 }
 
-impl Worker {
+impl TicketWorker {
     /// Reads the latest catalog, and queues an input for each peer whose tickets have changed.
     fn refresh_catalog(&mut self) {
         let before = std::mem::replace(&mut self.catalog, self.discovery.catalog());
         for peer in self.catalog.touched_since(&before) {
-            let marks = self.catalog.get(&peer).map(Marks::of);
-            if marks != before.get(&peer).map(Marks::of) {
-                self.follow_ups.push_back(Input::Marked { peer, marks });
+            let version_tags = self.catalog.get(&peer).map(TicketVersionTags::of);
+            if version_tags != before.get(&peer).map(TicketVersionTags::of) {
+                self.follow_ups
+                    .push_back(Input::VersionsChanged { peer, version_tags });
             }
         }
     }
@@ -287,27 +297,27 @@ impl Worker {
         });
     }
 
-    fn ask(&self, peer: PeerId, class: TicketClass, mark: Mark) {
+    fn fetch(&self, peer: PeerId, class: TicketClass, version_tag: TicketVersionTag) {
         if peer == self.discovery.local_id() {
-            let tickets = self.discovery.wallet().shown_to(&peer, class);
+            let tickets = self.discovery.ticket_store().presented_to(&peer, class);
             let tickets = Some(tickets.into());
-            let _ = self.events.send(Event::Answered {
+            let _ = self.events.send(Event::Fetched {
                 peer,
                 class,
-                mark,
+                version_tag,
                 tickets,
             });
             return;
         }
         let (tasks, connections) = (self.tasks.clone(), self.connections.clone());
-        let (events, asked) = (self.events.clone(), self.asked.clone());
+        let (events, fetch_slots) = (self.events.clone(), self.fetch_slots.clone());
         self.tasks.spawn("ask for tickets", async move {
-            let Ok(_turn) = asked.acquire_owned().await else {
+            let Ok(_turn) = fetch_slots.acquire_owned().await else {
                 return;
             };
-            let asking = wallet::ask(&connections, peer, class);
+            let fetching = ticket_store::fetch(&connections, peer, class);
             let tickets = match tasks
-                .timeout(ASK_TIMEOUT, "tickets of a peer", asking)
+                .timeout(FETCH_TIMEOUT, "tickets of a peer", fetching)
                 .await
             {
                 Some(Ok(tickets)) => Some(tickets.into()),
@@ -328,16 +338,16 @@ impl Worker {
                 }
             };
             // Sending fails only if the node is shutting down.
-            let _ = events.send(Event::Answered {
+            let _ = events.send(Event::Fetched {
                 peer,
                 class,
-                mark,
+                version_tag,
                 tickets,
             });
         });
     }
 
-    fn judge(&mut self, gate: GateId, peer: PeerId, tickets: &Shown) {
+    fn validate(&mut self, gate: GateId, peer: PeerId, tickets: &PresentedTickets) {
         let Some(state) = self.gates.get(&gate) else {
             return;
         };
@@ -346,23 +356,26 @@ impl Worker {
             return;
         };
         let holder = Holder::new(entry, self.tasks.runtime().wall());
-        let judged = state.validators.iter().map(|validator| {
+        let result = state.validators.iter().map(|validator| {
             // The state machine's copy of this node's own tickets can be out of date.
             if peer == self.discovery.local_id() {
-                let own = self.discovery.wallet().shown_to(&peer, validator.class());
+                let own = self
+                    .discovery
+                    .ticket_store()
+                    .presented_to(&peer, validator.class());
                 return best(&**validator, &own, &holder);
             }
-            let shown = tickets.get(&validator.class());
-            best(&**validator, shown.map_or(&[], |it| &**it), &holder)
+            let presented = tickets.get(&validator.class());
+            best(&**validator, presented.map_or(&[], |it| &**it), &holder)
         });
         // The peer needs a valid ticket for every validator, so the earliest expiry ends the
         // admission.
-        let admitted = judged.collect::<Result<Vec<Expiration>, InvalidTicket>>();
+        let admitted = result.collect::<Result<Vec<Expiration>, InvalidTicket>>();
         let admitted = admitted.map(|all| all.into_iter().min().unwrap_or(Expiration::Never));
         if let Err(why) = &admitted {
-            self.tell(gate, peer, why);
+            self.report_rejection(gate, peer, why);
         }
-        self.follow_ups.push_back(Input::Judged {
+        self.follow_ups.push_back(Input::Validated {
             gate,
             peer,
             admitted: admitted.ok(),
@@ -370,11 +383,11 @@ impl Worker {
     }
 
     /// Logs and reports why a peer is rejected, unless the reason is unchanged.
-    fn tell(&mut self, gate: GateId, peer: PeerId, why: &InvalidTicket) {
+    fn report_rejection(&mut self, gate: GateId, peer: PeerId, why: &InvalidTicket) {
         let Some(gate) = self.gates.get_mut(&gate) else {
             return;
         };
-        if gate.told.insert(peer, why.clone()).as_ref() == Some(why) {
+        if gate.reported.insert(peer, why.clone()).as_ref() == Some(why) {
             return;
         }
         if peer == self.discovery.local_id() {
@@ -396,7 +409,7 @@ impl Worker {
         self.discovery.notify(Notice::TicketRejected {
             peer,
             to: gate.name.clone(),
-            why: why.to_string().into(),
+            reason: why.to_string().into(),
         });
     }
 }
@@ -413,21 +426,21 @@ fn best(
     for ticket in tickets {
         // The application's code parses untrusted input here. A panic must not stop the task that
         // serves all gates.
-        let judged = AssertUnwindSafe(|| validator.validate(ticket, holder));
-        let judged = catch_unwind(judged)
+        let result = AssertUnwindSafe(|| validator.validate(ticket, holder));
+        let result = catch_unwind(result)
             .unwrap_or_else(|_| Err(InvalidTicket::new("the validator has panicked")));
-        let judged = judged.and_then(|until| match until.is_over(holder.now()) {
+        let result = result.and_then(|until| match until.is_expired(holder.now()) {
             true => Err(InvalidTicket::new("the ticket has expired")),
             false => Ok(until),
         });
         // If all tickets are invalid, the error describes the newest ticket.
-        let is_better = match (&best, &judged) {
+        let is_better = match (&best, &result) {
             (Ok(best), Ok(until)) => until > best,
             (Ok(_), Err(_)) => false,
             (Err(_), _) => true,
         };
         if is_better {
-            best = judged;
+            best = result;
         }
     }
     best

@@ -46,10 +46,10 @@ const fn everybody() -> u8 {
 }
 
 /// An HTTP error response.
-type Failure = (StatusCode, String);
+type ErrorResponse = (StatusCode, String);
 
 #[derive(Deserialize)]
-struct Reading {
+struct ReadParams {
     #[serde(default)]
     strong: bool,
 }
@@ -77,31 +77,34 @@ pub async fn service(network: &Network) -> Result<Router, OpenError> {
 type Writer = MapWriter<String, Flag>;
 
 /// Returns a view of the flags with the requested consistency.
-async fn view(flags: &Writer, reading: &Reading) -> Result<View<Map<String, Flag>>, Failure> {
-    if !reading.strong {
+async fn view(
+    flags: &Writer,
+    params: &ReadParams,
+) -> Result<View<Map<String, Flag>>, ErrorResponse> {
+    if !params.strong {
         return Ok(flags.view());
     }
     flags.strong().await.map_err(unavailable)
 }
 
-fn unavailable(error: impl std::fmt::Display) -> Failure {
+fn unavailable(error: impl std::fmt::Display) -> ErrorResponse {
     (StatusCode::SERVICE_UNAVAILABLE, error.to_string())
 }
 
 async fn list(
     State(flags): State<Writer>,
-    Query(reading): Query<Reading>,
-) -> Result<Json<BTreeMap<String, Flag>>, Failure> {
-    let flags = view(&flags, &reading).await?;
+    Query(params): Query<ReadParams>,
+) -> Result<Json<BTreeMap<String, Flag>>, ErrorResponse> {
+    let flags = view(&flags, &params).await?;
     Ok(Json(flags.contents().into_iter().collect()))
 }
 
 async fn read(
     State(flags): State<Writer>,
     Path(name): Path<String>,
-    Query(reading): Query<Reading>,
-) -> Result<Json<Flag>, Failure> {
-    let flag = view(&flags, &reading).await?.get(&name).copied();
+    Query(params): Query<ReadParams>,
+) -> Result<Json<Flag>, ErrorResponse> {
+    let flag = view(&flags, &params).await?.get(&name).copied();
     let missing = || (StatusCode::NOT_FOUND, format!("there is no flag '{name}'"));
     flag.map(Json).ok_or_else(missing)
 }
@@ -110,7 +113,7 @@ async fn set(
     State(flags): State<Writer>,
     Path(name): Path<String>,
     Json(flag): Json<Flag>,
-) -> Result<StatusCode, Failure> {
+) -> Result<StatusCode, ErrorResponse> {
     if flag.percent > 100 {
         let text = format!("'percent' is {}; it must be from 0 to 100", flag.percent);
         return Err((StatusCode::UNPROCESSABLE_ENTITY, text));
@@ -122,7 +125,7 @@ async fn set(
 async fn remove(
     State(flags): State<Writer>,
     Path(name): Path<String>,
-) -> Result<StatusCode, Failure> {
+) -> Result<StatusCode, ErrorResponse> {
     let removed = flags.remove(name).await.map_err(unavailable)?;
     Ok(match *removed {
         Some(_) => StatusCode::NO_CONTENT,

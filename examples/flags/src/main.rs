@@ -13,7 +13,7 @@ use smalti::discovery::{Config, PeerAddr};
 use tokio::net::TcpListener;
 use tracing_subscriber::EnvFilter;
 
-type Failure = Box<dyn Error + Send + Sync>;
+type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Run three nodes of a feature-flag service until Ctrl-C.
 ///
@@ -34,9 +34,9 @@ struct Options {
 #[derive(Subcommand)]
 enum Command {
     /// Run one node, configured by the SMALTI_* variables of `smalti node`
-    Node(node::Options),
+    Node(node::NodeOptions),
     /// Exit with code 0 if the local node is ready
-    Ready(node::Http),
+    Ready(node::HttpOptions),
 }
 
 const NODES: u16 = 3;
@@ -70,7 +70,7 @@ fn start_logging() {
         .init();
 }
 
-async fn run(options: &Options) -> Result<(), Failure> {
+async fn run(options: &Options) -> Result<(), BoxError> {
     let mut nodes: Vec<Network> = Vec::new();
     for number in 0..NODES {
         let first = nodes.first().map(|node| node.local().addr());
@@ -86,7 +86,7 @@ async fn run(options: &Options) -> Result<(), Failure> {
             let service = flags::service(&node).await?;
             println!("flags at http://127.0.0.1:{port}/flags");
             axum::serve(listener, service).await?;
-            Ok::<_, Failure>(())
+            Ok::<_, BoxError>(())
         }));
     }
     smalti::select! {

@@ -11,27 +11,27 @@ use smalti::{Network, NetworkBuilder, PeerId};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::Failure;
+use crate::BoxError;
 
 /// The settings of one node, in addition to the `SMALTI_*` variables of `smalti node`.
 #[derive(Args)]
-pub(crate) struct Options {
+pub(crate) struct NodeOptions {
     /// The id of the only operator who may run `smalti group` [default: any writer].
     #[arg(long, env = "SMALTI_OPERATOR", value_name = "ID")]
     operator: Option<PeerId>,
     #[command(flatten)]
-    http: Http,
+    http: HttpOptions,
 }
 
 #[derive(Args)]
-pub(crate) struct Http {
+pub(crate) struct HttpOptions {
     /// The HTTP port of the service, on all interfaces.
     #[arg(long, env = "FLAGS_HTTP_PORT", default_value_t = 8_080)]
     port: u16,
 }
 
 /// Runs the node until Ctrl-C or SIGTERM.
-pub(crate) async fn run(options: Options) -> Result<(), Failure> {
+pub(crate) async fn run(options: NodeOptions) -> Result<(), BoxError> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut defaults = Config::default();
@@ -55,7 +55,7 @@ pub(crate) async fn run(options: Options) -> Result<(), Failure> {
 }
 
 /// Opens the flags and then serves them, so the port is closed until the node has caught up.
-async fn serve(network: Network, port: u16) -> Result<(), Failure> {
+async fn serve(network: Network, port: u16) -> Result<(), BoxError> {
     let service = flags::service(&network).await?;
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await;
     let listener = listener.map_err(|error| format!("failed to bind port {port}: {error}"))?;
@@ -63,7 +63,7 @@ async fn serve(network: Network, port: u16) -> Result<(), Failure> {
 }
 
 /// Succeeds if the node on this machine is ready. The container image has no other HTTP client.
-pub(crate) fn check_ready(http: &Http) -> Result<(), Failure> {
+pub(crate) fn check_ready(http: &HttpOptions) -> Result<(), BoxError> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, http.port))
         .map_err(|error| format!("the service is not listening: {error}"))?;
     stream.set_read_timeout(Some(Duration::from_secs(2)))?;

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 const NODES: [&str; 3] = ["a", "b", "c"];
 const SECOND: Duration = Duration::from_secs(1);
 
-type Failure = Box<dyn Error + Send + Sync>;
+type BoxError = Box<dyn Error + Send + Sync>;
 
 async fn serve(network: Network) -> AppResult {
     let router = flags::service(&network).await?;
@@ -30,7 +30,7 @@ fn cluster(seed: u64) -> Simulation {
         })
 }
 
-async fn send(method: &Method, url: &str, body: &str) -> Result<(StatusCode, String), Failure> {
+async fn send(method: &Method, url: &str, body: &str) -> Result<(StatusCode, String), BoxError> {
     let request = Request::builder()
         .method(method)
         .uri(url)

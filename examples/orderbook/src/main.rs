@@ -10,7 +10,7 @@ use orderbook::book::Book;
 use orderbook::exchange::Exchange;
 use orderbook::matcher;
 use orderbook::tape::Tape;
-use orderbook::trader::{self, Trading};
+use orderbook::trader::{self, Workload};
 use smalti::Network;
 use smalti::discovery::{BootstrapPeer, Config};
 use smalti::groups::Group;
@@ -81,7 +81,7 @@ async fn main() -> ExitCode {
     let options = Options::parse();
     let result = match options.role {
         Role::All => run_all(&options).await,
-        Role::Matcher => run_one(&options, matches).await,
+        Role::Matcher => run_one(&options, run_matcher).await,
         Role::Trader => {
             let trading = options.trading(0);
             run_one(&options, async |node| {
@@ -90,7 +90,7 @@ async fn main() -> ExitCode {
             })
             .await
         }
-        Role::Reporter => run_one(&options, reports).await,
+        Role::Reporter => run_one(&options, run_reporter).await,
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -121,16 +121,16 @@ async fn run_one(options: &Options, work: impl AsyncFnOnce(&Network) -> Result<(
     Ok(())
 }
 
-async fn matches(network: &Network) -> Result<()> {
+async fn run_matcher(network: &Network) -> Result<()> {
     let group = matcher::join(network).await?;
     smalti::select! {
         () = matcher::run(network, &group) => Ok(()),
-        stopped = tells_when_it_leads(&group) => stopped,
+        stopped = print_leadership(&group) => stopped,
     }
 }
 
 /// Prints a line each time this matcher becomes the leader.
-async fn tells_when_it_leads(group: &Group<Exchange>) -> Result<()> {
+async fn print_leadership(group: &Group<Exchange>) -> Result<()> {
     loop {
         group.when().is_leader().await?;
         println!("leads");
@@ -138,7 +138,7 @@ async fn tells_when_it_leads(group: &Group<Exchange>) -> Result<()> {
     }
 }
 
-async fn reports(network: &Network) -> Result<()> {
+async fn run_reporter(network: &Network) -> Result<()> {
     let mut tape = Tape::new(network);
     let mut tally = Tally::default();
     while tally.add_next(&mut tape, true).await? {}
@@ -146,8 +146,8 @@ async fn reports(network: &Network) -> Result<()> {
 }
 
 impl Options {
-    fn trading(&self, trader: u8) -> Trading {
-        Trading {
+    fn trading(&self, trader: u8) -> Workload {
+        Workload {
             seed: self.seed + u64::from(trader),
             orders: self.orders as usize,
             pace: Duration::from_micros(self.pace),
@@ -167,7 +167,7 @@ struct Tally {
 impl Tally {
     /// Reads one report and replays its order against a local book, which detects lost and
     /// duplicated orders. Returns `false` at the end of the tape.
-    async fn add_next(&mut self, tape: &mut Tape, prints: bool) -> Result<bool> {
+    async fn add_next(&mut self, tape: &mut Tape, print_fills: bool) -> Result<bool> {
         let Some(report) = tape.next().await else {
             return Ok(false);
         };
@@ -178,7 +178,7 @@ impl Tally {
             )
             .into());
         }
-        for fill in report.fills.iter().filter(|_| prints) {
+        for fill in report.fills.iter().filter(|_| print_fills) {
             println!("{} at {}", fill.quantity, fill.price);
         }
         self.orders += 1;
@@ -254,8 +254,8 @@ async fn run_all(options: &Options) -> Result<()> {
     let mut longest_pause = Duration::ZERO;
     while tally.orders < expected {
         if options.kill_leader && tally.orders == expected / 2 {
-            let leads = matchers.iter().position(|it| it.group.is_leader());
-            let leader = matchers.remove(leads.ok_or("the group has no leader")?);
+            let leader_index = matchers.iter().position(|it| it.group.is_leader());
+            let leader = matchers.remove(leader_index.ok_or("the group has no leader")?);
             // Simulate a crash. The tasks stop and the socket closes without notifying any peer.
             leader.runtime.shutdown_background();
             println!("half of {expected} orders are matched: the leader is killed");

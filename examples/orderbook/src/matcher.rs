@@ -27,25 +27,25 @@ pub async fn join(network: &Network) -> Result<Group<Exchange>, JoinError> {
 /// Every matcher receives all orders, but only the leader submits them to the group.
 pub async fn run(network: &Network, group: &Group<Exchange>) {
     let reports = network.streams().produce::<Report>();
-    let (handed_over, in_flight) = mpsc::channel(IN_FLIGHT);
+    let (submitted, in_flight) = mpsc::channel(IN_FLIGHT);
     smalti::select! {
-        () = take_orders(network, group, handed_over) => (),
-        () = announce(in_flight, &reports) => (),
+        () = submit_orders(network, group, submitted) => (),
+        () = publish_reports(in_flight, &reports) => (),
         () = replay(network, group, &reports) => (),
     }
 }
 
-async fn take_orders(
+async fn submit_orders(
     network: &Network,
     group: &Group<Exchange>,
-    handed_over: mpsc::Sender<Pending<Exchange>>,
+    submitted: mpsc::Sender<Pending<Exchange>>,
 ) {
     let mut orders = network.streams().consume::<Order>();
     while let Some(order) = orders.recv().await {
         // If an order is lost, it does not appear on the tape, and the trader resends it.
         if group.is_leader()
             && let Ok(pending) = group.feed(order).await
-            && handed_over.send(pending).await.is_err()
+            && submitted.send(pending).await.is_err()
         {
             return;
         }
@@ -53,7 +53,10 @@ async fn take_orders(
 }
 
 /// Publishes the report for each submitted order, in submission order.
-async fn announce(mut in_flight: mpsc::Receiver<Pending<Exchange>>, reports: &Producer<Report>) {
+async fn publish_reports(
+    mut in_flight: mpsc::Receiver<Pending<Exchange>>,
+    reports: &Producer<Report>,
+) {
     while let Some(pending) = in_flight.recv().await {
         if let Ok(executed) = pending.await
             && let Some(report) = executed.output

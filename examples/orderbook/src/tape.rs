@@ -16,7 +16,7 @@ pub struct Replay {
 }
 
 /// A replay is requested if no report arrives in this interval, because one may have been lost.
-const PATIENCE: Duration = Duration::from_millis(200);
+const REPLAY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A reader that returns every report of the exchange exactly once, in order.
 pub struct Tape {
@@ -24,7 +24,7 @@ pub struct Tape {
     requests: Producer<Replay>,
     next: u64,
     /// The value of `next` at the last tick.
-    next_before: u64,
+    next_at_last_tick: u64,
     ticks: Interval,
 }
 
@@ -32,13 +32,13 @@ impl Tape {
     /// Creates a reader that starts at the first report.
     #[must_use]
     pub fn new(network: &Network) -> Self {
-        let mut ticks = interval(PATIENCE);
+        let mut ticks = interval(REPLAY_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             reports: network.streams().consume(),
             requests: network.streams().produce(),
             next: 0,
-            next_before: 0,
+            next_at_last_tick: 0,
             ticks,
         }
     }
@@ -50,7 +50,7 @@ impl Tape {
     pub async fn next(&mut self) -> Option<Report> {
         loop {
             smalti::select! {
-                _ = self.ticks.tick() => self.ask_if_stuck(),
+                _ = self.ticks.tick() => self.request_replay_if_stuck(),
                 report = self.reports.recv() => {
                     let report = report?;
                     // Skip duplicates, and reports that follow a gap.
@@ -63,11 +63,11 @@ impl Tape {
         }
     }
 
-    fn ask_if_stuck(&mut self) {
-        if self.next == self.next_before {
+    fn request_replay_if_stuck(&mut self) {
+        if self.next == self.next_at_last_tick {
             // If no matcher receives the request, the next tick retries.
             let _ = self.requests.try_send(Replay { from: self.next });
         }
-        self.next_before = self.next;
+        self.next_at_last_tick = self.next;
     }
 }

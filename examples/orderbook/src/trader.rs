@@ -14,11 +14,11 @@ use crate::tape::Tape;
 const WINDOW: usize = 500;
 
 /// Outstanding orders are resent if none of them appears on the tape within this time.
-const PATIENCE: Duration = Duration::from_millis(500);
+const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The workload of a trader.
 #[derive(Clone, Copy, Debug)]
-pub struct Trading {
+pub struct Workload {
     /// The seed for generating random orders.
     pub seed: u64,
     /// The number of orders to send.
@@ -27,8 +27,8 @@ pub struct Trading {
     pub pace: Duration,
 }
 
-impl Trading {
-    fn draw(&self, trader: PeerId) -> Vec<Order> {
+impl Workload {
+    fn generate(&self, trader: PeerId) -> Vec<Order> {
         let mut rng = ChaCha8Rng::seed_from_u64(self.seed);
         let orders = (0..self.orders as u64).map(|number| Order {
             id: OrderId { trader, number },
@@ -41,38 +41,37 @@ impl Trading {
 }
 
 /// Sends orders, and returns once all are on the tape or the node has shut down.
-pub async fn run(network: &Network, trading: Trading) {
+pub async fn run(network: &Network, trading: Workload) {
     let trader = network.local().id();
-    let orders = trading.draw(trader);
+    let orders = trading.generate(trader);
     let producer = network.streams().produce::<Order>();
     let mut tape = Tape::new(network);
     let (mut sent, mut on_tape) = (0, 0);
-    let mut patience = Instant::now() + PATIENCE;
-    let (mut drawn, mut next_at) = (0, Instant::now());
+    let mut retry_at = Instant::now() + RETRY_TIMEOUT;
+    let (mut due, mut next_at) = (0, Instant::now());
     while on_tape < orders.len() {
-        while drawn < orders.len() && next_at <= Instant::now() {
-            drawn += 1;
+        while due < orders.len() && next_at <= Instant::now() {
+            due += 1;
             next_at += trading.pace;
         }
-        while sent < drawn.min(on_tape + WINDOW) && producer.try_send(orders[sent].clone()).is_ok()
-        {
+        while sent < due.min(on_tape + WINDOW) && producer.try_send(orders[sent].clone()).is_ok() {
             sent += 1;
         }
-        let wakes = if drawn < orders.len() {
-            patience.min(next_at)
+        let wake_at = if due < orders.len() {
+            retry_at.min(next_at)
         } else {
-            patience
+            retry_at
         };
-        match timeout_at(wakes, tape.next()).await {
+        match timeout_at(wake_at, tape.next()).await {
             Ok(Some(report)) if report.order.id.trader == trader => {
                 on_tape += 1;
                 sent = sent.max(on_tape);
-                patience = Instant::now() + PATIENCE;
+                retry_at = Instant::now() + RETRY_TIMEOUT;
             }
             Ok(None) => return,
-            Err(_) if patience <= Instant::now() => {
+            Err(_) if retry_at <= Instant::now() => {
                 sent = on_tape;
-                patience = Instant::now() + PATIENCE;
+                retry_at = Instant::now() + RETRY_TIMEOUT;
             }
             Ok(Some(_)) | Err(_) => {}
         }

@@ -13,7 +13,7 @@ use smalti::Network;
 use smalti::discovery::{Config, PeerAddr};
 
 /// The timeout for every wait. A passing test takes far less time.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const ORDERS: usize = 3_000;
 
 /// A node of the exchange, killed when dropped.
@@ -43,7 +43,7 @@ impl Process {
     }
 
     fn line(&self) -> String {
-        let line = self.lines.recv_timeout(PATIENCE);
+        let line = self.lines.recv_timeout(TIMEOUT);
         line.expect("the process should print another line")
     }
 }
@@ -72,7 +72,7 @@ async fn no_fill_is_lost_or_duplicated_when_leader_trader_and_reporter_are_kille
     };
     let reporter = Process::start("reporter", &addresses, &[]);
     reporter.line();
-    let (killed, mut stays) = (trader(1), trader(2));
+    let (killed, mut survivor) = (trader(1), trader(2));
 
     // Wait for some fills, most likely from both traders.
     for _ in 0..200 {
@@ -80,14 +80,16 @@ async fn no_fill_is_lost_or_duplicated_when_leader_trader_and_reporter_are_kille
     }
     drop((killed, reporter));
     // The leader is the matcher that has printed a leadership line.
-    let leads = matchers.iter().position(|it| it.lines.try_recv().is_ok());
+    let leader_index = matchers.iter().position(|it| it.lines.try_recv().is_ok());
     drop(
-        matchers.remove(leads.expect("a matcher should be the leader, since orders were matched")),
+        matchers.remove(
+            leader_index.expect("a matcher should be the leader, since orders were matched"),
+        ),
     );
     let late = Process::start("reporter", &addresses, &[]);
     late.line();
-    let ended = tokio::task::spawn_blocking(move || stays.child.wait().unwrap());
-    let ended = tokio::time::timeout(PATIENCE, ended).await;
+    let ended = tokio::task::spawn_blocking(move || survivor.child.wait().unwrap());
+    let ended = tokio::time::timeout(TIMEOUT, ended).await;
     assert!(
         ended
             .expect("the surviving trader's orders should all be matched")
@@ -109,7 +111,7 @@ async fn no_fill_is_lost_or_duplicated_when_leader_trader_and_reporter_are_kille
     let (mut of_first, mut of_second) = (Vec::new(), Vec::new());
     let mut first = None;
     while of_first.len().max(of_second.len()) < ORDERS {
-        let report = tokio::time::timeout(PATIENCE, tape.next()).await;
+        let report = tokio::time::timeout(TIMEOUT, tape.next()).await;
         let report = report
             .expect("the tape should have another report")
             .unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use orderbook::book::Book;
 use orderbook::matcher;
 use orderbook::tape::Tape;
-use orderbook::trader::{self, Trading};
+use orderbook::trader::{self, Workload};
 use smalti::Network;
 use smalti_sim::faults::FaultPlan;
 use smalti_sim::{AppResult, Simulation, check};
@@ -16,14 +16,14 @@ const TRADERS: [(&str, u64); 2] = [("trader 1", 1), ("trader 2", 2)];
 const ORDERS: usize = 120;
 const PACE: Duration = Duration::from_millis(400);
 
-async fn matches(network: Network) -> AppResult {
+async fn run_matcher(network: Network) -> AppResult {
     let group = matcher::join(&network).await?;
     matcher::run(&network, &group).await;
     Ok(())
 }
 
 /// Checks that every order is on the tape once, with fills consistent with the earlier orders.
-async fn reads_the_tape(network: Network) -> AppResult {
+async fn check_tape(network: Network) -> AppResult {
     let mut tape = Tape::new(&network);
     let mut book = Book::default();
     for _ in 0..TRADERS.len() * ORDERS {
@@ -39,10 +39,10 @@ fn every_order_is_matched_once_while_matchers_crash() {
         let links = FaultPlan::for_seed(seed).links;
         let mut exchange = Simulation::new(seed).faults(FaultPlan::default().with_links(links));
         for name in MATCHERS {
-            exchange = exchange.service(name, matches);
+            exchange = exchange.service(name, run_matcher);
         }
         for (name, seed) in TRADERS {
-            let trading = Trading {
+            let trading = Workload {
                 seed,
                 orders: ORDERS,
                 pace: PACE,
@@ -52,7 +52,7 @@ fn every_order_is_matched_once_while_matchers_crash() {
                 Ok(())
             });
         }
-        let exchange = exchange.host("reporter", reads_the_tape);
+        let exchange = exchange.host("reporter", check_tape);
         exchange.script(|control| async move {
             for name in MATCHERS {
                 control.sleep(Duration::from_secs(10)).await;

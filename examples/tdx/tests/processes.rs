@@ -8,7 +8,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 /// The timeout for every wait. A passing test takes far less time.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Process {
     child: Child,
@@ -47,7 +47,7 @@ impl Process {
 
     fn line(&self) -> String {
         self.lines
-            .recv_timeout(PATIENCE)
+            .recv_timeout(TIMEOUT)
             .expect("the process should print another line")
     }
 }
@@ -80,12 +80,12 @@ fn only_a_trusted_domain_receives_secrets() {
         "{first}"
     );
     // This node's attestation is signed with keys that the producer does not trust.
-    let stranger = inside(&other);
-    stranger.line();
-    assert!(stranger.line().contains("consumes"));
+    let untrusted = inside(&other);
+    untrusted.line();
+    assert!(untrusted.line().contains("consumes"));
     while !outside
         .log
-        .recv_timeout(PATIENCE)
+        .recv_timeout(TIMEOUT)
         .unwrap()
         .contains("peer has no valid ticket")
     {}
@@ -93,7 +93,7 @@ fn only_a_trusted_domain_receives_secrets() {
     while trusted.lines.try_recv().is_ok() {}
     trusted.line();
     assert!(
-        stranger.lines.try_recv().is_err(),
+        untrusted.lines.try_recv().is_err(),
         "the untrusted node received a secret"
     );
     for file in [machine, other] {

@@ -67,7 +67,10 @@ pub(super) fn discovery(
 ///
 /// # Panics
 /// Panics if the session does not complete successfully.
-pub(super) fn synchronise(dialer: &mut Node, acceptor: &mut Node) -> Vec<SyncMessage> {
+pub(super) fn synchronise(
+    dialer: &mut CatalogNode,
+    acceptor: &mut CatalogNode,
+) -> Vec<SyncMessage> {
     let peer = PeerAddr::new(acceptor.id, [([10, 0, 0, 1], 4433).into()]);
     let (request, command) = (RequestId(0), Command::SyncWith(peer));
     // This session must stay open, although `offline` closes all others.
@@ -125,7 +128,7 @@ pub(super) fn synchronise(dialer: &mut Node, acceptor: &mut Node) -> Vec<SyncMes
 }
 
 /// A node under test.
-pub(super) struct Node {
+pub(super) struct CatalogNode {
     pub(super) id: PeerId,
     pub(super) driver: Driver<testing::Node>,
     sessions_accepted: u64,
@@ -133,7 +136,7 @@ pub(super) struct Node {
     outbid: Option<VerifiedEntry>,
 }
 
-impl Node {
+impl CatalogNode {
     pub(super) fn new(number: usize) -> Self {
         let name = format!("node {number}");
         Self {
@@ -163,7 +166,7 @@ impl Node {
         testing::request(&mut self.driver, command)
     }
 
-    pub(super) fn hear_of_oneself(&mut self, entry: &VerifiedEntry) {
+    pub(super) fn receive_own_entry(&mut self, entry: &VerifiedEntry) {
         let before = self.own().clone();
         let record = Aged {
             entry: entry.clone(),
@@ -180,7 +183,7 @@ impl Node {
         }
     }
 
-    pub(super) fn check_own_is_above(&self) {
+    pub(super) fn check_own_entry_wins(&self) {
         if let Some(outbid) = &self.outbid {
             let is_above = self.own().precedence(outbid).is_gt();
             assert!(is_above, "{:?} does not outrank {outbid:?}", self.own());

@@ -31,12 +31,12 @@ pub(super) static POOL: LazyLock<Pool> = LazyLock::new(Pool::new);
 
 /// An entry and its creation time.
 #[derive(Clone)]
-pub(super) struct Born {
+pub(super) struct TimedEntry {
     pub(super) at: Instant,
     pub(super) entry: VerifiedEntry,
 }
 
-impl Born {
+impl TimedEntry {
     pub(super) fn has_expired(&self, now: Instant) -> bool {
         now.since(self.at) >= PURGE_AFTER
     }
@@ -53,7 +53,7 @@ impl Born {
 
 pub(super) struct Pool {
     pub(super) peers: Vec<PeerId>,
-    pub(super) entries: Vec<Born>,
+    pub(super) entries: Vec<TimedEntry>,
     /// An entry of another network, which every node rejects.
     pub(super) refused: VerifiedEntry,
     /// For each node, the entries that another run has published under its key.
@@ -67,45 +67,50 @@ impl Pool {
             // A clock that is ahead by a month.
             let ahead = WALL + Duration::from_secs(30 * 24 * 60 * 60);
             let name = format!("node {node}");
-            let mut entries: Vec<_> = life(&name, NETWORK, WALL, 0).collect();
-            entries.extend(life(&name, NETWORK, ahead, 0));
+            let mut entries: Vec<_> = run_entries(&name, NETWORK, WALL, 0).collect();
+            entries.extend(run_entries(&name, NETWORK, ahead, 0));
             entries.truncate(ENTRIES_PER_RUN as usize + 1);
-            entries.into_iter().map(|born| born.entry).collect()
+            entries.into_iter().map(|timed| timed.entry).collect()
         };
         Self {
             peers: names.iter().map(|name| key(name).peer_id()).collect(),
-            entries: names.iter().flat_map(|name| lives(name)).collect(),
+            entries: names.iter().flat_map(|name| peer_entries(name)).collect(),
             refused: first("peer 1", "another network", WALL),
             own: (0..NODES).map(own).collect(),
         }
     }
 
     /// Returns the entry that the script selects by peer and by index in creation order.
-    pub(super) fn choose(&self, script: &mut Script<'_>) -> &Born {
+    pub(super) fn choose(&self, script: &mut Script<'_>) -> &TimedEntry {
         let of_peer = self.entries.len() / PEERS;
         &self.entries[script.below(PEERS) * of_peer + script.below(of_peer)]
     }
 }
 
 /// Returns all entries of a peer in creation order.
-fn lives(name: &str) -> Vec<Born> {
-    let mut lives = Vec::new();
+fn peer_entries(name: &str) -> Vec<TimedEntry> {
+    let mut peer_entries = Vec::new();
     for run in 0..RUNS {
         let start = GAP * (run * ENTRIES_PER_RUN);
         for twin in 0..TWINS {
-            let life = life(name, NETWORK, WALL + start, twin);
-            lives.extend(life.map(|born| Born {
-                at: born.at + start,
-                ..born
+            let run_entries = run_entries(name, NETWORK, WALL + start, twin);
+            peer_entries.extend(run_entries.map(|timed| TimedEntry {
+                at: timed.at + start,
+                ..timed
             }));
         }
     }
-    lives.sort_by_key(|born| born.at);
-    lives
+    peer_entries.sort_by_key(|timed| timed.at);
+    peer_entries
 }
 
 /// Returns the entries of one run of a peer, from its start to its departure.
-fn life(name: &str, network: &str, wall: WallTime, twin: u32) -> impl Iterator<Item = Born> {
+fn run_entries(
+    name: &str,
+    network: &str,
+    wall: WallTime,
+    twin: u32,
+) -> impl Iterator<Item = TimedEntry> {
     let mut driver = discovery(name, network, wall, &format!("twin {twin}"));
     (0..ENTRIES_PER_RUN).map(move |i| {
         let at = Instant::ZERO + GAP * i;
@@ -119,7 +124,7 @@ fn life(name: &str, network: &str, wall: WallTime, twin: u32) -> impl Iterator<I
         }
         let entry = driver.machine.catalog().local();
         let entry = entry.expect("the catalog has a local entry");
-        Born {
+        TimedEntry {
             at,
             entry: entry.clone(),
         }
@@ -127,6 +132,6 @@ fn life(name: &str, network: &str, wall: WallTime, twin: u32) -> impl Iterator<I
 }
 
 fn first(name: &str, network: &str, wall: WallTime) -> VerifiedEntry {
-    let born = life(name, network, wall, 0).next();
-    born.expect("a run begins with an entry").entry
+    let timed = run_entries(name, network, wall, 0).next();
+    timed.expect("a run begins with an entry").entry
 }

@@ -7,8 +7,8 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 use smalti_base::id::{Digest, GroupId, Incarnation};
 use smalti_consensus::testing::{
-    Boot, Cluster, Command, CommandId, Expected, Harness, Hooks, Members, Operation, Packet,
-    Registers, Rules, peer,
+    Boot, Cluster, Command, CommandId, Harness, Hooks, LedgerOptions, MemberBehavior, Operation,
+    Packet, RegisterOptions, Registers, peer,
 };
 use smalti_consensus::{
     CallId, CommandsBuilder, Config, Generation, Input, LeadershipPreference, ReadId, Relay, Run,
@@ -25,7 +25,7 @@ pub(super) struct Setup {
     /// A bit for each node that performs the readiness check.
     pub(super) probed: u8,
     pub(super) preferences: Vec<LeadershipPreference>,
-    pub(super) rules: Rules,
+    pub(super) rules: RegisterOptions,
 }
 
 /// The hooks of the fuzzer.
@@ -78,12 +78,12 @@ impl Group {
     /// Starts all nodes and bonds them with each other.
     pub(super) fn new(setup: Setup) -> Self {
         let count = setup.preferences.len();
-        let expected = Expected {
+        let expected = LedgerOptions {
             is_canonical: setup.rules.is_canonical,
         };
         let members = match setup.rules.is_honest {
-            true => Members::Compatible,
-            false => Members::Byzantine,
+            true => MemberBehavior::Compatible,
+            false => MemberBehavior::Byzantine,
         };
         let mut group = Self {
             setup,
@@ -177,7 +177,7 @@ impl Group {
 
     /// Runs one step without faults: a delivery, else a disk sync, else the next timeout. Returns
     /// whether there was anything to do.
-    pub(super) fn go_on(&mut self) -> bool {
+    pub(super) fn make_progress(&mut self) -> bool {
         if let Some(packet) = self.cluster.wire.pop_front() {
             self.deliver(packet);
         } else if let Some(node) = (0..self.size()).find(|node| self.is_writing(*node)) {
@@ -228,10 +228,10 @@ impl Group {
     }
 
     /// Cancels one of the pending calls of a node.
-    pub(super) fn give_up(&mut self, node: usize, which: usize) {
+    pub(super) fn cancel(&mut self, node: usize, which: usize) {
         let calls: Vec<_> = self.cluster.node(node).pending_calls().collect();
         if let Some(index) = which.checked_rem(calls.len()) {
-            self.cluster.input(node, Input::GiveUp(calls[index]));
+            self.cluster.input(node, Input::Cancel(calls[index]));
         }
     }
 
@@ -264,9 +264,9 @@ mod tests {
     /// Returns a group of three durable members, each of which has executed one command.
     fn group() -> Group {
         let mut group = Group::new(setup(&mut Script::new(&[0, 2, 1, 0, 4, 15, 7, 0])));
-        go_on(&mut group);
+        make_progress(&mut group);
         (0..3).for_each(|node| group.execute(node));
-        go_on(&mut group);
+        make_progress(&mut group);
         group
     }
 
@@ -286,9 +286,9 @@ mod tests {
         nodes.all(|node| node.pending_calls().next().is_none())
     }
 
-    fn go_on(group: &mut Group) {
+    fn make_progress(group: &mut Group) {
         for _ in 0..STEPS {
-            assert!(group.go_on());
+            assert!(group.make_progress());
         }
     }
 
@@ -300,7 +300,7 @@ mod tests {
             *image = change(std::mem::take(image));
         }
         group.start_all();
-        go_on(group);
+        make_progress(group);
     }
 
     #[test]
@@ -311,7 +311,7 @@ mod tests {
         assert!(is_idle(&group));
         restart(&mut group, |image| image);
         group.execute(1);
-        go_on(&mut group);
+        make_progress(&mut group);
         assert!(before < acked(&group));
         assert!(is_idle(&group));
         group.close();

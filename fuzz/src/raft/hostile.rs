@@ -9,11 +9,11 @@ use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::{decode, encode};
 use smalti_consensus::testing::{Packet, peer};
 use smalti_consensus::{
-    Append, AppendOutcome, AppendReply, Batch, Certificate, Commands, CommandsBuilder,
-    Configuration, Entry, Envelope, Generation, Genesis, Hello, Index, Inquiry, Intent, Kept,
-    LeadershipPreference, Manifest, Member, Merge, Message, Offer, Owner, Payload, Position, Relay,
-    Rules, Run, Runs, Sequence, SessionId, Status, StorageClass, Term, Terms, Vote, VoteRequest,
-    VoterChange, Winner,
+    Append, AppendOutcome, AppendReply, Batch, Certificate, CertifiedMessage, Commands,
+    CommandsBuilder, Configuration, Entry, Envelope, Generation, Genesis, Hello, Index, Intent,
+    LeadershipPreference, Manifest, Member, Merge, Message, Offer, Payload, Position, ProbeMessage,
+    Relay, Rules, Run, Runs, Sequence, SessionId, SessionOwner, SharedOptions, Status,
+    StorageClass, Term, Vote, VoteRequest, VoterChange, Winner,
 };
 
 use super::group::Group;
@@ -25,7 +25,7 @@ const ENTRIES_MAX: usize = 6;
 const DECODED_MAX: usize = 96;
 
 /// A generator of forged messages, with access to the status of the receiver.
-struct Liar<'a, 's, 'i> {
+struct Forger<'a, 's, 'i> {
     group: &'a Group,
     from: usize,
     status: Status<'a>,
@@ -39,16 +39,16 @@ pub(super) fn message(
     to: usize,
     script: &mut Script<'_>,
 ) -> Option<Packet> {
-    let mut liar = Liar::new(group, from, to, script)?;
-    let message = liar.message();
-    Some(liar.packet(to, message))
+    let mut forger = Forger::new(group, from, to, script)?;
+    let message = forger.message();
+    Some(forger.packet(to, message))
 }
 
 /// Returns a forged response from the receiver of a message.
-pub(super) fn answer(group: &Group, asked: &Packet, script: &mut Script<'_>) -> Option<Packet> {
-    let mut liar = Liar::new(group, asked.to, asked.from, script)?;
-    let message = liar.answer(&asked.envelope.message)?;
-    Some(liar.packet(asked.from, message))
+pub(super) fn answer(group: &Group, incoming: &Packet, script: &mut Script<'_>) -> Option<Packet> {
+    let mut forger = Forger::new(group, incoming.to, incoming.from, script)?;
+    let message = forger.answer(&incoming.envelope.message)?;
+    Some(forger.packet(incoming.from, message))
 }
 
 /// Decodes bytes of the script as a whole envelope, or as a message in an envelope of `from`.
@@ -66,7 +66,7 @@ pub(super) fn decoded(
         return Some(Packet { from, to, envelope });
     }
     let message = decode(bytes).ok()?;
-    Some(Liar::new(group, from, to, script)?.packet(to, message))
+    Some(Forger::new(group, from, to, script)?.packet(to, message))
 }
 
 /// Mutates a few bytes of a message. Returns `None` if the result cannot be decoded.
@@ -86,7 +86,7 @@ pub(super) fn mutated(packet: &Packet, script: &mut Script<'_>) -> Option<Packet
     })
 }
 
-impl<'a, 's, 'i> Liar<'a, 's, 'i> {
+impl<'a, 's, 'i> Forger<'a, 's, 'i> {
     fn new(group: &'a Group, from: usize, to: usize, script: &'s mut Script<'i>) -> Option<Self> {
         let status = group.cluster.machine(to)?.status();
         Some(Self {
@@ -259,15 +259,15 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
     }
 
     /// Returns the shared options of an honest member, with occasional deviations.
-    fn terms(&mut self) -> Terms {
-        let terms = Terms {
+    fn shared_options(&mut self) -> SharedOptions {
+        let shared_options = SharedOptions {
             storage: self.group.setup.config.storage,
-            ..Terms::default()
+            ..SharedOptions::default()
         };
         if !self.chance(16) {
-            return terms;
+            return shared_options;
         }
-        Terms {
+        SharedOptions {
             storage: if self.chance(2) {
                 StorageClass::Volatile
             } else {
@@ -275,7 +275,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             },
             knows: self.script.byte().into(),
             uses: self.script.byte().into(),
-            ..terms
+            ..shared_options
         }
     }
 
@@ -306,7 +306,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         let mut commands = CommandsBuilder::default();
         for _ in 0..self.script.below(4) {
             match self.script.below(3) {
-                0 => commands.push_given_up(),
+                0 => commands.push_cancelled(),
                 _ => commands.push(&[self.script.byte(), 0, 0, 0]),
             }
         }
@@ -342,7 +342,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             14 => Payload::SharedName(self.name()),
             0 => Payload::Genesis(Box::new(self.genesis())),
             1 => Payload::Configuration(self.configuration()),
-            2 => Payload::Open(Owner {
+            2 => Payload::Open(SessionOwner {
                 member: self.member(),
                 run: Run {
                     boot: self.number(1),
@@ -386,8 +386,8 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
 
     fn hello(&mut self) -> Hello {
         Hello {
-            terms: self.terms(),
-            patience: match self.script.below(8) {
+            options: self.shared_options(),
+            leader_timeout: match self.script.below(8) {
                 0 => Duration::MAX,
                 _ => Duration::from_millis(self.number(2)),
             },
@@ -401,7 +401,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             intent: self.intent(),
             ping: self.number(2),
             pong: self.number(2),
-            awaits_answer: self.chance(2),
+            awaits_ack: self.chance(2),
             runs: Runs::NONE.then(self.number(4)),
             recovered: self.index(),
             leader: self.chance(2).then(|| self.member().peer),
@@ -453,7 +453,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
                 AppendOutcome::Matched(self.index())
             } else {
                 AppendOutcome::Conflict {
-                    refused: self.index(),
+                    rejected: self.index(),
                     hint: self.position(),
                     catching_up: self.chance(2),
                 }
@@ -484,7 +484,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         };
         let session = (
             SessionId(Index(1)),
-            Owner {
+            SessionOwner {
                 member: self.status.me,
                 run: self
                     .group
@@ -543,7 +543,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
 
     fn fetched(&mut self, first: Index) -> Message {
         if self.chance(4) {
-            return Message::Gone {
+            return Message::EntriesUnavailable {
                 first,
                 first_retained: self.index(),
                 commit: self.index(),
@@ -560,8 +560,8 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         }
     }
 
-    fn answer(&mut self, asked: &Message) -> Option<Message> {
-        let answer = match asked {
+    fn answer(&mut self, incoming: &Message) -> Option<Message> {
+        let answer = match incoming {
             Message::PreVote(request) => self.vote(request.term, true),
             Message::RequestVote(request) => self.vote(request.term, false),
             Message::Append(append) => {
@@ -594,78 +594,85 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
                 Message::Manifest((!self.chance(8)).then(|| Box::new(manifest)))
             }
             Message::FetchChunk { position, number } => self.chunk(*position, *number),
-            Message::AskToStop | Message::MayStop => Message::MayStop,
-            Message::Sleep { .. } => self.sleep(),
+            Message::RequestStop | Message::MayStop => Message::MayStop,
+            Message::Quiesce { .. } => self.sleep(),
             Message::Hello(hello) => Message::Hello(Box::new(Hello {
                 pong: hello.ping,
                 ..self.hello()
             })),
             Message::Schema(_)
-            | Message::Holds { .. }
+            | Message::StateDigest { .. }
             | Message::Vote(_)
             | Message::AppendReply(_)
             | Message::TimeoutNow { .. }
             | Message::NotLeader { .. }
             | Message::ReadIndexReply { .. }
             | Message::Cleared(_)
-            | Message::Farewell
+            | Message::Leave
             | Message::Fetched { .. }
-            | Message::Gone { .. }
+            | Message::EntriesUnavailable { .. }
             | Message::Manifest(_)
             | Message::Chunk { .. }
             | Message::Merge(Merge::Summary { .. } | Merge::Resolve { .. }) => return None,
-            Message::Merge(Merge::Ask { round }) => Message::Merge(Merge::Summary {
+            Message::Merge(Merge::Request { round }) => Message::Merge(Merge::Summary {
                 round: *round,
                 summary: self.summary(),
             }),
             Message::FetchState { .. } => Message::Manifest(Some(Box::new(self.manifest()))),
             Message::Recovery(recover) => match &**recover {
-                Inquiry::Ask { of, round, .. } => Message::Recovery(Box::new(Inquiry::Answer {
-                    of: *of,
-                    round: *round,
-                    remains: self.remains(),
-                })),
-                Inquiry::Answer { .. } => return None,
+                ProbeMessage::Request { of, round, .. } => {
+                    Message::Recovery(Box::new(ProbeMessage::Response {
+                        of: *of,
+                        round: *round,
+                        surviving: self.surviving_state(),
+                    }))
+                }
+                ProbeMessage::Response { .. } => return None,
             },
-            Message::Kept(kept) => Message::Kept(Box::new(self.kept(kept)?)),
+            Message::Certified(kept) => Message::Certified(Box::new(self.kept(kept)?)),
         };
         Some(answer)
     }
 
     fn sleep(&mut self) -> Message {
-        Message::Sleep {
+        Message::Quiesce {
             term: self.term(),
             round: self.number(1),
-            patience: Duration::from_millis(self.number(1)),
+            leader_timeout: Duration::from_millis(self.number(1)),
         }
     }
 
     /// Returns a response to a writer that restores the group from read-only members.
-    fn kept(&mut self, asked: &Kept) -> Option<Kept> {
-        Some(match asked {
-            Kept::Ask => {
+    fn kept(&mut self, incoming: &CertifiedMessage) -> Option<CertifiedMessage> {
+        Some(match incoming {
+            CertifiedMessage::RequestOffer => {
                 let manifest = self.manifest();
                 let certificate = Certificate {
                     generation: manifest.generation,
                     at: self.position(),
-                    stretches: Vec::new(),
+                    segments: Vec::new(),
                     proof: Digest::of("made up", &[]),
                 };
-                Kept::Offer(Some(Box::new(Offer {
+                CertifiedMessage::Offer(Some(Box::new(Offer {
                     certificate,
-                    stretch: self.number(0) as u32,
+                    segment: self.number(0) as u32,
                     manifest: self.chance(2).then_some(manifest),
                 })))
             }
-            Kept::FetchChunks { first, .. } => Kept::Chunks {
+            CertifiedMessage::FetchChunks { first, .. } => CertifiedMessage::Chunks {
                 first: *first,
                 chunks: vec![Bytes::from_static(b"made up")],
             },
-            Kept::FetchEntries { first, .. } => match self.fetched(*first) {
-                Message::Fetched { first, entries, .. } => Kept::Entries { first, entries },
+            CertifiedMessage::FetchEntries { first, .. } => match self.fetched(*first) {
+                Message::Fetched { first, entries, .. } => {
+                    CertifiedMessage::Entries { first, entries }
+                }
                 _ => return None,
             },
-            Kept::Certificate(_) | Kept::Offer(_) | Kept::Chunks { .. } | Kept::Entries { .. } => {
+            CertifiedMessage::Certificate(_)
+            | CertifiedMessage::Offer(_)
+            | CertifiedMessage::Chunks { .. }
+            | CertifiedMessage::Entries { .. } => {
                 return None;
             }
         })
@@ -713,10 +720,10 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
                 number: self.number(1) as u32,
             },
             23 => Message::Merge(self.merge()),
-            24 => Message::Recovery(Box::new(self.inquiry())),
+            24 => Message::Recovery(Box::new(self.probe_message())),
             25 => Message::Cleared(self.intent()),
-            27 => Message::Farewell,
-            28 => Message::AskToStop,
+            27 => Message::Leave,
+            28 => Message::RequestStop,
             29 => Message::MayStop,
             30 => self.sleep(),
             26 => Message::FetchState {

@@ -17,7 +17,7 @@ use smalti::discovery::PeerAddr;
 use tokio::sync::oneshot;
 
 use super::common::{CALLS, cpu_time, runtime};
-use super::{EXTENDED, ID, Numbers, SPAN, node, node_at};
+use super::{BATCH_LEN, ID, Numbers, SPAN, node, node_at};
 
 /// The size of the map that the reader must catch up with.
 const ENTRIES: u64 = 1_000_000;
@@ -56,7 +56,7 @@ impl Cores {
 }
 
 /// Runs the role that `arguments` name. Returns `false` if they do not name a role.
-pub(crate) fn play(arguments: &[String]) -> bool {
+pub(crate) fn run_role(arguments: &[String]) -> bool {
     match arguments {
         [role] if role == WRITER => runtime(2).block_on(write(Cores::Shared)),
         [role, cores] if role == WRITER && cores == Cores::ONE_EACH => {
@@ -119,8 +119,8 @@ async fn write_until(writer: &MapWriter<u64, u64>, mut is_over: impl FnMut() -> 
     let (mut next, mut written) = (0, 0_u64);
     let mut calls = FuturesUnordered::new();
     loop {
-        let goes_on = !is_over();
-        while goes_on && calls.len() < IN_FLIGHT {
+        let is_running = !is_over();
+        while is_running && calls.len() < IN_FLIGHT {
             // Scatter the keys across the map.
             next = (next + 7_919) % ENTRIES;
             calls.push(writer.insert(next, next));
@@ -144,8 +144,8 @@ async fn write_for(writer: &MapWriter<u64, u64>, span: Duration) -> Rate {
 }
 
 async fn fill(writer: &MapWriter<u64, u64>, entries: u64) {
-    for first in (0..entries).step_by(EXTENDED as usize) {
-        let all = (first..first + EXTENDED).map(|number| (number, number));
+    for first in (0..entries).step_by(BATCH_LEN as usize) {
+        let all = (first..first + BATCH_LEN).map(|number| (number, number));
         writer
             .extend(all)
             .await
@@ -163,26 +163,26 @@ async fn write(cores: Cores) {
     let address = network.local().addr().to_string();
     let mut reader = start(cores, 1, &[READER, &address], Stdio::piped());
     let output = reader.stdout.take().expect("the output should be piped");
-    let (tell, mut told) = oneshot::channel();
+    let (caught_up_tx, mut caught_up_rx) = oneshot::channel();
     let reading = tokio::task::spawn_blocking(move || {
-        let level = BufReader::new(output).lines().next();
+        let report = BufReader::new(output).lines().next();
         // The receiver is dropped only if the writer has failed.
-        let _ = tell.send(());
-        level.and_then(Result::ok).unwrap_or_default()
+        let _ = caught_up_tx.send(());
+        report.and_then(Result::ok).unwrap_or_default()
     });
-    let mut is_level = false;
+    let mut is_caught_up = false;
     let during = write_until(&writer, || {
-        is_level |= told.try_recv().is_ok();
-        is_level
+        is_caught_up |= caught_up_rx.try_recv().is_ok();
+        is_caught_up
     })
     .await;
-    let level = reading.await.expect("the task panicked");
+    let report = reading.await.expect("the task panicked");
     let followed = write_for(&writer, SPAN * 2).await;
     let on = match cores {
         Cores::Shared => "all cores shared",
         Cores::OneEach => "one core each",
     };
-    println!("  join, {on}: {level}");
+    println!("  join, {on}: {report}");
     println!(
         "  join, {on}: writer alone: {alone}; during catch-up: {during}, {:.0} %; after catch-up: {followed}; writer's peak memory: {memory_before} MiB before, {} MiB after",
         during.per_second / alone.per_second * 100.0,

@@ -31,7 +31,7 @@ const WRITERS: [usize; 2] = [1, 3];
 /// The duration of each throughput measurement.
 const SPAN: Duration = Duration::from_secs(2);
 /// The number of entries per `extend`.
-const EXTENDED: u64 = 1_000;
+const BATCH_LEN: u64 = 1_000;
 /// The number of entries that a late reader must catch up with.
 const ENTRIES: u64 = 100_000;
 
@@ -43,7 +43,7 @@ fn main() {
         .skip(1)
         .filter(|it| it != "--bench")
         .collect();
-    if join::play(&arguments) {
+    if join::run_role(&arguments) {
         return;
     }
     let (mode, rounds) = mode_and_rounds(arguments.into_iter());
@@ -174,7 +174,7 @@ async fn visible(cluster: &Cluster) {
 
 /// Measures how many entries per second are written and replicated to the reader.
 async fn rates(cluster: &Cluster) {
-    for (in_flight, entries) in [(1, 1), (256, 1), (4, EXTENDED)] {
+    for (in_flight, entries) in [(1, 1), (256, 1), (4, BATCH_LEN)] {
         let (start, since) = (Instant::now(), cpu_time());
         let (mut written, mut next) = (0_u64, 0_u64);
         let mut calls = FuturesUnordered::new();
@@ -250,8 +250,8 @@ async fn gets(cluster: &Cluster) {
 /// Measures how long a new reader takes to catch up with a full map that has three writers.
 async fn late_reader() {
     let cluster = Cluster::start(3).await;
-    for first in (0..ENTRIES).step_by(EXTENDED as usize) {
-        let all = (first..first + EXTENDED).map(|number| (number, number));
+    for first in (0..ENTRIES).step_by(BATCH_LEN as usize) {
+        let all = (first..first + BATCH_LEN).map(|number| (number, number));
         cluster
             .writer
             .extend(all)

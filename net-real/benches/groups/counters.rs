@@ -19,12 +19,12 @@ use super::common::cpu_time;
 
 /// The number of syncs and their total duration.
 #[derive(Debug, Default)]
-pub(crate) struct Syncs {
+pub(crate) struct SyncCounter {
     count: AtomicU64,
     nanos: AtomicU64,
 }
 
-impl Syncs {
+impl SyncCounter {
     /// Returns the number of syncs so far and their total duration.
     pub(crate) fn so_far(&self) -> (u64, Duration) {
         let nanos = self.nanos.load(Ordering::Relaxed);
@@ -34,27 +34,27 @@ impl Syncs {
 }
 
 /// A QUIC backend whose stores count their syncs.
-pub(crate) struct Counted {
+pub(crate) struct CountingBackend {
     quic: QuicRuntime,
-    syncs: Arc<Syncs>,
+    syncs: Arc<SyncCounter>,
 }
 
-impl Counted {
-    pub(crate) fn new(syncs: Arc<Syncs>) -> Arc<Self> {
+impl CountingBackend {
+    pub(crate) fn new(syncs: Arc<SyncCounter>) -> Arc<Self> {
         let quic = QuicRuntime::new();
         Arc::new(Self { quic, syncs })
     }
 }
 
-impl Backend for Counted {}
+impl Backend for CountingBackend {}
 
-impl Transport for Counted {
+impl Transport for CountingBackend {
     fn bind(&self, config: EndpointConfig) -> BoxFuture<'_, Result<Arc<dyn Endpoint>, BindError>> {
         self.quic.bind(config)
     }
 }
 
-impl Clock for Counted {
+impl Clock for CountingBackend {
     fn now(&self) -> NodeInstant {
         self.quic.now()
     }
@@ -68,13 +68,13 @@ impl Clock for Counted {
     }
 }
 
-impl Entropy for Counted {
+impl Entropy for CountingBackend {
     fn seed(&self, label: &str) -> [u8; 32] {
         self.quic.seed(label)
     }
 }
 
-impl Spawner for Counted {
+impl Spawner for CountingBackend {
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) {
         self.quic.spawn(name, task);
     }
@@ -84,7 +84,7 @@ impl Spawner for Counted {
     }
 }
 
-impl Stores for Counted {
+impl Stores for CountingBackend {
     fn open_store(
         &self,
         directory: PathBuf,
@@ -104,7 +104,7 @@ impl Stores for Counted {
 
 struct CountedStorage {
     inner: Box<dyn Storage>,
-    syncs: Arc<Syncs>,
+    syncs: Arc<SyncCounter>,
 }
 
 impl Storage for CountedStorage {
@@ -153,7 +153,7 @@ impl Cost {
     }
 
     /// Formats the usage since this sample, divided by `count`.
-    pub(crate) fn of_each(self, count: u64) -> String {
+    pub(crate) fn per_operation(self, count: u64) -> String {
         let now = Self::so_far();
         let cpu = (now.cpu - self.cpu).as_secs_f64() * 1e6 / count as f64;
         let sleeps = now.sleeps.saturating_sub(self.sleeps) as f64 / count as f64;

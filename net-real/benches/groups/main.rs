@@ -32,7 +32,7 @@ use tokio::runtime::Runtime;
 
 use self::baseline::{Quorum, ScratchFile};
 use self::common::{CALLS, loopback, mode_and_rounds, percentiles, raw_round_trip, runtime};
-use self::counters::{Cost, Counted, Syncs};
+use self::counters::{Cost, CountingBackend, SyncCounter};
 use self::process::resident;
 
 const NODES: usize = 3;
@@ -103,7 +103,7 @@ fn main() {
             });
         }
         if wants("failover") {
-            leader_dies();
+            leader_crashes();
         }
         if wants("late") {
             late.extend(late::members());
@@ -145,7 +145,7 @@ struct Cluster {
     members: Vec<(Network, Group<Counter>)>,
     joined_in: Duration,
     storage: Storage,
-    syncs: Arc<Syncs>,
+    syncs: Arc<SyncCounter>,
     _scratch: Scratch,
 }
 
@@ -157,7 +157,7 @@ async fn node(bootstrap: Option<&Network>, directory: Option<PathBuf>) -> Networ
 async fn node_with(
     bootstrap: Option<&Network>,
     directory: Option<PathBuf>,
-    syncs: &Arc<Syncs>,
+    syncs: &Arc<SyncCounter>,
 ) -> Network {
     let mut config = discovery::Config::builder();
     if let Some(bootstrap) = bootstrap {
@@ -170,7 +170,7 @@ async fn node_with(
         builder = builder.with_data_dir(directory);
     }
     let builder = builder.with_discovery(config);
-    let network = builder.build_on(Counted::new(syncs.clone())).await;
+    let network = builder.build_on(CountingBackend::new(syncs.clone())).await;
     network.expect("failed to start a node on loopback")
 }
 
@@ -234,7 +234,7 @@ impl Cluster {
     /// Formats the cost of `count` commits since the given sample, and the commits per sync on each
     /// member.
     fn cost(&self, count: u64, (cost, (syncs, took)): (Cost, (u64, Duration))) -> String {
-        let each = cost.of_each(count);
+        let each = cost.per_operation(count);
         if self.storage == Storage::InMemory {
             return each;
         }
@@ -268,7 +268,7 @@ async fn times<F: Future<Output = ()>>(mut call: impl FnMut() -> F) -> (f64, f64
 
 /// Compares durable commits with their lower bound. The measurements alternate, so that both see
 /// the same disk and machine conditions.
-async fn above_the_floor(leader: &Group<Counter>) {
+async fn compare_with_baseline(leader: &Group<Counter>) {
     // Use a few long turns, because the first calls of a turn are slower.
     const TURNS: usize = 8;
     let mut quorum = Quorum::start(NODES);
@@ -307,7 +307,7 @@ async fn latency(cluster: &Cluster) {
         // The members share one disk and the CPU of its host.
         let each = self::fsync(NODES);
         println!("  {:<34} p50 {each:>7.1} us", "concurrently, one per node");
-        above_the_floor(leader).await;
+        compare_with_baseline(leader).await;
     }
     let report = |name: &str, since, (p50, p99): (f64, f64)| {
         let ratio = (p50 - 1.5 * fsync.unwrap_or_default()) / raw.0;
@@ -358,7 +358,7 @@ async fn latency(cluster: &Cluster) {
         times(execute(follower)).await,
     );
     let raw_query = |name: &str, since: Cost, (p50, p99): (f64, f64)| {
-        let (ratio, cost) = (p50 / raw.0, since.of_each(CALLS as u64));
+        let (ratio, cost) = (p50 / raw.0, since.per_operation(CALLS as u64));
         println!(
             "  {name:<34} p50 {p50:>7.1} us  p99 {p99:>7.1} us  {ratio:>5.2} raw round trips; {cost}"
         );
@@ -471,7 +471,7 @@ async fn leader_leaves(mut cluster: Cluster) {
 }
 
 /// Starts three voters on separate runtimes, and waits until the group has a leader.
-fn apart() -> Vec<(Runtime, Network, Group<Counter>)> {
+fn start_on_separate_runtimes() -> Vec<(Runtime, Network, Group<Counter>)> {
     let mut members: Vec<(Runtime, Network, Group<Counter>)> = Vec::new();
     for _ in 0..NODES {
         let runtime = runtime(1);
@@ -504,7 +504,7 @@ fn apart() -> Vec<(Runtime, Network, Group<Counter>)> {
 
 /// Counts spurious leader changes and tracks the slowest commit, at ten commits per second.
 fn steady(rounds: usize) {
-    let members = apart();
+    let members = start_on_separate_runtimes();
     let (runtime, _, group) = &members[0];
     let begun = Instant::now();
     let (first, mut slowest) = (group.status().term, Duration::ZERO);
@@ -530,10 +530,11 @@ fn steady(rounds: usize) {
 }
 
 /// Measures the unavailability after a leader crash.
-fn leader_dies() {
-    let mut members = apart();
-    let leads = members.iter().position(|(_, _, group)| group.is_leader());
-    let (runtime, network, group) = members.remove(leads.expect("the group should have a leader"));
+fn leader_crashes() {
+    let mut members = start_on_separate_runtimes();
+    let leader_index = members.iter().position(|(_, _, group)| group.is_leader());
+    let (runtime, network, group) =
+        members.remove(leader_index.expect("the group should have a leader"));
     let start = Instant::now();
     runtime.shutdown_background();
     let (survivor, _, survivors) = &members[0];

@@ -14,40 +14,41 @@ use super::{loopback, node};
 
 /// The number of back-to-back pairs of runs. The median is reported.
 const PAIRS: usize = 20;
-const KEPT: u64 = 10_000_000;
+const RETAINED: u64 = 10_000_000;
 /// The number of bytes to write to disk.
 const STORED: usize = 1 << 30;
 /// The history limit for live messages. The history is full when the measurement begins.
-const KEPT_BYTES: u64 = 32 << 20;
+const RETAINED_BYTES: u64 = 32 << 20;
 
 pub(crate) fn measure() {
     println!("CPU time per message, both ends, without and with an in-memory history");
     for (len, messages) in [(64, 2_000_000), (1_024, 400_000)] {
         let mut plain = Vec::new();
-        let mut keeping = Vec::new();
+        let mut with_history = Vec::new();
         let mut ratios = Vec::new();
         for pair in 0..PAIRS {
             let mut measured = [Duration::ZERO; 2];
             // Alternate the order, so that neither variant always runs on a warmer machine.
             for keeps in [pair % 2, 1 - pair % 2] {
-                let history = (keeps == 1).then(|| History::last(u64::MAX).max_bytes(KEPT_BYTES));
+                let history =
+                    (keeps == 1).then(|| History::last(u64::MAX).max_bytes(RETAINED_BYTES));
                 measured[keeps] = run(live(len, messages, history));
             }
             plain.push(measured[0]);
-            keeping.push(measured[1]);
+            with_history.push(measured[1]);
             ratios.push(measured[1].div_duration_f64(measured[0]));
         }
         ratios.sort_by(f64::total_cmp);
         println!(
             "{len:>5} B  {:>6.0} ns  {:>6.0} ns  ratio {:.3} ({:.3} to {:.3})",
             each(&mut plain, messages),
-            each(&mut keeping, messages),
+            each(&mut with_history, messages),
             ratios[PAIRS / 2],
             ratios[0],
             ratios[PAIRS - 1],
         );
     }
-    println!("a late consumer of {KEPT} retained messages of 64 B");
+    println!("a late consumer of {RETAINED} retained messages of 64 B");
     let (kept, lived) = run(late());
     println!(
         "live {lived:.0} ns, late {kept:.0} ns per message: ratio {:.2}",
@@ -129,7 +130,7 @@ async fn live(len: usize, messages: u64, history: Option<History>) -> Duration {
         .await
         .expect("the node should be running");
     let message = Raw::from(vec![7; len]);
-    let before = KEPT_BYTES / len as u64;
+    let before = RETAINED_BYTES / len as u64;
     let mut took = Duration::ZERO;
     let mut next = 0;
     for count in [before, messages] {
@@ -161,10 +162,10 @@ async fn live(len: usize, messages: u64, history: Option<History>) -> Duration {
 async fn late() -> (f64, f64) {
     let from = node(None).await;
     let producer = from.streams().producer::<Raw>();
-    let producer = producer.with_history(History::last(KEPT).max_bytes(4 << 30));
+    let producer = producer.with_history(History::last(RETAINED).max_bytes(4 << 30));
     let mut producer = producer.build().expect("failed to create the producer");
     let message = Raw::from(vec![7; 64]);
-    for _ in 0..KEPT {
+    for _ in 0..RETAINED {
         let sent = producer.feed(message.clone()).await;
         sent.expect("failed to send");
     }
@@ -172,7 +173,7 @@ async fn late() -> (f64, f64) {
     let begun = cpu_time();
     let consumer = to.streams().consumer::<Raw>().start(Start::Oldest);
     let mut consumer = consumer.build().expect("the node should be running");
-    for sequence in 0..KEPT {
+    for sequence in 0..RETAINED {
         let (_, meta) = consumer
             .recv_with_meta()
             .await
@@ -188,7 +189,7 @@ async fn late() -> (f64, f64) {
     to.shutdown().await;
     from.shutdown().await;
     (
-        late.as_nanos() as f64 / KEPT as f64,
+        late.as_nanos() as f64 / RETAINED as f64,
         each(&mut lived, messages),
     )
 }

@@ -39,11 +39,11 @@ const ROUNDS: usize = 7;
 
 fn main() {
     let modes = ["throughput", "latency", "crowd", "memory", "history"];
-    let asked: Vec<String> = std::env::args()
+    let selected: Vec<String> = std::env::args()
         .filter(|arg| modes.contains(&arg.as_str()))
         .collect();
     for mode in modes {
-        if asked.is_empty() || asked.iter().any(|it| it == mode) {
+        if selected.is_empty() || selected.iter().any(|it| it == mode) {
             match mode {
                 "throughput" => throughput(),
                 "latency" => latencies(),
@@ -77,16 +77,16 @@ fn throughput() {
             let mut columns: [Vec<f64>; 6] = Default::default();
             let [of_one, of_many, of_quinn, of_nats, shares, costs] = &mut columns;
             for _ in 0..ROUNDS {
-                of_one.push(rate(run(streams(len, messages, consumers, Calls::One))));
+                of_one.push(rate(run(streams(len, messages, consumers, Batching::One))));
                 let before = cpu::cpu_time();
-                let many = rate(run(streams(len, messages, consumers, Calls::Many)));
+                let many = rate(run(streams(len, messages, consumers, Batching::Many)));
                 let cost = cpu::cpu_time() - before;
                 let raw = rate(run(quinn(len, messages, consumers)));
                 of_many.push(many);
                 of_quinn.push(raw);
                 of_nats.extend(
                     nats.as_ref()
-                        .map(|nats| rate(nats.carry(len, messages, consumers))),
+                        .map(|nats| rate(nats.measure(len, messages, consumers))),
                 );
                 shares.push(100.0 * many / raw);
                 costs.push(cost.as_nanos() as f64 / delivered as f64);
@@ -101,7 +101,7 @@ fn throughput() {
 
 /// Whether messages are sent and received individually or in batches.
 #[derive(Clone, Copy)]
-enum Calls {
+enum Batching {
     /// One message per call.
     One,
     /// Many messages per call.
@@ -149,12 +149,12 @@ fn run<T>(future: impl Future<Output = T>) -> T {
     runtime.expect("failed to start tokio").block_on(future)
 }
 
-fn median_and_range(mut figures: Vec<f64>) -> String {
-    figures.sort_by(f64::total_cmp);
-    match figures[..] {
+fn median_and_range(mut samples: Vec<f64>) -> String {
+    samples.sort_by(f64::total_cmp);
+    match samples[..] {
         [least, .., most] => format!(
             "{:.0} ({least:.0} to {most:.0})",
-            figures[figures.len() / 2]
+            samples[samples.len() / 2]
         ),
         _ => "not measured".to_owned(),
     }
@@ -176,7 +176,7 @@ async fn node(bootstrap: Option<&Network>) -> Network {
     builder.build().await.expect("failed to bind on loopback")
 }
 
-async fn streams(len: usize, messages: usize, consumers: usize, calls: Calls) -> Duration {
+async fn streams(len: usize, messages: usize, consumers: usize, calls: Batching) -> Duration {
     let from = node(None).await;
     let mut producer = from.streams().produce::<Raw>();
     let mut readers = Vec::new();
@@ -184,7 +184,7 @@ async fn streams(len: usize, messages: usize, consumers: usize, calls: Calls) ->
         let to = node(Some(&from)).await;
         let mut consumer = to.streams().consume::<Raw>();
         readers.push(tokio::spawn(async move {
-            if let Calls::Many = calls {
+            if let Batching::Many = calls {
                 let (mut taken, mut batch) = (0, Vec::new());
                 while taken < messages {
                     taken += consumer.recv_many(&mut batch, 1_024).await;
@@ -213,13 +213,13 @@ async fn streams(len: usize, messages: usize, consumers: usize, calls: Calls) ->
     // Send from a spawned task, as the raw quinn baseline does.
     let sending = tokio::spawn(async move {
         match calls {
-            Calls::One => {
+            Batching::One => {
                 for _ in 0..messages {
                     let fed = producer.feed(message.clone()).await;
                     fed.expect("failed to send");
                 }
             }
-            Calls::Many => {
+            Batching::Many => {
                 let all = std::iter::repeat_n(message, messages);
                 producer.send_many(all).await.expect("failed to send");
             }

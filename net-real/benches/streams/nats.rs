@@ -62,7 +62,7 @@ impl Server {
     }
 
     /// Returns the time until every consumer has received all messages.
-    pub(crate) fn carry(&self, len: usize, messages: usize, consumers: usize) -> Duration {
+    pub(crate) fn measure(&self, len: usize, messages: usize, consumers: usize) -> Duration {
         let message = [
             format!("PUB s {len}\r\n").as_bytes(),
             &vec![7; len],
@@ -70,8 +70,8 @@ impl Server {
         ]
         .concat();
         let delivered_len = format!("MSG s 1 {len}\r\n\r\n").len() + len;
-        let at_once = (WRITE_LEN / message.len()).max(1);
-        let batch = message.repeat(at_once);
+        let batch_len = (WRITE_LEN / message.len()).max(1);
+        let batch = message.repeat(batch_len);
         let subscribers: Vec<_> = (0..consumers).map(|_| self.client("SUB s 1\r\n")).collect();
         let mut publisher = self.client("");
         let started = Instant::now();
@@ -81,15 +81,15 @@ impl Server {
                 let (expect, expected) = mpsc::sync_channel::<usize>(WRITES_AHEAD);
                 expecting.push(expect);
                 scope.spawn(move || {
-                    let mut buffer = vec![0; at_once * delivered_len];
+                    let mut buffer = vec![0; batch_len * delivered_len];
                     for count in expected {
                         let read = subscriber.read_exact(&mut buffer[..count * delivered_len]);
                         read.expect("the server dropped a subscriber");
                     }
                 });
             }
-            for first in (0..messages).step_by(at_once) {
-                let count = at_once.min(messages - first);
+            for first in (0..messages).step_by(batch_len) {
+                let count = batch_len.min(messages - first);
                 publisher
                     .write_all(&batch[..count * message.len()])
                     .expect("open");

@@ -36,18 +36,20 @@ fn main() -> ExitCode {
         Err(error) => return fail(&Failure::Executor(error), 2),
     };
     match arguments.command {
-        Command::Node(arguments) => ended(runtime.block_on(node::run(arguments))),
-        Command::Dashboard(arguments) => ended(runtime.block_on(dashboard::run(arguments))),
-        Command::Group { command } => judged(runtime.block_on(group::run(*command))),
-        Command::Get(arguments) => judged(runtime.block_on(data::get(arguments))),
-        Command::Watch(arguments) => judged(runtime.block_on(data::watch(arguments))),
-        Command::Tap(arguments) => judged(runtime.block_on(data::tap(arguments))),
-        Command::Completions { shell } => ended(completions(shell)),
-        Command::Id(arguments) => ended(id::run(&arguments)),
-        Command::Inspect(arguments) => judged(runtime.block_on(inspect::run(arguments))),
-        Command::Secret(_) => ended(secret::run()),
-        Command::Ticket(arguments) => judged(ticket::run(arguments)),
-        Command::Top(arguments) => judged(runtime.block_on(top::run(arguments))),
+        Command::Node(arguments) => exit_code(runtime.block_on(node::run(arguments))),
+        Command::Dashboard(arguments) => exit_code(runtime.block_on(dashboard::run(arguments))),
+        Command::Group { command } => exit_code_of_check(runtime.block_on(group::run(*command))),
+        Command::Get(arguments) => exit_code_of_check(runtime.block_on(data::get(arguments))),
+        Command::Watch(arguments) => exit_code_of_check(runtime.block_on(data::watch(arguments))),
+        Command::Tap(arguments) => exit_code_of_check(runtime.block_on(data::tap(arguments))),
+        Command::Completions { shell } => exit_code(completions(shell)),
+        Command::Id(arguments) => exit_code(id::run(&arguments)),
+        Command::Inspect(arguments) => {
+            exit_code_of_check(runtime.block_on(inspect::run(arguments)))
+        }
+        Command::Secret(_) => exit_code(secret::run()),
+        Command::Ticket(arguments) => exit_code_of_check(ticket::run(arguments)),
+        Command::Top(arguments) => exit_code_of_check(runtime.block_on(top::run(arguments))),
     }
 }
 
@@ -60,7 +62,7 @@ fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
 }
 
 /// Returns the exit code of a command that either succeeds or fails with an error.
-fn ended(result: Result<(), Failure>) -> ExitCode {
+fn exit_code(result: Result<(), Failure>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => fail(&failure, failure.code()),
@@ -69,7 +71,7 @@ fn ended(result: Result<(), Failure>) -> ExitCode {
 
 /// Returns the exit code of a command that reports success as a boolean, such as whether the
 /// network is healthy.
-fn judged(result: Result<bool, Failure>) -> ExitCode {
+fn exit_code_of_check(result: Result<bool, Failure>) -> ExitCode {
     match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),

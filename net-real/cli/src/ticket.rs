@@ -120,7 +120,7 @@ pub(crate) fn run(arguments: TicketArguments) -> Result<bool, Failure> {
     match arguments.command {
         TicketCommand::Key { algorithm, of } => {
             let text = match of {
-                Some(path) => private(&path)?.verifying_key().to_pem(),
+                Some(path) => read_signing_key(&path)?.verifying_key().to_pem(),
                 None => SigningKey::generate(algorithm.into()).to_pem(),
             };
             print(&text.unwrap_or_default())?;
@@ -144,7 +144,7 @@ impl From<KeyKind> for Algorithm {
 }
 
 fn issue(arguments: IssueArguments) -> Result<(), Failure> {
-    let mut key = private(&arguments.key)?;
+    let mut key = read_signing_key(&arguments.key)?;
     if let Some(id) = arguments.key_id {
         key = key.with_id(id);
     }
@@ -177,12 +177,12 @@ fn show(token: Option<String>, key: Option<&Path>) -> Result<bool, Failure> {
     let impossible = |error: smalti::tickets::InvalidTicket| Failure::Impossible(error.to_string());
     let token = Token::parse(text.as_bytes()).map_err(impossible)?;
     print(&describe(&token))?;
-    let is_over = token.has_expired();
-    if is_over {
+    let has_expired = token.has_expired();
+    if has_expired {
         print("the token has expired\n")?;
     }
     let Some(path) = key else {
-        return Ok(!is_over);
+        return Ok(!has_expired);
     };
     let key = VerifyingKey::from_pem(&read(path)?).map_err(|error| unusable(path, &error))?;
     let is_signed = token.is_signed_by(&key);
@@ -190,7 +190,7 @@ fn show(token: Option<String>, key: Option<&Path>) -> Result<bool, Failure> {
         true => "signature is valid\n",
         false => "signature is invalid for this key\n",
     })?;
-    Ok(is_signed && !is_over)
+    Ok(is_signed && !has_expired)
 }
 
 /// Returns the claims and the signer of an unverified token as printable lines.
@@ -205,7 +205,7 @@ fn describe(token: &Token) -> String {
     lines.map(|line| escape(line) + "\n").collect()
 }
 
-fn private(path: &Path) -> Result<SigningKey, Failure> {
+fn read_signing_key(path: &Path) -> Result<SigningKey, Failure> {
     SigningKey::from_pem(&read(path)?).map_err(|error| unusable(path, &error))
 }
 

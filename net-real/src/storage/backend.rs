@@ -18,58 +18,58 @@ const PAGE_LEN: usize = 4_096;
 /// The database region of the store file. Clones share their state, so the engine can observe and
 /// control redb's I/O.
 #[derive(Clone, Debug)]
-pub(super) struct Backend {
+pub(super) struct RedbBackend {
     file: Arc<dyn DiskFile>,
     first_error: Arc<FirstError>,
     /// While this is `Some`, writes are buffered and the file is not modified.
-    kept_back: Arc<Mutex<Option<KeptBack>>>,
-    is_cut_off: Arc<AtomicBool>,
+    buffer: Arc<Mutex<Option<WriteBuffer>>>,
+    is_disabled: Arc<AtomicBool>,
 }
 
-impl Backend {
+impl RedbBackend {
     /// Creates a backend that writes directly to the database region of `file`.
     pub(super) fn new(file: Arc<dyn DiskFile>) -> Self {
         Self {
             file,
             first_error: Arc::default(),
-            kept_back: Arc::default(),
-            is_cut_off: Arc::default(),
+            buffer: Arc::default(),
+            is_disabled: Arc::default(),
         }
     }
 
-    /// Creates a backend that buffers all writes until [`let_through`](Self::let_through) is
+    /// Creates a backend that buffers all writes until [`flush_buffer`](Self::flush_buffer) is
     /// called.
-    pub(super) fn keeping_back(file: Arc<dyn DiskFile>) -> io::Result<Self> {
+    pub(super) fn buffered(file: Arc<dyn DiskFile>) -> io::Result<Self> {
         let backend = Self::new(file);
         let len = backend.file_len()?;
-        let kept_back = KeptBack {
+        let buffer = WriteBuffer {
             len,
-            of_file: len,
+            backed_len: len,
             pages: BTreeMap::new(),
-            calls: Vec::new(),
+            operations: Vec::new(),
         };
-        *lock(&backend.kept_back) = Some(kept_back);
+        *lock(&backend.buffer) = Some(buffer);
         Ok(backend)
     }
 
     /// Replays the buffered operations on the file in their original order, and stops buffering.
-    pub(super) fn let_through(&self) -> io::Result<()> {
-        let Some(kept_back) = lock(&self.kept_back).take() else {
+    pub(super) fn flush_buffer(&self) -> io::Result<()> {
+        let Some(buffer) = lock(&self.buffer).take() else {
             return Ok(());
         };
-        for call in kept_back.calls {
-            self.note(match call {
-                Call::Write(at, bytes) => self.file.write_at(at + DATABASE_AT, &bytes),
-                Call::SetLen(len) => self.file.set_len(len + DATABASE_AT),
-                Call::Sync => self.file.sync(),
+        for operation in buffer.operations {
+            self.record_error(match operation {
+                FileOperation::Write(at, bytes) => self.file.write_at(at + DATABASE_AT, &bytes),
+                FileOperation::SetLen(len) => self.file.set_len(len + DATABASE_AT),
+                FileOperation::Sync => self.file.sync(),
             })?;
         }
         Ok(())
     }
 
     /// Rejects all further modifications of the file, as if the process had crashed.
-    pub(super) fn cut_off(&self) {
-        self.is_cut_off.store(true, Ordering::Relaxed);
+    pub(super) fn disable_writes(&self) {
+        self.is_disabled.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn first_error(&self) -> &FirstError {
@@ -82,48 +82,48 @@ impl Backend {
 
     /// Fails if the file may no longer be modified.
     fn check(&self) -> io::Result<()> {
-        if self.is_cut_off.load(Ordering::Relaxed) {
+        if self.is_disabled.load(Ordering::Relaxed) {
             return Err(io::Error::other("the store is closed"));
         }
         Ok(())
     }
 
-    fn note<T>(&self, result: io::Result<T>) -> io::Result<T> {
-        result.inspect_err(|error| self.first_error.note(error))
+    fn record_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
+        result.inspect_err(|error| self.first_error.record(error))
     }
 }
 
-impl StorageBackend for Backend {
+impl StorageBackend for RedbBackend {
     fn len(&self) -> io::Result<u64> {
-        match &*lock(&self.kept_back) {
-            Some(kept_back) => Ok(kept_back.len),
-            None => self.note(self.file_len()),
+        match &*lock(&self.buffer) {
+            Some(buffer) => Ok(buffer.len),
+            None => self.record_error(self.file_len()),
         }
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.note(match &*lock(&self.kept_back) {
-            Some(kept_back) => kept_back.read(&*self.file, offset, out),
-            None => shifted(offset, out.len()).and_then(|at| self.file.read_at(at, out)),
+        self.record_error(match &*lock(&self.buffer) {
+            Some(buffer) => buffer.read(&*self.file, offset, out),
+            None => file_offset(offset, out.len()).and_then(|at| self.file.read_at(at, out)),
         })
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.check()?;
-        self.note(match &mut *lock(&self.kept_back) {
-            Some(kept_back) => {
-                kept_back.set_len(len);
+        self.record_error(match &mut *lock(&self.buffer) {
+            Some(buffer) => {
+                buffer.set_len(len);
                 Ok(())
             }
-            None => shifted(len, 0).and_then(|len| self.file.set_len(len)),
+            None => file_offset(len, 0).and_then(|len| self.file.set_len(len)),
         })
     }
 
     fn sync_data(&self) -> io::Result<()> {
         self.check()?;
-        self.note(match &mut *lock(&self.kept_back) {
-            Some(kept_back) => {
-                kept_back.calls.push(Call::Sync);
+        self.record_error(match &mut *lock(&self.buffer) {
+            Some(buffer) => {
+                buffer.operations.push(FileOperation::Sync);
                 Ok(())
             }
             None => self.file.sync(),
@@ -132,15 +132,15 @@ impl StorageBackend for Backend {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.check()?;
-        self.note(match &mut *lock(&self.kept_back) {
-            Some(kept_back) => kept_back.write(&*self.file, offset, data),
-            None => shifted(offset, data.len()).and_then(|at| self.file.write_at(at, data)),
+        self.record_error(match &mut *lock(&self.buffer) {
+            Some(buffer) => buffer.write(&*self.file, offset, data),
+            None => file_offset(offset, data.len()).and_then(|at| self.file.write_at(at, data)),
         })
     }
 }
 
 /// Converts a database offset to a file offset. Fails if the end of the range overflows.
-fn shifted(offset: u64, len: usize) -> io::Result<u64> {
+fn file_offset(offset: u64, len: usize) -> io::Result<u64> {
     let at = offset.checked_add(DATABASE_AT);
     at.filter(|at| at.checked_add(len as u64).is_some())
         .ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
@@ -148,31 +148,31 @@ fn shifted(offset: u64, len: usize) -> io::Result<u64> {
 
 /// Writes that have not been applied to the file.
 #[derive(Debug)]
-struct KeptBack {
+struct WriteBuffer {
     len: u64,
     /// The offset up to which unbuffered pages are read from the file. Later bytes read as zeros.
-    of_file: u64,
+    backed_len: u64,
     /// The modified pages, by page number.
     pages: BTreeMap<u64, Box<[u8; PAGE_LEN]>>,
-    calls: Vec<Call>,
+    operations: Vec<FileOperation>,
 }
 
 #[derive(Debug)]
-enum Call {
+enum FileOperation {
     Write(u64, Vec<u8>),
     SetLen(u64),
     Sync,
 }
 
-impl KeptBack {
+impl WriteBuffer {
     fn read(&self, file: &dyn DiskFile, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.check(offset, out.len())?;
-        for (page, within, part) in parts(offset, out.len()) {
+        for (page, within, part) in split_into_pages(offset, out.len()) {
             let out = &mut out[part];
             let of_page = within..within + out.len();
             match self.pages.get(&page) {
                 Some(bytes) => out.copy_from_slice(&bytes[of_page]),
-                None => out.copy_from_slice(&self.page_of_file(file, page)?[of_page]),
+                None => out.copy_from_slice(&self.read_file_page(file, page)?[of_page]),
             }
         }
         Ok(())
@@ -180,9 +180,9 @@ impl KeptBack {
 
     fn write(&mut self, file: &dyn DiskFile, offset: u64, data: &[u8]) -> io::Result<()> {
         self.check(offset, data.len())?;
-        for (page, within, part) in parts(offset, data.len()) {
+        for (page, within, part) in split_into_pages(offset, data.len()) {
             if !self.pages.contains_key(&page) {
-                let bytes = Box::new(self.page_of_file(file, page)?);
+                let bytes = Box::new(self.read_file_page(file, page)?);
                 self.pages.insert(page, bytes);
             }
             let data = &data[part];
@@ -190,12 +190,13 @@ impl KeptBack {
                 bytes[within..within + data.len()].copy_from_slice(data);
             }
         }
-        self.calls.push(Call::Write(offset, data.to_vec()));
+        self.operations
+            .push(FileOperation::Write(offset, data.to_vec()));
         Ok(())
     }
 
     fn set_len(&mut self, len: u64) {
-        self.of_file = self.of_file.min(len);
+        self.backed_len = self.backed_len.min(len);
         if len < self.len {
             // Truncated bytes must read as zeros if the file grows again.
             let first = len / PAGE_LEN as u64;
@@ -205,7 +206,7 @@ impl KeptBack {
             }
         }
         self.len = len;
-        self.calls.push(Call::SetLen(len));
+        self.operations.push(FileOperation::SetLen(len));
     }
 
     fn check(&self, offset: u64, len: usize) -> io::Result<()> {
@@ -216,12 +217,12 @@ impl KeptBack {
     }
 
     /// Reads a page from the file, padded with zeros beyond the end of the file.
-    fn page_of_file(&self, file: &dyn DiskFile, page: u64) -> io::Result<[u8; PAGE_LEN]> {
+    fn read_file_page(&self, file: &dyn DiskFile, page: u64) -> io::Result<[u8; PAGE_LEN]> {
         let mut bytes = [0; PAGE_LEN];
         let at = page * PAGE_LEN as u64;
-        let there = self.of_file.saturating_sub(at).min(PAGE_LEN as u64) as usize;
-        if there > 0 {
-            file.read_at(at + DATABASE_AT, &mut bytes[..there])?;
+        let available = self.backed_len.saturating_sub(at).min(PAGE_LEN as u64) as usize;
+        if available > 0 {
+            file.read_at(at + DATABASE_AT, &mut bytes[..available])?;
         }
         Ok(bytes)
     }
@@ -229,7 +230,10 @@ impl KeptBack {
 
 /// Splits a byte range at page boundaries. Each item has the page number, the offset within the
 /// page, and the corresponding part of the range.
-fn parts(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
+fn split_into_pages(
+    offset: u64,
+    len: usize,
+) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
         let at = offset + done as u64;
@@ -247,9 +251,9 @@ pub(super) mod tests {
 
     /// An in-memory file.
     #[derive(Debug, Default)]
-    pub(in super::super) struct Memory(pub(in super::super) Mutex<Vec<u8>>);
+    pub(in super::super) struct MemoryFile(pub(in super::super) Mutex<Vec<u8>>);
 
-    impl DiskFile for Memory {
+    impl DiskFile for MemoryFile {
         fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
             let from = offset as usize;
             let bytes = lock(&self.0);
@@ -280,7 +284,7 @@ pub(super) mod tests {
         }
     }
 
-    fn database(backend: &Backend) -> Vec<u8> {
+    fn database(backend: &RedbBackend) -> Vec<u8> {
         let mut all = vec![0; backend.len().unwrap() as usize];
         backend.read(0, &mut all).unwrap();
         all
@@ -289,14 +293,14 @@ pub(super) mod tests {
     #[test]
     fn buffered_writes_are_readable_and_reach_the_file_only_when_flushed() {
         let begin = || {
-            let file = Arc::new(Memory::default());
+            let file = Arc::new(MemoryFile::default());
             let written: Vec<_> = (0..DATABASE_AT + 20_000).map(|at| at as u8).collect();
             file.write_at(0, &written).unwrap();
             file
         };
         let (direct_file, kept_file) = (begin(), begin());
-        let direct = Backend::new(direct_file.clone());
-        let kept = Backend::keeping_back(kept_file.clone()).unwrap();
+        let direct = RedbBackend::new(direct_file.clone());
+        let kept = RedbBackend::buffered(kept_file.clone()).unwrap();
         let untouched = lock(&kept_file.0).clone();
         for backend in [&direct, &kept] {
             backend.write(4_090, &[1; 5_000]).unwrap();
@@ -308,18 +312,18 @@ pub(super) mod tests {
         }
         assert_eq!(database(&direct), database(&kept));
         assert_eq!(*lock(&kept_file.0), untouched);
-        kept.let_through().unwrap();
+        kept.flush_buffer().unwrap();
         assert_eq!(*lock(&kept_file.0), *lock(&direct_file.0));
         assert_eq!(database(&direct), database(&kept));
     }
 
     #[test]
     fn reads_beyond_the_end_fail() {
-        let file = Arc::new(Memory::default());
+        let file = Arc::new(MemoryFile::default());
         file.set_len(DATABASE_AT + 10).unwrap();
         let backends = [
-            Backend::new(file.clone()),
-            Backend::keeping_back(file).unwrap(),
+            RedbBackend::new(file.clone()),
+            RedbBackend::buffered(file).unwrap(),
         ];
         for backend in backends {
             for (offset, len) in [(0, 11), (10, 1), (u64::MAX, 1), (u64::MAX - DATABASE_AT, 9)] {

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use redb::Database;
 use smalti_consensus::StorageError;
 
-use super::backend::Backend;
-use super::file::{JOURNAL_AT, Mark, StoreFile};
-use super::guard::{Failure, disk_error, drop_guarded, guard};
+use super::backend::RedbBackend;
+use super::file::{CommitMarker, JOURNAL_AT, StoreFile};
+use super::guard::{DatabaseError, disk_error, drop_guarded, guard};
 use super::journal::Journal;
-use super::rows::{COMMITS, Rows, Step, Store, Tables};
+use super::rows::{COMMITS, RowReader, Step, TableId, Tables};
 
 /// The maximum size of the database's read and write cache, in bytes.
 const CACHE_BYTES: usize = 32 << 20;
@@ -26,7 +26,7 @@ const CLOSING: &str = "closing the store";
 #[derive(Debug)]
 pub(super) struct Engine {
     file: StoreFile,
-    backend: Backend,
+    backend: RedbBackend,
     database: Option<Database>,
     journal: Journal,
     /// The steps that are in the journal but not yet in the database.
@@ -36,20 +36,20 @@ pub(super) struct Engine {
 
 impl Engine {
     /// Creates a database in a new store file.
-    pub(super) fn make(file: StoreFile) -> Result<Self, StorageError> {
-        let backend = Backend::new(Arc::clone(&file.file));
-        Self::over(file, backend)
+    pub(super) fn create(file: StoreFile) -> Result<Self, StorageError> {
+        let backend = RedbBackend::new(Arc::clone(&file.file));
+        Self::with_backend(file, backend)
     }
 
     /// Opens and verifies the database, and reads the journal records that it does not contain yet.
-    /// Nothing is written until [`settle`](Self::settle) is called.
+    /// Nothing is written until [`finish_recovery`](Self::finish_recovery) is called.
     pub(super) fn open(file: StoreFile) -> Result<Self, StorageError> {
-        let backend = Backend::keeping_back(Arc::clone(&file.file));
+        let backend = RedbBackend::buffered(Arc::clone(&file.file));
         let backend = backend.map_err(|error| disk_error(&error, OPENING))?;
-        let mut engine = Self::over(file, backend)?;
+        let mut engine = Self::with_backend(file, backend)?;
         let what = engine.file.what.clone();
         engine.commits = engine.view(&[], |tables| {
-            Store(&what).get(Rows::Node, tables.get(Rows::Node), COMMITS)
+            RowReader(&what).get(TableId::Node, tables.get(TableId::Node), COMMITS)
         })?;
         engine.read_journal()?;
         Ok(engine)
@@ -75,7 +75,7 @@ impl Engine {
         Ok(())
     }
 
-    fn over(file: StoreFile, backend: Backend) -> Result<Self, StorageError> {
+    fn with_backend(file: StoreFile, backend: RedbBackend) -> Result<Self, StorageError> {
         let database = guard(&file.what, OPENING, backend.first_error(), || {
             let mut builder = Database::builder();
             builder.set_cache_size(CACHE_BYTES);
@@ -97,21 +97,21 @@ impl Engine {
     ///
     /// The caller must have validated the contents first. `mark` is the latest commit marker found
     /// in the file.
-    pub(super) fn settle(&mut self, mark: Mark) -> Result<(), StorageError> {
-        let settled = self.write_mended(mark);
+    pub(super) fn finish_recovery(&mut self, mark: CommitMarker) -> Result<(), StorageError> {
+        let settled = self.write_repairs(mark);
         self.check_disk(settled, OPENING)?;
         self.checkpoint()
     }
 
-    fn write_mended(&self, mark: Mark) -> io::Result<()> {
+    fn write_repairs(&self, mark: CommitMarker) -> io::Result<()> {
         if !mark.is_closed {
-            self.file.write_anew()?;
+            self.file.rewrite()?;
         }
-        self.file.mark(Mark {
+        self.file.write_marker(CommitMarker {
             commits: self.commits,
             is_closed: false,
         })?;
-        self.backend.let_through()
+        self.backend.flush_buffer()
     }
 
     pub(super) const fn file(&self) -> &StoreFile {
@@ -127,9 +127,9 @@ impl Engine {
     }
 
     /// Closes the database without writing anything more, as if the process had crashed.
-    pub(super) fn give_up(&mut self) {
+    pub(super) fn abort(&mut self) {
         if let Some(database) = self.database.take() {
-            self.backend.cut_off();
+            self.backend.disable_writes();
             drop_guarded(database);
             self.pending.clear();
         }
@@ -148,7 +148,7 @@ impl Engine {
         if !is_durable {
             self.checkpoint()?;
         }
-        let marked = self.file.mark(Mark {
+        let marked = self.file.write_marker(CommitMarker {
             commits: self.commits,
             is_closed: false,
         });
@@ -171,12 +171,12 @@ impl Engine {
         if steps.is_empty() {
             return Ok(());
         }
-        steps.push(Step::put(Rows::Node, COMMITS.to_vec(), &self.commits)?);
+        steps.push(Step::put(TableId::Node, COMMITS.to_vec(), &self.commits)?);
         let (transaction, ()) = self.transact(SYNCING, |tables| {
-            steps.iter().try_for_each(|step| tables.carry_out(step))
+            steps.iter().try_for_each(|step| tables.apply(step))
         })?;
         self.guarded(SYNCING, |_| Ok(transaction.commit()?))?;
-        self.journal.begin_anew();
+        self.journal.reset();
         Ok(())
     }
 
@@ -185,12 +185,12 @@ impl Engine {
     pub(super) fn view<T>(
         &mut self,
         steps: &[Step],
-        read: impl FnOnce(&Tables<'_>) -> Result<T, Failure>,
+        read: impl FnOnce(&Tables<'_>) -> Result<T, DatabaseError>,
     ) -> Result<T, StorageError> {
         let pending = std::mem::take(&mut self.pending);
         let viewed = self.transact(READING, |tables| {
             let mut steps = pending.iter().chain(steps);
-            steps.try_for_each(|step| tables.carry_out(step))?;
+            steps.try_for_each(|step| tables.apply(step))?;
             read(tables)
         });
         self.pending = pending;
@@ -217,7 +217,7 @@ impl Engine {
     /// Syncs the file, and then durably records a clean shutdown.
     fn mark_closed(&self) -> io::Result<()> {
         self.file.file.sync()?;
-        self.file.mark(Mark {
+        self.file.write_marker(CommitMarker {
             commits: self.commits,
             is_closed: true,
         })?;
@@ -228,7 +228,7 @@ impl Engine {
     fn transact<T>(
         &mut self,
         doing: &'static str,
-        work: impl FnOnce(&mut Tables<'_>) -> Result<T, Failure>,
+        work: impl FnOnce(&mut Tables<'_>) -> Result<T, DatabaseError>,
     ) -> Result<(redb::WriteTransaction, T), StorageError> {
         let transaction = self.guarded(doing, |database| Ok(database.begin_write()?))?;
         let done = self.guarded(doing, |_| {
@@ -248,7 +248,7 @@ impl Engine {
     fn guarded<T>(
         &mut self,
         doing: &'static str,
-        call: impl FnOnce(&Database) -> Result<T, Failure>,
+        call: impl FnOnce(&Database) -> Result<T, DatabaseError>,
     ) -> Result<T, StorageError> {
         let Some(database) = &self.database else {
             return Err(StorageError::Closed);
@@ -256,7 +256,7 @@ impl Engine {
         let first_error = self.backend.first_error();
         let result = guard(&self.file.what, doing, first_error, || call(database));
         if result.is_err() {
-            self.give_up();
+            self.abort();
         }
         result
     }
@@ -267,7 +267,7 @@ impl Engine {
         doing: &'static str,
     ) -> Result<T, StorageError> {
         result.map_err(|error| {
-            self.give_up();
+            self.abort();
             disk_error(&error, doing)
         })
     }
@@ -275,6 +275,6 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        self.give_up();
+        self.abort();
     }
 }

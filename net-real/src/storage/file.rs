@@ -13,7 +13,7 @@ use super::journal::JOURNAL_LEN;
 /// The name of the store file.
 pub(super) const NAME: &str = "node.store";
 /// The temporary name of the store file while it is being created.
-pub(super) const UNFINISHED: &str = "node.store.new";
+pub(super) const TEMPORARY_NAME: &str = "node.store.new";
 
 /// The offset of the journal. The first page holds the header, and the next two hold the commit
 /// markers.
@@ -31,22 +31,22 @@ const FORMAT: u32 = 7;
 
 const CHECKSUM_LEN: usize = 8;
 const HEADER_LEN: usize = MAGIC.len() + 4 + CHECKSUM_LEN;
-const MARK_LEN: usize = 8 + 1 + CHECKSUM_LEN;
+const MARKER_LEN: usize = 8 + 1 + CHECKSUM_LEN;
 
 /// The chunk size for rewriting the file, in bytes.
-const ANEW_LEN: u64 = 1 << 20;
+const REWRITE_CHUNK_LEN: u64 = 1 << 20;
 
 /// A commit marker, which records the state of the store at its last write. Later markers compare
 /// greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Mark {
+pub(super) struct CommitMarker {
     /// The number of commits that were durable.
     pub(super) commits: u64,
     /// Whether the store was closed cleanly and has not been opened since.
     pub(super) is_closed: bool,
 }
 
-impl Mark {
+impl CommitMarker {
     fn encode(self) -> Vec<u8> {
         let mut bytes = self.commits.to_le_bytes().to_vec();
         bytes.push(u8::from(self.is_closed));
@@ -54,10 +54,10 @@ impl Mark {
         bytes
     }
 
-    fn decode(bytes: &[u8; MARK_LEN]) -> Option<Self> {
-        let (said, sum) = bytes.split_at(MARK_LEN - CHECKSUM_LEN);
-        let (commits, is_closed) = said.split_first_chunk()?;
-        (sum == checksum(said)).then_some(Self {
+    fn decode(bytes: &[u8; MARKER_LEN]) -> Option<Self> {
+        let (payload, sum) = bytes.split_at(MARKER_LEN - CHECKSUM_LEN);
+        let (commits, is_closed) = payload.split_first_chunk()?;
+        (sum == checksum(payload)).then_some(Self {
             commits: u64::from_le_bytes(*commits),
             is_closed: is_closed == [1],
         })
@@ -86,14 +86,14 @@ impl StoreFile {
 
     /// Creates the file under its temporary name, removing any leftover from an earlier attempt.
     pub(super) fn begin(disk: &dyn Disk) -> Result<Self, StorageError> {
-        match disk.remove(UNFINISHED) {
+        match disk.remove(TEMPORARY_NAME) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(disk_error(&error, MAKING));
+                return Err(disk_error(&error, CREATING));
             }
             _ => {}
         }
-        let failed = |error: io::Error| disk_error(&error, MAKING);
-        let file = disk.create(UNFINISHED).map_err(failed)?;
+        let failed = |error: io::Error| disk_error(&error, CREATING);
+        let file = disk.create(TEMPORARY_NAME).map_err(failed)?;
         let mut header = Vec::with_capacity(HEADER_LEN);
         header.extend_from_slice(MAGIC);
         header.extend_from_slice(&FORMAT.to_le_bytes());
@@ -102,15 +102,15 @@ impl StoreFile {
         // Write the whole region instead of only setting the length, so that later syncs of
         // overwrites need not allocate blocks.
         file.write_at(0, &header).map_err(failed)?;
-        let what = format!("{UNFINISHED} in {}", disk.describe());
+        let what = format!("{TEMPORARY_NAME} in {}", disk.describe());
         Ok(Self { file, what })
     }
 
     /// Syncs the completed file and renames it to its final name.
     pub(super) fn finish(self, disk: &dyn Disk) -> Result<(), StorageError> {
-        let failed = |error: io::Error| disk_error(&error, MAKING);
+        let failed = |error: io::Error| disk_error(&error, CREATING);
         self.file.sync().map_err(failed)?;
-        disk.rename(UNFINISHED, NAME).map_err(failed)
+        disk.rename(TEMPORARY_NAME, NAME).map_err(failed)
     }
 
     /// Checks that the file is a store in the current format.
@@ -122,16 +122,16 @@ impl StoreFile {
         if !begins {
             return Err(self.foreign("it is not a Smalti store file"));
         }
-        let Some((said, sum)) = header.split_at_checked(HEADER_LEN - CHECKSUM_LEN) else {
+        let Some((payload, sum)) = header.split_at_checked(HEADER_LEN - CHECKSUM_LEN) else {
             return Err(self.damaged("its header is truncated"));
         };
         if len <= DATABASE_AT {
             return Err(self.damaged("it is truncated before its database"));
         }
-        if sum != checksum(said) {
+        if sum != checksum(payload) {
             return Err(self.damaged("its header has an invalid checksum"));
         }
-        match said.last_chunk().copied().map(u32::from_le_bytes) {
+        match payload.last_chunk().copied().map(u32::from_le_bytes) {
             Some(FORMAT) => Ok(()),
             format => {
                 let format = format.unwrap_or_default();
@@ -149,21 +149,21 @@ impl StoreFile {
     }
 
     /// Returns the later of the valid commit markers.
-    pub(super) fn marked(&self) -> Result<Mark, StorageError> {
+    pub(super) fn latest_marker(&self) -> Result<CommitMarker, StorageError> {
         let mut latest = None;
         for slot in 0..2 {
-            let mut bytes = [0; MARK_LEN];
-            self.read(mark_at(slot), &mut bytes)?;
-            latest = latest.max(Mark::decode(&bytes));
+            let mut bytes = [0; MARKER_LEN];
+            self.read(marker_offset(slot), &mut bytes)?;
+            latest = latest.max(CommitMarker::decode(&bytes));
         }
         latest.ok_or_else(|| self.damaged("both of its commit markers are corrupt"))
     }
 
     /// Writes a commit marker, which becomes durable with the next sync. Commits alternate between
     /// two slots, so one marker is intact if a write is torn.
-    pub(super) fn mark(&self, marker: Mark) -> io::Result<()> {
+    pub(super) fn write_marker(&self, marker: CommitMarker) -> io::Result<()> {
         self.file
-            .write_at(mark_at(marker.commits), &marker.encode())
+            .write_at(marker_offset(marker.commits), &marker.encode())
     }
 
     /// Reads the whole file, writes it back and syncs it.
@@ -171,12 +171,12 @@ impl StoreFile {
     /// After a failed fsync, the operating system keeps returning the unwritten data from its
     /// cache, and no later fsync writes it. No new write may depend on that data before the file is
     /// rewritten.
-    pub(super) fn write_anew(&self) -> io::Result<()> {
+    pub(super) fn rewrite(&self) -> io::Result<()> {
         let mut left = self.file.len()?;
         let mut at = 0;
-        let mut bytes = vec![0; left.min(ANEW_LEN) as usize];
+        let mut bytes = vec![0; left.min(REWRITE_CHUNK_LEN) as usize];
         while left > 0 {
-            let part = &mut bytes[..left.min(ANEW_LEN) as usize];
+            let part = &mut bytes[..left.min(REWRITE_CHUNK_LEN) as usize];
             self.file.read_at(at, part)?;
             self.file.write_at(at, part)?;
             at += part.len() as u64;
@@ -186,16 +186,16 @@ impl StoreFile {
     }
 
     pub(super) fn damaged(&self, how: impl Into<String>) -> StorageError {
-        StorageError::Damaged {
-            what: self.what.clone(),
-            how: how.into(),
+        StorageError::Corrupt {
+            subject: self.what.clone(),
+            detail: how.into(),
         }
     }
 
     pub(super) fn foreign(&self, how: impl Into<String>) -> StorageError {
         StorageError::Foreign {
-            what: self.what.clone(),
-            how: how.into(),
+            subject: self.what.clone(),
+            detail: how.into(),
         }
     }
 
@@ -211,9 +211,9 @@ impl StoreFile {
 }
 
 const OPENING: &str = "opening the store";
-const MAKING: &str = "creating the store";
+const CREATING: &str = "creating the store";
 
-const fn mark_at(commits: u64) -> u64 {
+const fn marker_offset(commits: u64) -> u64 {
     PAGE_LEN * (1 + commits % 2)
 }
 

@@ -15,7 +15,7 @@ pub(super) struct FirstError(Mutex<Option<(io::ErrorKind, String)>>);
 
 impl FirstError {
     /// Records `error` unless an error has already been recorded.
-    pub(super) fn note(&self, error: &io::Error) {
+    pub(super) fn record(&self, error: &io::Error) {
         let mut first = lock(&self.0);
         first.get_or_insert_with(|| (error.kind(), error.to_string()));
     }
@@ -34,39 +34,39 @@ pub(super) fn guard<T>(
     what: &str,
     doing: &'static str,
     first_error: &FirstError,
-    call: impl FnOnce() -> Result<T, Failure>,
+    call: impl FnOnce() -> Result<T, DatabaseError>,
 ) -> Result<T, StorageError> {
     let how = match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(value)) => return Ok(value),
-        Ok(Err(Failure::Ours(error))) => return Err(error),
-        Ok(Err(Failure::Redb(error))) => error.to_string(),
+        Ok(Err(DatabaseError::Storage(error))) => return Err(error),
+        Ok(Err(DatabaseError::Redb(error))) => error.to_string(),
         Err(panic) => format!("the database cannot be read: {}", message(&*panic)),
     };
     Err(match first_error.get() {
         // `UnexpectedEof` means that the database references a page beyond the end of the file.
-        Some((io::ErrorKind::UnexpectedEof, _)) | None => StorageError::Damaged {
-            what: what.to_owned(),
-            how,
+        Some((io::ErrorKind::UnexpectedEof, _)) | None => StorageError::Corrupt {
+            subject: what.to_owned(),
+            detail: how,
         },
-        Some((kind, cause)) => of_disk(kind, cause, doing),
+        Some((kind, cause)) => classify_disk_error(kind, cause, doing),
     })
 }
 
 /// Drops a redb value and catches any panic. redb's destructors may panic on a corrupt file.
 pub(super) fn drop_guarded<T>(value: T) {
     // The value is being discarded, so a panic can be ignored.
-    let _given_up = catch_unwind(AssertUnwindSafe(|| drop(value)));
+    let _ignored = catch_unwind(AssertUnwindSafe(|| drop(value)));
 }
 
 /// The error of a guarded call.
-pub(super) enum Failure {
+pub(super) enum DatabaseError {
     /// An error reported by redb.
     Redb(redb::Error),
     /// An error detected by this crate.
-    Ours(StorageError),
+    Storage(StorageError),
 }
 
-impl<E: Into<redb::Error>> From<E> for Failure {
+impl<E: Into<redb::Error>> From<E> for DatabaseError {
     fn from(error: E) -> Self {
         Self::Redb(error.into())
     }
@@ -74,13 +74,18 @@ impl<E: Into<redb::Error>> From<E> for Failure {
 
 /// Converts an I/O error to a `StorageError`.
 pub(super) fn disk_error(error: &io::Error, doing: &'static str) -> StorageError {
-    of_disk(error.kind(), error.to_string(), doing)
+    classify_disk_error(error.kind(), error.to_string(), doing)
 }
 
-fn of_disk(kind: io::ErrorKind, cause: String, doing: &'static str) -> StorageError {
+fn classify_disk_error(kind: io::ErrorKind, cause: String, doing: &'static str) -> StorageError {
     match kind {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StorageError::Full { doing },
-        _ => StorageError::Disk { doing, cause },
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            StorageError::Full { operation: doing }
+        }
+        _ => StorageError::Disk {
+            operation: doing,
+            cause,
+        },
     }
 }
 

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use smalti_base::id::Digest;
 use smalti_core::runtime::DiskFile;
 
-use super::rows::{Rows, Step};
+use super::rows::{Step, TableId};
 
 /// The size of the journal, in bytes. It holds more than a hundred small commits, and is small
 /// enough that a load, which replays all pending steps, stays fast.
@@ -45,7 +45,7 @@ pub(super) struct Journal {
     /// The file offset of the journal.
     at: u64,
     /// The number of bytes in use.
-    taken: u64,
+    used_len: u64,
     /// The checksum of the last record.
     last: [u8; CHECKSUM_LEN],
 }
@@ -56,7 +56,7 @@ impl Journal {
         Self {
             file,
             at,
-            taken: 0,
+            used_len: 0,
             last: [0; CHECKSUM_LEN],
         }
     }
@@ -66,7 +66,7 @@ impl Journal {
     pub(super) fn append(&mut self, number: u64, steps: &[Step]) -> io::Result<bool> {
         let steps_len: usize = steps.iter().map(encoded_len).sum();
         let len = HEAD_LEN + steps_len + CHECKSUM_LEN;
-        if len > RECORD_LEN_MAX || self.taken + len as u64 > JOURNAL_LEN {
+        if len > RECORD_LEN_MAX || self.used_len + len as u64 > JOURNAL_LEN {
             return Ok(false);
         }
         let mut record = Vec::with_capacity(len);
@@ -75,15 +75,15 @@ impl Journal {
         steps.iter().for_each(|step| encode(step, &mut record));
         let sum = checksum(self.last, &record);
         record.extend_from_slice(&sum);
-        self.file.write_at(self.at + self.taken, &record)?;
-        self.taken += len as u64;
+        self.file.write_at(self.at + self.used_len, &record)?;
+        self.used_len += len as u64;
         self.last = sum;
         Ok(true)
     }
 
     /// Resets the write position. The database must already contain every record of the journal.
-    pub(super) const fn begin_anew(&mut self) {
-        self.taken = 0;
+    pub(super) const fn reset(&mut self) {
+        self.used_len = 0;
         self.last = [0; CHECKSUM_LEN];
     }
 
@@ -124,7 +124,7 @@ const PUT: u8 = 0;
 const REMOVE: u8 = 1;
 
 /// Returns the opcode, the table and the two operands of a step.
-const fn parts(step: &Step) -> (u8, Rows, [&[u8]; 2]) {
+const fn parts(step: &Step) -> (u8, TableId, [&[u8]; 2]) {
     match step {
         Step::Put { rows, key, value } => (PUT, *rows, [key.as_slice(), value.as_slice()]),
         Step::Remove { rows, first, last } => (REMOVE, *rows, [first.as_slice(), last.as_slice()]),
@@ -137,8 +137,8 @@ fn encoded_len(step: &Step) -> usize {
 }
 
 fn encode(step: &Step, into: &mut Vec<u8>) {
-    let (what, rows, strings) = parts(step);
-    into.extend_from_slice(&[what, rows as u8]);
+    let (opcode, rows, strings) = parts(step);
+    into.extend_from_slice(&[opcode, rows as u8]);
     for string in strings {
         into.extend_from_slice(&(string.len() as u32).to_le_bytes());
         into.extend_from_slice(string);
@@ -146,8 +146,8 @@ fn encode(step: &Step, into: &mut Vec<u8>) {
 }
 
 fn decode_step(bytes: &mut &[u8]) -> Option<Step> {
-    let (&[what, rows], mut rest) = bytes.split_first_chunk()?;
-    let rows = *Rows::ALL.get(usize::from(rows))?;
+    let (&[opcode, rows], mut rest) = bytes.split_first_chunk()?;
+    let rows = *TableId::ALL.get(usize::from(rows))?;
     let mut string = || {
         let (len, after) = rest.split_first_chunk()?;
         let (string, after) = after.split_at_checked(u32::from_le_bytes(*len) as usize)?;
@@ -156,7 +156,7 @@ fn decode_step(bytes: &mut &[u8]) -> Option<Step> {
     };
     let (first, second) = (string()?, string()?);
     *bytes = rest;
-    match what {
+    match opcode {
         PUT => Some(Step::Put {
             rows,
             key: first,
@@ -180,21 +180,21 @@ fn checksum(last: [u8; CHECKSUM_LEN], record: &[u8]) -> [u8; CHECKSUM_LEN] {
 
 #[cfg(test)]
 mod tests {
-    use super::super::backend::tests::Memory;
+    use super::super::backend::tests::MemoryFile;
     use super::super::guard::lock;
     use super::*;
 
     const AT: u64 = 100;
 
-    fn journal() -> (Arc<Memory>, Journal) {
-        let file = Arc::new(Memory::default());
+    fn journal() -> (Arc<MemoryFile>, Journal) {
+        let file = Arc::new(MemoryFile::default());
         file.set_len(AT + JOURNAL_LEN).unwrap();
         (file.clone(), Journal::new(file, AT))
     }
 
     fn put(len: usize) -> Step {
         Step::Put {
-            rows: Rows::Log,
+            rows: TableId::Log,
             key: vec![1; 40],
             value: vec![2; len],
         }
@@ -209,7 +209,7 @@ mod tests {
     fn appended_records_are_read_back() {
         let (_, mut journal) = journal();
         let remove = Step::Remove {
-            rows: Rows::Chunks,
+            rows: TableId::Chunks,
             first: vec![3; 37],
             last: Vec::new(),
         };
@@ -244,10 +244,10 @@ mod tests {
         for number in 1..=3 {
             journal.append(number, &[put(10)]).unwrap();
         }
-        let sound = lock(&file.0).clone();
-        let len = journal.taken as usize / 3;
+        let intact = lock(&file.0).clone();
+        let len = journal.used_len as usize / 3;
         for at in 0..3 * len {
-            lock(&file.0).clone_from(&sound);
+            lock(&file.0).clone_from(&intact);
             lock(&file.0)[AT as usize + at] ^= 0x10;
             assert_eq!(numbers(&journal).len(), at / len, "{at}");
         }
@@ -259,11 +259,11 @@ mod tests {
         for number in 1..=3 {
             journal.append(number, &[put(10)]).unwrap();
         }
-        journal.begin_anew();
+        journal.reset();
         assert_eq!(numbers(&journal), [1, 2, 3]);
         // This record has the same length and number as the one that it overwrites.
         let other = Step::Put {
-            rows: Rows::Log,
+            rows: TableId::Log,
             key: vec![1; 40],
             value: vec![3; 10],
         };

@@ -64,18 +64,18 @@ pub fn open_directory(
     given: Option<&SecretKey>,
     fresh: impl FnOnce() -> SecretKey,
 ) -> Result<OpenStore, StorageError> {
-    let is_noted = network_file::is_of(&**disk, network)?;
+    let has_network_file = network_file::belongs_to(&**disk, network)?;
     // The network file is written after the store is created, so the store has been lost. A node
     // that created a new store would forget its votes.
-    if is_noted && file::StoreFile::open(&**disk)?.is_none() {
+    if has_network_file && file::StoreFile::open(&**disk)?.is_none() {
         return Err(StorageError::Missing {
-            what: format!("{} in {}", file::NAME, disk.describe()),
-            beside: format!("the file {}", network_file::NAME),
+            subject: format!("{} in {}", file::NAME, disk.describe()),
+            existing: format!("the file {}", network_file::NAME),
         });
     }
     let store = RedbStorage::open(Arc::clone(disk), given, fresh)?;
-    if !is_noted {
-        network_file::note(&**disk, network)?;
+    if !has_network_file {
+        network_file::write(&**disk, network)?;
     }
     Ok(store.into())
 }

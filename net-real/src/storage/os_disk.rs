@@ -25,7 +25,7 @@ pub struct OsDisk {
 
 /// Locks the file, retrying for 500 ms. A child process forked by the previous holder shares the
 /// lock until it calls `exec`.
-fn lock_soon(lock: &File) -> Result<(), TryLockError> {
+fn lock_with_retry(lock: &File) -> Result<(), TryLockError> {
     for _ in 0..25 {
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(20)),
@@ -49,19 +49,19 @@ impl OsDisk {
             let named = format!("{}: {error}", directory.display());
             disk_error(&io::Error::new(error.kind(), named), OPENING)
         };
-        make_directory(&directory).map_err(failed)?;
+        create_directory(&directory).map_err(failed)?;
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false);
-        let lock = owners(&mut options)
+        let lock = owner_only(&mut options)
             .open(directory.join(LOCK))
             .map_err(failed)?;
-        match lock_soon(&lock) {
+        match lock_with_retry(&lock) {
             Ok(()) => Ok(Self {
                 directory,
                 _lock: lock,
             }),
             Err(TryLockError::WouldBlock) => Err(StorageError::InUse {
-                what: directory.display().to_string(),
+                subject: directory.display().to_string(),
             }),
             Err(TryLockError::Error(error)) => Err(failed(error)),
         }
@@ -99,7 +99,7 @@ impl Disk for OsDisk {
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true);
-        let created = owners(&mut options).open(self.path(name)?)?;
+        let created = owner_only(&mut options).open(self.path(name)?)?;
         self.sync_directory()?;
         Ok(Arc::new(OsFile::new(created)))
     }
@@ -194,7 +194,7 @@ impl DiskFile for OsFile {
 }
 
 /// Creates the directory and its ancestors, and syncs its parent.
-fn make_directory(directory: &Path) -> io::Result<()> {
+fn create_directory(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return Ok(());
     }
@@ -212,7 +212,7 @@ fn make_directory(directory: &Path) -> io::Result<()> {
 }
 
 /// Restricts new files to their owner, because the store contains the secret key.
-fn owners(options: &mut OpenOptions) -> &mut OpenOptions {
+fn owner_only(options: &mut OpenOptions) -> &mut OpenOptions {
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(options, 0o600);
     options
@@ -223,16 +223,16 @@ mod tests {
     use super::*;
 
     /// A directory that is removed when the test ends.
-    struct Scratch(PathBuf);
+    struct ScratchDir(PathBuf);
 
-    impl Scratch {
+    impl ScratchDir {
         fn new(name: &str) -> Self {
             let name = format!("smalti-os-disk-{name}-{}", std::process::id());
             Self(std::env::temp_dir().join(name))
         }
     }
 
-    impl Drop for Scratch {
+    impl Drop for ScratchDir {
         fn drop(&mut self) {
             fs::remove_dir_all(&self.0).unwrap();
         }
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn written_data_survives_rename_and_reopen() {
-        let scratch = Scratch::new("files");
+        let scratch = ScratchDir::new("files");
         let disk = OsDisk::open(scratch.0.join("deep/down")).unwrap();
         let file = disk.create("a").unwrap();
         file.write_at(3, b"abc").unwrap();
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn names_outside_the_directory_are_rejected() {
-        let scratch = Scratch::new("names");
+        let scratch = ScratchDir::new("names");
         let disk = OsDisk::open(&scratch.0).unwrap();
         for name in ["", ".", "..", "a/b", "/a", LOCK] {
             let refused = disk.create(name).unwrap_err();
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn directory_cannot_be_opened_twice() {
-        let scratch = Scratch::new("lock");
+        let scratch = ScratchDir::new("lock");
         let first = OsDisk::open(&scratch.0).unwrap();
         let refused = OsDisk::open(&scratch.0).unwrap_err();
         assert!(matches!(refused, StorageError::InUse { .. }), "{refused}");
@@ -285,7 +285,7 @@ mod tests {
     #[test]
     fn files_are_accessible_only_to_their_owner() {
         use std::os::unix::fs::PermissionsExt;
-        let scratch = Scratch::new("mode");
+        let scratch = ScratchDir::new("mode");
         let disk = OsDisk::open(&scratch.0).unwrap();
         disk.create("a").unwrap();
         for path in [scratch.0.clone(), scratch.0.join("a")] {

@@ -6,7 +6,7 @@ use std::{fmt, io};
 
 use redb::ReadableTable;
 use smalti_base::id::{GroupId, SecretKey};
-use smalti_consensus::raft::Outline;
+use smalti_consensus::raft::LogMetadata;
 use smalti_consensus::{
     Entry, Index, Manifest, Payload, Recovered, Snapshot, Storage, StorageError, Write,
 };
@@ -15,8 +15,8 @@ use smalti_core::runtime::{Disk, OpenStore};
 
 use super::engine::Engine;
 use super::file::StoreFile;
-use super::guard::{Failure, disk_error};
-use super::rows::{Head, Rows, SECRET_KEY, Step, Store, Tables, chunk_key, log_key};
+use super::guard::{DatabaseError, disk_error};
+use super::rows::{GroupHead, RowReader, SECRET_KEY, Step, TableId, Tables, chunk_key, log_key};
 
 /// The durable store for all groups of a node and for the node's secret key.
 ///
@@ -30,7 +30,7 @@ pub struct RedbStorage {
     engine: Engine,
     secret_key: SecretKey,
     is_new: bool,
-    groups: BTreeMap<GroupId, Group>,
+    groups: BTreeMap<GroupId, StoredGroup>,
     steps: Vec<Step>,
     /// The groups whose heads the next commit writes.
     changed: BTreeSet<GroupId>,
@@ -40,9 +40,9 @@ pub struct RedbStorage {
 
 /// A group's metadata, including the effects of unsynced writes.
 #[derive(Debug)]
-struct Group {
-    head: Head,
-    outline: Outline,
+struct StoredGroup {
+    head: GroupHead,
+    outline: LogMetadata,
 }
 
 impl fmt::Debug for RedbStorage {
@@ -69,7 +69,7 @@ impl RedbStorage {
     /// # Errors
     /// - [`StorageError::Foreign`] if the file is not a store, has another format version, or
     ///   belongs to a key other than `given`.
-    /// - [`StorageError::Damaged`] if the file is corrupt.
+    /// - [`StorageError::Corrupt`] if the file is corrupt.
     /// - [`StorageError::Full`] or [`StorageError::Disk`] if the disk fails.
     ///
     /// A foreign or corrupt file is not modified.
@@ -83,15 +83,15 @@ impl RedbStorage {
         let file = if let Some(file) = existing {
             file
         } else {
-            make(&*disk, &given.cloned().unwrap_or_else(fresh))?;
+            create_store(&*disk, &given.cloned().unwrap_or_else(fresh))?;
             let made = StoreFile::open(&*disk)?;
             made.ok_or_else(|| disk_error(&io::ErrorKind::NotFound.into(), "creating the store"))?
         };
         file.check_header()?;
-        let mark = file.marked()?;
+        let mark = file.latest_marker()?;
         let what = file.what.clone();
         let mut engine = Engine::open(file)?;
-        let found = engine.view(&[], |tables| Found::read(tables, Store(&what)))?;
+        let found = engine.view(&[], |tables| StoreMetadata::read(tables, RowReader(&what)))?;
         let file = engine.file();
         let commits = engine.commits();
         if commits < mark.commits {
@@ -108,7 +108,7 @@ impl RedbStorage {
                 "it belongs to peer {owner}, but the configured key is that of peer {given}"
             )));
         }
-        engine.settle(mark)?;
+        engine.finish_recovery(mark)?;
         Ok(Self {
             engine,
             secret_key: found.secret_key,
@@ -140,23 +140,24 @@ impl RedbStorage {
     }
 
     /// Translates `write` into steps for the next commit.
-    fn plan(&mut self, group: &GroupId, write: &Write) -> Result<(), StorageError> {
+    fn buffer_write(&mut self, group: &GroupId, write: &Write) -> Result<(), StorageError> {
         let known = self.groups.get(group).map(|known| known.head.hard_state);
         let Some(hard_state) = write.hard_state.or(known) else {
             // The first write of a group must have a hard state. The log metadata reports the
             // error.
-            return Outline::default().carry_out(write);
+            return LogMetadata::default().apply(write);
         };
-        let Group { head, outline } = self.groups.entry(*group).or_insert_with(|| Group {
-            head: Head::new(hard_state),
-            outline: Outline::default(),
-        });
+        let StoredGroup { head, outline } =
+            self.groups.entry(*group).or_insert_with(|| StoredGroup {
+                head: GroupHead::new(hard_state),
+                outline: LogMetadata::default(),
+            });
         let (log, staged) = (outline.log(), outline.staged());
-        outline.carry_out(write)?;
+        outline.apply(write)?;
         head.hard_state = hard_state;
         let steps = &mut self.steps;
         if write.reset {
-            steps.extend(all_but_the_head(group));
+            steps.extend(remove_log_and_snapshots(group));
         }
         if let Some(chunk) = &write.staged {
             if staged != Some(chunk.position) {
@@ -164,11 +165,11 @@ impl RedbStorage {
             }
             let key = chunk_key(group, !head.slot, chunk.number);
             let bytes = chunk.bytes.to_vec();
-            steps.push(Step::put_bytes(Rows::Chunks, key, bytes));
+            steps.push(Step::put_bytes(TableId::Chunks, key, bytes));
         }
         if let Some(manifest) = &write.snapshot {
             let key = group.as_bytes().to_vec();
-            steps.push(Step::put(Rows::Manifests, key, manifest)?);
+            steps.push(Step::put(TableId::Manifests, key, manifest)?);
             steps.push(Step::remove_slot(group, head.slot));
             head.slot = !head.slot;
             let count = manifest.chunks.len() as u32;
@@ -191,7 +192,7 @@ impl RedbStorage {
         }
         for entry in &write.entries {
             let key = log_key(group, entry.index);
-            steps.push(Step::put(Rows::Log, key, entry)?);
+            steps.push(Step::put(TableId::Log, key, entry)?);
         }
         head.log = outline.log();
         head.snapshot = outline.snapshot();
@@ -200,7 +201,7 @@ impl RedbStorage {
     }
 
     /// Runs `work` unless the store is closed, and closes the store if `work` fails.
-    fn attempt<T>(
+    fn run_or_close<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
@@ -209,7 +210,7 @@ impl RedbStorage {
         }
         let result = work(self);
         if result.is_err() {
-            self.engine.give_up();
+            self.engine.abort();
         }
         result
     }
@@ -217,33 +218,33 @@ impl RedbStorage {
 
 impl Storage for RedbStorage {
     fn load(&mut self, group: &GroupId) -> Result<Option<Recovered>, StorageError> {
-        self.attempt(|this| {
-            let Some(Group { head, .. }) = this.groups.get(group) else {
+        self.run_or_close(|this| {
+            let Some(StoredGroup { head, .. }) = this.groups.get(group) else {
                 return Ok(None);
             };
             let what = this.engine.file().what.clone();
             let found = this.engine.view(&this.steps, |tables| {
-                read_group(tables, Store(&what), group, head)
+                read_group(tables, RowReader(&what), group, head)
             });
             found.map(Some)
         })
     }
 
     fn write(&mut self, group: &GroupId, write: Write) -> Result<(), StorageError> {
-        self.attempt(|this| {
+        self.run_or_close(|this| {
             if write.is_empty() {
                 return Ok(());
             }
-            this.plan(group, &write)
+            this.buffer_write(group, &write)
         })
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
-        self.attempt(|this| {
+        self.run_or_close(|this| {
             for group in std::mem::take(&mut this.changed) {
-                if let Some(Group { head, .. }) = this.groups.get(&group) {
+                if let Some(StoredGroup { head, .. }) = this.groups.get(&group) {
                     let key = group.as_bytes().to_vec();
-                    this.steps.push(Step::put(Rows::Groups, key, head)?);
+                    this.steps.push(Step::put(TableId::Groups, key, head)?);
                 }
             }
             let steps = std::mem::take(&mut this.steps);
@@ -255,10 +256,10 @@ impl Storage for RedbStorage {
     }
 
     fn forget(&mut self, group: &GroupId) -> Result<(), StorageError> {
-        self.attempt(|this| {
+        self.run_or_close(|this| {
             if this.groups.remove(group).is_some() {
-                this.steps.extend(all_but_the_head(group));
-                let head = Step::remove(Rows::Groups, group.as_bytes());
+                this.steps.extend(remove_log_and_snapshots(group));
+                let head = Step::remove(TableId::Groups, group.as_bytes());
                 this.steps.push(head);
             }
             Ok(())
@@ -286,46 +287,54 @@ impl Drop for RedbStorage {
 }
 
 /// Creates a store that contains only the secret key.
-fn make(disk: &dyn Disk, secret_key: &SecretKey) -> Result<(), StorageError> {
+fn create_store(disk: &dyn Disk, secret_key: &SecretKey) -> Result<(), StorageError> {
     let file = StoreFile::begin(disk)?;
-    let mut engine = Engine::make(file.clone())?;
+    let mut engine = Engine::create(file.clone())?;
     let key = secret_key.as_bytes().to_vec();
-    engine.commit(vec![Step::put_bytes(Rows::Node, SECRET_KEY.to_vec(), key)])?;
+    engine.commit(vec![Step::put_bytes(
+        TableId::Node,
+        SECRET_KEY.to_vec(),
+        key,
+    )])?;
     engine.close()?;
     file.finish(disk)
 }
 
-fn all_but_the_head(group: &GroupId) -> [Step; 4] {
+fn remove_log_and_snapshots(group: &GroupId) -> [Step; 4] {
     [
         Step::remove_log(group, Index::ZERO, Index(u64::MAX)),
-        Step::remove(Rows::Manifests, group.as_bytes()),
+        Step::remove(TableId::Manifests, group.as_bytes()),
         Step::remove_slot(group, false),
         Step::remove_slot(group, true),
     ]
 }
 
 /// The contents of a store other than logs and snapshots.
-struct Found {
+struct StoreMetadata {
     secret_key: SecretKey,
-    groups: BTreeMap<GroupId, Group>,
+    groups: BTreeMap<GroupId, StoredGroup>,
 }
 
-impl Found {
-    fn read(tables: &Tables<'_>, store: Store<'_>) -> Result<Self, Failure> {
-        let node = tables.get(Rows::Node);
-        let key = store.get_bytes(Rows::Node, node, SECRET_KEY)?;
+impl StoreMetadata {
+    fn read(tables: &Tables<'_>, store: RowReader<'_>) -> Result<Self, DatabaseError> {
+        let node = tables.get(TableId::Node);
+        let key = store.get_bytes(TableId::Node, node, SECRET_KEY)?;
         let Some(secret_key) = key.first_chunk().filter(|seed| seed.len() == key.len()) else {
-            return Err(store.damaged(Rows::Node, SECRET_KEY, "it is not a secret key"));
+            return Err(store.damaged(TableId::Node, SECRET_KEY, "it is not a secret key"));
         };
         let mut groups = BTreeMap::new();
-        for row in tables.get(Rows::Groups).iter()? {
+        for row in tables.get(TableId::Groups).iter()? {
             let (key, value) = row?;
-            let head: Head = store.read(Rows::Groups, key.value(), value.value())?;
+            let head: GroupHead = store.read(TableId::Groups, key.value(), value.value())?;
             let Ok(group) = key.value().try_into().map(GroupId::from_bytes) else {
-                return Err(store.damaged(Rows::Groups, key.value(), "its key is not a group id"));
+                return Err(store.damaged(
+                    TableId::Groups,
+                    key.value(),
+                    "its key is not a group id",
+                ));
             };
-            let outline = Outline::recovered(head.log, head.snapshot);
-            groups.insert(group, Group { head, outline });
+            let outline = LogMetadata::recovered(head.log, head.snapshot);
+            groups.insert(group, StoredGroup { head, outline });
         }
         Ok(Self {
             secret_key: SecretKey::from_bytes(*secret_key),
@@ -337,10 +346,10 @@ impl Found {
 /// Reads the snapshot and the log entries that `head` references.
 fn read_group(
     tables: &Tables<'_>,
-    store: Store<'_>,
+    store: RowReader<'_>,
     group: &GroupId,
-    head: &Head,
-) -> Result<Recovered, Failure> {
+    head: &GroupHead,
+) -> Result<Recovered, DatabaseError> {
     let snapshot = match head.snapshot {
         Some(index) => Some(read_snapshot(tables, store, group, head.slot, index)?),
         None => None,
@@ -358,22 +367,22 @@ fn read_group(
 
 fn read_snapshot(
     tables: &Tables<'_>,
-    store: Store<'_>,
+    store: RowReader<'_>,
     group: &GroupId,
     slot: bool,
     index: Index,
-) -> Result<Snapshot, Failure> {
+) -> Result<Snapshot, DatabaseError> {
     let key = group.as_bytes();
-    let manifest: Manifest = store.get(Rows::Manifests, tables.get(Rows::Manifests), key)?;
+    let manifest: Manifest = store.get(TableId::Manifests, tables.get(TableId::Manifests), key)?;
     if manifest.position.index != index {
         let found = manifest.position.index;
         let how = format!("it has index {found} instead of {index}");
-        return Err(store.damaged(Rows::Manifests, key, how));
+        return Err(store.damaged(TableId::Manifests, key, how));
     }
     let mut chunks = Vec::new();
     for number in 0..manifest.chunks.len() as u32 {
         let key = chunk_key(group, slot, number);
-        let chunk = store.get_bytes(Rows::Chunks, tables.get(Rows::Chunks), &key)?;
+        let chunk = store.get_bytes(TableId::Chunks, tables.get(TableId::Chunks), &key)?;
         chunks.push(Bytes::from(chunk));
     }
     Ok(Snapshot { manifest, chunks })
@@ -381,34 +390,34 @@ fn read_snapshot(
 
 fn read_log(
     tables: &Tables<'_>,
-    store: Store<'_>,
+    store: RowReader<'_>,
     group: &GroupId,
     first: Index,
     last: Index,
-) -> Result<Vec<Entry>, Failure> {
+) -> Result<Vec<Entry>, DatabaseError> {
     let mut entries: Vec<Entry> = Vec::new();
     let (from, to) = (log_key(group, first), log_key(group, last));
     let mut next = first;
-    for row in tables.get(Rows::Log).range(&from[..]..=&to[..])? {
+    for row in tables.get(TableId::Log).range(&from[..]..=&to[..])? {
         let (key, value) = row?;
         let expected = log_key(group, next);
         if key.value() != expected {
-            return Err(store.damaged(Rows::Log, &expected, "it is missing"));
+            return Err(store.damaged(TableId::Log, &expected, "it is missing"));
         }
-        let entry: Entry = store.read(Rows::Log, &expected, value.value())?;
-        let is_whole = match &entry.payload {
+        let entry: Entry = store.read(TableId::Log, &expected, value.value())?;
+        let is_well_formed = match &entry.payload {
             Payload::Commands(batch) => batch.commands.is_well_formed(),
             _ => true,
         };
-        if entry.index != next || !is_whole {
-            return Err(store.damaged(Rows::Log, &expected, "it is malformed"));
+        if entry.index != next || !is_well_formed {
+            return Err(store.damaged(TableId::Log, &expected, "it is malformed"));
         }
         entries.push(entry);
         next = next.next();
     }
     if next <= last {
         let expected = log_key(group, next);
-        return Err(store.damaged(Rows::Log, &expected, "it is missing"));
+        return Err(store.damaged(TableId::Log, &expected, "it is missing"));
     }
     Ok(entries)
 }

@@ -7,7 +7,7 @@ use smalti_base::id::{Digest, GroupId};
 use smalti_base::wire;
 use smalti_consensus::{HardState, Index, StorageError};
 
-use super::guard::Failure;
+use super::guard::DatabaseError;
 
 /// The definition of a table whose keys and values are bytes.
 pub(super) type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
@@ -15,10 +15,10 @@ type BytesTable<'txn> = Table<'txn, &'static [u8], &'static [u8]>;
 
 /// A table of the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Rows {
+pub(super) enum TableId {
     /// Node-wide values, which are the commit count and the secret key.
     Node,
-    /// The [`Head`] of each group.
+    /// The [`GroupHead`] of each group.
     Groups,
     /// Log entries, by group and index.
     Log,
@@ -28,7 +28,7 @@ pub(super) enum Rows {
     Chunks,
 }
 
-impl Rows {
+impl TableId {
     /// All tables, in the order of their discriminants.
     pub(super) const ALL: [Self; 5] = [
         Self::Node,
@@ -82,7 +82,7 @@ pub(super) const SECRET_KEY: &[u8] = &[1];
 
 /// A group's stored state other than its log and its snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Head {
+pub(super) struct GroupHead {
     pub(super) hard_state: HardState,
     /// The indexes of the first and the last log entry.
     pub(super) log: Option<(Index, Index)>,
@@ -101,7 +101,7 @@ pub(super) fn chunk_key(group: &GroupId, slot: bool, number: u32) -> Vec<u8> {
     [&group.as_bytes()[..], &slot, &number.to_be_bytes()].concat()
 }
 
-impl Head {
+impl GroupHead {
     /// Creates the head of a group that has no log and no snapshot.
     pub(super) const fn new(hard_state: HardState) -> Self {
         Self {
@@ -118,13 +118,13 @@ impl Head {
 pub(super) enum Step {
     /// Inserts or replaces a row.
     Put {
-        rows: Rows,
+        rows: TableId,
         key: Vec<u8>,
         value: Vec<u8>,
     },
     /// Removes the rows in an inclusive key range.
     Remove {
-        rows: Rows,
+        rows: TableId,
         first: Vec<u8>,
         last: Vec<u8>,
     },
@@ -133,18 +133,18 @@ pub(super) enum Step {
 impl Step {
     /// Returns a step that stores the encoding of `content`.
     pub(super) fn put<T: Serialize>(
-        rows: Rows,
+        rows: TableId,
         key: Vec<u8>,
         content: &T,
     ) -> Result<Self, StorageError> {
         let encoded = wire::encode(content);
-        let encoded = encoded.map_err(|error| StorageError::Contradiction {
-            how: error.to_string(),
+        let encoded = encoded.map_err(|error| StorageError::Inconsistent {
+            detail: error.to_string(),
         })?;
         Ok(Self::put_bytes(rows, key, encoded))
     }
 
-    pub(super) fn put_bytes(rows: Rows, key: Vec<u8>, mut value: Vec<u8>) -> Self {
+    pub(super) fn put_bytes(rows: TableId, key: Vec<u8>, mut value: Vec<u8>) -> Self {
         let sum = checksum(rows, &key, &value);
         value.extend_from_slice(&sum);
         Self::Put { rows, key, value }
@@ -158,7 +158,7 @@ impl Step {
     /// Removes the chunks of one slot, starting at `number`.
     pub(super) fn remove_chunks_from(group: &GroupId, slot: bool, number: u32) -> Self {
         Self::Remove {
-            rows: Rows::Chunks,
+            rows: TableId::Chunks,
             first: chunk_key(group, slot, number),
             last: chunk_key(group, slot, u32::MAX),
         }
@@ -167,14 +167,14 @@ impl Step {
     /// Removes an inclusive range of log entries.
     pub(super) fn remove_log(group: &GroupId, first: Index, last: Index) -> Self {
         Self::Remove {
-            rows: Rows::Log,
+            rows: TableId::Log,
             first: log_key(group, first),
             last: log_key(group, last),
         }
     }
 
     /// Removes one row.
-    pub(super) fn remove(rows: Rows, key: &[u8]) -> Self {
+    pub(super) fn remove(rows: TableId, key: &[u8]) -> Self {
         Self::Remove {
             rows,
             first: key.to_vec(),
@@ -187,13 +187,13 @@ impl Step {
 pub(super) struct Tables<'txn>([BytesTable<'txn>; 5]);
 
 impl<'txn> Tables<'txn> {
-    pub(super) fn open(transaction: &'txn WriteTransaction) -> Result<Self, Failure> {
+    pub(super) fn open(transaction: &'txn WriteTransaction) -> Result<Self, DatabaseError> {
         let [node, groups, log, manifests, chunks] =
-            Rows::ALL.map(|rows| transaction.open_table(rows.definition()));
+            TableId::ALL.map(|rows| transaction.open_table(rows.definition()));
         Ok(Self([node?, groups?, log?, manifests?, chunks?]))
     }
 
-    pub(super) fn carry_out(&mut self, step: &Step) -> Result<(), Failure> {
+    pub(super) fn apply(&mut self, step: &Step) -> Result<(), DatabaseError> {
         match step {
             Step::Put { rows, key, value } => {
                 self.0[*rows as usize].insert(&key[..], &value[..])?;
@@ -206,23 +206,23 @@ impl<'txn> Tables<'txn> {
         Ok(())
     }
 
-    pub(super) const fn get(&self, rows: Rows) -> &BytesTable<'txn> {
+    pub(super) const fn get(&self, rows: TableId) -> &BytesTable<'txn> {
         &self.0[rows as usize]
     }
 }
 
 /// Reads and verifies rows. Holds the store's name for error messages.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Store<'a>(pub(super) &'a str);
+pub(super) struct RowReader<'a>(pub(super) &'a str);
 
-impl Store<'_> {
+impl RowReader<'_> {
     /// Reads and decodes the row at `key`. Fails if the row is missing or corrupt.
     pub(super) fn get<T: DeserializeOwned>(
         self,
-        rows: Rows,
+        rows: TableId,
         table: &BytesTable<'_>,
         key: &[u8],
-    ) -> Result<T, Failure> {
+    ) -> Result<T, DatabaseError> {
         let bytes = self.get_bytes(rows, table, key)?;
         self.decode(rows, key, &bytes)
     }
@@ -230,10 +230,10 @@ impl Store<'_> {
     /// Reads the bytes of the row at `key`. Fails if the row is missing or corrupt.
     pub(super) fn get_bytes(
         self,
-        rows: Rows,
+        rows: TableId,
         table: &BytesTable<'_>,
         key: &[u8],
-    ) -> Result<Vec<u8>, Failure> {
+    ) -> Result<Vec<u8>, DatabaseError> {
         let Some(row) = table.get(key)? else {
             return Err(self.damaged(rows, key, "it is missing"));
         };
@@ -244,22 +244,32 @@ impl Store<'_> {
     /// Verifies the checksum of `value` and decodes it.
     pub(super) fn read<T: DeserializeOwned>(
         self,
-        rows: Rows,
+        rows: TableId,
         key: &[u8],
         value: &[u8],
-    ) -> Result<T, Failure> {
+    ) -> Result<T, DatabaseError> {
         let bytes = self.verified(rows, key, value)?;
         self.decode(rows, key, bytes)
     }
 
-    pub(super) fn damaged(self, rows: Rows, key: &[u8], how: impl Into<String>) -> Failure {
-        Failure::Ours(StorageError::Damaged {
-            what: format!("{}: {}", self.0, rows.describe(key)),
-            how: how.into(),
+    pub(super) fn damaged(
+        self,
+        rows: TableId,
+        key: &[u8],
+        how: impl Into<String>,
+    ) -> DatabaseError {
+        DatabaseError::Storage(StorageError::Corrupt {
+            subject: format!("{}: {}", self.0, rows.describe(key)),
+            detail: how.into(),
         })
     }
 
-    fn verified<'v>(self, rows: Rows, key: &[u8], value: &'v [u8]) -> Result<&'v [u8], Failure> {
+    fn verified<'v>(
+        self,
+        rows: TableId,
+        key: &[u8],
+        value: &'v [u8],
+    ) -> Result<&'v [u8], DatabaseError> {
         match value.split_last_chunk() {
             Some((bytes, sum)) if *sum == checksum(rows, key, bytes) => Ok(bytes),
             _ => Err(self.damaged(rows, key, "its checksum does not match")),
@@ -268,17 +278,17 @@ impl Store<'_> {
 
     fn decode<T: DeserializeOwned>(
         self,
-        rows: Rows,
+        rows: TableId,
         key: &[u8],
         bytes: &[u8],
-    ) -> Result<T, Failure> {
+    ) -> Result<T, DatabaseError> {
         wire::decode(bytes).map_err(|error| self.damaged(rows, key, error.to_string()))
     }
 }
 
 const CHECKSUM_LEN: usize = 8;
 
-fn checksum(rows: Rows, key: &[u8], bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
+fn checksum(rows: TableId, key: &[u8], bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
     let digest = Digest::of("smalti store row", &[rows.name().as_bytes(), key, bytes]);
     let mut sum = [0; CHECKSUM_LEN];
     sum.copy_from_slice(&digest.as_bytes()[..CHECKSUM_LEN]);

@@ -37,7 +37,7 @@ use super::token::{Claims, Token, time};
 pub struct Jwt {
     keys: KeySet,
     /// Additional keys that only this validator trusts, unlike those in the shared `keys`.
-    added: Vec<VerifyingKey>,
+    extra_keys: Vec<VerifyingKey>,
     issuers: BTreeSet<String>,
     audiences: BTreeSet<String>,
     subject: Option<String>,
@@ -58,7 +58,7 @@ impl Jwt {
     pub fn with_keys(keys: &KeySet) -> Self {
         Self {
             keys: keys.clone(),
-            added: Vec::new(),
+            extra_keys: Vec::new(),
             issuers: BTreeSet::new(),
             audiences: BTreeSet::new(),
             subject: None,
@@ -78,7 +78,7 @@ impl Jwt {
     /// Adds a trusted key. Other validators that share the same [key set](Self::with_keys) are not
     /// affected.
     pub fn add_key(mut self, key: VerifyingKey) -> Self {
-        self.added.push(key);
+        self.extra_keys.push(key);
         self
     }
 
@@ -159,50 +159,53 @@ impl Jwt {
     }
 
     /// Checks that `token` is valid for `holder`, and returns its expiration.
-    fn judge(&self, token: &Token, holder: &Holder<'_>) -> Result<Expiration, InvalidTicket> {
+    fn validate_token(
+        &self,
+        token: &Token,
+        holder: &Holder<'_>,
+    ) -> Result<Expiration, InvalidTicket> {
         if token.is_critical() {
-            return refuse("the token requires unsupported extensions (`crit`)");
+            return reject("the token requires unsupported extensions (`crit`)");
         }
         let has_signed =
-            |key: &VerifyingKey| key.is_meant(token.key_id()) && token.is_signed_by(key);
-        if !self.added.iter().any(has_signed) && !self.keys.any(has_signed) {
+            |key: &VerifyingKey| key.matches_id(token.key_id()) && token.is_signed_by(key);
+        if !self.extra_keys.iter().any(has_signed) && !self.keys.any(has_signed) {
             let algorithm = token.algorithm();
-            return refuse(format!(
+            return reject(format!(
                 "the token has no valid {algorithm} signature from a trusted key"
             ));
         }
         let claims = token.claims();
-        self.judge_names(claims)?;
+        self.validate_claims(claims)?;
         let id = holder.id().to_string();
         let confirmed = claims.cnf.as_ref().and_then(|cnf| cnf.kid.as_ref());
         let named = confirmed.or(claims.sub.as_ref());
-        let is_for_a_node =
-            confirmed.is_some() || named.is_some_and(|it| PeerId::from_str(it).is_ok());
+        let is_bound = confirmed.is_some() || named.is_some_and(|it| PeerId::from_str(it).is_ok());
         match named {
             Some(named) if named.eq_ignore_ascii_case(&id) => {}
-            _ if !is_for_a_node && !self.must_be_bound => {}
-            _ => return refuse("the token was issued for another node, or is not bound to a node"),
+            _ if !is_bound && !self.must_be_bound => {}
+            _ => return reject("the token was issued for another node, or is not bound to a node"),
         }
-        self.judge_times(claims, holder)
+        self.validate_times(claims, holder)
     }
 
-    fn judge_names(&self, claims: &Claims) -> Result<(), InvalidTicket> {
+    fn validate_claims(&self, claims: &Claims) -> Result<(), InvalidTicket> {
         let issuer = claims.iss.as_deref();
         if !self.issuers.is_empty() && !issuer.is_some_and(|it| self.issuers.contains(it)) {
-            return refuse(format!("the token's issuer is {}", shown(issuer)));
+            return reject(format!("the token's issuer is {}", describe_claim(issuer)));
         }
-        let is_ours = claims.aud.iter().any(|it| self.audiences.contains(it));
-        let is_for_all = claims.aud.is_empty() && self.audiences.is_empty();
-        if !is_ours && !is_for_all {
-            return refuse(format!("the token is for the audience {:?}", claims.aud));
+        let has_allowed_audience = claims.aud.iter().any(|it| self.audiences.contains(it));
+        let has_no_audience = claims.aud.is_empty() && self.audiences.is_empty();
+        if !has_allowed_audience && !has_no_audience {
+            return reject(format!("the token is for the audience {:?}", claims.aud));
         }
         if self.subject.is_some() && self.subject != claims.sub {
-            let subject = shown(claims.sub.as_deref());
-            return refuse(format!("the token's subject is {subject}"));
+            let subject = describe_claim(claims.sub.as_deref());
+            return reject(format!("the token's subject is {subject}"));
         }
         for (name, value) in &self.claims {
             if claims.other.get(name) != Some(value) {
-                return refuse(format!(
+                return reject(format!(
                     "the token lacks the claim `{name}` with the value {value}"
                 ));
             }
@@ -210,30 +213,30 @@ impl Jwt {
         Ok(())
     }
 
-    fn judge_times(
+    fn validate_times(
         &self,
         claims: &Claims,
         holder: &Holder<'_>,
     ) -> Result<Expiration, InvalidTicket> {
         let now = holder.now();
         if claims.nbf.is_some_and(|nbf| time(nbf) > now + self.leeway) {
-            return refuse("the token is not valid yet; check this node's clock");
+            return reject("the token is not valid yet; check this node's clock");
         }
         if let Some(max) = self.max_lifetime {
             if claims.iat.is_some_and(|iat| time(iat) > now + self.leeway) {
-                return refuse("the token was issued in the future; check this node's clock");
+                return reject("the token was issued in the future; check this node's clock");
             }
-            let life = claims.exp.zip(claims.iat);
-            let life = life.map(|(exp, iat)| time(exp).since(time(iat)));
-            if life.is_none_or(|life| life > max) {
-                return refuse(format!(
+            let validity = claims.exp.zip(claims.iat);
+            let validity = validity.map(|(exp, iat)| time(exp).since(time(iat)));
+            if validity.is_none_or(|validity| validity > max) {
+                return reject(format!(
                     "the token is valid for longer than {max:?}, or lacks `exp` or `iat`"
                 ));
             }
         }
         match claims.exp {
             Some(exp) => Ok(Expiration::At(time(exp) + self.leeway)),
-            None if self.must_expire => refuse("the token never expires"),
+            None if self.must_expire => reject("the token never expires"),
             None => Ok(Expiration::Never),
         }
     }
@@ -245,7 +248,7 @@ impl TicketValidator for Jwt {
     }
 
     fn validate(&self, ticket: &[u8], holder: &Holder<'_>) -> Result<Expiration, InvalidTicket> {
-        self.judge(&Token::parse(ticket)?, holder)
+        self.validate_token(&Token::parse(ticket)?, holder)
     }
 
     fn key_changes(&self) -> Option<watch::Receiver<u64>> {
@@ -253,11 +256,11 @@ impl TicketValidator for Jwt {
     }
 }
 
-fn refuse<T>(why: impl Into<std::borrow::Cow<'static, str>>) -> Result<T, InvalidTicket> {
+fn reject<T>(why: impl Into<std::borrow::Cow<'static, str>>) -> Result<T, InvalidTicket> {
     Err(InvalidTicket::new(why))
 }
 
-fn shown(name: Option<&str>) -> String {
+fn describe_claim(name: Option<&str>) -> String {
     name.map_or("missing".to_owned(), |name| format!("`{name}`"))
 }
 

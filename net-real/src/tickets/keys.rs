@@ -131,7 +131,7 @@ fn pem(label: &str, der: &[u8]) -> String {
 }
 
 /// A function that takes a message and a signature, and returns whether the signature is valid.
-type Checks = dyn Fn(&[u8], &[u8]) -> bool + Send + Sync;
+type VerifyFn = dyn Fn(&[u8], &[u8]) -> bool + Send + Sync;
 
 /// A key that verifies the signatures of tokens.
 ///
@@ -154,7 +154,7 @@ pub struct VerifyingKey {
     /// The key id (`kid`). A key without an id is tried for every token.
     id: Option<String>,
     algorithm: String,
-    checks: Arc<Checks>,
+    checks: Arc<VerifyFn>,
     /// The key as a DER `SubjectPublicKeyInfo`, or `None` for HMAC and custom keys.
     pub(super) der: Option<Vec<u8>>,
 }
@@ -318,7 +318,7 @@ impl VerifyingKey {
     }
 
     /// Returns whether this key should be tried for a token with the key id `id`.
-    pub(super) fn is_meant(&self, id: Option<&str>) -> bool {
+    pub(super) fn matches_id(&self, id: Option<&str>) -> bool {
         match (&self.id, id) {
             (Some(own), Some(named)) => own == named,
             _ => true,
@@ -550,10 +550,10 @@ impl fmt::Debug for SigningKey {
 /// keys.replace([new.verifying_key()]);
 /// ```
 #[derive(Clone, Debug)]
-pub struct KeySet(Arc<Keys>);
+pub struct KeySet(Arc<KeySetInner>);
 
 #[derive(Debug)]
-struct Keys {
+struct KeySetInner {
     keys: RwLock<Vec<VerifyingKey>>,
     /// The number of changes to the set.
     changes: watch::Sender<u64>,
@@ -563,7 +563,7 @@ impl KeySet {
     /// Creates a set that contains `keys`.
     #[must_use]
     pub fn new(keys: impl IntoIterator<Item = VerifyingKey>) -> Self {
-        Self(Arc::new(Keys {
+        Self(Arc::new(KeySetInner {
             keys: RwLock::new(keys.into_iter().collect()),
             changes: watch::Sender::new(0),
         }))
@@ -586,9 +586,9 @@ impl KeySet {
         self.0.changes.send_modify(|changes| *changes += 1);
     }
 
-    pub(super) fn any(&self, is_good: impl FnMut(&VerifyingKey) -> bool) -> bool {
+    pub(super) fn any(&self, predicate: impl FnMut(&VerifyingKey) -> bool) -> bool {
         let keys = self.0.keys.read().ignore_poison();
-        keys.iter().any(is_good)
+        keys.iter().any(predicate)
     }
 
     pub(super) fn changes(&self) -> watch::Receiver<u64> {

@@ -277,8 +277,8 @@ fn decode(what: &str, text: &str) -> Result<Vec<u8>, InvalidTicket> {
 /// Decodes the header or the claims.
 fn part<T: for<'de> Deserialize<'de>>(what: &str, text: &str) -> Result<T, InvalidTicket> {
     let json = decode(what, text)?;
-    let read =
-        serde_json::from_slice::<Unique>(&json).and_then(|Unique| serde_json::from_slice(&json));
+    let read = serde_json::from_slice::<UniqueKeys>(&json)
+        .and_then(|UniqueKeys| serde_json::from_slice(&json));
     read.map_err(|error| InvalidTicket::new(format!("failed to parse the token's {what}: {error}")))
 }
 
@@ -290,15 +290,15 @@ pub(super) fn encode(part: &impl Serialize) -> String {
 }
 
 /// A visitor that accepts any JSON in which no object has duplicate keys.
-struct Unique;
+struct UniqueKeys;
 
-impl<'de> Deserialize<'de> for Unique {
+impl<'de> Deserialize<'de> for UniqueKeys {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(Self)
     }
 }
 
-impl<'de> Visitor<'de> for Unique {
+impl<'de> Visitor<'de> for UniqueKeys {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -359,8 +359,8 @@ mod tests {
     #[test]
     fn ambiguous_or_malformed_tokens_are_rejected() {
         let good = r#"{"alg":"HS256"}"#;
-        let is_read = |text: &str| Token::parse(text.as_bytes());
-        assert!(is_read(&token(good, r#"{"sub":"a","more":[{"x":1}]}"#)).is_ok());
+        let parse_token = |text: &str| Token::parse(text.as_bytes());
+        assert!(parse_token(&token(good, r#"{"sub":"a","more":[{"x":1}]}"#)).is_ok());
         let cases = [
             (
                 token(good, r#"{"sub":"a","sub":"b"}"#),
@@ -388,7 +388,7 @@ mod tests {
             (token(good, &"[".repeat(5_000)), "recursion limit"),
         ];
         for (text, expected) in cases {
-            let error = is_read(&text).unwrap_err().to_string();
+            let error = parse_token(&text).unwrap_err().to_string();
             assert!(error.contains(expected), "{error} lacks {expected}");
         }
     }

@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quinn::crypto::rustls::HandshakeData;
 use smalti_base::wire::Alpn;
-use smalti_core::runtime::{BoxFuture, Budget, Connection, Source};
+use smalti_core::runtime::{BoxFuture, Budget, Connection, SourceIp};
 
 use super::connection::QuicConnection;
 use super::endpoint::QuicEndpoint;
@@ -29,7 +29,7 @@ type Handshake = BoxFuture<'static, Option<(quinn::Connection, Alpn)>>;
 pub(super) struct Acceptor {
     handshakes: tokio::sync::Mutex<FuturesUnordered<Handshake>>,
     /// The handshakes of each validated source. All others count as the source `None`.
-    budget: Budget<Option<Source>>,
+    budget: Budget<Option<SourceIp>>,
     evicted: Arc<AtomicU64>,
 }
 
@@ -37,7 +37,7 @@ impl Default for Acceptor {
     fn default() -> Self {
         Self {
             handshakes: tokio::sync::Mutex::default(),
-            budget: Budget::new(Source::PENDING_MAX, Source::ALL_PENDING_MAX),
+            budget: Budget::new(SourceIp::PENDING_MAX, SourceIp::ALL_PENDING_MAX),
             evicted: Arc::default(),
         }
     }

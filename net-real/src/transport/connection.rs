@@ -36,7 +36,7 @@ pub(super) struct QuicConnection {
     opened: Arc<HalfCounter>,
     /// The peer's current limit of open streams, or zero before its admission.
     streams_permitted: AtomicU32,
-    streams_at_first: u32,
+    initial_streams: u32,
     streams_max: u32,
     /// The maximum number of written but unacknowledged bytes.
     send_window: u32,
@@ -68,9 +68,9 @@ impl QuicConnection {
             opened: Arc::new(HalfCounter),
             streams_permitted: AtomicU32::new(match endpoint.is_restricted() {
                 true => 0,
-                false => endpoint.tuning.streams_at_first(),
+                false => endpoint.tuning.initial_streams(),
             }),
-            streams_at_first: endpoint.tuning.streams_at_first(),
+            initial_streams: endpoint.tuning.initial_streams(),
             receive_window: Mutex::new(endpoint.tuning.connection_window.into()),
             stream_window: endpoint.tuning.stream_window,
             streams_max: endpoint.tuning.streams_max,
@@ -171,7 +171,7 @@ impl Connection for QuicConnection {
     }
 
     fn admit(&self) {
-        let streams = self.streams_at_first;
+        let streams = self.initial_streams;
         if self.streams_permitted.fetch_max(streams, Ordering::Relaxed) == 0 {
             self.inner.set_max_concurrent_bi_streams(streams.into());
             self.set_receive_window(*self.receive_window.lock().ignore_poison());

@@ -79,7 +79,7 @@ pub(super) async fn dial(
                     let error = dial_error(endpoint, peer, address, protocol, error);
                     match error {
                         Some(DialError::EndpointClosed) => return Err(DialError::EndpointClosed),
-                        Some(error) if weight(&error) > weight(&failure) => failure = error,
+                        Some(error) if specificity(&error) > specificity(&failure) => failure = error,
                         _ => {}
                     }
                 }
@@ -98,8 +98,8 @@ pub(super) async fn dial(
 fn dialable(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let mut dialable = Vec::new();
     for address in addresses.into_iter().map(canonical) {
-        let nowhere = address.port() == 0 || address.ip().is_unspecified();
-        if !nowhere && !dialable.contains(&address) {
+        let is_invalid = address.port() == 0 || address.ip().is_unspecified();
+        if !is_invalid && !dialable.contains(&address) {
             dialable.push(address);
         }
     }
@@ -146,7 +146,7 @@ fn dial_error(
 }
 
 /// Ranks an error by how informative it is, to choose among the failures at several addresses.
-fn weight(error: &DialError) -> u8 {
+fn specificity(error: &DialError) -> u8 {
     match error {
         DialError::WrongAlpn { .. } => 3,
         DialError::WrongPeer { .. } => 2,

@@ -17,17 +17,17 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::{Alpn, CloseCode};
 use smalti_core::runtime::limits::CLOSE_WAIT_MAX;
 use smalti_core::runtime::{BindError, BoxFuture, Connection, DialError, Endpoint, RelayPaths};
-use smalti_discovery::paths::is_made_up;
+use smalti_discovery::paths::is_synthetic;
 
 use super::accept::Acceptor;
 use super::dial;
 use super::error::var_int;
 use super::identity::{certified_key, pinned_name};
 use super::interfaces::reachable;
+use super::paths::PathSocket;
 use super::socket::SharedSocket;
 use super::tls::{ConfigurationError, Tls};
-use super::tuning::{Place, Tuning, UDP_PAYLOAD_LEN_MAX};
-use super::ways::WaySocket;
+use super::tuning::{PeerLocation, Tuning, UDP_PAYLOAD_LEN_MAX};
 
 /// The length of a connection id, in bytes. Eight bytes avoid collisions and add little to each
 /// packet.
@@ -72,7 +72,7 @@ pub struct QuicEndpoint {
     quinn: Mutex<Option<quinn::Endpoint>>,
     pub(super) socket: Arc<SharedSocket>,
     /// The socket beneath `socket`, which keeps it alive while the endpoint is open.
-    ways: Weak<WaySocket>,
+    paths: Weak<PathSocket>,
     pub(super) runtime: Arc<dyn quinn::Runtime>,
     pub(super) interfaces: Arc<dyn Fn() -> Vec<IpAddr> + Send + Sync>,
     pub(super) watch: Mutex<AddressWatch>,
@@ -80,9 +80,9 @@ pub struct QuicEndpoint {
     pub(super) tls: Tls,
     /// The transport settings by peer location and by whether connections are restricted until
     /// admission.
-    transports: BTreeMap<(Place, bool), Arc<quinn::TransportConfig>>,
+    transports: BTreeMap<(PeerLocation, bool), Arc<quinn::TransportConfig>>,
     /// The server settings, with the same keys as `transports`. Empty if the endpoint only dials.
-    servers: BTreeMap<(Place, bool), Arc<quinn::ServerConfig>>,
+    servers: BTreeMap<(PeerLocation, bool), Arc<quinn::ServerConfig>>,
     requires_admission: AtomicBool,
     /// The client settings of each protocol that has been dialled.
     clients: Mutex<BTreeMap<Alpn, quinn::ClientConfig>>,
@@ -129,10 +129,12 @@ impl QuicEndpoint {
     ) -> Result<Arc<Self>, ConfigurationError> {
         let closes = Arc::new(AtomicBool::new(false));
         let mut transports = BTreeMap::new();
-        for place in Place::ALL {
+        for location in PeerLocation::ALL {
             for is_restricted in [false, true] {
-                let transport = parts.tuning.transport(place, is_restricted, closes.clone());
-                transports.insert((place, is_restricted), transport?);
+                let transport = parts
+                    .tuning
+                    .transport(location, is_restricted, closes.clone());
+                transports.insert((location, is_restricted), transport?);
             }
         }
         let tls = Tls {
@@ -148,8 +150,8 @@ impl QuicEndpoint {
             let token_key = ring::hkdf::Salt::new(ring::hkdf::HKDF_SHA256, &[]).extract(&token_key);
             let mut server = quinn::ServerConfig::new(tls.server(&protocols)?, Arc::new(token_key));
             server
-                .transport_config(transports[&(Place::Here, false)].clone())
-                .time_source(Arc::new(Tokens(tls.time.clone())))
+                .transport_config(transports[&(PeerLocation::Local, false)].clone())
+                .time_source(Arc::new(TokenClock(tls.time.clone())))
                 .max_incoming(super::accept::INCOMING_MAX)
                 .incoming_buffer_size(super::accept::INCOMING_BYTES_MAX)
                 // A client whose address changes keeps its connections.
@@ -157,14 +159,14 @@ impl QuicEndpoint {
             Some(server)
         };
         let mut servers = BTreeMap::new();
-        for (place, transport) in &transports {
+        for (location, transport) in &transports {
             if let Some(mut server) = server.clone() {
                 server.transport_config(transport.clone());
-                servers.insert(*place, Arc::new(server));
+                servers.insert(*location, Arc::new(server));
             }
         }
-        let ways = WaySocket::new(parts.socket, &parts.runtime, tls.crypto.secure_random)?;
-        let socket = SharedSocket::new(ways.clone())?;
+        let paths = PathSocket::new(parts.socket, &parts.runtime, tls.crypto.secure_random)?;
+        let socket = SharedSocket::new(paths.clone())?;
         let quinn = quinn::Endpoint::new_with_abstract_socket(
             endpoint_config(&tls, secret_key)?,
             server,
@@ -179,7 +181,7 @@ impl QuicEndpoint {
                 next_poll: parts.runtime.now() + INTERFACE_POLL_INTERVAL,
             }),
             socket,
-            ways: Arc::downgrade(&ways),
+            paths: Arc::downgrade(&paths),
             runtime: parts.runtime,
             interfaces: parts.interfaces,
             tuning: parts.tuning,
@@ -250,8 +252,8 @@ impl QuicEndpoint {
     }
 
     /// Returns the key of the transport settings for a peer at `address`.
-    fn settings_for(&self, address: SocketAddr) -> (Place, bool) {
-        (self.place_of(address), self.is_restricted())
+    fn settings_for(&self, address: SocketAddr) -> (PeerLocation, bool) {
+        (self.location_of(address), self.is_restricted())
     }
 
     /// Returns whether new connections are restricted until their admission.
@@ -261,16 +263,16 @@ impl QuicEndpoint {
 
     /// Classifies `address`. The operating system routes packets to any of the host's own addresses
     /// over loopback.
-    fn place_of(&self, address: SocketAddr) -> Place {
-        if is_made_up(&address) {
-            return Place::Relayed;
+    fn location_of(&self, address: SocketAddr) -> PeerLocation {
+        if is_synthetic(&address) {
+            return PeerLocation::Relayed;
         }
         let ip = address.ip().to_canonical();
-        let is_ours = || lock(&self.watch).known.iter().any(|own| own.ip() == ip);
-        if ip.is_loopback() || is_ours() {
-            Place::Here
+        let is_local_address = || lock(&self.watch).known.iter().any(|own| own.ip() == ip);
+        if ip.is_loopback() || is_local_address() {
+            PeerLocation::Local
         } else {
-            Place::Elsewhere
+            PeerLocation::Remote
         }
     }
 
@@ -298,7 +300,7 @@ impl QuicEndpoint {
     }
 
     /// Updates the known addresses, and returns whether they changed.
-    fn changed_addresses(&self) -> bool {
+    fn refresh_addresses(&self) -> bool {
         let addresses = self.addresses();
         let mut watch = lock(&self.watch);
         watch.next_poll = self.runtime.now() + INTERFACE_POLL_INTERVAL;
@@ -324,7 +326,7 @@ impl Endpoint for QuicEndpoint {
     fn addresses(&self) -> Vec<SocketAddr> {
         let bound = socket_address(&self.socket);
         let interfaces = interfaces_of(bound, &self.interfaces);
-        self.socket.forget_gone(&interfaces);
+        self.socket.retain_interfaces(&interfaces);
         reachable(bound, &interfaces, &self.socket.in_use())
     }
 
@@ -339,7 +341,7 @@ impl Endpoint for QuicEndpoint {
                     () = self.socket.in_use_changed.notified() => (),
                     () = self.sleep_until(next_poll) => (),
                 }
-                if self.changed_addresses() {
+                if self.refresh_addresses() {
                     return;
                 }
             }
@@ -368,8 +370,8 @@ impl Endpoint for QuicEndpoint {
     }
 
     fn relay_paths(&self) -> Option<Arc<dyn RelayPaths>> {
-        let ways = self.ways.upgrade()?;
-        Some(ways)
+        let paths = self.paths.upgrade()?;
+        Some(paths)
     }
 
     fn close(&self, code: CloseCode) -> BoxFuture<'_, ()> {
@@ -379,7 +381,7 @@ impl Endpoint for QuicEndpoint {
                 return;
             };
             // Releases the socket even if this future is cancelled while it waits.
-            let _release = Release(&self.socket);
+            let _release = ReleaseOnDrop(&self.socket);
             let _ = self.close_code.set(code);
             self.closes.store(true, Ordering::Relaxed);
             quinn.close(var_int(code), b"");
@@ -392,9 +394,9 @@ impl Endpoint for QuicEndpoint {
 }
 
 /// Releases the socket when dropped.
-struct Release<'a>(&'a SharedSocket);
+struct ReleaseOnDrop<'a>(&'a SharedSocket);
 
-impl Drop for Release<'_> {
+impl Drop for ReleaseOnDrop<'_> {
     fn drop(&mut self) {
         self.0.release();
     }
@@ -479,9 +481,9 @@ impl ConnectionIdGenerator for ConnectionIds {
 }
 
 /// The wall clock for address validation tokens.
-struct Tokens(Arc<dyn TimeProvider>);
+struct TokenClock(Arc<dyn TimeProvider>);
 
-impl quinn::TimeSource for Tokens {
+impl quinn::TimeSource for TokenClock {
     fn now(&self) -> SystemTime {
         let seconds = self.0.current_time().map_or(0, |time| time.as_secs());
         SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)

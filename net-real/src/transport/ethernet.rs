@@ -24,18 +24,18 @@ const PROTOCOL: Alpn = Alpn::new("/test/1");
 const PAYLOAD_LEN_MAX: usize = 1_472;
 
 /// The address at which all peers appear to the endpoint.
-const OTHERS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+const REMOTE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
 /// A loopback socket that appears to be bound to all interfaces. All packets appear to be sent from
 /// another host to `ours`. Packets that exceed the Ethernet MTU are dropped.
 struct Ethernet {
     inner: Arc<dyn AsyncUdpSocket>,
-    ours: IpAddr,
+    local_ip: IpAddr,
 }
 
 impl fmt::Debug for Ethernet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Ethernet({})", self.ours)
+        write!(f, "Ethernet({})", self.local_ip)
     }
 }
 
@@ -66,8 +66,8 @@ impl AsyncUdpSocket for Ethernet {
         let received = self.inner.poll_recv(cx, buffers, metas);
         if let Poll::Ready(Ok(count)) = &received {
             for meta in &mut metas[..*count] {
-                meta.addr.set_ip(OTHERS);
-                meta.dst_ip = Some(self.ours);
+                meta.addr.set_ip(REMOTE_IP);
+                meta.dst_ip = Some(self.local_ip);
             }
         }
         received
@@ -84,17 +84,17 @@ impl AsyncUdpSocket for Ethernet {
 }
 
 /// Returns the addresses of many container bridges, followed by that of the external interface.
-fn interfaces(ours: IpAddr) -> Vec<IpAddr> {
+fn interfaces(local_ip: IpAddr) -> Vec<IpAddr> {
     let bridges = (17..37).map(|n| Ipv4Addr::new(172, n, 0, 1).into());
-    bridges.chain([ours]).collect()
+    bridges.chain([local_ip]).collect()
 }
 
-fn bind(name: &str, ours: Option<IpAddr>) -> Arc<QuicEndpoint> {
+fn bind(name: &str, local_ip: Option<IpAddr>) -> Arc<QuicEndpoint> {
     let runtime = Arc::new(TokioRuntime);
     let bound = socket::bind((Ipv4Addr::LOCALHOST, 0).into(), 1 << 20).unwrap();
     let inner = runtime.wrap_udp_socket(bound).unwrap();
-    let socket = match ours {
-        Some(ours) => Arc::new(Ethernet { inner, ours }),
+    let socket = match local_ip {
+        Some(local_ip) => Arc::new(Ethernet { inner, local_ip }),
         None => inner,
     };
     let parts = EndpointParts {
@@ -102,7 +102,7 @@ fn bind(name: &str, ours: Option<IpAddr>) -> Arc<QuicEndpoint> {
         time: Arc::new(DefaultTimeProvider),
         runtime,
         socket,
-        interfaces: Arc::new(move || ours.map(interfaces).unwrap_or_default()),
+        interfaces: Arc::new(move || local_ip.map(interfaces).unwrap_or_default()),
         tuning: Tuning::default(),
     };
     QuicEndpoint::new(parts, &SecretKey::from(name), vec![PROTOCOL]).unwrap()
@@ -113,7 +113,12 @@ fn port_of(endpoint: &QuicEndpoint) -> u16 {
 }
 
 /// Exchanges datagrams until the MTU reaches `expected` in both directions.
-async fn grows_to(a: &QuicEndpoint, b: &QuicEndpoint, address: SocketAddr, expected: u16) {
+async fn assert_mtu_reaches(
+    a: &QuicEndpoint,
+    b: &QuicEndpoint,
+    address: SocketAddr,
+    expected: u16,
+) {
     let connecting = a.connect_quinn(SecretKey::from("b").peer_id(), address, PROTOCOL);
     let quinn = b.quinn().unwrap();
     let accept = async {
@@ -144,28 +149,28 @@ async fn grows_to(a: &QuicEndpoint, b: &QuicEndpoint, address: SocketAddr, expec
 
 #[tokio::test]
 async fn mtu_reaches_the_ethernet_limit_without_lost_probes() {
-    let ours = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2));
-    let (a, b) = (bind("a", Some(ours)), bind("b", Some(ours)));
-    grows_to(&a, &b, (OTHERS, port_of(&b)).into(), 1_452).await;
+    let local_ip = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2));
+    let (a, b) = (bind("a", Some(local_ip)), bind("b", Some(local_ip)));
+    assert_mtu_reaches(&a, &b, (REMOTE_IP, port_of(&b)).into(), 1_452).await;
 }
 
 #[tokio::test]
 async fn mtu_is_larger_on_loopback() {
     let (a, b) = (bind("a", None), bind("b", None));
-    grows_to(&a, &b, b.addresses()[0], 6_500).await;
+    assert_mtu_reaches(&a, &b, b.addresses()[0], 6_500).await;
 }
 
 #[tokio::test]
 async fn address_that_received_packets_is_announced_first() {
-    let ours = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2));
-    let (a, b) = (bind("a", Some(ours)), bind("b", Some(ours)));
-    let address = SocketAddr::from((ours, port_of(&a)));
+    let local_ip = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2));
+    let (a, b) = (bind("a", Some(local_ip)), bind("b", Some(local_ip)));
+    let address = SocketAddr::from((local_ip, port_of(&a)));
     assert!(
         !a.addresses().contains(&address),
         "the address should be omitted because there are too many"
     );
     let changed = a.addresses_changed();
-    let b_at = vec![(OTHERS, port_of(&b)).into()];
+    let b_at = vec![(REMOTE_IP, port_of(&b)).into()];
     let dial = a.dial(Some(SecretKey::from("b").peer_id()), b_at, PROTOCOL);
     let (dialled, _accepted, ()) = futures_util::future::join3(dial, b.accept(), changed).await;
     dialled.unwrap();

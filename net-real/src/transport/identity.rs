@@ -65,7 +65,7 @@ fn peer_of_key(spki: &CertificateDer<'_>) -> Option<PeerId> {
 /// label has at most 63 bytes. A suffix follows because the last label must not be all digits.
 pub(super) fn pinned_name(peer: Option<PeerId>) -> String {
     let Some(peer) = peer else {
-        return ANYBODY.to_owned();
+        return ANY_PEER.to_owned();
     };
     let hex = peer.to_string();
     let (first, second) = hex.split_at(32);
@@ -74,7 +74,7 @@ pub(super) fn pinned_name(peer: Option<PeerId>) -> String {
 
 /// The server name that accepts any peer. It cannot collide with a peer's name, which has two
 /// 32-digit labels.
-const ANYBODY: &str = "any.peer";
+const ANY_PEER: &str = "any.peer";
 
 /// Verifies the raw keys of both sides.
 ///
@@ -105,7 +105,7 @@ impl RawKeyVerifier {
 }
 
 /// Returns the error that rustls sends as the TLS alert `access_denied`.
-fn refused() -> TlsError {
+fn access_denied() -> TlsError {
     CertificateError::ApplicationVerificationFailure.into()
 }
 
@@ -118,13 +118,13 @@ impl ServerCertVerifier for RawKeyVerifier {
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, TlsError> {
-        let peer = peer_of_key(key).ok_or_else(refused)?;
+        let peer = peer_of_key(key).ok_or_else(access_denied)?;
         let name = name.to_str();
-        let is_asked_for = name == pinned_name(Some(peer)) || name == ANYBODY;
-        if intermediates.is_empty() && is_asked_for {
+        let is_expected = name == pinned_name(Some(peer)) || name == ANY_PEER;
+        if intermediates.is_empty() && is_expected {
             Ok(ServerCertVerified::assertion())
         } else {
-            Err(refused())
+            Err(access_denied())
         }
     }
 
@@ -134,7 +134,7 @@ impl ServerCertVerifier for RawKeyVerifier {
         _key: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        Err(refused())
+        Err(access_denied())
     }
 
     fn verify_tls13_signature(
@@ -169,7 +169,7 @@ impl ClientCertVerifier for RawKeyVerifier {
         if intermediates.is_empty() && peer_of_key(key).is_some() {
             Ok(ClientCertVerified::assertion())
         } else {
-            Err(refused())
+            Err(access_denied())
         }
     }
 
@@ -179,7 +179,7 @@ impl ClientCertVerifier for RawKeyVerifier {
         _key: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        Err(refused())
+        Err(access_denied())
     }
 
     fn verify_tls13_signature(
@@ -238,7 +238,7 @@ mod tests {
             verifier.verify_server_cert(key, &[], &name, &[], now)
         };
         assert!(verify(Some(a.peer_id())).is_ok());
-        assert_eq!(verify(Some(b.peer_id())).unwrap_err(), refused());
+        assert_eq!(verify(Some(b.peer_id())).unwrap_err(), access_denied());
         assert!(verify(None).is_ok());
     }
 

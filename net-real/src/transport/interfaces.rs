@@ -18,8 +18,8 @@ pub(crate) fn interface_addresses() -> Vec<IpAddr> {
         Ok(mut interfaces) => {
             interfaces.retain(|interface| interface.is_oper_up() || interface.is_loopback());
             let routed = [
-                source_to(Ipv4Addr::UNSPECIFIED.into(), [192, 0, 2, 1].into()),
-                source_to(
+                source_address_for(Ipv4Addr::UNSPECIFIED.into(), [192, 0, 2, 1].into()),
+                source_address_for(
                     Ipv6Addr::UNSPECIFIED.into(),
                     [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1].into(),
                 ),
@@ -41,11 +41,11 @@ pub(crate) fn interface_addresses() -> Vec<IpAddr> {
     }
 }
 
-/// Returns the source address for packets to `elsewhere`, or `None` if there is no route. No packet
+/// Returns the source address for packets to `destination`, or `None` if there is no route. No packet
 /// is sent, because the operating system chooses the address when the socket is connected.
-fn source_to(any: IpAddr, elsewhere: IpAddr) -> Option<IpAddr> {
+fn source_address_for(any: IpAddr, destination: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect((elsewhere, 9)).ok()?;
+    socket.connect((destination, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
@@ -81,7 +81,7 @@ pub(super) fn reachable(
     // Prefer addresses at which a peer has already reached this node.
     ranked.sort_by_key(|(_, ip)| !in_use.contains(ip));
     while ranked.len() > ADDRESSES_MAX {
-        leave_one_out(&mut ranked);
+        remove_least_useful(&mut ranked);
     }
     ranked
         .into_iter()
@@ -91,7 +91,7 @@ pub(super) fn reachable(
 
 /// Removes the last address of the more common address family. The only address of the other family
 /// may be the only reachable one.
-fn leave_one_out(ranked: &mut Vec<(u8, IpAddr)>) {
+fn remove_least_useful(ranked: &mut Vec<(u8, IpAddr)>) {
     let ipv4 = ranked.iter().filter(|(_, ip)| ip.is_ipv4()).count();
     let is_ipv4 = 2 * ipv4 > ranked.len();
     if let Some(last) = ranked.iter().rposition(|(_, ip)| ip.is_ipv4() == is_ipv4) {

@@ -19,13 +19,13 @@ mod error;
 mod ethernet;
 mod identity;
 pub(crate) mod interfaces;
+mod paths;
 pub(crate) mod socket;
 mod stream;
 #[cfg(test)]
 mod tests;
 mod tls;
 mod tuning;
-mod ways;
 
 pub use endpoint::{EndpointParts, QuicEndpoint};
 pub use quinn::{AsyncUdpSocket, UdpPoller, udp};

@@ -81,13 +81,13 @@ impl SharedSocket {
     }
 
     /// Removes the addresses that are no longer in `interfaces` from `in_use`.
-    pub(super) fn forget_gone(&self, interfaces: &[IpAddr]) {
+    pub(super) fn retain_interfaces(&self, interfaces: &[IpAddr]) {
         let mut in_use = self.in_use.write().ignore_poison();
         in_use.retain(|ip| interfaces.contains(ip));
     }
 
     /// Records the destination addresses of received packets.
-    fn arrived(&self, packets: &[RecvMeta]) {
+    fn record_destinations(&self, packets: &[RecvMeta]) {
         if !self.local_address.ip().is_unspecified() {
             return;
         }
@@ -146,7 +146,7 @@ impl AsyncUdpSocket for SharedSocket {
             Some(socket) => {
                 let received = socket.poll_recv(cx, buffers, meta);
                 if let Poll::Ready(Ok(count)) = &received {
-                    self.arrived(&meta[..*count]);
+                    self.record_destinations(&meta[..*count]);
                 }
                 received
             }

@@ -125,12 +125,12 @@ async fn acceptor_without_the_secret_key_is_reported_as_wrong_peer() {
 #[tokio::test]
 async fn restarted_node_resets_connections_from_before_its_crash() {
     let a = bind("a");
-    let former_life = tokio::runtime::Builder::new_multi_thread()
+    let previous_boot = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
         .unwrap();
-    let runtime = QuicRuntime::on(former_life.handle().clone());
+    let runtime = QuicRuntime::on(previous_boot.handle().clone());
     let b = runtime.bind_quic(config("b", vec![loopback()])).unwrap();
     let addresses = b.addresses();
     let (connection, accepted) = connect(&*a, &*b, "b").await;
@@ -138,7 +138,7 @@ async fn restarted_node_resets_connections_from_before_its_crash() {
     // Stop all tasks first to simulate a crash. A running task would send a close frame when the
     // handles are dropped.
     let ended =
-        tokio::task::spawn_blocking(|| former_life.shutdown_timeout(Duration::from_secs(60)));
+        tokio::task::spawn_blocking(|| previous_boot.shutdown_timeout(Duration::from_secs(60)));
     ended.await.unwrap();
     drop((b, accepted));
     let _b = loop {
@@ -189,10 +189,10 @@ async fn connection_migrates_to_the_dialers_new_address() {
 
 /// Writes until the flow control and congestion windows are full.
 async fn fill(stream: &mut BiStream) {
-    let piece = Bytes::from(vec![7; 1 << 20]);
+    let chunk = Bytes::from(vec![7; 1 << 20]);
     std::future::poll_fn(|cx| {
         loop {
-            let mut chunks = [piece.clone()];
+            let mut chunks = [chunk.clone()];
             match stream.0.poll_write(cx, &mut chunks) {
                 std::task::Poll::Ready(taken) => assert!(taken.unwrap() > 0),
                 std::task::Poll::Pending => return std::task::Poll::Ready(()),
@@ -209,12 +209,16 @@ async fn close_code_is_delivered_when_the_congestion_window_is_full() {
         ..Tuning::default()
     };
     #[derive(Debug)]
-    enum How {
+    enum CloseMethod {
         Connection,
         Endpoint,
         Drop,
     }
-    for how in [How::Connection, How::Endpoint, How::Drop] {
+    for how in [
+        CloseMethod::Connection,
+        CloseMethod::Endpoint,
+        CloseMethod::Drop,
+    ] {
         let runtime = QuicRuntime::new().with_tuning(tuning.clone());
         let a = runtime.bind_quic(config("a", vec![loopback()])).unwrap();
         let b = bind("b");
@@ -226,15 +230,15 @@ async fn close_code_is_delivered_when_the_congestion_window_is_full() {
             streams.push(stream);
         }
         let code = match how {
-            How::Connection => {
+            CloseMethod::Connection => {
                 connection.close(CloseCode::REPLACED, "");
                 CloseCode::REPLACED
             }
-            How::Endpoint => {
+            CloseMethod::Endpoint => {
                 a.close(CloseCode::GRACEFUL_SHUTDOWN).await;
                 CloseCode::GRACEFUL_SHUTDOWN
             }
-            How::Drop => {
+            CloseMethod::Drop => {
                 drop((connection, streams));
                 CloseCode::NONE
             }

@@ -16,17 +16,17 @@ pub(super) const UDP_PAYLOAD_LEN_MAX: u16 = 6_600;
 
 /// The location of a peer, which determines the maximum packet size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Place {
+pub(super) enum PeerLocation {
     /// On this host. Packets use the loopback interface regardless of their destination address.
-    Here,
+    Local,
     /// On another host.
-    Elsewhere,
+    Remote,
     /// Behind the synthetic address of a relayed path. Each packet has an additional header.
     Relayed,
 }
 
-impl Place {
-    pub(super) const ALL: [Self; 3] = [Self::Here, Self::Elsewhere, Self::Relayed];
+impl PeerLocation {
+    pub(super) const ALL: [Self; 3] = [Self::Local, Self::Remote, Self::Relayed];
 
     /// Returns the maximum UDP payload to send, in bytes.
     ///
@@ -37,8 +37,8 @@ impl Place {
     /// Jumbo frames are therefore not used.
     const fn mtu_max(self) -> u16 {
         match self {
-            Self::Here => 6_500,
-            Self::Elsewhere => 1_452,
+            Self::Local => 6_500,
+            Self::Remote => 1_452,
             Self::Relayed => 1_444,
         }
     }
@@ -155,22 +155,22 @@ impl Default for Tuning {
 
 impl Tuning {
     /// Returns the stream limit of a new connection.
-    pub(super) fn streams_at_first(&self) -> u32 {
+    pub(super) fn initial_streams(&self) -> u32 {
         self.streams_max.min(16)
     }
 
-    /// Returns the transport settings for a connection to a peer at `place`.
+    /// Returns the transport settings for a connection to a peer at `location`.
     ///
     /// The endpoint must set `endpoint_closes` when it closes all connections.
     pub(super) fn transport(
         &self,
-        place: Place,
+        location: PeerLocation,
         requires_admission: bool,
         endpoint_closes: Arc<AtomicBool>,
     ) -> Result<Arc<TransportConfig>, quinn::VarIntBoundsExceeded> {
         let mut discovery = MtuDiscoveryConfig::default();
         discovery
-            .upper_bound(place.mtu_max())
+            .upper_bound(location.mtu_max())
             .minimum_change(MTU_CHANGE_MIN);
         let mut congestion = CubicConfig::default();
         congestion.initial_window(self.initial_window.into());
@@ -183,7 +183,7 @@ impl Tuning {
             .max_idle_timeout(Some(self.idle_timeout.try_into()?))
             .keep_alive_interval(Some(self.keep_alive_interval))
             .initial_rtt(self.initial_rtt)
-            .max_concurrent_bidi_streams(VarInt::from_u32(self.streams_at_first()))
+            .max_concurrent_bidi_streams(VarInt::from_u32(self.initial_streams()))
             // Smalti uses only bidirectional streams.
             .max_concurrent_uni_streams(VarInt::from_u32(0))
             .stream_receive_window(VarInt::from_u32(self.stream_window))

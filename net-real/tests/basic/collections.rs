@@ -114,8 +114,8 @@ async fn durable_map_survives_a_restart_and_rejects_other_types() {
         .online_writer();
     let error = bounded(opened).await.unwrap_err();
     assert!(matches!(error, OpenError::Schema(_)), "{error}");
-    let says = error.to_string();
-    assert!(says.contains("String there, u64 here"), "{says}");
+    let message = error.to_string();
+    assert!(message.contains("String there, u64 here"), "{message}");
     let opened = Map::<u32, String>::builder(&network, "durable")
         .with_config(durable())
         .online_writer();

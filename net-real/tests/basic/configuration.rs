@@ -20,7 +20,7 @@ fn section(heading: &str) -> &'static str {
 }
 
 /// Asserts that each field has a row in the section, including its value if that fits on one line.
-fn has(heading: &str, config: &impl Debug) {
+fn assert_documented(heading: &str, config: &impl Debug) {
     let section = section(heading);
     let shown = format!("{config:#?}");
     let fields = shown.lines().filter_map(|line| line.strip_prefix("    "));
@@ -40,10 +40,10 @@ fn has(heading: &str, config: &impl Debug) {
 
 #[test]
 fn the_book_has_every_setting_with_its_default() {
-    has("Configuration file", &Config::default());
-    has("Discovery", &discovery::Config::default());
-    has("Groups and collections", &ConsensusConfig::default());
-    has("Connections between members", &BondsConfig::default());
+    assert_documented("Configuration file", &Config::default());
+    assert_documented("Discovery", &discovery::Config::default());
+    assert_documented("Groups and collections", &ConsensusConfig::default());
+    assert_documented("Connections between members", &BondsConfig::default());
 }
 
 #[tokio::test]

@@ -97,10 +97,10 @@ async fn a_data_directory_belongs_to_one_network() {
     assert_eq!(again.local().id(), id, "the directory was modified");
     bounded(again.shutdown()).await;
 
-    for noted in ["no network", &"z".repeat(65), &"ab".repeat(32)] {
-        std::fs::write(scratch.0.join("network"), noted).unwrap();
+    for contents in ["no network", &"z".repeat(65), &"ab".repeat(32)] {
+        std::fs::write(scratch.0.join("network"), contents).unwrap();
         let refused = bounded(scratch.node().build()).await.map(drop).unwrap_err();
-        let is_damaged = matches!(refused, Error::Storage(StorageError::Damaged { .. }));
+        let is_damaged = matches!(refused, Error::Storage(StorageError::Corrupt { .. }));
         assert!(is_damaged, "{refused}");
     }
 }
@@ -126,9 +126,9 @@ async fn a_directory_that_has_lost_its_store_is_refused() {
     // Follow the error's advice for a store that is permanently lost.
     std::fs::remove_file(&store).unwrap();
     std::fs::remove_file(scratch.0.join("network")).unwrap();
-    let anew = bounded(scratch.node().build()).await.unwrap();
-    assert_ne!(anew.local().id(), id);
-    bounded(anew.shutdown()).await;
+    let recreated = bounded(scratch.node().build()).await.unwrap();
+    assert_ne!(recreated.local().id(), id);
+    bounded(recreated.shutdown()).await;
 }
 
 #[tokio::test]

@@ -7,17 +7,17 @@ use mainline::Testnet;
 use smalti::{Network, backend::QuicRuntime};
 use tokio::net::UdpSocket;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_with_the_same_network_secret_discover_each_other_using_the_dht() {
-    let directory = tokio::task::spawn_blocking(|| Testnet::builder(10).build());
-    let directory = directory
+    let testnet = tokio::task::spawn_blocking(|| Testnet::builder(10).build());
+    let testnet = testnet
         .await
         .expect("no panic")
         .expect("loopback has ports");
     let start = async |secret: &str| {
-        let runtime = QuicRuntime::new().with_dht_nodes(directory.bootstrap.clone());
+        let runtime = QuicRuntime::new().with_dht_nodes(testnet.bootstrap.clone());
         let builder = Network::builder("anywhere").no_auto_bootstrap().with_dht();
         let builder = builder.with_network_secret(secret);
         let builder = builder.with_addresses([([127, 0, 0, 1], 0).into()]);
@@ -31,7 +31,7 @@ async fn nodes_with_the_same_network_secret_discover_each_other_using_the_dht() 
     );
     let mut catalog = a.discovery().catalog_watch();
     let met = catalog.wait_for(|catalog| catalog.get(&b.local().id()).is_some());
-    let met = tokio::time::timeout(PATIENCE, met).await;
+    let met = tokio::time::timeout(TIMEOUT, met).await;
     met.expect("the nodes discover each other")
         .expect("the node runs");
     assert_eq!(stranger.discovery().catalog().peers_count(), 0);
@@ -75,7 +75,7 @@ async fn a_deeply_nested_datagram_is_dropped() {
     };
     smalti::select! {
         () = attack => (),
-        followed = tokio::time::timeout(PATIENCE, next.peek_sender()) => drop(followed.unwrap()),
+        followed = tokio::time::timeout(TIMEOUT, next.peek_sender()) => drop(followed.unwrap()),
     }
     node.shutdown().await;
 }

@@ -15,10 +15,10 @@ mod functions;
 mod groups;
 #[cfg(feature = "prometheus")]
 mod http;
+#[cfg(feature = "mdns")]
+mod mdns;
 #[cfg(feature = "prometheus")]
 mod metrics;
-#[cfg(feature = "mdns")]
-mod nearby;
 mod nodes;
 mod relays;
 mod router;

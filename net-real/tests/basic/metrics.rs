@@ -211,8 +211,8 @@ fn alerts_and_dashboard_reference_only_existing_metrics() {
         for name in asked {
             let endings = ["_total", "_bucket", "_count", "_sum", ""];
             let base = endings.iter().find_map(|ending| name.strip_suffix(ending));
-            let is_there = base.is_some_and(|base| documented.contains_key(base));
-            assert!(is_there, "{file} references the unknown metric {name}");
+            let is_documented = base.is_some_and(|base| documented.contains_key(base));
+            assert!(is_documented, "{file} references the unknown metric {name}");
         }
     }
 }

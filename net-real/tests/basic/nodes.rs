@@ -8,7 +8,7 @@ use smalti::discovery::Config;
 use smalti::*;
 
 /// The timeout of every wait in these tests. No test should come close to it.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Trade {
@@ -24,7 +24,7 @@ pub(crate) fn trade(number: u64) -> Trade {
 }
 
 pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, future).await {
+    match tokio::time::timeout(TIMEOUT, future).await {
         Ok(output) => output,
         Err(_) => panic!("timed out waiting for: {what}"),
     }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::router::{InboundPolicy, Nat};
 
 /// The timeout of each step of the test.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between messages while the test waits, which leaves CPU time for other tests.
 const PACE: Duration = Duration::from_millis(20);
 
@@ -22,14 +22,14 @@ fn on_loopback() -> NetworkBuilder {
 }
 
 /// A node behind a NAT that initially accepts packets only from the relay.
-struct Behind {
+struct NodeBehindNat {
     node: Network,
     policy: Arc<Mutex<InboundPolicy>>,
     /// The number of packets received from addresses other than the relay's.
     direct_packets: Arc<AtomicUsize>,
 }
 
-async fn behind(relay: &Network) -> Behind {
+async fn start_behind_nat(relay: &Network) -> NodeBehindNat {
     let address = relay.local().addresses()[0];
     let policy = Arc::new(Mutex::new(InboundPolicy::Only(address)));
     let direct_packets = Arc::new(AtomicUsize::new(0));
@@ -45,7 +45,7 @@ async fn behind(relay: &Network) -> Behind {
     });
     let builder = on_loopback().with_bootstrap(relay.local().addr());
     let node = builder.build_on(Arc::new(runtime)).await.unwrap();
-    Behind {
+    NodeBehindNat {
         node,
         policy,
         direct_packets,
@@ -55,11 +55,14 @@ async fn behind(relay: &Network) -> Behind {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_use_a_relay_until_they_find_a_direct_path() {
     let relay = on_loopback().with_relaying().build().await.unwrap();
-    let (a, b) = (behind(&relay).await, behind(&relay).await);
+    let (a, b) = (
+        start_behind_nat(&relay).await,
+        start_behind_nat(&relay).await,
+    );
     let mut consumer = b.node.streams().consume::<u32>();
     let mut producer = a.node.streams().produce::<u32>();
     let subscribed = producer.when().subscribed();
-    timeout(PATIENCE, subscribed).await.unwrap().unwrap();
+    timeout(TIMEOUT, subscribed).await.unwrap().unwrap();
     let mut numbers = 0..;
     let mut pass = async |count| {
         for number in numbers.by_ref().take(count) {
@@ -67,7 +70,7 @@ async fn nodes_use_a_relay_until_they_find_a_direct_path() {
             assert_eq!(consumer.recv().await, Some(number));
         }
     };
-    timeout(PATIENCE, pass(1_000)).await.unwrap();
+    timeout(TIMEOUT, pass(1_000)).await.unwrap();
     assert_eq!(a.direct_packets.load(Ordering::Relaxed), 0);
 
     // From now on, the NATs accept replies, as most do. Both ends attempt hole punching at least
@@ -82,7 +85,7 @@ async fn nodes_use_a_relay_until_they_find_a_direct_path() {
             pass(1).await;
         }
     };
-    timeout(PATIENCE, found).await.unwrap();
+    timeout(TIMEOUT, found).await.unwrap();
 
     let without_relay = async {
         relay.shutdown().await;
@@ -93,7 +96,7 @@ async fn nodes_use_a_relay_until_they_find_a_direct_path() {
             pass(1).await;
         }
     };
-    timeout(PATIENCE, without_relay).await.unwrap();
+    timeout(TIMEOUT, without_relay).await.unwrap();
     for node in [a.node, b.node] {
         node.shutdown().await;
     }

@@ -13,17 +13,17 @@ use smalti_base::wire::{FrameBuffer, decode, encode_frame};
 use smalti_core::network::CloseCode;
 use smalti_core::runtime::{BiStream, Connection, StreamError};
 use smalti_messaging::streams::{
-    Beginning, ConsumerNumber, HANDSHAKE_LEN_MAX, Reply, STREAMS_ALPN, Subscribe, SubscribeFrom,
+    ConsumerNumber, HANDSHAKE_LEN_MAX, Reply, STREAMS_ALPN, StartAt, Subscribe, SubscribeFrom,
     SubscriptionRefusal,
 };
 
-use crate::by_hand::{Dialer, NETWORK, loopback, write};
+use crate::raw_peer::{Dialer, NETWORK, loopback, write};
 
 /// The timeout of every wait in these tests. No test should come close to it.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, future).await {
+    match tokio::time::timeout(TIMEOUT, future).await {
         Ok(output) => output,
         Err(_) => panic!("timed out waiting for: {what}"),
     }
@@ -39,7 +39,7 @@ async fn node() -> Network {
 /// A peer of the producer's node that sends raw subscription requests.
 struct Peer {
     connection: Arc<dyn Connection>,
-    asked: Subscribe,
+    request: Subscribe,
 }
 
 /// One subscription of the peer.
@@ -51,30 +51,33 @@ struct Subscription {
 impl Peer {
     async fn new(network: &Network, producer: &Producer<Raw>) -> Self {
         let dialer = Dialer::new(network).await;
-        let connection = dialer.enter(STREAMS_ALPN).await;
-        let asked = Subscribe {
+        let connection = dialer.dial_admitted(STREAMS_ALPN).await;
+        let request = Subscribe {
             stream: producer.stream_id(),
             schema: Raw::schema(),
             consumer: ConsumerNumber(1),
             criteria: None,
         };
-        Self { connection, asked }
+        Self {
+            connection,
+            request,
+        }
     }
 
     /// Subscribes with the given consumer number.
-    async fn ask(&self, consumer: u64, criteria: Option<Criteria>) -> (Subscription, Reply) {
-        let asked = Subscribe {
+    async fn subscribe(&self, consumer: u64, criteria: Option<Criteria>) -> (Subscription, Reply) {
+        let request = Subscribe {
             consumer: ConsumerNumber(consumer),
             criteria,
-            ..self.asked.clone()
+            ..self.request.clone()
         };
         let mut frame = BytesMut::new();
-        let asked = SubscribeFrom {
-            subscribe: asked,
-            beginning: Beginning::Now,
+        let request = SubscribeFrom {
+            subscribe: request,
+            start_at: StartAt::Now,
             tickets: None,
         };
-        encode_frame(&asked, HANDSHAKE_LEN_MAX, &mut frame).expect("the request fits in a frame");
+        encode_frame(&request, HANDSHAKE_LEN_MAX, &mut frame).expect("the request fits in a frame");
         let mut stream = self
             .connection
             .open()
@@ -128,11 +131,11 @@ async fn a_later_subscription_of_one_consumer_replaces_the_earlier() {
     let network = node().await;
     let producer = network.streams().produce::<Raw>();
     let peer = Peer::new(&network, &producer).await;
-    let (mut first, reply) = peer.ask(1, None).await;
+    let (mut first, reply) = peer.subscribe(1, None).await;
     assert!(matches!(reply, Reply::Accepted(_)), "{reply:?}");
-    let (_another, reply) = peer.ask(2, None).await;
+    let (_another, reply) = peer.subscribe(2, None).await;
     assert!(matches!(reply, Reply::Accepted(_)), "{reply:?}");
-    let (_second, reply) = peer.ask(1, None).await;
+    let (_second, reply) = peer.subscribe(1, None).await;
     assert!(matches!(reply, Reply::Accepted(_)), "{reply:?}");
     assert_eq!(first.code().await, CloseCode::REPLACED);
     assert_eq!(producer.stats().len(), 2);
@@ -148,7 +151,7 @@ async fn new_criteria_beyond_the_limit_are_refused_but_known_ones_are_accepted()
     let max = loop {
         let number = subscriptions.len() as u64;
         assert!(number < 1_000, "the limit was not enforced");
-        let (mut subscription, reply) = peer.ask(number, criteria(number)).await;
+        let (mut subscription, reply) = peer.subscribe(number, criteria(number)).await;
         match reply {
             Reply::Accepted(_) => subscriptions.push(subscription),
             Reply::Refused(refusal @ SubscriptionRefusal::TooManyCriteria { max }) => {
@@ -160,7 +163,7 @@ async fn new_criteria_beyond_the_limit_are_refused_but_known_ones_are_accepted()
         }
     };
     assert_eq!(subscriptions.len() as u64, max);
-    let (_subscription, reply) = peer.ask(max, criteria(0)).await;
+    let (_subscription, reply) = peer.subscribe(max, criteria(0)).await;
     assert!(matches!(reply, Reply::Accepted(_)), "{reply:?}");
 }
 
@@ -171,9 +174,9 @@ async fn waiting_consumer_is_notified_when_the_producer_shuts_down() {
     let producer = producer.with_max_consumers(1).with_max_waiting(1);
     let producer = producer.build().unwrap();
     let peer = Peer::new(&network, &producer).await;
-    let (mut first, reply) = peer.ask(1, None).await;
+    let (mut first, reply) = peer.subscribe(1, None).await;
     assert!(matches!(reply, Reply::Accepted(_)), "{reply:?}");
-    let (mut second, reply) = peer.ask(2, None).await;
+    let (mut second, reply) = peer.subscribe(2, None).await;
     assert_eq!(reply, Reply::Waiting { max: 1 });
     drop(producer);
     let reply = soon("another reply", second.reply()).await;
@@ -182,10 +185,10 @@ async fn waiting_consumer_is_notified_when_the_producer_shuts_down() {
         SubscriptionRefusal::ShuttingDown.code(),
         CloseCode::STREAM_ENDED
     );
-    let is_going_on = soon("the end", second.read()).await;
-    assert!(!is_going_on.expect("the stream ends cleanly"));
+    let is_open = soon("the end", second.read()).await;
+    assert!(!is_open.expect("the stream ends cleanly"));
     let ends = async { while first.read().await.expect("the stream ends cleanly") {} };
     soon("the end of the first", ends).await;
-    let (_, reply) = peer.ask(3, None).await;
+    let (_, reply) = peer.subscribe(3, None).await;
     assert_eq!(reply, Reply::Refused(SubscriptionRefusal::UnknownStream));
 }

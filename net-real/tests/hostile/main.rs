@@ -1,7 +1,7 @@
 //! Tests with peers that violate the protocol, over real QUIC on loopback. Some measure the memory
 //! of the process, so other tests are in a separate binary.
 
-mod by_hand;
 mod consumers;
 mod members;
+mod raw_peer;
 mod strangers;

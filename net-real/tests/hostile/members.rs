@@ -31,7 +31,7 @@ use smalti_core::runtime::{
 };
 use smalti_core::{GroupKey, Network, NetworkBuilder};
 
-use crate::by_hand;
+use crate::raw_peer;
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 const WRONG_KEY: GroupKey = GroupKey::from_bytes([2; 32]);
@@ -65,7 +65,7 @@ impl Pair {
 
     /// Runs `attack` against the node, and asserts that the node counts `violations` protocol
     /// violations and that the bond between the two members is unaffected.
-    async fn withstands<F: Future<Output = ()>>(
+    async fn assert_tolerates<F: Future<Output = ()>>(
         &self,
         violations: u64,
         attack: impl FnOnce(Attacker) -> F,
@@ -133,9 +133,12 @@ impl Attacker {
         let stream = connection.open().await.expect("a stream can be opened");
         let mut hello = Link::new(connection.clone(), stream);
         hello
-            .say(&by_hand::hello(&*connection, self.id(), by_hand::NETWORK))
+            .write_bytes(&raw_peer::hello(&*connection, self.id(), raw_peer::NETWORK))
             .await;
-        assert!(hello.hear().await.is_some(), "the node sends its hello");
+        assert!(
+            hello.next_frame().await.is_some(),
+            "the node sends its hello"
+        );
         let stream = connection.open().await.expect("a stream can be opened");
         Link::new(connection, stream)
     }
@@ -146,9 +149,12 @@ impl Attacker {
         let connection = accepted.expect("the endpoint is open");
         let stream = connection.accept().await.expect("the node sends its hello");
         let mut hello = Link::new(connection.clone(), stream);
-        assert!(hello.hear().await.is_some(), "the node sends its hello");
+        assert!(
+            hello.next_frame().await.is_some(),
+            "the node sends its hello"
+        );
         hello
-            .say(&by_hand::hello(&*connection, self.id(), by_hand::NETWORK))
+            .write_bytes(&raw_peer::hello(&*connection, self.id(), raw_peer::NETWORK))
             .await;
         hello.send.finish();
         let stream = connection.accept().await.expect("the node opens a link");
@@ -175,7 +181,7 @@ impl Attacker {
                 group,
                 key,
                 access,
-                by_ticket: false,
+                requires_ticket: false,
             },
             Input::Peer { peer, groups },
             Input::LinkOpened {
@@ -216,7 +222,7 @@ impl Link {
         }
     }
 
-    async fn say(&mut self, bytes: &[u8]) {
+    async fn write_bytes(&mut self, bytes: &[u8]) {
         let mut chunk = [Bytes::copy_from_slice(bytes)];
         while !chunk[0].is_empty() {
             // The node may have closed the connection already. The test checks the close code.
@@ -228,7 +234,7 @@ impl Link {
     }
 
     /// Returns the next frame, or `None` once the stream or its connection has ended.
-    async fn hear(&mut self) -> Option<Bytes> {
+    async fn next_frame(&mut self) -> Option<Bytes> {
         loop {
             if let Some(frame) = self.frames.next_frame().expect("the node's frames fit") {
                 return Some(frame);
@@ -241,9 +247,9 @@ impl Link {
     }
 
     /// Returns the next frame that contains more than pings and pongs.
-    async fn hear_of_group(&mut self) -> Bytes {
+    async fn next_group_frame(&mut self) -> Bytes {
         loop {
-            let frame = self.hear().await.expect("the node sends a frame");
+            let frame = self.next_frame().await.expect("the node sends a frame");
             let items = decode(&frame).expect("the node follows the protocol");
             if !items
                 .iter()
@@ -256,7 +262,7 @@ impl Link {
 
     /// Waits until the node refuses a bond, and returns the group and the close code.
     async fn refusal(&mut self) -> (GroupId, CloseCode) {
-        let frame = self.hear_of_group().await;
+        let frame = self.next_group_frame().await;
         let items = decode(&frame).expect("the node follows the protocol");
         let refusal = items.into_iter().find_map(|item| match item {
             Item::Refuse { group, code } => Some((group, code)),
@@ -267,7 +273,7 @@ impl Link {
 
     /// Waits until the node has bonded.
     async fn bonded(&mut self) {
-        let frame = self.hear_of_group().await;
+        let frame = self.next_group_frame().await;
         let items = decode(&frame).expect("the node follows the protocol");
         assert!(
             items
@@ -305,13 +311,13 @@ fn short_message(group: GroupId, payload: &[u8]) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_key_is_refused_and_then_closed() {
     let pair = Pair::new().await;
-    pair.withstands(1, async |attacker: Attacker| {
+    pair.assert_tolerates(1, async |attacker: Attacker| {
         let mut link = attacker.link().await;
         let offer = attacker.offer(&link, WRONG_KEY);
-        link.say(&offer).await;
+        link.write_bytes(&offer).await;
         let refusal = (attacker.group, CloseCode::GROUP_NOT_PROVED);
         assert_eq!(link.refusal().await, refusal);
-        link.say(&offer).await;
+        link.write_bytes(&offer).await;
         assert_eq!(link.close_code().await, CloseCode::GROUP_NOT_PROVED);
     })
     .await;
@@ -320,13 +326,13 @@ async fn a_wrong_key_is_refused_and_then_closed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_proof_of_another_connection_is_refused() {
     let pair = Pair::new().await;
-    pair.withstands(0, async |attacker: Attacker| {
+    pair.assert_tolerates(0, async |attacker: Attacker| {
         let mut first = attacker.link().await;
         let offer = attacker.offer(&first, KEY);
-        first.say(&offer).await;
+        first.write_bytes(&offer).await;
         first.bonded().await;
         let mut second = attacker.link().await;
-        second.say(&offer).await;
+        second.write_bytes(&offer).await;
         let refusal = (attacker.group, CloseCode::GROUP_NOT_PROVED);
         assert_eq!(second.refusal().await, refusal);
     })
@@ -337,15 +343,15 @@ async fn a_proof_of_another_connection_is_refused() {
 async fn reflected_proof_is_refused() {
     let pair = Pair::new().await;
     let discovery = pair.node.network.discovery().clone();
-    pair.withstands(0, async |attacker: Attacker| {
+    pair.assert_tolerates(0, async |attacker: Attacker| {
         let address = PeerAddr::new(attacker.id(), attacker.endpoint.addresses());
         let generation = None;
         let entry = PeerEntry::new(NetworkId::from("the network"), address)
             .with_group(attacker.group, GroupInfo { generation });
         discovery.insert(entry).await.expect("the catalog has room");
         let mut link = attacker.accept().await;
-        let offer = link.hear_of_group().await;
-        link.say(&frame(&offer)).await;
+        let offer = link.next_group_frame().await;
+        link.write_bytes(&frame(&offer)).await;
         let refusal = (attacker.group, CloseCode::GROUP_NOT_PROVED);
         assert_eq!(link.refusal().await, refusal);
     })
@@ -355,9 +361,9 @@ async fn reflected_proof_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_without_a_bond_closes_the_link() {
     let pair = Pair::new().await;
-    pair.withstands(1, async |attacker: Attacker| {
+    pair.assert_tolerates(1, async |attacker: Attacker| {
         let mut link = attacker.link().await;
-        link.say(&message(attacker.group)).await;
+        link.write_bytes(&message(attacker.group)).await;
         assert_eq!(link.close_code().await, CloseCode::GROUP_NOT_BONDED);
     })
     .await;
@@ -368,12 +374,12 @@ async fn garbage_from_a_bonded_member_closes_its_link() {
     let pair = Pair::new().await;
     // An invalid item, and an item whose payload is longer than its frame.
     for garbage in [&[0xee; 40][..], &[5; 34]] {
-        pair.withstands(1, async |attacker: Attacker| {
+        pair.assert_tolerates(1, async |attacker: Attacker| {
             let mut link = attacker.link().await;
             let offer = attacker.offer(&link, KEY);
-            link.say(&offer).await;
+            link.write_bytes(&offer).await;
             link.bonded().await;
-            link.say(&frame(garbage)).await;
+            link.write_bytes(&frame(garbage)).await;
             assert_eq!(link.close_code().await, CloseCode::PROTOCOL_VIOLATION);
         })
         .await;
@@ -383,12 +389,12 @@ async fn garbage_from_a_bonded_member_closes_its_link() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_group_message_from_a_bonded_member_closes_its_link() {
     let pair = Pair::new().await;
-    pair.withstands(1, async |attacker: Attacker| {
+    pair.assert_tolerates(1, async |attacker: Attacker| {
         let mut link = attacker.link().await;
         let offer = attacker.offer(&link, KEY);
-        link.say(&offer).await;
+        link.write_bytes(&offer).await;
         link.bonded().await;
-        link.say(&message(attacker.group)).await;
+        link.write_bytes(&message(attacker.group)).await;
         assert_eq!(link.close_code().await, CloseCode::PROTOCOL_VIOLATION);
     })
     .await;
@@ -397,11 +403,11 @@ async fn invalid_group_message_from_a_bonded_member_closes_its_link() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn offer_for_an_unknown_group_is_refused_as_not_member() {
     let pair = Pair::new().await;
-    pair.withstands(0, async |mut attacker: Attacker| {
+    pair.assert_tolerates(0, async |mut attacker: Attacker| {
         attacker.group = GroupId::from("another");
         let mut link = attacker.link().await;
         let offer = attacker.offer(&link, KEY);
-        link.say(&offer).await;
+        link.write_bytes(&offer).await;
         let refusal = (attacker.group, CloseCode::GROUP_NOT_MEMBER);
         assert_eq!(link.refusal().await, refusal);
     })
@@ -411,13 +417,13 @@ async fn offer_for_an_unknown_group_is_refused_as_not_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_proof_of_the_write_key_is_refused_and_then_closed() {
     let pair = Pair::with_write_key(Some(WRITE_KEY)).await;
-    pair.withstands(1, async |attacker: Attacker| {
+    pair.assert_tolerates(1, async |attacker: Attacker| {
         let mut link = attacker.link().await;
         let offer = attacker.offer_as(&link, KEY, WriteAccess::Writer(WRONG_WRITE_KEY));
-        link.say(&offer).await;
+        link.write_bytes(&offer).await;
         let refusal = (attacker.group, CloseCode::GROUP_WRITE_NOT_PROVED);
         assert_eq!(link.refusal().await, refusal);
-        link.say(&offer).await;
+        link.write_bytes(&offer).await;
         assert_eq!(link.close_code().await, CloseCode::GROUP_WRITE_NOT_PROVED);
     })
     .await;
@@ -426,10 +432,10 @@ async fn a_wrong_proof_of_the_write_key_is_refused_and_then_closed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_proof_of_the_write_key_of_another_connection_is_refused() {
     let pair = Pair::with_write_key(Some(WRITE_KEY)).await;
-    pair.withstands(0, async |attacker: Attacker| {
+    pair.assert_tolerates(0, async |attacker: Attacker| {
         let mut first = attacker.link().await;
         let offer = attacker.offer_as(&first, KEY, WriteAccess::Writer(WRITE_KEY));
-        first.say(&offer).await;
+        first.write_bytes(&offer).await;
         first.bonded().await;
         // The attacker sends a fresh proof of the group key, and replays the recorded write key
         // proof.
@@ -442,7 +448,9 @@ async fn a_proof_of_the_write_key_of_another_connection_is_refused() {
         let mut second = attacker.link().await;
         let fresh = attacker.offer_as(&second, KEY, WriteAccess::Writer(WRITE_KEY));
         let body = &fresh[4..fresh.len() - signature.len()];
-        second.say(&frame(&[body, &signature[..]].concat())).await;
+        second
+            .write_bytes(&frame(&[body, &signature[..]].concat()))
+            .await;
         let refusal = (attacker.group, CloseCode::GROUP_WRITE_NOT_PROVED);
         assert_eq!(second.refusal().await, refusal);
     })
@@ -483,10 +491,10 @@ async fn writer_message_from_a_member_without_the_write_key_closes_its_link() {
         Message::Append(append),
         Message::Manifest(None),
     ] {
-        pair.withstands(1, async |attacker: Attacker| {
+        pair.assert_tolerates(1, async |attacker: Attacker| {
             let mut link = attacker.link().await;
             let offer = attacker.offer(&link, KEY);
-            link.say(&offer).await;
+            link.write_bytes(&offer).await;
             link.bonded().await;
             let envelope = Envelope {
                 from: Incarnation::from_bytes([9; 16]),
@@ -498,14 +506,15 @@ async fn writer_message_from_a_member_without_the_write_key_closes_its_link() {
             };
             let payload =
                 smalti_base::wire::encode(&envelope).expect("the envelope can be encoded");
-            link.say(&short_message(attacker.group, &payload)).await;
+            link.write_bytes(&short_message(attacker.group, &payload))
+                .await;
             assert_eq!(link.close_code().await, CloseCode::GROUP_NOT_WRITER);
         })
         .await;
     }
     let after = pair.node.joined.status();
-    let gist = |status: &GroupStatus| (status.generation, status.term, status.leader);
-    assert_eq!(gist(&after), gist(&before), "the group was disrupted");
+    let summary = |status: &GroupStatus| (status.generation, status.term, status.leader);
+    assert_eq!(summary(&after), summary(&before), "the group was disrupted");
 }
 
 /// A node in the group. This is the only type here that depends on how groups are joined.

@@ -17,7 +17,7 @@ use smalti_core::runtime::{
 };
 use smalti_core::{Network, NetworkBuilder};
 
-use crate::by_hand::{Dialer, NETWORK, loopback, write};
+use crate::raw_peer::{Dialer, NETWORK, loopback, write};
 
 const PROTOCOLS: [Alpn; 4] = [
     Alpn::new("/smalti/gossip/1"),
@@ -65,7 +65,9 @@ async fn a_refusal_contains_only_a_code_on_every_protocol() {
     let node = node().await;
     let dialer = Dialer::new(&node).await;
     for protocol in node.protocols().into_keys() {
-        let (connection, _stream) = dialer.greet(protocol, "another network").await;
+        let (connection, _stream) = dialer
+            .dial_and_send_hello(protocol, "another network")
+            .await;
         let refusal = ConnectionError::ClosedByPeer {
             code: CloseCode::NOT_ADMITTED,
             reason: "".into(),
@@ -105,7 +107,9 @@ async fn a_stranger_that_is_dialed_does_not_receive_the_network_id() {
 async fn incomplete_requests_are_evicted_or_time_out() {
     let node = node().await;
     let dialer = Dialer::new(&node).await;
-    let connection = dialer.enter(Alpn::new("/smalti/inspections/2")).await;
+    let connection = dialer
+        .dial_admitted(Alpn::new("/smalti/inspections/2"))
+        .await;
     // 600 requests of 60 KiB exceed the budget of one peer.
     let mut request = vec![0; 60 << 10];
     request[..4].copy_from_slice(&(64_u32 << 10).to_le_bytes());
@@ -141,14 +145,14 @@ async fn invalid_hello_is_closed_with_the_matching_code() {
             (garbage.clone(), CloseCode::PROTOCOL_VIOLATION),
             (four_gigabytes.to_vec(), CloseCode::FRAME_TOO_LARGE),
         ] {
-            let (connection, _stream) = dialer.say(protocol, &bytes).await;
+            let (connection, _stream) = dialer.dial_and_write(protocol, &bytes).await;
             assert_eq!(
                 close_code(&connection).await,
                 code,
                 "{protocol}: {bytes:x?}"
             );
         }
-        let (connection, mut stream) = dialer.say(protocol, &garbage[..10]).await;
+        let (connection, mut stream) = dialer.dial_and_write(protocol, &garbage[..10]).await;
         stream.0.finish();
         assert_eq!(
             close_code(&connection).await,
@@ -162,7 +166,7 @@ async fn invalid_hello_is_closed_with_the_matching_code() {
 async fn a_peer_that_stalls_is_closed_after_the_hello_timeout() {
     let node = node().await;
     let dialer = Dialer::new(&node).await;
-    let (connection, _stream) = dialer.say(PROTOCOLS[0], &[40, 0, 0, 0, 1]).await;
+    let (connection, _stream) = dialer.dial_and_write(PROTOCOLS[0], &[40, 0, 0, 0, 1]).await;
     let silent = dialer
         .dial(PROTOCOLS[1])
         .await
@@ -186,7 +190,7 @@ async fn garbage_after_the_hello_is_closed_with_its_code_and_counted() {
             (&garbage[..100], true, CloseCode::PROTOCOL_VIOLATION),
         ] {
             let violations = node.violations();
-            let connection = dialer.enter(protocol).await;
+            let connection = dialer.dial_admitted(protocol).await;
             let mut stream = connection.open().await.expect("a stream can be opened");
             write(&mut stream.0, bytes).await;
             if finished {
@@ -211,10 +215,10 @@ async fn others_are_served_while_a_thousand_hostile_streams_hang() {
     for round in 0..100 {
         let protocol = PROTOCOLS[round % PROTOCOLS.len()];
         // Announces a frame of the maximum length and never completes it.
-        let (connection, stream) = dialer.say(protocol, &[0, 16, 0, 0, 1]).await;
+        let (connection, stream) = dialer.dial_and_write(protocol, &[0, 16, 0, 0, 1]).await;
         held.push((connection, stream));
     }
-    let connection = dialer.enter(PROTOCOLS[1]).await;
+    let connection = dialer.dial_admitted(PROTOCOLS[1]).await;
     let mut streams = Vec::new();
     for _ in 0..8 {
         let mut stream = connection.open().await.expect("a stream can be opened");

@@ -51,7 +51,7 @@ use clap::Parser;
 
 pub use self::arguments::Command;
 use self::arguments::Shape;
-use self::output::WhileRead;
+use self::output::IgnoreBrokenPipe;
 pub use self::panics::catch;
 pub use self::progress::Progress;
 pub use self::scenario::{Nodes, Options, Outcome, Scenario};
@@ -65,7 +65,7 @@ const PASSED: u8 = 0;
 /// The exit code if at least one seed failed.
 const FAILED: u8 = 1;
 /// The exit code for invalid arguments.
-const MISUSED: u8 = 2;
+const USAGE_ERROR: u8 = 2;
 
 /// Run seeded cluster scenarios in simulation.
 ///
@@ -85,7 +85,7 @@ struct Arguments {
 #[must_use]
 pub fn main(scenarios: &[&dyn Scenario]) -> ExitCode {
     let out = &mut io::stdout().lock();
-    exit_code(answer(std::env::args_os(), scenarios, out))
+    exit_code(run_arguments(std::env::args_os(), scenarios, out))
 }
 
 /// Converts the result of [`run_with_output`] into an exit code, and prints the error if there is
@@ -101,7 +101,7 @@ pub fn exit_code(answered: io::Result<u8>) -> ExitCode {
     }
 }
 
-fn answer(
+fn run_arguments(
     arguments: impl IntoIterator<Item = OsString>,
     scenarios: &[&dyn Scenario],
     out: &mut impl Write,
@@ -110,7 +110,7 @@ fn answer(
         arguments,
         scenarios,
         out,
-        |asked: Arguments, campaign, out| campaign.execute(&asked.command, out),
+        |parsed: Arguments, campaign, out| campaign.execute(&parsed.command, out),
     )
 }
 
@@ -132,10 +132,14 @@ pub fn run_with_output<A: Parser>(
 ) -> io::Result<u8> {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     let program = arguments.first().cloned().unwrap_or_default();
-    let asked = match A::try_parse_from(arguments) {
-        Ok(asked) => asked,
+    let parsed = match A::try_parse_from(arguments) {
+        Ok(parsed) => parsed,
         Err(error) => {
-            let code = if error.use_stderr() { MISUSED } else { PASSED };
+            let code = if error.use_stderr() {
+                USAGE_ERROR
+            } else {
+                PASSED
+            };
             return match error.print() {
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
                 Ok(()) | Err(_) => Ok(code),
@@ -144,21 +148,21 @@ pub fn run_with_output<A: Parser>(
     };
     let campaign = Campaign {
         scenarios,
-        program: called_by(&program),
+        program: cargo_command(&program),
     };
-    let result = carry_out(asked, &campaign, &mut WhileRead::new(out))?;
+    let result = carry_out(parsed, &campaign, &mut IgnoreBrokenPipe::new(out))?;
     Ok(match result {
         Ok(true) => PASSED,
         Ok(false) => FAILED,
-        Err(misuse) => {
-            eprintln!("error: {misuse}");
-            MISUSED
+        Err(usage_error) => {
+            eprintln!("error: {usage_error}");
+            USAGE_ERROR
         }
     })
 }
 
 /// Returns the cargo command that runs this binary.
-fn called_by(program: &OsStr) -> String {
+fn cargo_command(program: &OsStr) -> String {
     let program = Path::new(program);
     let is_example = program.parent().is_some_and(|it| it.ends_with("examples"));
     let kind = if is_example { "example" } else { "bin" };
@@ -218,7 +222,7 @@ impl<'a> Campaign<'a> {
     ) -> io::Result<Result<bool, UsageError>> {
         match self.select(name, shape) {
             Ok(selected) => act(&selected),
-            Err(misuse) => Ok(Err(misuse)),
+            Err(usage_error) => Ok(Err(usage_error)),
         }
     }
 
@@ -237,18 +241,18 @@ impl<'a> Campaign<'a> {
     fn replay_command(&self, scenario: &dyn Scenario, seed: u64, shape: Shape) -> String {
         let (program, name) = (&self.program, scenario.name());
         let nodes = shape.nodes.map(|nodes| format!(" --nodes {nodes}"));
-        let depth = shape.full_stack.then(|| " --full-stack".to_owned());
-        let [nodes, depth] = [nodes, depth].map(Option::unwrap_or_default);
-        format!("{program} replay {name} --seed {seed}{nodes}{depth}")
+        let full_stack = shape.full_stack.then(|| " --full-stack".to_owned());
+        let [nodes, full_stack] = [nodes, full_stack].map(Option::unwrap_or_default);
+        format!("{program} replay {name} --seed {seed}{nodes}{full_stack}")
     }
 
     /// Returns the scenario `name`, or all applicable scenarios if `name` is `all`.
     fn select(&self, name: &str, shape: Shape) -> Result<Vec<&'a dyn Scenario>, UsageError> {
-        let is_asked = |scenario: &&&dyn Scenario| match name {
+        let is_selected = |scenario: &&&dyn Scenario| match name {
             "all" => scenario.runs_full_nodes() || !shape.full_stack,
             name => scenario.name() == name,
         };
-        let selected: Vec<_> = self.scenarios.iter().filter(is_asked).copied().collect();
+        let selected: Vec<_> = self.scenarios.iter().filter(is_selected).copied().collect();
         if selected.is_empty() {
             let known = self
                 .scenarios
@@ -325,7 +329,7 @@ pub enum UsageError {
     },
     /// Replaying the recorded faults does not reproduce the failure.
     #[error(
-        "{scenario} fails with seed {seed} ('{drawn}'), but replaying the recorded faults does \
+        "{scenario} fails with seed {seed} ('{generated}'), but replaying the recorded faults does \
          not reproduce the failure"
     )]
     NotReproduced {
@@ -334,7 +338,7 @@ pub enum UsageError {
         /// The seed.
         seed: u64,
         /// The failure of the original run.
-        drawn: String,
+        generated: String,
     },
     /// A schedule file cannot be read or written, or belongs to another scenario or seed.
     #[error("{}: {cause}", .file.display())]

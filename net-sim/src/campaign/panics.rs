@@ -32,9 +32,9 @@ fn install_hook() {
         let previous = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             let is_caught = CAUGHT.with_borrow_mut(|caught| {
-                let Some(place) = caught else { return false };
+                let Some(slot) = caught else { return false };
                 let text = text_of(info.payload());
-                *place = Some(match info.location() {
+                *slot = Some(match info.location() {
                     Some(at) => format!("panic at {}:{}: {text}", at.file(), at.line()),
                     None => format!("panic: {text}"),
                 });

@@ -7,7 +7,7 @@ use super::schedule::Schedule;
 use super::workers::run_seed;
 use super::{Options, Outcome, Scenario, UsageError};
 use crate::cluster::log_to_stderr;
-use crate::names::Names;
+use crate::names::HostNameMap;
 
 /// Replays one seed of the selected scenarios. Returns `true` if no run failed.
 pub(super) fn replay(
@@ -21,15 +21,15 @@ pub(super) fn replay(
     };
     if let Some(file) = &arguments.schedule {
         match Schedule::load(file, selected, arguments.seed) {
-            Ok(schedule) => schedule.put_into(&mut options),
-            Err(misuse) => return Ok(Err(misuse)),
+            Ok(schedule) => schedule.apply_to(&mut options),
+            Err(usage_error) => return Ok(Err(usage_error)),
         }
     }
     let mut passed = true;
     for &scenario in selected {
         let outcome = match &arguments.log {
             Some(filter) => {
-                let log = log_to_stderr(filter, &Names::default());
+                let log = log_to_stderr(filter, &HostNameMap::default());
                 tracing::subscriber::with_default(log, || {
                     run_seed(scenario, arguments.seed, &options)
                 })
@@ -68,8 +68,8 @@ fn print(
         let mut effects = outcome.effects.iter();
         for fault in &outcome.faults {
             match effects.next() {
-                Some(touched) if fault.is_disruptive() => {
-                    writeln!(out, "fault: {fault} (effects: {touched})")?;
+                Some(count) if fault.is_disruptive() => {
+                    writeln!(out, "fault: {fault} (effects: {count})")?;
                 }
                 _ => writeln!(out, "fault: {fault}")?,
             }

@@ -9,11 +9,11 @@ use super::arguments::{RunArguments, Shape};
 use super::progress::Progress;
 use super::workers::{Finished, Order, for_each_seed, run_seed};
 use super::{Campaign, Outcome, Scenario, UsageError};
-use crate::interrupt::{LastWords, Results, lock};
+use crate::interrupt::{InterruptMessage, SeedResults, lock};
 use crate::runner::Totals;
 
 /// The minimum number of seeds for a meaningful estimate of a frequency.
-const SEEDS_TO_JUDGE: u64 = 1_000;
+const SAMPLE_SIZE_MIN: u64 = 1_000;
 
 /// Runs the selected scenarios. Returns `true` if no seed failed.
 pub(super) fn run(
@@ -23,9 +23,10 @@ pub(super) fn run(
     out: &mut impl Write,
 ) -> io::Result<Result<bool, UsageError>> {
     let (mut seeds, mut failures) = (0, 0);
-    for (place, &scenario) in selected.iter().enumerate() {
-        let results = Arc::new(Mutex::new(Results::of(arguments.seeds.range())));
-        let _last_words = last_words(scenario.name(), results.clone(), &selected[place + 1..]);
+    for (index, &scenario) in selected.iter().enumerate() {
+        let results = Arc::new(Mutex::new(SeedResults::of(arguments.seeds.range())));
+        let _interrupt_message =
+            interrupt_message(scenario.name(), results.clone(), &selected[index + 1..]);
         let tally = run_scenario(scenario, arguments, campaign, &results, out)?;
         tally.print(scenario, out)?;
         seeds += tally.seeds;
@@ -53,7 +54,7 @@ struct Tally {
     failures: u64,
     events: u64,
     simulated: Duration,
-    taken: Duration,
+    cpu_time: Duration,
     totals: Totals,
     /// The number of seeds that reached each coverage point.
     seeds_with: BTreeMap<&'static str, u64>,
@@ -66,7 +67,7 @@ impl Tally {
         self.failures += u64::from(outcome.failure.is_some());
         self.events += outcome.trace.events();
         self.simulated += outcome.simulated;
-        self.taken += finished.elapsed;
+        self.cpu_time += finished.elapsed;
         self.totals
             .add(&outcome.coverage, &outcome.faults, &outcome.effects);
         for (state, _) in outcome.coverage.iter() {
@@ -77,19 +78,19 @@ impl Tally {
     /// Returns whether more seeds reached `state` than the scenario allows.
     fn is_excessive(&self, state: &str, limit_ppm: u32) -> bool {
         let excused = self.seeds_with.get(state).copied().unwrap_or_default();
-        self.seeds >= SEEDS_TO_JUDGE
+        self.seeds >= SAMPLE_SIZE_MIN
             && excused.saturating_mul(1_000_000) > self.seeds.saturating_mul(u64::from(limit_ppm))
     }
 
     /// Returns the number of exemptions that exceeded their limit.
     fn excessive(&self, scenario: &dyn Scenario) -> u64 {
-        let excuses = scenario.excuses().iter();
+        let excuses = scenario.exemptions().iter();
         let excessive = excuses.filter(|(state, limit)| self.is_excessive(state, *limit));
         excessive.count() as u64
     }
 
     fn print(&self, scenario: &dyn Scenario, out: &mut impl Write) -> io::Result<()> {
-        let taken = self.taken.as_secs_f64().max(f64::MIN_POSITIVE);
+        let cpu_time = self.cpu_time.as_secs_f64().max(f64::MIN_POSITIVE);
         writeln!(
             out,
             "{}: {:.0} simulated seconds, {} events; \
@@ -97,8 +98,8 @@ impl Tally {
             scenario.name(),
             self.simulated.as_secs_f64(),
             self.events,
-            self.simulated.as_secs_f64() / taken,
-            self.events as f64 / taken,
+            self.simulated.as_secs_f64() / cpu_time,
+            self.events as f64 / cpu_time,
         )?;
         let (faults, idle) = (self.totals.faults, self.totals.idle_faults);
         if idle > 0 {
@@ -108,17 +109,17 @@ impl Tally {
                 scenario.name()
             )?;
         }
-        for (state, limit) in scenario.excuses() {
+        for (state, limit) in scenario.exemptions() {
             let excused = self.seeds_with.get(state).copied().unwrap_or_default();
             if excused > 0 {
-                let verdict = if self.is_excessive(state, *limit) {
+                let status = if self.is_excessive(state, *limit) {
                     "too often, failed"
                 } else {
                     "allowed"
                 };
                 writeln!(
                     out,
-                    "{}: {excused} of {} seeds were exempt from some checks ({verdict}; the \
+                    "{}: {excused} of {} seeds were exempt from some checks ({status}; the \
                      limit is {}%): {state}",
                     scenario.name(),
                     self.seeds,
@@ -139,7 +140,7 @@ fn run_scenario(
     scenario: &dyn Scenario,
     arguments: &RunArguments,
     campaign: &Campaign<'_>,
-    results: &Mutex<Results>,
+    results: &Mutex<SeedResults>,
     out: &mut impl Write,
 ) -> io::Result<Tally> {
     let options = arguments.shape.options();
@@ -151,7 +152,7 @@ fn run_scenario(
         arguments.jobs,
         |seed| {
             let outcome = run_seed(scenario, seed, &options);
-            lock(results).note(seed, outcome.failure.is_none());
+            lock(results).record(seed, outcome.failure.is_none());
             outcome
         },
         |finished| {
@@ -169,21 +170,21 @@ fn run_scenario(
     Ok(tally)
 }
 
-fn last_words(
+fn interrupt_message(
     name: &'static str,
-    results: Arc<Mutex<Results>>,
+    results: Arc<Mutex<SeedResults>>,
     later: &[&dyn Scenario],
-) -> LastWords {
+) -> InterruptMessage {
     let later: Vec<_> = later.iter().map(|scenario| scenario.name()).collect();
     let later = match later.is_empty() {
         true => String::new(),
         false => format!("; not started: {}", later.join(", ")),
     };
-    LastWords::are(move || {
+    InterruptMessage::register(move || {
         let results = lock(&results);
-        let go_on = results.how_to_go_on(&format!("run {name} --seeds "));
+        let hint = results.resume_hint(&format!("run {name} --seeds "));
         // Start a new line, because the progress bar does not end its line.
-        format!("\n{name} was interrupted: {results}{go_on}{later}")
+        format!("\n{name} was interrupted: {results}{hint}{later}")
     })
 }
 

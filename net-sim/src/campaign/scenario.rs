@@ -31,7 +31,7 @@ pub trait Scenario: Sync {
     ///
     /// Each point has a limit on the share of runs that may reach it, in parts per million. A
     /// campaign of at least 1,000 seeds fails if a limit is exceeded.
-    fn excuses(&self) -> &'static [(&'static str, u32)] {
+    fn exemptions(&self) -> &'static [(&'static str, u32)] {
         &[]
     }
 

@@ -29,16 +29,17 @@ impl Schedule {
         selected: &[&dyn Scenario],
         seed: u64,
     ) -> Result<Self, UsageError> {
-        let misuse = |cause: String| UsageError::Schedule {
+        let usage_error = |cause: String| UsageError::Schedule {
             file: file.to_owned(),
             cause,
         };
-        let bytes = fs::read(file).map_err(|error| misuse(format!("failed to read: {error}")))?;
+        let bytes =
+            fs::read(file).map_err(|error| usage_error(format!("failed to read: {error}")))?;
         let schedule: Self = serde_json::from_slice(&bytes)
-            .map_err(|error| misuse(format!("invalid schedule: {error}")))?;
-        let is_of = |scenario: &&dyn Scenario| scenario.name() == schedule.scenario;
-        if !selected.iter().all(is_of) || schedule.seed != seed {
-            return Err(misuse(format!(
+            .map_err(|error| usage_error(format!("invalid schedule: {error}")))?;
+        let matches_name = |scenario: &&dyn Scenario| scenario.name() == schedule.scenario;
+        if !selected.iter().all(matches_name) || schedule.seed != seed {
+            return Err(usage_error(format!(
                 "belongs to {} with seed {}",
                 schedule.scenario, schedule.seed
             )));
@@ -47,16 +48,17 @@ impl Schedule {
     }
 
     pub(super) fn save(&self, file: &Path) -> Result<(), UsageError> {
-        let misuse = |cause| UsageError::Schedule {
+        let usage_error = |cause| UsageError::Schedule {
             file: file.to_owned(),
             cause,
         };
         let text = serde_json::to_string_pretty(self)
-            .map_err(|error| misuse(format!("failed to serialize: {error}")))?;
-        fs::write(file, text + "\n").map_err(|error| misuse(format!("failed to write: {error}")))
+            .map_err(|error| usage_error(format!("failed to serialize: {error}")))?;
+        fs::write(file, text + "\n")
+            .map_err(|error| usage_error(format!("failed to write: {error}")))
     }
 
-    pub(super) fn put_into(self, options: &mut Options) {
+    pub(super) fn apply_to(self, options: &mut Options) {
         *options = Options {
             lines: std::mem::take(&mut options.lines),
             operations: self.operations,

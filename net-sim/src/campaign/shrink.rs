@@ -13,7 +13,7 @@ use super::{Campaign, Options, Scenario, UsageError};
 use crate::cluster::OperationId;
 use crate::faults::FaultSchedule;
 use crate::reduced::Reduced;
-use crate::shrink::{Failed, Runner, kind_of, search};
+use crate::shrink::{FailedRun, Runner, kind_of, search};
 
 /// Shrinks the failure of one seed. Returns `false` on success, because the seed has failed.
 pub(super) fn shrink(
@@ -24,9 +24,9 @@ pub(super) fn shrink(
 ) -> io::Result<Result<bool, UsageError>> {
     for &scenario in selected {
         let options = arguments.shape.options();
-        let smallest = match shrink_failure(scenario, arguments.seed, &options, arguments.runs) {
-            Ok(smallest) => smallest,
-            Err(misuse) => return Ok(Err(misuse)),
+        let shrunk = match shrink_failure(scenario, arguments.seed, &options, arguments.runs) {
+            Ok(shrunk) => shrunk,
+            Err(usage_error) => return Ok(Err(usage_error)),
         };
         let file = arguments.output.clone().unwrap_or_else(|| {
             PathBuf::from(format!("{}-{}.json", scenario.name(), arguments.seed))
@@ -35,13 +35,13 @@ pub(super) fn shrink(
             scenario: scenario.name().to_owned(),
             seed: arguments.seed,
             shape: arguments.shape,
-            operations: smallest.allowing(smallest.operations.clone()),
-            faults: smallest.faults.clone(),
+            operations: shrunk.operation_filter(shrunk.operations.clone()),
+            faults: shrunk.faults.clone(),
         };
-        if let Err(misuse) = schedule.save(&file) {
-            return Ok(Err(misuse));
+        if let Err(usage_error) = schedule.save(&file) {
+            return Ok(Err(usage_error));
         }
-        print(scenario, arguments, &smallest, out)?;
+        print(scenario, arguments, &shrunk, out)?;
         writeln!(
             out,
             "replay: {} replay {} --seed {} --schedule {}",
@@ -75,7 +75,7 @@ pub struct ShrunkRun {
 impl ShrunkRun {
     /// Returns the value for [`Options::operations`]. This is `None` if the original run reported
     /// no operations, for example because a panic discarded its outcome.
-    fn allowing(&self, operations: BTreeSet<OperationId>) -> Option<BTreeSet<OperationId>> {
+    fn operation_filter(&self, operations: BTreeSet<OperationId>) -> Option<BTreeSet<OperationId>> {
         (self.operations_before > 0).then_some(operations)
     }
 }
@@ -83,7 +83,7 @@ impl ShrunkRun {
 fn print(
     scenario: &dyn Scenario,
     arguments: &ShrinkArguments,
-    smallest: &ShrunkRun,
+    shrunk: &ShrunkRun,
     out: &mut impl Write,
 ) -> io::Result<()> {
     writeln!(
@@ -91,14 +91,14 @@ fn print(
         "{} seed {}: {} of {} faults and {} of {} operations remain after {} runs",
         scenario.name(),
         arguments.seed,
-        smallest.faults.events.len(),
-        smallest.faults_before,
-        smallest.operations.len(),
-        smallest.operations_before,
-        smallest.runs,
+        shrunk.faults.events.len(),
+        shrunk.faults_before,
+        shrunk.operations.len(),
+        shrunk.operations_before,
+        shrunk.runs,
     )?;
-    write!(out, "{}", smallest.faults)?;
-    writeln!(out, "failed: {}", smallest.cause)
+    write!(out, "{}", shrunk.faults)?;
+    writeln!(out, "failed: {}", shrunk.cause)
 }
 
 /// Searches for a minimal set of faults and operations with which `seed` fails in the same way,
@@ -131,7 +131,7 @@ pub fn shrink_failure(
         absent: BTreeSet::new(),
         operations: drawn.operations.into_iter().collect(),
     };
-    let mut runs = Runs {
+    let mut runs = ScenarioRunner {
         scenario,
         options,
         kind: kind_of(&cause),
@@ -149,7 +149,7 @@ pub fn shrink_failure(
         return Err(UsageError::NotReproduced {
             scenario: name,
             seed,
-            drawn: cause,
+            generated: cause,
         });
     };
     let Reduced {
@@ -163,7 +163,7 @@ pub fn shrink_failure(
 }
 
 /// Reruns a scenario and checks whether it fails with the same kind of error.
-struct Runs<'a> {
+struct ScenarioRunner<'a> {
     scenario: &'a dyn Scenario,
     options: &'a Options,
     kind: String,
@@ -172,10 +172,10 @@ struct Runs<'a> {
     found: ShrunkRun,
 }
 
-impl Runner for Runs<'_> {
-    fn run(&mut self, reduced: &Reduced, limit: Duration) -> Option<Failed> {
+impl Runner for ScenarioRunner<'_> {
+    fn run(&mut self, reduced: &Reduced, limit: Duration) -> Option<FailedRun> {
         self.found.runs += 1;
-        let operations = self.found.allowing(reduced.operations.clone());
+        let operations = self.found.operation_filter(reduced.operations.clone());
         let options = Options {
             faults: Some(reduced.faults.clone()),
             operations: operations.or_else(|| self.options.operations.clone()),
@@ -185,13 +185,13 @@ impl Runner for Runs<'_> {
         let outcome = run_seed(self.scenario, reduced.seed, &options);
         let cause = outcome.failure.filter(|it| kind_of(it) == self.kind)?;
         self.found.cause = cause;
-        Some(Failed {
+        Some(FailedRun {
             operations: outcome.operations,
             after: outcome.simulated,
         })
     }
 
-    fn is_over(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         self.found.runs >= self.runs_max
     }
 }
@@ -200,7 +200,7 @@ impl Runner for Runs<'_> {
 mod tests {
     use std::ffi::OsString;
 
-    use super::super::{Nodes, Outcome, answer};
+    use super::super::{Nodes, Outcome, run_arguments};
     use super::*;
     use crate::NodeIndex;
     use crate::faults::{Churn, Fault, FaultEvent, FaultPlan};
@@ -291,7 +291,7 @@ mod tests {
     fn campaign(pair: &Pair, line: &str) -> (u8, String) {
         let arguments = std::iter::once("campaign").chain(line.split_whitespace());
         let mut out = Vec::new();
-        let code = answer(arguments.map(OsString::from), &[pair], &mut out).unwrap();
+        let code = run_arguments(arguments.map(OsString::from), &[pair], &mut out).unwrap();
         (code, String::from_utf8(out).unwrap())
     }
 

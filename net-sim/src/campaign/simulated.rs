@@ -62,7 +62,7 @@ impl<F: Fn(u64) -> Simulation + Sync> Scenario for Simulated<F> {
         let names = simulation.names();
         let outcome = run_simulation(simulation, options);
         Outcome {
-            failure: outcome.failure.map(|cause| names.put_into(&cause)),
+            failure: outcome.failure.map(|cause| names.replace_ids(&cause)),
             ..outcome
         }
     }
@@ -80,7 +80,7 @@ pub fn run_simulation(simulation: Simulation, options: &Options) -> Outcome {
         simulation = simulation.only_operations(operations.clone());
     }
     if let Some(limit) = options.limit {
-        simulation = simulation.for_at_most(limit);
+        simulation = simulation.limit_duration(limit);
     }
     #[cfg(feature = "full")]
     if options.full_stack {

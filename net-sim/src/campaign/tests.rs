@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::arguments::Shape;
-use super::{Campaign, Nodes, Options, Outcome, Scenario, answer};
+use super::{Campaign, Nodes, Options, Outcome, Scenario, run_arguments};
 use crate::time::SimTime;
 use crate::trace::{EventKind, Trace};
 use crate::{Coverage, NodeIndex};
@@ -61,9 +61,9 @@ impl Scenario for Brittle {
 }
 
 /// A nondeterministic scenario.
-struct Fickle(AtomicU64);
+struct Nondeterministic(AtomicU64);
 
-impl Scenario for Fickle {
+impl Scenario for Nondeterministic {
     fn name(&self) -> &'static str {
         "fickle"
     }
@@ -87,10 +87,10 @@ impl Scenario for Fickle {
 }
 
 fn campaign(line: &str) -> (u8, String) {
-    let fickle = Fickle(AtomicU64::new(0));
+    let fickle = Nondeterministic(AtomicU64::new(0));
     let arguments = std::iter::once("campaign").chain(line.split_whitespace());
     let mut out = Vec::new();
-    let code = answer(
+    let code = run_arguments(
         arguments.map(OsString::from),
         &[&Brittle, &fickle],
         &mut out,
@@ -102,7 +102,7 @@ fn campaign(line: &str) -> (u8, String) {
 #[test]
 #[cfg(unix)]
 fn interrupted_campaign_prints_results_and_resume_hint() {
-    use crate::interrupt::tests::{press_ctrl_c, told_when_interrupted};
+    use crate::interrupt::tests::{press_ctrl_c, stderr_after_interrupt};
 
     let interrupted = super::Simulated::new("cut-short", "", |seed| match seed {
         7 => press_ctrl_c(),
@@ -110,9 +110,9 @@ fn interrupted_campaign_prints_results_and_resume_hint() {
             (seed != 4).then_some(()).ok_or("four".into())
         }),
     });
-    let told = told_when_interrupted(|| {
+    let output = stderr_after_interrupt(|| {
         let arguments = "campaign run all --seeds 2..100 --jobs 1".split(' ');
-        answer(
+        run_arguments(
             arguments.map(OsString::from),
             &[&interrupted, &Brittle],
             &mut io::sink(),
@@ -121,7 +121,7 @@ fn interrupted_campaign_prints_results_and_resume_hint() {
     });
     let line = "cut-short was interrupted: 4 seeds passed, seed 4 failed; resume with run cut-short \
          --seeds 7..100; not started: brittle\n";
-    assert!(told.ends_with(line), "{told}");
+    assert!(output.ends_with(line), "{output}");
 }
 
 #[test]
@@ -198,10 +198,10 @@ fn broken_pipe_does_not_change_the_exit_code() {
         ("check-determinism fickle --seeds 0..2", 1),
         ("list", 0),
     ] {
-        let (mut out, fickle) = (OneLineRead::default(), Fickle(AtomicU64::new(0)));
+        let (mut out, fickle) = (OneLineRead::default(), Nondeterministic(AtomicU64::new(0)));
         let arguments = std::iter::once("campaign").chain(line.split_whitespace());
         let arguments = arguments.map(OsString::from);
-        let code = answer(arguments, &[&Brittle, &fickle], &mut out).unwrap();
+        let code = run_arguments(arguments, &[&Brittle, &fickle], &mut out).unwrap();
         assert_eq!(code, expected, "{line}");
     }
 }
@@ -311,7 +311,7 @@ impl Scenario for Excused {
         &[]
     }
 
-    fn excuses(&self) -> &'static [(&'static str, u32)] {
+    fn exemptions(&self) -> &'static [(&'static str, u32)] {
         self.0
     }
 
@@ -329,7 +329,7 @@ fn campaign_fails_if_too_many_runs_are_exempt() {
     let run = |limit, line: &str| {
         let mut out = Vec::new();
         let arguments = line.split_whitespace().map(OsString::from);
-        let code = answer(arguments, &[&Excused(limit)], &mut out).unwrap();
+        let code = run_arguments(arguments, &[&Excused(limit)], &mut out).unwrap();
         (code, String::from_utf8(out).unwrap())
     };
     let (code, text) = run(

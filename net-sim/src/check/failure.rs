@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::LOG;
 use crate::cluster::{determinism, quietly, variation};
-use crate::reduced::{self, Reduced, smallest};
+use crate::reduced::{self, Reduced, shrink_simulation};
 use crate::stopwatch::Stopwatch;
 use crate::{Report, Simulation, SimulationError, timeline};
 
@@ -31,30 +31,30 @@ pub(super) fn explain(
     error: &SimulationError,
     simulation: impl Fn() -> Simulation,
     limit: Duration,
-    folder: &Path,
+    output_dir: &Path,
     test: &Test<'_>,
 ) -> String {
     let (seed, names) = (error.report.seed, simulation().names());
     let mut text = format!("seed {seed} {}\n", describe_failure(error));
     // Shrinking and replay commands would mislead if the failure does not reproduce.
     if let Err(repeated) = quietly(|| determinism::compare(&error.report, &simulation)) {
-        return names.put_into(&format!("{text}{}\n", repeated.cause));
+        return names.replace_ids(&format!("{text}{}\n", repeated.cause));
     }
-    let (begun, is_cut_short) = (Stopwatch::start(), Cell::new(false));
+    let (begun, timed_out) = (Stopwatch::start(), Cell::new(false));
     let is_over = || {
-        is_cut_short.set(begun.elapsed() >= limit);
-        is_cut_short.get()
+        timed_out.set(begun.elapsed() >= limit);
+        timed_out.get()
     };
-    let reduced = quietly(|| smallest(error, &simulation, is_over));
+    let reduced = quietly(|| shrink_simulation(error, &simulation, is_over));
     let again = simulation().reduced_to(&reduced);
     let name = file_name(test.name.unwrap_or("seed"), seed);
-    let (shrunk, page) = quietly(|| timeline::write(&again, LOG, folder, &name));
+    let (shrunk, page) = quietly(|| timeline::write(&again, LOG, output_dir, &name));
     text += &describe_shrunk(error, shrunk.as_ref().unwrap_or(error), &reduced);
     text += &match &shrunk {
         Some(shrunk) => format!("the shrunk run {}\n", describe_failure(shrunk)),
         None => "the shrunk run passed when it was repeated; replay the full run\n".to_owned(),
     };
-    if is_cut_short.get() {
+    if timed_out.get() {
         text += &format!(
             "shrinking stopped at its time limit of {} s; to shrink further, set SMALTI_SHRINK=5m\n",
             limit.as_secs()
@@ -64,7 +64,7 @@ pub(super) fn explain(
     if !settings.is_empty() {
         text += &format!("defaults varied by this seed: {}\n", settings.join(" "));
     }
-    let (file, command) = (folder.join(format!("{name}.json")), test.command());
+    let (file, command) = (output_dir.join(format!("{name}.json")), test.command());
     text += &format!("replay the full run: SMALTI_SEED={seed} {command}\n");
     text += &match reduced.save(&file) {
         Ok(()) => format!(
@@ -77,13 +77,13 @@ pub(super) fn explain(
         Ok(page) => format!("timeline: {}\n", page.display()),
         Err(error) => format!("failed to write the timeline: {error}\n"),
     };
-    names.put_into(&text)
+    names.replace_ids(&text)
 }
 
 fn describe_failure(error: &SimulationError) -> String {
     format!(
         "failed at {} s: {}",
-        error.report.time.in_millis(),
+        error.report.time.format_seconds(),
         error.cause
     )
 }
@@ -125,14 +125,14 @@ fn describe_shrunk(error: &SimulationError, left: &SimulationError, reduced: &Re
     let colon = if lines.is_empty() { "" } else { ":" };
     let mut text = format!("shrunk to {}{colon}\n", parts.join(", "));
     for (at, line) in lines {
-        text += &format!("  {} s {line}\n", at.in_millis());
+        text += &format!("  {} s {line}\n", at.format_seconds());
     }
     text
 }
 
 /// Returns the output directory, which is in cargo's target directory if that can be determined,
 /// and in the temporary directory otherwise.
-pub(super) fn folder() -> PathBuf {
+pub(super) fn output_dir() -> PathBuf {
     let program = std::env::current_exe().unwrap_or_default();
     let is_built_by_cargo = program.parent().is_some_and(|it| it.ends_with("deps"));
     let target = program.ancestors().nth(3).filter(|_| is_built_by_cargo);

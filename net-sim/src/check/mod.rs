@@ -13,11 +13,11 @@ use std::time::Duration;
 
 pub(crate) use self::coverage::Milestone;
 use self::coverage::Milestones;
-use self::failure::{Test, explain, folder};
-use self::plan::Plan;
-use self::progress::Progress;
+use self::failure::{Test, explain, output_dir};
+use self::plan::CheckPlan;
+use self::progress::CheckProgress;
 use crate::cluster::{determinism, log_to_stderr, quietly};
-use crate::interrupt::{LastWords, lock, tell};
+use crate::interrupt::{InterruptMessage, lock, print_uncaptured};
 use crate::runner::{Totals, run_seeds};
 use crate::stopwatch::Stopwatch;
 use crate::{Cause, Report, Simulation, SimulationError};
@@ -76,21 +76,24 @@ const LOG: &str = "debug";
 /// Panics if a run fails or an environment variable has an invalid value.
 #[track_caller]
 pub fn check(count: u64, simulation: impl Fn(u64) -> Simulation + Sync) {
-    let plan = Plan::read(count, |name| std::env::var(name).ok());
+    let plan = CheckPlan::read(count, |name| std::env::var(name).ok());
     let plan = plan.unwrap_or_else(|why| panic!("{why}"));
     let thread = std::thread::current();
     let test = thread.name().filter(|name| *name != "main");
     let is_replay = plan.log.is_some();
-    let called = test.unwrap_or("simulation");
-    let summary = run_plan(&plan, called, &simulation);
-    summary.warn_of_gaps(called);
+    let label = test.unwrap_or("simulation");
+    let summary = run_plan(&plan, label, &simulation);
+    summary.print_coverage(label);
     let Summary { passed, failed, .. } = summary;
     if let Some((seed, error)) = failed {
         if is_replay || matches!(error.cause, Cause::NotReplayable { .. } | Cause::Setup(_)) {
-            panic!("{}", simulation(seed).names().put_into(&error.to_string()));
+            panic!(
+                "{}",
+                simulation(seed).names().replace_ids(&error.to_string())
+            );
         }
-        tell(&format!(
-            "{called}: seed {seed} failed; shrinking for up to {:?}",
+        print_uncaptured(&format!(
+            "{label}: seed {seed} failed; shrinking for up to {:?}",
             plan.shrinking
         ));
         let package = std::env::var("CARGO_PKG_NAME").ok();
@@ -99,7 +102,7 @@ pub fn check(count: u64, simulation: impl Fn(u64) -> Simulation + Sync) {
             name: test,
         };
         let again = || simulation(seed);
-        let report = explain(&error, again, plan.shrinking, &folder(), &test);
+        let report = explain(&error, again, plan.shrinking, &output_dir(), &test);
         panic!("{report}{passed} other seeds passed");
     }
 }
@@ -137,21 +140,21 @@ impl Summary {
     }
 
     /// Prints the coverage summary, and warns of ineffective faults and unreached coverage points.
-    fn warn_of_gaps(&self, name: &str) {
+    fn print_coverage(&self, name: &str) {
         if self.failed.is_none()
             && let Some(summary) = self.milestones.summary(name, self.passed)
         {
-            tell(&summary);
+            print_uncaptured(&summary);
         }
         let (faults, idle) = (self.totals.faults, self.totals.idle_faults);
         if idle * 2 > faults {
-            tell(&format!(
+            print_uncaptured(&format!(
                 "{name}: {idle} of {faults} faults had no effect; check that they are injected while the application is active"
             ));
         }
         for state in self.totals.coverage.unreached() {
             let passed = self.passed;
-            tell(&format!(
+            print_uncaptured(&format!(
                 "{name}: none of {passed} seeds reached the coverage point: {state}"
             ));
         }
@@ -159,10 +162,14 @@ impl Summary {
 }
 
 /// Runs seeds until one fails or the plan is complete, and reports progress under `name`.
-fn run_plan(plan: &Plan, name: &str, simulation: &(impl Fn(u64) -> Simulation + Sync)) -> Summary {
+fn run_plan(
+    plan: &CheckPlan,
+    name: &str,
+    simulation: &(impl Fn(u64) -> Simulation + Sync),
+) -> Summary {
     let begun = Stopwatch::start();
-    let progress = Arc::new(Mutex::new(Progress::of(plan.seeds.clone())));
-    let _last_words = last_words(name, progress.clone(), begun, plan.limit);
+    let progress = Arc::new(Mutex::new(CheckProgress::of(plan.seeds.clone())));
+    let _interrupt_message = interrupt_message(name, progress.clone(), begun, plan.limit);
     let has_failed = AtomicBool::new(false);
     let seeds = plan.seeds.clone().take_while(|_| {
         let has_time = plan.limit.is_none_or(|limit| begun.elapsed() < limit);
@@ -185,9 +192,10 @@ fn run_plan(plan: &Plan, name: &str, simulation: &(impl Fn(u64) -> Simulation + 
         let (_running, stopped) = mpsc::channel::<Infallible>();
         let progress = &progress;
         scope.spawn(move || {
-            while stopped.recv_timeout(progress::EVERY) == Err(RecvTimeoutError::Timeout) {
+            while stopped.recv_timeout(progress::REPORT_INTERVAL) == Err(RecvTimeoutError::Timeout)
+            {
                 let line = format!("{name}: {}", lock(progress));
-                tell(&line);
+                print_uncaptured(&line);
             }
         });
         let Ok(()) = run_seeds(seeds, None, run, |(seed, result)| {
@@ -200,7 +208,7 @@ fn run_plan(plan: &Plan, name: &str, simulation: &(impl Fn(u64) -> Simulation + 
 
 /// Runs one seed. Each run calls `build`, so that no run inherits the state of another.
 fn run_seed(
-    plan: &Plan,
+    plan: &CheckPlan,
     seed: u64,
     build: impl Fn() -> Simulation,
 ) -> Result<Report, SimulationError> {
@@ -223,20 +231,20 @@ fn run_seed(
 }
 
 /// Registers the line that explains how to resume the test if the process is interrupted.
-fn last_words(
+fn interrupt_message(
     name: &str,
-    progress: Arc<Mutex<Progress>>,
+    progress: Arc<Mutex<CheckProgress>>,
     begun: Stopwatch,
     limit: Option<Duration>,
-) -> LastWords {
+) -> InterruptMessage {
     let name = name.to_owned();
-    LastWords::are(move || {
+    InterruptMessage::register(move || {
         let left = limit.map(|limit| limit.saturating_sub(begun.elapsed()).as_secs());
         let time = left.map(|left| format!("SMALTI_FOR={left}s "));
         let option = time.unwrap_or_default() + "SMALTI_SEEDS=";
         let progress = lock(&progress);
-        let go_on = progress.results.how_to_go_on(&option);
-        format!("{name} was interrupted: {progress}{go_on}")
+        let hint = progress.results.resume_hint(&option);
+        format!("{name} was interrupted: {progress}{hint}")
     })
 }
 
@@ -276,10 +284,10 @@ mod tests {
             })
     }
 
-    fn plan(variables: &[(&str, &str)]) -> Plan {
+    fn plan(variables: &[(&str, &str)]) -> CheckPlan {
         let value = |name: &str| variables.iter().find(|(known, _)| *known == name);
         let read = |name: &str| value(name).map(|(_, value)| (*value).to_owned());
-        Plan::read(100, read).unwrap()
+        CheckPlan::read(100, read).unwrap()
     }
 
     #[test]
@@ -292,21 +300,24 @@ mod tests {
             package: Some("bank"),
             name: Some("it_balances"),
         };
-        let told = explain(&error, || fails_late(seed), Duration::MAX, &folder, &test);
-        let lines: Vec<&str> = told.lines().collect();
-        assert!(lines[0].starts_with("seed 3 failed at 5"), "{told}");
+        let output = explain(&error, || fails_late(seed), Duration::MAX, &folder, &test);
+        let lines: Vec<&str> = output.lines().collect();
+        assert!(lines[0].starts_with("seed 3 failed at 5"), "{output}");
         assert!(lines[0].ends_with("host alice failed: nobody is there"));
         assert_eq!(
             lines[1],
             "shrunk to 0 of 2 faults, 1 of 9 operations, 1 of 3 hosts:"
         );
-        assert!(lines[2].ends_with("alice: look around"), "{told}");
-        assert!(lines[3].starts_with("the shrunk run failed at 5"), "{told}");
+        assert!(lines[2].ends_with("alice: look around"), "{output}");
+        assert!(
+            lines[3].starts_with("the shrunk run failed at 5"),
+            "{output}"
+        );
         let again = "SMALTI_SEED=3 cargo test -p bank -- --exact it_balances\n";
-        assert!(told.contains(again), "{told}");
+        assert!(output.contains(again), "{output}");
         let file = folder.join("it-balances-3.json");
-        assert!(told.contains(&format!("SMALTI_REPLAY={} ", file.display())));
-        assert!(!told.contains("time limit"), "{told}");
+        assert!(output.contains(&format!("SMALTI_REPLAY={} ", file.display())));
+        assert!(!output.contains("time limit"), "{output}");
 
         let replayed = plan(&[("SMALTI_REPLAY", file.to_str().unwrap())]);
         let (_, error) = run_plan(&replayed, "test", &fails_late).failed.unwrap();
@@ -361,14 +372,14 @@ mod tests {
     #[test]
     #[cfg(unix)]
     fn interrupted_check_prints_progress_and_resume_hint() {
-        use crate::interrupt::tests::{press_ctrl_c, told_when_interrupted};
+        use crate::interrupt::tests::{press_ctrl_c, stderr_after_interrupt};
 
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        let all_are_there = std::sync::Barrier::new(threads);
-        let told = told_when_interrupted(|| {
+        let barrier = std::sync::Barrier::new(threads);
+        let output = stderr_after_interrupt(|| {
             check(100_000, |seed| {
                 if seed >= 5 {
-                    all_are_there.wait();
+                    barrier.wait();
                     press_ctrl_c();
                 }
                 Simulation::new(seed).host("a", |_| async { Ok(()) })
@@ -376,7 +387,7 @@ mod tests {
         });
         let line =
             "resume_hint was interrupted: 5 seeds passed; resume with SMALTI_SEEDS=5..100000\n";
-        assert!(told.ends_with(line), "{told}");
+        assert!(output.ends_with(line), "{output}");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use crate::seeds::parse_range;
 
 /// The seeds to run and the settings for running them.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Plan {
+pub(super) struct CheckPlan {
     pub(super) seeds: Range<u64>,
     /// The real time after which no further run starts.
     pub(super) limit: Option<Duration>,
@@ -25,7 +25,7 @@ pub(super) struct Plan {
 
 const SHRINKING: Duration = Duration::from_secs(20);
 
-impl Plan {
+impl CheckPlan {
     pub(super) fn read(
         count: u64,
         variable: impl Fn(&str) -> Option<String>,
@@ -106,8 +106,8 @@ fn parse_duration(text: &str) -> Option<Duration> {
 mod tests {
     use super::*;
 
-    fn plan(variables: &[(&str, &str)]) -> Result<Plan, String> {
-        Plan::read(100, |name| {
+    fn plan(variables: &[(&str, &str)]) -> Result<CheckPlan, String> {
+        CheckPlan::read(100, |name| {
             let found = variables.iter().find(|(known, _)| *known == name);
             found.map(|(_, value)| (*value).to_owned())
         })
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn the_environment_decides_which_seeds_are_run() {
         let all = |seeds, limit: Option<u64>| {
-            Ok(Plan {
+            Ok(CheckPlan {
                 seeds,
                 limit: limit.map(Duration::from_secs),
                 log: None,

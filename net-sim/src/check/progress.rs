@@ -7,38 +7,38 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Simulation;
-use crate::cluster::Pulse;
-use crate::interrupt::Results;
+use crate::cluster::ProgressProbe;
+use crate::interrupt::SeedResults;
 use crate::stopwatch::Stopwatch;
 
 /// The interval between progress reports. A report also lists the runs that have taken longer than
 /// this.
-pub(super) const EVERY: Duration = Duration::from_secs(10);
+pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) struct Progress {
-    pub(super) results: Results,
-    running: BTreeMap<u64, Watched>,
+pub(super) struct CheckProgress {
+    pub(super) results: SeedResults,
+    running: BTreeMap<u64, RunningSeed>,
 }
 
 /// A run in progress.
-struct Watched {
+struct RunningSeed {
     since: Stopwatch,
-    pulse: Arc<Pulse>,
+    probe: Arc<ProgressProbe>,
     hosts: Vec<String>,
 }
 
-impl Progress {
+impl CheckProgress {
     pub(super) const fn of(seeds: Range<u64>) -> Self {
         Self {
-            results: Results::of(seeds),
+            results: SeedResults::of(seeds),
             running: BTreeMap::new(),
         }
     }
 
     pub(super) fn begin(&mut self, seed: u64, simulation: &Simulation) {
-        let watched = Watched {
+        let watched = RunningSeed {
             since: Stopwatch::start(),
-            pulse: simulation.pulse(),
+            probe: simulation.progress_probe(),
             hosts: simulation.host_names(),
         };
         self.running.insert(seed, watched);
@@ -46,22 +46,22 @@ impl Progress {
 
     pub(super) fn end(&mut self, seed: u64, has_passed: bool) {
         self.running.remove(&seed);
-        self.results.note(seed, has_passed);
+        self.results.record(seed, has_passed);
     }
 }
 
-impl fmt::Display for Progress {
+impl fmt::Display for CheckProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.results)?;
         for (seed, run) in &self.running {
             let elapsed = run.since.elapsed();
-            if elapsed > EVERY {
+            if elapsed > REPORT_INTERVAL {
                 write!(
                     f,
                     ", seed {seed} has been running for {} s",
                     elapsed.as_secs()
                 )?;
-                if let Some((host, simulated)) = run.pulse.read()
+                if let Some((host, simulated)) = run.probe.read()
                     && let Some(host) = run.hosts.get(host.0 as usize)
                 {
                     let simulated = simulated.as_secs_f64();

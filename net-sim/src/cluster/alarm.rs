@@ -15,18 +15,18 @@ use crate::time::SimTime;
     clippy::disallowed_types,
     reason = "the executor's clock is the simulated one"
 )]
-pub(super) type Reading = tokio::time::Instant;
+pub(super) type ExecutorInstant = tokio::time::Instant;
 
 #[derive(Default)]
 pub(super) struct Alarm {
     /// The underlying timer, which belongs to the host that first polled the alarm.
-    timer: Option<Kind>,
-    set_for: SimTime,
+    timer: Option<TimerKind>,
+    armed_for: SimTime,
 }
 
-enum Kind {
+enum TimerKind {
     Tokio(Pin<Box<Sleep>>),
-    Own(Timer),
+    Simulated(Timer),
 }
 
 impl Alarm {
@@ -43,22 +43,22 @@ impl Alarm {
         if at == SimTime::NEVER {
             return Poll::Pending;
         }
-        let deadline = || Reading::now() + at.since(now);
-        let has_moved = std::mem::replace(&mut self.set_for, at) != at && self.timer.is_some();
+        let deadline = || ExecutorInstant::now() + at.since(now);
+        let has_moved = std::mem::replace(&mut self.armed_for, at) != at && self.timer.is_some();
         let timer = self
             .timer
-            .get_or_insert_with(|| match Timer::of_this_host() {
-                Some(timer) => Kind::Own(timer),
-                None => Kind::Tokio(Box::pin(tokio::time::sleep_until(deadline()))),
+            .get_or_insert_with(|| match Timer::on_current_host() {
+                Some(timer) => TimerKind::Simulated(timer),
+                None => TimerKind::Tokio(Box::pin(tokio::time::sleep_until(deadline()))),
             });
         match timer {
-            Kind::Tokio(sleep) => {
+            TimerKind::Tokio(sleep) => {
                 if has_moved {
                     sleep.as_mut().reset(deadline());
                 }
                 sleep.as_mut().poll(cx)
             }
-            Kind::Own(timer) => {
+            TimerKind::Simulated(timer) => {
                 timer.set(at, cx.waker());
                 Poll::Pending
             }
@@ -67,17 +67,17 @@ impl Alarm {
 
     /// Moves the deadline to `at` if that is earlier than the current deadline. Any host may call
     /// this method.
-    pub(super) fn hasten(&mut self, at: SimTime) {
-        let Some(timer) = self.timer.as_mut().filter(|_| at < self.set_for) else {
+    pub(super) fn advance_to(&mut self, at: SimTime) {
+        let Some(timer) = self.timer.as_mut().filter(|_| at < self.armed_for) else {
             return;
         };
         match timer {
-            Kind::Tokio(sleep) => {
-                let deadline = sleep.deadline() - self.set_for.since(at);
+            TimerKind::Tokio(sleep) => {
+                let deadline = sleep.deadline() - self.armed_for.since(at);
                 sleep.as_mut().reset(deadline);
             }
-            Kind::Own(timer) => timer.move_to(at),
+            TimerKind::Simulated(timer) => timer.move_to(at),
         }
-        self.set_for = at;
+        self.armed_for = at;
     }
 }

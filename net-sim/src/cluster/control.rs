@@ -175,28 +175,28 @@ impl Control {
     /// # }
     /// ```
     pub fn partition(&self, left: impl HostNames, right: impl HostNames) {
-        self.ask(Fault::Partition(self.nodes(left), self.nodes(right)));
+        self.enqueue(Fault::Partition(self.nodes(left), self.nodes(right)));
     }
 
     /// Drops all packets from the hosts in `from` to the hosts in `to`. The opposite direction is
     /// unaffected.
     pub fn partition_oneway(&self, from: impl HostNames, to: impl HostNames) {
-        self.ask(Fault::PartitionOneWay(self.nodes(from), self.nodes(to)));
+        self.enqueue(Fault::PartitionOneWay(self.nodes(from), self.nodes(to)));
     }
 
     /// Repairs all partitions between the hosts in `left` and the hosts in `right`.
     pub fn repair(&self, left: impl HostNames, right: impl HostNames) {
-        self.ask(Fault::Repair(self.nodes(left), self.nodes(right)));
+        self.enqueue(Fault::Repair(self.nodes(left), self.nodes(right)));
     }
 
     /// Repairs all partitions in the direction from the hosts in `from` to the hosts in `to`.
     pub fn repair_oneway(&self, from: impl HostNames, to: impl HostNames) {
-        self.ask(Fault::RepairOneWay(self.nodes(from), self.nodes(to)));
+        self.enqueue(Fault::RepairOneWay(self.nodes(from), self.nodes(to)));
     }
 
     /// Repairs all partitions.
     pub fn repair_all(&self) {
-        self.ask(Fault::RepairAll);
+        self.enqueue(Fault::RepairAll);
     }
 
     /// Crashes the hosts, as in a power loss.
@@ -216,7 +216,7 @@ impl Control {
     pub fn crash(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::Crash(node)));
+            .for_each(|node| self.enqueue(Fault::Crash(node)));
     }
 
     /// Restarts crashed hosts and runs their applications from the beginning. Hosts that are up are
@@ -224,7 +224,7 @@ impl Control {
     pub fn restart(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::Restart(node)));
+            .for_each(|node| self.enqueue(Fault::Restart(node)));
     }
 
     /// Pauses all tasks of the hosts, as in a long garbage collection or a suspended virtual
@@ -245,14 +245,14 @@ impl Control {
     pub fn pause(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::Pause(node)));
+            .for_each(|node| self.enqueue(Fault::Pause(node)));
     }
 
     /// Resumes paused hosts.
     pub fn resume(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::Resume(node)));
+            .for_each(|node| self.enqueue(Fault::Resume(node)));
     }
 
     /// Slows the hosts down, as on an overloaded machine. A `cost` of zero restores the normal
@@ -264,7 +264,7 @@ impl Control {
     pub fn slow_node(&self, hosts: impl HostNames, cost: Duration) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::SlowNode(node, cost)));
+            .for_each(|node| self.enqueue(Fault::SlowNode(node, cost)));
     }
 
     /// Makes the clocks of the hosts run fast by `ppm` parts per million, or slow if `ppm` is
@@ -272,7 +272,7 @@ impl Control {
     pub fn drift(&self, hosts: impl HostNames, ppm: i32) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::Drift(node, ppm)));
+            .for_each(|node| self.enqueue(Fault::Drift(node, ppm)));
     }
 
     /// Moves the wall clocks of the hosts forward by `micros` microseconds, or backward if `micros`
@@ -280,7 +280,7 @@ impl Control {
     pub fn jump(&self, hosts: impl HostNames, micros: i64) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::Jump(node, micros)));
+            .for_each(|node| self.enqueue(Fault::Jump(node, micros)));
     }
 
     /// Sets the latency and packet faults of all paths, except for those set with
@@ -296,7 +296,7 @@ impl Control {
     /// # }
     /// ```
     pub fn links(&self, links: LinkFaults) {
-        self.ask(Fault::Links(links));
+        self.enqueue(Fault::Links(links));
     }
 
     /// Sets the latency and packet faults of the paths from the hosts in `from` to the hosts in
@@ -305,7 +305,7 @@ impl Control {
         let to = self.nodes(to);
         for from in self.nodes(from) {
             to.iter()
-                .for_each(|to| self.ask(Fault::Path(from, *to, links)));
+                .for_each(|to| self.enqueue(Fault::Path(from, *to, links)));
         }
     }
 
@@ -313,21 +313,21 @@ impl Control {
     pub fn fail_sync(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::FailSync(node)));
+            .for_each(|node| self.enqueue(Fault::FailSync(node)));
     }
 
     /// Makes the next disk write of each host fail.
     pub fn fail_write(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::FailWrite(node)));
+            .for_each(|node| self.enqueue(Fault::FailWrite(node)));
     }
 
     /// Makes the next disk read of each host fail.
     pub fn fail_read(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::FailRead(node)));
+            .for_each(|node| self.enqueue(Fault::FailRead(node)));
     }
 
     /// Flips `bits` random bits in each file on the disks of the hosts, which simulates bit rot.
@@ -337,7 +337,7 @@ impl Control {
     pub fn corrupt(&self, hosts: impl HostNames, bits: u32) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::Corrupt(node, bits)));
+            .for_each(|node| self.enqueue(Fault::Corrupt(node, bits)));
     }
 
     /// Multiplies the disk latency of the hosts by `times`. A factor of 1 restores the normal
@@ -345,29 +345,29 @@ impl Control {
     pub fn slow_disk(&self, hosts: impl HostNames, times: u32) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::SlowDisk(node, times)));
+            .for_each(|node| self.enqueue(Fault::SlowDisk(node, times)));
     }
 
     /// Makes the disks of the hosts full, so that no file can grow.
     pub fn fill_disk(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::FillDisk(node)));
+            .for_each(|node| self.enqueue(Fault::FillDisk(node)));
     }
 
     /// Frees the space on disks that were filled with [`fill_disk`](Self::fill_disk).
     pub fn free_disk(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::FreeDisk(node)));
+            .for_each(|node| self.enqueue(Fault::FreeDisk(node)));
     }
 
     /// Clears the port mappings in the NATs of the hosts, as after a router restart. New mappings
     /// use different ports.
-    pub fn forget_mappings(&self, hosts: impl HostNames) {
+    pub fn reset_nat(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::ForgetMappings(node)));
+            .for_each(|node| self.enqueue(Fault::ForgetMappings(node)));
     }
 
     /// Moves the hosts to other networks, like a laptop that is carried home.
@@ -377,7 +377,7 @@ impl Control {
     pub fn relocate(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::Relocate(node)));
+            .for_each(|node| self.enqueue(Fault::Relocate(node)));
     }
 
     /// Makes the DNS name `name` resolve to `host`. By default, a name resolves to the host with
@@ -389,7 +389,7 @@ impl Control {
 
     /// Injects an arbitrary fault.
     pub fn inject(&self, fault: Fault) {
-        self.ask(fault);
+        self.enqueue(fault);
     }
 
     /// Returns whether the host has started and has not crashed since.
@@ -422,7 +422,7 @@ impl Control {
     pub fn store_failures(&self, host: &str) -> u64 {
         let node = self.node(host);
         let state = self.0.lock();
-        let failed = state.host(node).failed_work.get("store");
+        let failed = state.host(node).disk_failures_by_job.get("store");
         failed.copied().unwrap_or_default()
     }
 
@@ -455,8 +455,8 @@ impl Control {
             });
     }
 
-    fn ask(&self, fault: Fault) {
-        self.0.lock().asked.push(fault);
+    fn enqueue(&self, fault: Fault) {
+        self.0.lock().requested_faults.push(fault);
     }
 
     pub(super) fn nodes(&self, names: impl HostNames) -> Vec<NodeIndex> {
@@ -468,13 +468,13 @@ impl Control {
     }
 
     fn node(&self, name: &str) -> NodeIndex {
-        let place = self
+        let index = self
             .0
             .lock()
             .hosts
             .iter()
             .position(|host| &*host.name == name);
-        let place = place.and_then(|place| u32::try_from(place).ok());
-        NodeIndex(place.unwrap_or_else(|| panic!("no host is named {name:?}")))
+        let index = index.and_then(|index| u32::try_from(index).ok());
+        NodeIndex(index.unwrap_or_else(|| panic!("no host is named {name:?}")))
     }
 }

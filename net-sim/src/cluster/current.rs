@@ -3,13 +3,13 @@
 
 use std::cell::RefCell;
 
-use smalti_base::id::remember_signatures;
-use smalti_core::buggify::{Decide, decide_by};
+use smalti_base::id::cache_signatures;
+use smalti_core::buggify::{BuggifyHook, set_hook};
 use smalti_core::observer::{Observer, set_observer};
 
+use super::buggify::decide;
+use super::cached_time::CachedTime;
 use super::observations::observe;
-use super::points::decide;
-use super::present::Present;
 use super::state::{Run, RunState};
 use crate::NodeIndex;
 use crate::time::SimTime;
@@ -22,16 +22,16 @@ thread_local! {
 pub(crate) struct CurrentRun {
     /// The previous run, which is restored on drop because runs can be nested.
     outer: Option<Run>,
-    decided: Option<Decide>,
+    outer_decide: Option<BuggifyHook>,
     observer: Option<Observer>,
 }
 
 impl CurrentRun {
     pub(super) fn begin(run: &Run) -> Self {
-        remember_signatures(true);
+        cache_signatures(true);
         Self {
             outer: CURRENT.replace(Some(run.clone())),
-            decided: decide_by(Some(decide)),
+            outer_decide: set_hook(Some(decide)),
             observer: set_observer(Some(observe)),
         }
     }
@@ -44,39 +44,39 @@ impl CurrentRun {
 
 impl Drop for CurrentRun {
     fn drop(&mut self) {
-        remember_signatures(false);
+        cache_signatures(false);
         CURRENT.set(self.outer.take());
-        decide_by(self.decided);
+        set_hook(self.outer_decide);
         set_observer(self.observer);
     }
 }
 
 /// Returns the simulated time and the running host. Outside a run, this returns time zero and no
 /// host.
-pub(crate) fn here() -> (SimTime, Option<NodeIndex>) {
+pub(crate) fn current_time_and_host() -> (SimTime, Option<NodeIndex>) {
     let Some(run) = CurrentRun::get() else {
         return (SimTime::ZERO, None);
     };
     let state = run.lock();
-    (state.time_here(), state.host_here())
+    (state.current_time(), state.current_host())
 }
 
 /// Returns the simulated time of the current run.
 pub(super) fn now() -> SimTime {
-    Present::get().unwrap_or_else(|| here().0)
+    CachedTime::get().unwrap_or_else(|| current_time_and_host().0)
 }
 
 impl RunState {
     /// Returns the host on whose executor this is called. Returns `None` in the script and in the
     /// destructors of a crashed host.
-    pub(super) fn host_here(&self) -> Option<NodeIndex> {
-        self.host_on(tokio::runtime::Handle::try_current().ok()?.id())
+    pub(super) fn current_host(&self) -> Option<NodeIndex> {
+        self.host_of_executor(tokio::runtime::Handle::try_current().ok()?.id())
     }
 
     /// Returns the host that owns `executor`.
-    pub(super) fn host_on(&self, executor: tokio::runtime::Id) -> Option<NodeIndex> {
+    pub(super) fn host_of_executor(&self, executor: tokio::runtime::Id) -> Option<NodeIndex> {
         let mut hosts = self.hosts.iter();
-        let place = hosts.position(|host| host.executor == Some(executor))?;
-        u32::try_from(place).ok().map(NodeIndex)
+        let index = hosts.position(|host| host.executor == Some(executor))?;
+        u32::try_from(index).ok().map(NodeIndex)
     }
 }

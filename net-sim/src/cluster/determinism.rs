@@ -50,7 +50,7 @@ pub(super) fn explain(
             writeln!(
                 f,
                 "two runs of this seed first differ {host} at {} s",
-                time.in_millis()
+                time.format_seconds()
             )?;
             writeln!(f, "  one run:   {}\n  other run: {}", events[0], events[1])?;
         }

@@ -8,13 +8,13 @@ use crate::faults::{Fault, FaultLayer};
 
 /// The component that a fault affects until another fault replaces it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum At {
+enum FaultTarget {
     /// All packets.
     Links,
     /// Packets from one node to another.
     Path(NodeIndex, NodeIndex),
     /// Packets from one node to another that a partition drops.
-    Cut(NodeIndex, NodeIndex),
+    Partition(NodeIndex, NodeIndex),
     /// Failed operations on the disk of a node.
     Disk(NodeIndex),
     /// Delayed operations on the disk of a node.
@@ -29,33 +29,33 @@ enum At {
 /// injection.
 #[derive(Default)]
 pub(super) struct Effects {
-    touched: Vec<u64>,
-    at_work: BTreeMap<At, usize>,
+    counts: Vec<u64>,
+    active: BTreeMap<FaultTarget, usize>,
 }
 
 impl Effects {
     /// Registers an injected fault. `is_up` is whether the fault targets a node that is running.
     pub(super) fn begin(&mut self, fault: &Fault, is_up: bool) {
-        let number = self.touched.len();
-        self.touched.push(0);
-        let mut works = |at| {
-            self.at_work.insert(at, number);
+        let number = self.counts.len();
+        self.counts.push(0);
+        let mut activate = |target| {
+            self.active.insert(target, number);
         };
         match fault {
-            Fault::PartitionOneWay(from, to) => cut(from, to, &mut works),
+            Fault::PartitionOneWay(from, to) => activate_partition(from, to, &mut activate),
             Fault::Partition(left, right) => {
-                cut(left, right, &mut works);
-                cut(right, left, &mut works);
+                activate_partition(left, right, &mut activate);
+                activate_partition(right, left, &mut activate);
             }
-            Fault::Links(_) => works(At::Links),
-            Fault::Path(from, to, _) => works(At::Path(*from, *to)),
+            Fault::Links(_) => activate(FaultTarget::Links),
+            Fault::Path(from, to, _) => activate(FaultTarget::Path(*from, *to)),
             Fault::FailSync(node)
             | Fault::FailWrite(node)
             | Fault::FailRead(node)
-            | Fault::FillDisk(node) => works(At::Disk(*node)),
-            Fault::SlowDisk(node, _) => works(At::SlowDisk(*node)),
-            Fault::Pause(node) => works(At::Pause(*node)),
-            Fault::SlowNode(node, _) => works(At::SlowNode(*node)),
+            | Fault::FillDisk(node) => activate(FaultTarget::Disk(*node)),
+            Fault::SlowDisk(node, _) => activate(FaultTarget::SlowDisk(*node)),
+            Fault::Pause(node) => activate(FaultTarget::Pause(*node)),
+            Fault::SlowNode(node, _) => activate(FaultTarget::SlowNode(*node)),
             // These faults have one immediate effect if the node is running.
             Fault::Crash(_)
             | Fault::CrashAfter(..)
@@ -63,7 +63,7 @@ impl Effects {
             | Fault::Jump(..)
             | Fault::ForgetMappings(_)
             | Fault::Relocate(_)
-            | Fault::Corrupt(..) => self.touched[number] = u64::from(is_up),
+            | Fault::Corrupt(..) => self.counts[number] = u64::from(is_up),
             Fault::RepairOneWay(..)
             | Fault::Repair(..)
             | Fault::EndPartitionOneWay(..)
@@ -75,52 +75,57 @@ impl Effects {
         }
     }
 
-    fn touch(&mut self, at: At, times: u64) {
-        if let Some(number) = self.at_work.get(&at) {
-            self.touched[*number] += times;
+    fn add_effect(&mut self, target: FaultTarget, times: u64) {
+        if let Some(number) = self.active.get(&target) {
+            self.counts[*number] += times;
         }
     }
 
     /// Counts a packet that was lost, duplicated or corrupted.
     pub(super) fn packet(&mut self, from: NodeIndex, to: NodeIndex, network: &FaultLayer) {
-        let path = At::Path(from, to);
-        let at = if network.is_partitioned(from, to) {
-            At::Cut(from, to)
-        } else if self.at_work.contains_key(&path) {
+        let path = FaultTarget::Path(from, to);
+        let target = if network.is_partitioned(from, to) {
+            FaultTarget::Partition(from, to)
+        } else if self.active.contains_key(&path) {
             path
         } else {
-            At::Links
+            FaultTarget::Links
         };
-        self.touch(at, 1);
+        self.add_effect(target, 1);
     }
 
     /// Counts `times` failed disk operations.
     pub(super) fn disk_failed(&mut self, node: NodeIndex, times: u64) {
-        self.touch(At::Disk(node), times);
+        self.add_effect(FaultTarget::Disk(node), times);
     }
 
     /// Counts a disk operation.
     pub(super) fn disk_used(&mut self, node: NodeIndex) {
-        self.touch(At::SlowDisk(node), 1);
+        self.add_effect(FaultTarget::SlowDisk(node), 1);
     }
 
     /// Counts a step that a paused node has skipped.
-    pub(super) fn held_up(&mut self, node: NodeIndex) {
-        self.touch(At::Pause(node), 1);
+    pub(super) fn step_skipped(&mut self, node: NodeIndex) {
+        self.add_effect(FaultTarget::Pause(node), 1);
     }
 
     /// Counts a task that was delayed on a slow node.
     pub(super) fn slowed_down(&mut self, node: NodeIndex) {
-        self.touch(At::SlowNode(node), 1);
+        self.add_effect(FaultTarget::SlowNode(node), 1);
     }
 
     pub(super) fn take(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.touched)
+        std::mem::take(&mut self.counts)
     }
 }
 
-fn cut(from: &[NodeIndex], to: &[NodeIndex], works: &mut impl FnMut(At)) {
+fn activate_partition(
+    from: &[NodeIndex],
+    to: &[NodeIndex],
+    activate: &mut impl FnMut(FaultTarget),
+) {
     for one in from {
-        to.iter().for_each(|other| works(At::Cut(*one, *other)));
+        to.iter()
+            .for_each(|other| activate(FaultTarget::Partition(*one, *other)));
     }
 }

@@ -32,7 +32,7 @@ impl std::error::Error for SimulationError {
             Cause::App { error, .. } => Some(&**error),
             Cause::Panic { .. }
             | Cause::Timeout { .. }
-            | Cause::Spins { .. }
+            | Cause::BusyLoop { .. }
             | Cause::StatesDiffer { .. }
             | Cause::NotReplayable { .. }
             | Cause::Setup(_) => None,
@@ -78,7 +78,7 @@ pub enum Cause {
         "host {host} is in a busy loop, so simulated time cannot advance; wait with `sleep` or a \
          notification instead of `yield_now`"
     )]
-    Spins {
+    BusyLoop {
         /// The name of the host.
         host: String,
     },

@@ -8,7 +8,7 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
 use super::current::CurrentRun;
-use crate::names::{NamedLog, Names};
+use crate::names::{HostNameMap, NamedLog};
 use crate::time::SimTime;
 
 /// A `tracing` timer that starts each log line with the simulated time and the host name.
@@ -27,13 +27,13 @@ pub struct SimulatedTime;
 
 impl FormatTime for SimulatedTime {
     fn format_time(&self, w: &mut Writer<'_>) -> fmt::Result {
-        let Some((now, host)) = here() else {
+        let Some((now, host)) = time_and_host() else {
             return w.write_str("afterwards");
         };
         write!(
             w,
             "{} s {}",
-            now.in_millis(),
+            now.format_seconds(),
             host.as_deref().unwrap_or("-")
         )
     }
@@ -47,7 +47,7 @@ pub(crate) fn log_filter(directives: &str) -> EnvFilter {
 /// Returns a subscriber that logs to standard error and replaces node ids with host names.
 pub(crate) fn log_to_stderr(
     filter: &str,
-    names: &Names,
+    names: &HostNameMap,
 ) -> impl tracing::Subscriber + Send + Sync + use<> {
     let names = names.clone();
     tracing_subscriber::fmt()
@@ -59,11 +59,11 @@ pub(crate) fn log_to_stderr(
 }
 
 /// Starts each line with the time in nanoseconds and the host, each followed by a tab.
-pub(crate) struct Fields;
+pub(crate) struct TabSeparatedTime;
 
-impl FormatTime for Fields {
+impl FormatTime for TabSeparatedTime {
     fn format_time(&self, w: &mut Writer<'_>) -> fmt::Result {
-        let Some((now, host)) = here() else {
+        let Some((now, host)) = time_and_host() else {
             return Ok(());
         };
         write!(
@@ -77,16 +77,16 @@ impl FormatTime for Fields {
 
 /// Returns the simulated time and the running host, or `None` while the hosts of a finished run are
 /// being dropped.
-fn here() -> Option<(SimTime, Option<Arc<str>>)> {
+fn time_and_host() -> Option<(SimTime, Option<Arc<str>>)> {
     // Use `try_lock`, because a line may be logged while the run state is locked.
     let run = CurrentRun::get()?;
     let state = run.try_lock()?;
     if state.is_over {
         return None;
     }
-    let host = state.host_here();
+    let host = state.current_host();
     Some((
-        state.time_here(),
+        state.current_time(),
         host.map(|node| state.host(node).name.clone()),
     ))
 }

@@ -38,30 +38,30 @@
 //! - A crashed host has no further effects, even from its destructors.
 //! - A panic in any task fails its own run and no other run.
 
-mod agreement;
+mod addresses;
 mod alarm;
+mod buggify;
+mod cached_time;
 mod control;
+mod cpu;
 mod current;
 mod deployment;
 pub(crate) mod determinism;
+mod divergence_check;
 mod effects;
 mod error;
 mod executors;
 #[cfg(feature = "full")]
 mod full;
 mod injector;
+mod local_discovery;
 mod log;
 mod nat;
-mod nearby;
 pub mod net;
 mod observations;
 mod operations;
 mod panics;
-mod places;
-mod points;
-mod present;
-mod processor;
-mod pulse;
+mod progress_probe;
 mod report;
 mod running;
 mod runtime;
@@ -75,22 +75,22 @@ mod timers;
 mod transport;
 pub(crate) mod variation;
 mod waiting;
-mod warm;
+mod warm_start;
 mod wire;
 
 pub use control::{Control, HostNames};
-pub(crate) use current::{CurrentRun, here};
+pub(crate) use current::{CurrentRun, current_time_and_host};
 pub use deployment::{Deployment, DiskSnapshot, NotReady, Orchestrator, Replica};
 pub use determinism::Divergence;
 pub use error::{Cause, SimulationError};
 pub use log::SimulatedTime;
-pub(crate) use log::{Fields, log_filter, log_to_stderr};
+pub(crate) use log::{TabSeparatedTime, log_filter, log_to_stderr};
 pub use nat::Nat;
 pub(crate) use operations::SCRIPT;
 pub use operations::{Operation, OperationId, operation_enabled};
 pub(crate) use panics::quietly;
-pub(crate) use pulse::Pulse;
+pub(crate) use progress_probe::ProgressProbe;
 pub use report::Report;
 pub use simulation::{AppResult, PORT, Simulation};
 pub use waiting::{sleep, timeout};
-pub use warm::WarmStart;
+pub use warm_start::WarmStart;

@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 /// The mapping and filtering behaviour of a NAT.
 ///
 /// The names follow RFC 3489, section 5. A "cone" NAT uses an endpoint-independent mapping (RFC
-/// 4787, section 4.1). See [`Simulation::behind`](super::Simulation::behind) for an example.
+/// 4787, section 4.1). See [`Simulation::mappings`](super::Simulation::mappings) for an example.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Nat {
@@ -31,64 +31,67 @@ pub enum Nat {
 const FIRST_PORT: u16 = 20_000;
 
 /// The NAT of one host.
-pub(super) struct Router {
+pub(super) struct NatRouter {
     nat: Nat,
     next_port: u16,
     /// The external ports, by local port and, for a symmetric NAT, by destination.
     ports: BTreeMap<(u16, Option<SocketAddr>), u16>,
     /// The mapping of each external port.
-    behind: BTreeMap<u16, Behind>,
+    mappings: BTreeMap<u16, PortMapping>,
 }
 
-struct Behind {
+struct PortMapping {
     port: u16,
     /// The destinations that the host has sent to through this mapping.
     sent_to: BTreeSet<SocketAddr>,
 }
 
-impl Router {
+impl NatRouter {
     pub(super) const fn new(nat: Nat) -> Self {
         Self {
             nat,
             next_port: FIRST_PORT,
             ports: BTreeMap::new(),
-            behind: BTreeMap::new(),
+            mappings: BTreeMap::new(),
         }
     }
 
     /// Removes all mappings. New mappings use different ports.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn clear_mappings(&mut self) {
         self.ports.clear();
-        self.behind.clear();
+        self.mappings.clear();
     }
 
     /// Translates an outgoing packet from the local `port` to `to`, and returns the external port.
     pub(super) fn send(&mut self, port: u16, to: SocketAddr) -> u16 {
         let key = (port, Some(to).filter(|_| self.nat == Nat::Symmetric));
-        let outside = *self.ports.entry(key).or_insert_with(|| {
+        let external = *self.ports.entry(key).or_insert_with(|| {
             let port = self.next_port;
             self.next_port += 1;
             port
         });
-        let behind = self.behind.entry(outside).or_insert_with(|| Behind {
-            port,
-            sent_to: BTreeSet::new(),
-        });
-        behind.sent_to.insert(to);
-        outside
+        let mappings = self
+            .mappings
+            .entry(external)
+            .or_insert_with(|| PortMapping {
+                port,
+                sent_to: BTreeSet::new(),
+            });
+        mappings.sent_to.insert(to);
+        external
     }
 
     /// Translates an incoming packet for the external `port`. Returns the local port, or `None` if
     /// the packet is filtered.
     pub(super) fn receive(&self, port: u16, from: SocketAddr) -> Option<u16> {
-        let behind = self.behind.get(&port)?;
-        let knows_host = |ip: IpAddr| behind.sent_to.iter().any(|to| to.ip() == ip);
-        let is_let_in = match self.nat {
+        let mappings = self.mappings.get(&port)?;
+        let knows_host = |ip: IpAddr| mappings.sent_to.iter().any(|to| to.ip() == ip);
+        let is_accepted = match self.nat {
             Nat::FullCone => true,
             Nat::AddressRestricted => knows_host(from.ip()),
-            Nat::PortRestricted | Nat::Symmetric => behind.sent_to.contains(&from),
+            Nat::PortRestricted | Nat::Symmetric => mappings.sent_to.contains(&from),
         };
-        is_let_in.then_some(behind.port)
+        is_accepted.then_some(mappings.port)
     }
 }
 
@@ -100,21 +103,21 @@ mod tests {
     fn each_nat_type_filters_as_specified() {
         let address = |text: &str| text.parse::<SocketAddr>().unwrap();
         let (relay, other_port, other) = ("192.168.0.1:1", "192.168.0.1:2", "192.168.0.2:1");
-        for (nat, lets_in) in [
+        for (nat, accepts) in [
             (Nat::FullCone, [true, true, true]),
             (Nat::AddressRestricted, [true, true, false]),
             (Nat::PortRestricted, [true, false, false]),
             (Nat::Symmetric, [true, false, false]),
         ] {
-            let mut router = Router::new(nat);
+            let mut router = NatRouter::new(nat);
             let port = router.send(4_400, address(relay));
             let found = [relay, other_port, other]
                 .map(|from| router.receive(port, address(from)) == Some(4_400));
-            assert_eq!(found, lets_in, "{nat:?}");
+            assert_eq!(found, accepts, "{nat:?}");
             assert_eq!(router.receive(4_400, address(relay)), None);
             let again = router.send(4_400, address(other));
             assert_eq!(again == port, nat != Nat::Symmetric);
-            router.forget();
+            router.clear_mappings();
             assert_eq!(router.receive(port, address(relay)), None);
             assert_ne!(router.send(4_400, address(relay)), port);
         }

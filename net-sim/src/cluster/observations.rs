@@ -8,10 +8,10 @@ use smalti_core::observer::{Activity, Event, Outcome, SpanId};
 
 use super::current::CurrentRun;
 use super::injector::Trigger;
-use super::state::{HostState, Life, RunState};
+use super::state::{BootId, HostState, RunState};
 use crate::NodeIndex;
 use crate::check::Milestone;
-use crate::timeline::{Kind, Recording};
+use crate::timeline::{Recording, TimelineItemKind};
 
 /// The information that a run derives from the events of its nodes.
 #[derive(Default)]
@@ -23,16 +23,16 @@ pub(super) struct Observations {
     /// Set if the run is recorded for a timeline.
     pub(super) recording: Option<Box<Recording>>,
     /// The activities whose outcome matters, until they end.
-    open: BTreeMap<SpanId, Open>,
+    open: BTreeMap<SpanId, OpenActivity>,
     /// The most recent leader of each group.
-    leaders: BTreeMap<GroupId, Life>,
+    leaders: BTreeMap<GroupId, BootId>,
     /// The consumer, the stream and the producer of each subscription so far.
     subscriptions: BTreeSet<(NodeIndex, StreamId, PeerId)>,
 }
 
 /// The kind of an activity that has not ended.
 #[derive(Clone, Copy)]
-enum Open {
+enum OpenActivity {
     Command,
     Call,
     Serve,
@@ -46,7 +46,10 @@ pub(super) fn observe(event: Event<'_>) {
     };
     let mut state = run.lock();
     // The destructors of a crashed host also report events, which are not part of the run.
-    match state.host_here().filter(|host| !state.host(*host).fenced) {
+    match state
+        .current_host()
+        .filter(|host| !state.host(*host).fenced)
+    {
         Some(host) => state.observe(host, event),
         None => {
             if let Event::Ended(span, _) = event {
@@ -64,9 +67,9 @@ impl RunState {
         };
         let hosts = || (0..).map(NodeIndex).zip(&self.hosts);
         for (node, host) in hosts() {
-            recording.set_boot(self.now, node, host.life, host.fenced);
+            recording.set_boot(self.now, node, host.boot, host.fenced);
             let paused = host.paused.then_some("paused");
-            recording.set_condition(self.now, node, Kind::Paused, paused);
+            recording.set_condition(self.now, node, TimelineItemKind::Paused, paused);
             let unreachable = hosts().filter_map(|(other, HostState { name, .. })| {
                 let is_blocked = |from, to| self.faults.is_partitioned(from, to);
                 match (is_blocked(node, other), is_blocked(other, node)) {
@@ -78,12 +81,17 @@ impl RunState {
             });
             let names = unreachable.collect::<Vec<_>>().join(", ");
             let label = (!names.is_empty()).then(|| format!("partitioned from {names}"));
-            recording.set_condition(self.now, node, Kind::Partitioned, label.as_deref());
+            recording.set_condition(
+                self.now,
+                node,
+                TimelineItemKind::Partitioned,
+                label.as_deref(),
+            );
         }
     }
 
     fn observe(&mut self, host: NodeIndex, event: Event<'_>) {
-        let now = self.time_here();
+        let now = self.current_time();
         if let Some(recording) = &mut self.observations.recording {
             recording.add(now, host, event);
         }
@@ -92,7 +100,7 @@ impl RunState {
             Event::Started(span, activity) => self.started(host, span, activity),
             Event::Ended(span, outcome) => seen.ended(host, span, outcome),
             Event::State(state) => {
-                self.agreement.compare(host, &state);
+                self.divergence_check.compare(host, &state);
                 None
             }
             Event::SnapshotRestored => Some(Milestone::SnapshotRestore),
@@ -122,22 +130,22 @@ impl RunState {
         let (open, milestone) = match activity {
             Activity::Leadership { group, .. } => return Some(self.elected(host, group)),
             Activity::Query(_) => return None,
-            Activity::Command(_) => (Open::Command, Milestone::Write),
-            Activity::Call(_) => (Open::Call, Milestone::Call),
-            Activity::Serve(_) => (Open::Serve, Milestone::Call),
-            Activity::Lease(_) => (Open::Lease, Milestone::Lease),
+            Activity::Command(_) => (OpenActivity::Command, Milestone::Write),
+            Activity::Call(_) => (OpenActivity::Call, Milestone::Call),
+            Activity::Serve(_) => (OpenActivity::Serve, Milestone::Call),
+            Activity::Lease(_) => (OpenActivity::Lease, Milestone::Lease),
         };
         self.observations.open.insert(span, open);
         Some(milestone)
     }
 
     fn elected(&mut self, node: NodeIndex, group: GroupId) -> Milestone {
-        let life = self.host(node).life;
+        let boot = self.host(node).boot;
         let seen = &mut self.observations;
         seen.triggers.push((node, Trigger::Elected));
-        let previous = seen.leaders.insert(group, Life { node, life });
+        let previous = seen.leaders.insert(group, BootId { node, boot });
         // A healthy leader that transfers its leadership does not cause a failover.
-        let has_failed = |old: Life| {
+        let has_failed = |old: BootId| {
             !self.is_live(old)
                 || self.host(old.node).paused
                 || self.faults.is_partitioned(old.node, node)
@@ -153,15 +161,18 @@ impl RunState {
 impl Observations {
     fn ended(&mut self, host: NodeIndex, span: SpanId, outcome: Outcome<'_>) -> Option<Milestone> {
         match (self.open.remove(&span)?, outcome) {
-            (Open::Command | Open::Call | Open::Serve, Outcome::Ok | Outcome::Committed(_)) => {
+            (
+                OpenActivity::Command | OpenActivity::Call | OpenActivity::Serve,
+                Outcome::Ok | Outcome::Committed(_),
+            ) => {
                 self.triggers.push((host, Trigger::Acknowledged));
                 None
             }
-            (Open::Command, Outcome::Failed(_) | Outcome::Unknown(_)) => {
+            (OpenActivity::Command, Outcome::Failed(_) | Outcome::Unknown(_)) => {
                 Some(Milestone::FailedWrite)
             }
-            (Open::Call, Outcome::Unknown(_)) => Some(Milestone::UnknownCall),
-            (Open::Lease, Outcome::Failed(_)) => Some(Milestone::LeaseLoss),
+            (OpenActivity::Call, Outcome::Unknown(_)) => Some(Milestone::UnknownCall),
+            (OpenActivity::Lease, Outcome::Failed(_)) => Some(Milestone::LeaseLoss),
             _ => None,
         }
     }

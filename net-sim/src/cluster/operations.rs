@@ -38,7 +38,7 @@ pub struct Operation {
 /// The operations of a run.
 pub(super) struct Operations {
     /// The number of operations requested in each boot of each host.
-    asked: BTreeMap<(NodeIndex, u32), u32>,
+    requested: BTreeMap<(NodeIndex, u32), u32>,
     /// The enabled operations, or `None` if all operations are enabled.
     allowed: Option<BTreeSet<OperationId>>,
     pub(super) done: Vec<Operation>,
@@ -49,7 +49,7 @@ impl Operations {
     /// is `None`.
     pub(super) const fn allowed(allowed: Option<BTreeSet<OperationId>>) -> Self {
         Self {
-            asked: BTreeMap::new(),
+            requested: BTreeMap::new(),
             allowed,
             done: Vec::new(),
         }
@@ -82,18 +82,14 @@ pub fn operation_enabled(operation: impl fmt::Display) -> bool {
     let text = operation.to_string();
     {
         let mut state = run.lock();
-        let at = state.time_here();
-        let (host, life) = state
-            .host_here()
-            .map_or((SCRIPT, 0), |host| (host, state.host(host).life));
-        let asked = state.operations.asked.entry((host, life)).or_default();
-        let number = *asked;
-        *asked += 1;
-        let id = OperationId {
-            host,
-            boot: life,
-            number,
-        };
+        let at = state.current_time();
+        let (host, boot) = state
+            .current_host()
+            .map_or((SCRIPT, 0), |host| (host, state.host(host).boot));
+        let requested = state.operations.requested.entry((host, boot)).or_default();
+        let number = *requested;
+        *requested += 1;
+        let id = OperationId { host, boot, number };
         let allowed = state.operations.allowed.as_ref();
         if allowed.is_some_and(|allowed| !allowed.contains(&id)) {
             return false;

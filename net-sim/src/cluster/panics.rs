@@ -24,11 +24,11 @@ thread_local! {
     static IS_QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Calls `something` without printing the panics of its runs. The errors of the runs still include
+/// Calls `body` without printing the panics of its runs. The errors of the runs still include
 /// the panics.
-pub(crate) fn quietly<R>(something: impl FnOnce() -> R) -> R {
+pub(crate) fn quietly<R>(body: impl FnOnce() -> R) -> R {
     IS_QUIET.set(true);
-    let result = something();
+    let result = body();
     IS_QUIET.set(false);
     result
 }
@@ -45,8 +45,8 @@ impl PanicWatch {
         INSTALL.call_once(|| {
             let previous = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |info| {
-                let is_of_run = note(info);
-                if !(is_of_run && IS_QUIET.get()) {
+                let is_in_run = record_panic(info);
+                if !(is_in_run && IS_QUIET.get()) {
                     previous(info);
                 }
             }));
@@ -88,17 +88,17 @@ pub(super) fn with_advice(message: String) -> String {
 
 /// Records the panic if it is the first of the current run. Returns whether the panic occurred in a
 /// run.
-fn note(info: &PanicHookInfo<'_>) -> bool {
+fn record_panic(info: &PanicHookInfo<'_>) -> bool {
     // A second panic would abort the process, so tolerate a cell that is borrowed or destroyed.
-    let noted = WATCHED.try_with(|watched| {
+    let recorded = WATCHED.try_with(|watched| {
         let Ok(mut watched) = watched.try_borrow_mut() else {
             return false;
         };
         if let Some(first) = watched.as_mut().filter(|first| first.is_none()) {
             let payload = info.payload();
-            let words = payload.downcast_ref::<&str>().copied();
-            let words = words.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-            let message = words
+            let text = payload.downcast_ref::<&str>().copied();
+            let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
+            let message = text
                 .unwrap_or("a panic with a non-string payload")
                 .to_owned();
             let location = info
@@ -115,5 +115,5 @@ fn note(info: &PanicHookInfo<'_>) -> bool {
         }
         watched.is_some()
     });
-    noted.unwrap_or(false)
+    recorded.unwrap_or(false)
 }

@@ -57,7 +57,7 @@ impl Report {
     /// component. Repairs are not included.
     pub fn idle_faults(&self) -> impl Iterator<Item = &FaultEvent> {
         let all = self.faults.iter().zip(&self.effects);
-        let idle = all.filter(|(event, touched)| **touched == 0 && event.is_disruptive());
+        let idle = all.filter(|(event, effect)| **effect == 0 && event.is_disruptive());
         idle.map(|(event, _)| event)
     }
 

@@ -10,10 +10,11 @@ use std::time::Duration;
 use smalti_core::network::Backend;
 use tracing::subscriber::NoSubscriber;
 
-use super::agreement::{Agreement, Difference};
+use super::addresses::AddressTable;
 use super::control::Control;
 use super::current::CurrentRun;
-use super::deployment::Order;
+use super::deployment::HostAction;
+use super::divergence_check::{DivergenceCheck, StateMismatch};
 use super::effects::Effects;
 use super::error::{Cause, SimulationError};
 use super::executors::Executors;
@@ -21,12 +22,11 @@ use super::injector::Injector;
 use super::observations::Observations;
 use super::operations::Operations;
 use super::panics::{PanicReport, PanicWatch, with_advice};
-use super::places::Places;
 use super::report::Report;
 use super::runtime::{HostTask, SimRuntime};
-use super::simulation::{App, AppResult, Key, LocalFuture, Simulation};
-use super::state::{HostState, Life, Run, RunState};
-use super::warm::WarmStart;
+use super::simulation::{App, AppResult, LocalFuture, Simulation, StartKey};
+use super::state::{BootId, HostState, Run, RunState};
+use super::warm_start::WarmStart;
 use super::wire::Wire;
 use crate::disk::SimDisk;
 use crate::faults::{Fault, FaultLayer, LinkFaults};
@@ -47,7 +47,7 @@ const STEP_MAX: Duration = Duration::from_millis(10);
 const STEP_MIN: Duration = Duration::from_millis(2);
 
 /// A run in progress.
-pub(super) struct Running<'a> {
+pub(super) struct ActiveRun<'a> {
     simulation: &'a Simulation,
     run: Run,
     executors: Executors,
@@ -59,13 +59,13 @@ pub(super) struct Running<'a> {
     _current: CurrentRun,
 }
 
-impl<'a> Running<'a> {
+impl<'a> ActiveRun<'a> {
     /// Sets up a run that records the events in `recorded` as text.
     pub(super) fn start(
         simulation: &'a Simulation,
         recorded: Range<u64>,
     ) -> Result<Self, SimulationError> {
-        if let Some(why) = simulation.flaw() {
+        if let Some(why) = simulation.setup_error() {
             return Err(simulation.failed_to_set_up(why));
         }
         let panics = PanicWatch::begin();
@@ -109,31 +109,31 @@ impl<'a> Running<'a> {
             fabric: None,
             variation: simulation.variation(),
             wire: Wire::default(),
-            places: Places::default(),
+            addresses: AddressTable::default(),
             faults: FaultLayer::new(&streams, LinkFaults::default()),
             #[cfg(feature = "full")]
             over_quic: simulation.over_quic,
             #[cfg(feature = "full")]
             real_stores: simulation.over_quic || simulation.real_stores,
             #[cfg(feature = "full")]
-            secrets: super::full::Secrets::new(&streams),
+            secrets: super::full::CryptoStreams::new(&streams),
             streams,
             trace,
             hosts: host_states,
             names: BTreeMap::new(),
-            asked: Vec::new(),
+            requested_faults: Vec::new(),
             fleets: BTreeMap::new(),
-            orders: Vec::new(),
+            actions: Vec::new(),
             recorded: Vec::new(),
             effects: Effects::default(),
-            agreement: Agreement::default(),
+            divergence_check: DivergenceCheck::default(),
             observations: Observations::default(),
             operations: Operations::allowed(simulation.operations.clone()),
-            are_near: simulation.are_near,
-            shown: BTreeMap::new(),
+            uses_local_discovery: simulation.uses_local_discovery,
+            announcements: BTreeMap::new(),
             routers: simulation.routers(),
             coverage,
-            points: BTreeMap::new(),
+            buggify_points: BTreeMap::new(),
             is_over: false,
         });
         let mut executors = Executors::new(simulation, &run);
@@ -162,7 +162,7 @@ impl<'a> Running<'a> {
             _current: CurrentRun::begin(&run),
             run,
         };
-        running.strike(&Fault::Links(schedule.links));
+        running.inject(&Fault::Links(schedule.links));
         Ok(running)
     }
 
@@ -183,7 +183,7 @@ impl<'a> Running<'a> {
         for node in (0..).map(NodeIndex).take(self.simulation.hosts.len()) {
             self.crash(node);
         }
-        let warm_start = WarmStart::left_by(self.simulation, &self.run.lock());
+        let warm_start = WarmStart::capture(self.simulation, &self.run.lock());
         self.end(result).map(|_| warm_start)
     }
 
@@ -220,7 +220,7 @@ impl<'a> Running<'a> {
                 recording: state.observations.recording.take(),
             }
         };
-        unheard(|| drop(self));
+        without_logging(|| drop(self));
         match result {
             Ok(()) => Ok(report),
             Err(cause) => Err(SimulationError {
@@ -236,23 +236,23 @@ impl<'a> Running<'a> {
         let triggers = std::mem::take(&mut self.run.lock().observations.triggers);
         self.injector.aim(now, &triggers);
         while let Some(fault) = self.injector.pop_due(now) {
-            self.strike(&fault);
+            self.inject(&fault);
         }
         self.run_script()?;
-        let orders = std::mem::take(&mut self.run.lock().orders);
-        for (node, order) in orders {
-            self.carry_out(node, order);
+        let actions = std::mem::take(&mut self.run.lock().actions);
+        for (node, action) in actions {
+            self.execute_action(node, action);
         }
-        let asked = std::mem::take(&mut self.run.lock().asked);
-        if self.simulation.heeds_script {
-            asked.iter().for_each(|fault| self.strike(fault));
+        let requested = std::mem::take(&mut self.run.lock().requested_faults);
+        if self.simulation.applies_script_faults {
+            requested.iter().for_each(|fault| self.inject(fault));
         }
         self.run.lock().record_conditions();
 
-        if !self.anything_runs() && (self.anything_is_awaited() || self.time_is_over(now)) {
+        if !self.is_waiting() && (self.has_awaited_work() || self.is_past_deadline(now)) {
             return Ok(true);
         }
-        if self.time_is_over(now) {
+        if self.is_past_deadline(now) {
             return Err(Cause::Timeout {
                 limit: self.simulation.duration,
                 running: self.still_running(),
@@ -261,7 +261,7 @@ impl<'a> Running<'a> {
         let next_fault = self.time_to_next_fault(now);
         let step = AssertUnwindSafe(|| self.executors.step(self.stride, next_fault));
         let stepped = std::panic::catch_unwind(step);
-        self.failure()?;
+        self.check_failure()?;
         let Ok(step) = stepped else {
             return Err(Cause::Setup("an executor panicked".to_owned()));
         };
@@ -278,15 +278,15 @@ impl<'a> Running<'a> {
         u64::try_from(millis).map_or(Duration::MAX, Duration::from_millis)
     }
 
-    fn time_is_over(&self, now: SimTime) -> bool {
+    fn is_past_deadline(&self, now: SimTime) -> bool {
         now >= SimTime::from(self.simulation.duration)
     }
 
-    fn anything_is_awaited(&self) -> bool {
+    fn has_awaited_work(&self) -> bool {
         self.simulation.script.is_some() || self.simulation.hosts.iter().any(|host| host.awaited)
     }
 
-    fn anything_runs(&self) -> bool {
+    fn is_waiting(&self) -> bool {
         self.script.is_some() || self.run.lock().hosts.iter().any(HostState::is_waited_for)
     }
 
@@ -308,7 +308,7 @@ impl<'a> Running<'a> {
             match std::panic::catch_unwind(poll) {
                 Ok(Poll::Pending) => {}
                 Ok(Poll::Ready(())) => self.script = None,
-                Err(_) => self.failure()?,
+                Err(_) => self.check_failure()?,
             }
         }
         Ok(())
@@ -316,7 +316,7 @@ impl<'a> Running<'a> {
 
     /// Returns an error if a task has panicked, replicas have diverged, a host is in a busy loop or
     /// an application has failed.
-    fn failure(&mut self) -> Result<(), Cause> {
+    fn check_failure(&mut self) -> Result<(), Cause> {
         let mut state = self.run.lock();
         if let Some(PanicReport {
             message,
@@ -324,7 +324,7 @@ impl<'a> Running<'a> {
             executor,
         }) = self.panics.take()
         {
-            let host = executor.and_then(|executor| state.host_on(executor));
+            let host = executor.and_then(|executor| state.host_of_executor(executor));
             let host = host.map(|node| state.host(node).name.to_string());
             return Err(Cause::Panic {
                 host,
@@ -332,7 +332,7 @@ impl<'a> Running<'a> {
                 location,
             });
         }
-        if let Some(Difference { hosts, entry }) = state.agreement.difference.take()
+        if let Some(StateMismatch { hosts, entry }) = state.divergence_check.mismatch.take()
             && !self.simulation.states_may_differ
         {
             let hosts = hosts.map(|node| state.host(node).name.to_string());
@@ -341,7 +341,7 @@ impl<'a> Running<'a> {
         for host in &mut state.hosts {
             if host.spins {
                 let host = host.name.to_string();
-                return Err(Cause::Spins { host });
+                return Err(Cause::BusyLoop { host });
             }
             if let Some(error) = host.error.take() {
                 return Err(Cause::App {
@@ -353,7 +353,7 @@ impl<'a> Running<'a> {
         Ok(())
     }
 
-    fn strike(&mut self, fault: &Fault) {
+    fn inject(&mut self, fault: &Fault) {
         let fault = &match fault {
             // Only sans-IO state machines count outputs, so a host crashes immediately.
             Fault::CrashAfter(node, _) => Fault::Crash(*node),
@@ -372,7 +372,7 @@ impl<'a> Running<'a> {
             let hosts: Vec<_> = hosts.map(|host| host.name.clone()).collect();
             tracing::info!("fault: {}", fault.describe(&hosts));
         }
-        if fault.node().is_some_and(|node| !self.takes_part(node)) {
+        if fault.node().is_some_and(|node| !self.participates(node)) {
             return;
         }
         match *fault {
@@ -384,7 +384,7 @@ impl<'a> Running<'a> {
                 host.paused = !host.fenced;
             }
             Fault::Resume(node) => self.run.lock().host_mut(node).paused = false,
-            Fault::SlowNode(node, cost) => self.run.lock().host_mut(node).processor.slow_down(cost),
+            Fault::SlowNode(node, cost) => self.run.lock().host_mut(node).cpu.slow_down(cost),
             Fault::Drift(node, ppm) => self.run.lock().host_mut(node).clock.set_drift(now, ppm),
             Fault::Jump(node, micros) => self.run.lock().host_mut(node).clock.jump(micros),
             // The fault layer has already applied these faults.
@@ -400,46 +400,46 @@ impl<'a> Running<'a> {
             Fault::FailSync(node) => self.disk(node).fail_next_sync(),
             Fault::FailWrite(node) => self.disk(node).fail_next_write(),
             Fault::FailRead(node) => self.disk(node).fail_next_read(),
-            Fault::Corrupt(node, bits) => self.run.lock().host(node).disk.rot(bits),
+            Fault::Corrupt(node, bits) => self.run.lock().host(node).disk.corrupt(bits),
             Fault::SlowDisk(node, times) => self.disk(node).slow_down(times),
             Fault::FillDisk(node) => self.disk(node).set_full(true),
             Fault::FreeDisk(node) => self.disk(node).set_full(false),
             Fault::ForgetMappings(node) => {
                 if let Some(router) = self.run.lock().routers.get_mut(&node) {
-                    router.forget();
+                    router.clear_mappings();
                 }
             }
             Fault::Relocate(node) => {
                 let mut state = self.run.lock();
-                state.places.relocate(node);
+                state.addresses.relocate(node);
                 // The new network has a different NAT.
                 if let Some(router) = state.routers.get_mut(&node) {
-                    router.forget();
+                    router.clear_mappings();
                 }
             }
         }
     }
 
-    fn carry_out(&mut self, node: NodeIndex, order: Order) {
+    fn execute_action(&mut self, node: NodeIndex, action: HostAction) {
         let name = &self.simulation.hosts[node.0 as usize].name;
-        let text = format!("orchestrator: {order:?} {name}");
+        let text = format!("orchestrator: {action:?} {name}");
         tracing::info!("{text}");
         Control(self.run.clone()).note(&text);
-        match order {
-            Order::Start => {
+        match action {
+            HostAction::Start => {
                 // A fault plan may have restarted the host without a process.
                 self.crash(node);
                 self.restart(node);
             }
-            Order::Kill => self.crash(node),
-            Order::ChangeAddress => self.run.lock().places.relocate(node),
-            Order::WipeDisk => self.run.lock().wipe_disk(node),
+            HostAction::Kill => self.crash(node),
+            HostAction::ChangeAddress => self.run.lock().addresses.relocate(node),
+            HostAction::WipeDisk => self.run.lock().wipe_disk(node),
         }
     }
 
     /// Returns whether the host participates in this run. A schedule may have been generated for
     /// more hosts, and shrinking may have removed hosts.
-    fn takes_part(&self, node: NodeIndex) -> bool {
+    fn participates(&self, node: NodeIndex) -> bool {
         let reduced = self.simulation.reduced.as_ref();
         let is_absent = reduced.is_some_and(|reduced| reduced.absent.contains(&node));
         (node.0 as usize) < self.simulation.hosts.len() && !is_absent
@@ -457,12 +457,12 @@ impl<'a> Running<'a> {
             let host = state.host_mut(node);
             host.paused = false;
             host.finished = false;
-            host.processor.clear();
+            host.cpu.clear();
             !std::mem::replace(&mut host.fenced, true)
         };
         if was_up {
             self.run.lock().host_mut(node).disk.crash();
-            unheard(|| self.executors.stop(node));
+            without_logging(|| self.executors.stop(node));
         }
     }
 
@@ -473,17 +473,17 @@ impl<'a> Running<'a> {
             if !host.fenced {
                 return;
             }
-            host.life += 1;
+            host.boot += 1;
             host.fenced = false;
         }
         self.executors.start(node);
     }
 }
 
-/// Calls `something` with logging disabled. Destructors would otherwise log a graceful shutdown
+/// Calls `body` with logging disabled. Destructors would otherwise log a graceful shutdown
 /// that never happened.
-fn unheard(something: impl FnOnce()) {
-    tracing::subscriber::with_default(NoSubscriber::default(), something);
+fn without_logging(body: impl FnOnce()) {
+    tracing::subscriber::with_default(NoSubscriber::default(), body);
 }
 
 /// Returns the longest step, in whole milliseconds, for the minimum packet latency.
@@ -494,33 +494,33 @@ fn stride(least_latency: Duration) -> Duration {
 /// Runs one boot of a host. The future never completes, so that spawned tasks keep running after
 /// the application has returned.
 pub(super) async fn run_host(run: Run, node: NodeIndex, app: App) {
-    let (life, key) = {
+    let (boot, key) = {
         let mut state = run.lock();
         state.host_mut(node).executor = Some(tokio::runtime::Handle::current().id());
         let key = match state.host(node) {
-            HostState { life: 0, .. } => Key::New,
+            HostState { boot: 0, .. } => StartKey::New,
             HostState {
                 retains_key: true, ..
-            } => Key::Retained,
-            _ => Key::Generated,
+            } => StartKey::Retained,
+            _ => StartKey::Generated,
         };
-        (state.begin_life(node), key)
+        (state.begin_boot(node), key)
     };
-    let runtime: Arc<dyn Backend> = Arc::new(SimRuntime::new(run.clone(), life));
-    let result = HostTask::new(run.clone(), life, app(runtime, key)).await;
-    finish(&run, life, result);
+    let runtime: Arc<dyn Backend> = Arc::new(SimRuntime::new(run.clone(), boot));
+    let result = HostTask::new(run.clone(), boot, app(runtime, key)).await;
+    finish(&run, boot, result);
     std::future::pending::<()>().await;
 }
 
-fn finish(run: &Run, life: Life, result: AppResult) {
+fn finish(run: &Run, boot: BootId, result: AppResult) {
     let mut state = run.lock();
-    let now = state.sim_time(life);
+    let now = state.sim_time(boot);
     let digest = u64::from(result.is_ok());
     let describe = || format!("{result:?}");
     state
         .trace
-        .record(now, life.node, EventKind::Finish, digest, describe);
-    let host = state.host_mut(life.node);
+        .record(now, boot.node, EventKind::Finish, digest, describe);
+    let host = state.host_mut(boot.node);
     host.finished = true;
     host.error = result.err();
 }

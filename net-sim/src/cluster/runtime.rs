@@ -19,9 +19,9 @@ use smalti_core::runtime::{
 };
 
 use super::alarm::Alarm;
-use super::nearby::{Nobody, SimNearby};
-use super::present::Present;
-use super::state::{Life, Run};
+use super::cached_time::CachedTime;
+use super::local_discovery::{NoDiscovery, SimLocalDiscovery};
+use super::state::{BootId, Run};
 use super::waiting::sleep;
 use super::{deployment, stores, transport};
 use crate::time::{SimTime, whole_millis};
@@ -33,18 +33,18 @@ use crate::trace::{EventKind, digest};
 /// effect.
 pub(super) struct SimRuntime {
     run: Run,
-    life: Life,
+    boot: BootId,
     variation: Variation,
     executor: tokio::runtime::Handle,
 }
 
 impl SimRuntime {
     /// Creates the runtime for `life`. Must be called on the executor of that host.
-    pub(super) fn new(run: Run, life: Life) -> Self {
+    pub(super) fn new(run: Run, boot: BootId) -> Self {
         let variation = run.lock().variation;
         Self {
             run,
-            life,
+            boot,
             variation,
             executor: tokio::runtime::Handle::current(),
         }
@@ -53,33 +53,33 @@ impl SimRuntime {
 
 impl Clock for SimRuntime {
     fn now(&self) -> Instant {
-        self.run.lock().monotonic(self.life)
+        self.run.lock().monotonic(self.boot)
     }
 
     fn wall(&self) -> WallTime {
         let state = self.run.lock();
-        let now = state.sim_time(self.life);
-        state.host(self.life.node).clock.wall(now)
+        let now = state.sim_time(self.boot);
+        state.host(self.boot.node).clock.wall(now)
     }
 
     fn sleep_until(&self, deadline: Instant, reason: &'static str) -> BoxFuture<'static, ()> {
-        let (run, life) = (self.run.clone(), self.life);
+        let (run, boot) = (self.run.clone(), self.boot);
         Box::pin(async move {
-            sleep_until(&run, life, deadline).await;
+            sleep_until(&run, boot, deadline).await;
             let mut state = run.lock();
-            if state.is_live(life) {
-                let now = state.sim_time(life);
+            if state.is_live(boot) {
+                let now = state.sim_time(boot);
                 let describe = || reason.to_owned();
                 state
                     .trace
-                    .record(now, life.node, EventKind::Timer, digest(reason), describe);
+                    .record(now, boot.node, EventKind::Timer, digest(reason), describe);
             }
         })
     }
 }
 
 /// Waits until the monotonic clock of the host reaches `deadline`.
-pub(super) async fn sleep_until(run: &Run, life: Life, deadline: Instant) {
+pub(super) async fn sleep_until(run: &Run, boot: BootId, deadline: Instant) {
     if deadline == Instant::FAR_FUTURE {
         return std::future::pending().await;
     }
@@ -90,8 +90,8 @@ pub(super) async fn sleep_until(run: &Run, life: Life, deadline: Instant) {
                 let state = run.lock();
                 // Recompute the deadline on each wake-up, because the drift of the clock may have
                 // changed.
-                let clock = &state.host(life.node).clock;
-                let now = state.sim_time(life);
+                let clock = &state.host(boot.node).clock;
+                let now = state.sim_time(boot);
                 if clock.monotonic(now) >= deadline {
                     return Poll::Ready(());
                 }
@@ -106,7 +106,7 @@ pub(super) async fn sleep_until(run: &Run, life: Life, deadline: Instant) {
 
 impl Entropy for SimRuntime {
     fn seed(&self, label: &str) -> [u8; 32] {
-        self.run.lock().draw_seed(self.life, label)
+        self.run.lock().next_seed(self.boot, label)
     }
 
     fn variation(&self) -> Variation {
@@ -122,17 +122,17 @@ impl Spawner for SimRuntime {
     fn spawn(&self, _name: &'static str, task: BoxFuture<'static, ()>) {
         // Use the executor of this host, because the caller may be running on another host.
         self.executor
-            .spawn(HostTask::new(self.run.clone(), self.life, task));
+            .spawn(HostTask::new(self.run.clone(), self.boot, task));
     }
 
     fn blocking(&self, name: &'static str, work: BlockingWork) {
-        let (run, life) = (self.run.clone(), self.life);
+        let (run, boot) = (self.run.clone(), self.boot);
         let disk = {
             let state = run.lock();
-            if !state.is_live(life) {
+            if !state.is_live(boot) {
                 return;
             }
-            state.host(life.node).disk.disk().clone()
+            state.host(boot.node).disk.disk().clone()
         };
         let failures = disk.failures();
         let end = work();
@@ -140,23 +140,23 @@ impl Spawner for SimRuntime {
         let (counts, cost) = (disk.counts(), disk.take_cost());
         {
             let mut state = run.lock();
-            state.effects.disk_used(life.node);
+            state.effects.disk_used(boot.node);
             if failures > 0 {
-                state.effects.disk_failed(life.node, failures);
-                let failed = &mut state.host_mut(life.node).failed_work;
+                state.effects.disk_failed(boot.node, failures);
+                let failed = &mut state.host_mut(boot.node).disk_failures_by_job;
                 *failed.entry(name).or_default() += failures;
             }
-            let now = state.sim_time(life);
+            let now = state.sim_time(boot);
             let text = format!("{name}: {counts:?}, {cost:?}");
             state
                 .trace
-                .record(now, life.node, EventKind::Disk, digest(&text), || text);
+                .record(now, boot.node, EventKind::Disk, digest(&text), || text);
         }
         let wait = async move {
             if !cost.is_zero() {
                 sleep(cost).await;
             }
-            run.lock().host(life.node).disk.end_syncs(counts.changes());
+            run.lock().host(boot.node).disk.end_syncs(counts.changes());
             end();
         };
         self.spawn("disk", Box::pin(wait));
@@ -168,12 +168,12 @@ impl Stores for SimRuntime {
         &self,
         directory: PathBuf,
         network: NetworkId,
-        given: Option<SecretKey>,
+        configured_key: Option<SecretKey>,
     ) -> BoxFuture<'_, Result<OpenStore, StorageError>> {
-        let (run, life) = (self.run.clone(), self.life);
-        run.lock().host_mut(life.node).retains_key |= given.is_some();
+        let (run, boot) = (self.run.clone(), self.boot);
+        run.lock().host_mut(boot.node).retains_key |= configured_key.is_some();
         let opening = run_blocking(self, "open the store", move || {
-            stores::open(&run, life, &directory, network, given)
+            stores::open(&run, boot, &directory, network, configured_key)
         });
         Box::pin(async move { opening.await.unwrap_or(Err(StorageError::Closed)) })
     }
@@ -190,9 +190,9 @@ impl Transport for SimRuntime {
         Box::pin(async move {
             #[cfg(feature = "full")]
             if self.run.lock().over_quic {
-                return super::full::bind(&self.run, self.life, &self.executor, config);
+                return super::full::bind(&self.run, self.boot, &self.executor, config);
             }
-            let (endpoint, driver) = transport::bind(&self.run, self.life, &config)?;
+            let (endpoint, driver) = transport::bind(&self.run, self.boot, &config)?;
             self.spawn("transport", driver);
             Ok(endpoint)
         })
@@ -200,7 +200,7 @@ impl Transport for SimRuntime {
 
     /// Resolves the names of hosts and deployments, and those set with `Control::point_dns`.
     fn resolve(&self, host: HostAddr) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {
-        let found = deployment::resolve(&mut self.run.lock(), self.life, host.name());
+        let found = deployment::resolve(&mut self.run.lock(), self.boot, host.name());
         let with_port = |ip| SocketAddr::new(ip, host.port());
         let result = match found.is_empty() {
             true => Err(io::ErrorKind::NotFound.into()),
@@ -210,15 +210,15 @@ impl Transport for SimRuntime {
     }
 
     fn host_name(&self) -> Option<String> {
-        Some(self.run.lock().host(self.life.node).name.to_string())
+        Some(self.run.lock().host(self.boot.node).name.to_string())
     }
 
     fn search_mdns(&self, presence: Presence) -> io::Result<Box<dyn LocalDiscovery>> {
-        if !self.run.lock().are_near {
+        if !self.run.lock().uses_local_discovery {
             return Err(io::ErrorKind::Unsupported.into());
         }
-        let nearby = SimNearby::new(self.run.clone(), self.life, presence);
-        Ok(Box::new(nearby))
+        let discovery = SimLocalDiscovery::new(self.run.clone(), self.boot, presence);
+        Ok(Box::new(discovery))
     }
 
     /// Simulates the DHT with local discovery. If the hosts use bootstrap peers, the search finds
@@ -228,13 +228,13 @@ impl Transport for SimRuntime {
         presence: Presence,
         _keys: DhtKeys,
     ) -> io::Result<Box<dyn LocalDiscovery>> {
-        match self.run.lock().are_near {
-            true => Ok(Box::new(SimNearby::new(
+        match self.run.lock().uses_local_discovery {
+            true => Ok(Box::new(SimLocalDiscovery::new(
                 self.run.clone(),
-                self.life,
+                self.boot,
                 presence,
             ))),
-            false => Ok(Box::new(Nobody)),
+            false => Ok(Box::new(NoDiscovery)),
         }
     }
 }
@@ -242,17 +242,17 @@ impl Transport for SimRuntime {
 /// A task of a host. The task never runs after a crash, and waits for its turn on a slow host.
 pub(super) struct HostTask<F> {
     run: Run,
-    life: Life,
+    boot: BootId,
     task: F,
     /// The time of the next poll on a slow host, and the timer for it.
     turn: Option<(SimTime, Alarm)>,
 }
 
 impl<F> HostTask<F> {
-    pub(super) const fn new(run: Run, life: Life, task: F) -> Self {
+    pub(super) const fn new(run: Run, boot: BootId, task: F) -> Self {
         Self {
             run,
-            life,
+            boot,
             task,
             turn: None,
         }
@@ -265,26 +265,26 @@ impl<F: Future + Unpin> Future for HostTask<F> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let Self {
             run,
-            life,
+            boot,
             task,
             turn,
         } = self.get_mut();
         let now = {
             let mut state = run.lock();
-            if !state.is_live(*life) {
+            if !state.is_live(*boot) {
                 return Poll::Pending;
             }
-            let now = state.sim_time(*life);
-            let host = state.host_mut(life.node);
+            let now = state.sim_time(*boot);
+            let host = state.host_mut(boot.node);
             if !host.may_poll(now) {
                 return Poll::Pending;
             }
-            if host.processor.is_slow() && turn.is_none() {
+            if host.cpu.is_slow() && turn.is_none() {
                 // Round down. Otherwise every poll would take a whole millisecond, however low its
                 // cost.
-                let wait = whole_millis(host.processor.book(now).since(now));
+                let wait = whole_millis(host.cpu.enqueue(now).since(now));
                 *turn = Some((now + wait, Alarm::default()));
-                state.effects.slowed_down(life.node);
+                state.effects.slowed_down(boot.node);
             }
             now
         };
@@ -292,7 +292,7 @@ impl<F: Future + Unpin> Future for HostTask<F> {
             ready!(alarm.poll_at(cx, now, *at));
             *turn = None;
         }
-        let _present = Present::is(now);
+        let _cached_time = CachedTime::enter(now);
         Pin::new(task).poll(cx)
     }
 }

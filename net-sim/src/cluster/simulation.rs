@@ -15,19 +15,19 @@ use smalti_core::network::{Backend, Error as NetworkError};
 use smalti_core::runtime::Variation;
 use smalti_core::{Network, NetworkBuilder};
 
+use super::addresses::first_address_of;
 use super::control::Control;
 use super::deployment::Settings;
 use super::error::{Cause, SimulationError};
-use super::nat::{Nat, Router};
+use super::nat::{Nat, NatRouter};
 use super::operations::OperationId;
-use super::places::first_address_of;
-use super::pulse::Pulse;
+use super::progress_probe::ProgressProbe;
 use super::report::Report;
-use super::running::Running;
-use super::warm::WarmStart;
+use super::running::ActiveRun;
+use super::warm_start::WarmStart;
 use super::{determinism, variation};
 use crate::faults::{Fault, FaultPlan, FaultSchedule};
-use crate::names::Names;
+use crate::names::HostNameMap;
 use crate::reduced::Reduced;
 use crate::rng::Streams;
 use crate::time::SimTime;
@@ -45,12 +45,12 @@ const DURATION_DEFAULT: Duration = Duration::from_secs(300);
 
 pub(super) type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 /// The application that a host runs on each start.
-pub(super) type App = Rc<dyn Fn(Arc<dyn Backend>, Key) -> LocalFuture<AppResult>>;
+pub(super) type App = Rc<dyn Fn(Arc<dyn Backend>, StartKey) -> LocalFuture<AppResult>>;
 pub(super) type Script = Rc<dyn Fn(Control) -> LocalFuture<()>>;
 
 /// The key with which the node of a host starts.
 #[derive(Clone, Copy)]
-pub(super) enum Key {
+pub(super) enum StartKey {
     /// The key that is derived from the seed and the host name, on the first start.
     New,
     /// The first key again, on a later start.
@@ -59,7 +59,7 @@ pub(super) enum Key {
     Generated,
 }
 
-pub(super) struct Host {
+pub(super) struct HostSpec {
     pub(super) name: Arc<str>,
     pub(super) awaited: bool,
     /// Whether other hosts list this host by its node id, in which case its key must not change.
@@ -93,18 +93,18 @@ pub(super) struct Host {
 pub struct Simulation {
     pub(super) seed: u64,
     pub(super) network: NetworkId,
-    pub(super) hosts: Vec<Host>,
+    pub(super) hosts: Vec<HostSpec>,
     pub(super) plan: FaultPlan,
     pub(super) faults_until: Option<Duration>,
     pub(super) schedule: Option<FaultSchedule>,
     /// Whether the faults that the script requests are injected.
-    pub(super) heeds_script: bool,
+    pub(super) applies_script_faults: bool,
     /// The subset of the run to execute, or `None` for the complete run.
     pub(super) reduced: Option<Reduced>,
     /// The enabled operations, or `None` if all operations are enabled.
     pub(super) operations: Option<BTreeSet<OperationId>>,
     /// Whether hosts use local discovery instead of bootstrap peers.
-    pub(super) are_near: bool,
+    pub(super) uses_local_discovery: bool,
     /// The hosts that are behind a NAT.
     nats: Vec<(String, Nat)>,
     pub(super) coverage_points: Vec<&'static str>,
@@ -116,7 +116,7 @@ pub struct Simulation {
     pub(super) script: Option<Script>,
     pub(super) duration: Duration,
     pub(super) recorded: Range<u64>,
-    pub(super) pulse: Arc<Pulse>,
+    pub(super) progress_probe: Arc<ProgressProbe>,
     #[cfg(feature = "full")]
     pub(super) over_quic: bool,
     #[cfg(feature = "full")]
@@ -142,10 +142,10 @@ impl Simulation {
             plan: FaultPlan::default(),
             faults_until: None,
             schedule: None,
-            heeds_script: true,
+            applies_script_faults: true,
             reduced: None,
             operations: None,
-            are_near: false,
+            uses_local_discovery: false,
             nats: Vec::new(),
             coverage_points: Vec::new(),
             states_may_differ: false,
@@ -156,7 +156,7 @@ impl Simulation {
             script: None,
             duration: DURATION_DEFAULT,
             recorded: 0..0,
-            pulse: Arc::default(),
+            progress_probe: Arc::default(),
             #[cfg(feature = "full")]
             over_quic: false,
             #[cfg(feature = "full")]
@@ -223,7 +223,7 @@ impl Simulation {
     /// These hosts find each other within one second through simulated mDNS.
     #[must_use]
     pub const fn without_bootstrap(mut self) -> Self {
-        self.are_near = true;
+        self.uses_local_discovery = true;
         self
     }
 
@@ -280,11 +280,11 @@ impl Simulation {
     }
 
     /// Creates the NAT of each host that has one.
-    pub(super) fn routers(&self) -> BTreeMap<NodeIndex, Router> {
+    pub(super) fn routers(&self) -> BTreeMap<NodeIndex, NatRouter> {
         let router = |(name, nat): &(String, Nat)| {
-            let place = self.hosts.iter().position(|host| *host.name == **name);
-            let place = place.unwrap_or_else(|| panic!("no host is named {name}"));
-            (NodeIndex(place as u32), Router::new(*nat))
+            let index = self.hosts.iter().position(|host| *host.name == **name);
+            let index = index.unwrap_or_else(|| panic!("no host is named {name}"));
+            (NodeIndex(index as u32), NatRouter::new(*nat))
         };
         self.nats.iter().map(router).collect()
     }
@@ -346,7 +346,7 @@ impl Simulation {
     where
         F: Future<Output = AppResult> + 'static,
     {
-        let app = give_node(app);
+        let app = require_node(app);
         self.add_network_host(name, true, configure, app)
     }
 
@@ -380,7 +380,7 @@ impl Simulation {
     where
         F: Future<Output = AppResult> + 'static,
     {
-        let app = give_node(app);
+        let app = require_node(app);
         self.add_network_host(name, false, configure, app)
     }
 
@@ -411,7 +411,7 @@ impl Simulation {
     where
         F: Future<Output = AppResult> + 'static,
     {
-        self.hosts.push(Host {
+        self.hosts.push(HostSpec {
             name: name.into(),
             awaited: true,
             is_listed: false,
@@ -443,7 +443,7 @@ impl Simulation {
         F: Future<Output = AppResult> + 'static,
     {
         let app: App = Rc::new(move |runtime, _| Box::pin(app(runtime)));
-        self.hosts.push(Host {
+        self.hosts.push(HostSpec {
             name: name.into(),
             awaited: true,
             is_listed: false,
@@ -515,7 +515,7 @@ impl Simulation {
     /// run](Report::fault_schedule).
     #[must_use]
     pub fn with_fault_schedule(mut self, schedule: FaultSchedule) -> Self {
-        self.heeds_script = false;
+        self.applies_script_faults = false;
         self.fault_schedule(schedule)
     }
 
@@ -530,7 +530,7 @@ impl Simulation {
 
     /// Lowers the time limit of the run to `limit`, unless it is already lower.
     #[must_use]
-    pub(crate) fn for_at_most(mut self, limit: Duration) -> Self {
+    pub(crate) fn limit_duration(mut self, limit: Duration) -> Self {
         self.duration = self.duration.min(limit);
         self
     }
@@ -631,14 +631,14 @@ impl Simulation {
     }
 
     /// Returns the mapping from initial node ids to host names.
-    pub(crate) fn names(&self) -> Names {
+    pub(crate) fn names(&self) -> HostNameMap {
         let hosts = self.hosts.iter();
-        Names::new(hosts.map(|host| (self.peer_id(&host.name), &*host.name)))
+        HostNameMap::new(hosts.map(|host| (self.peer_id(&host.name), &*host.name)))
     }
 
     /// Returns the probe that reports the progress of a run.
-    pub(crate) fn pulse(&self) -> Arc<Pulse> {
-        self.pulse.clone()
+    pub(crate) fn progress_probe(&self) -> Arc<ProgressProbe> {
+        self.progress_probe.clone()
     }
 
     /// Returns the key with which the node of the host first starts.
@@ -661,8 +661,8 @@ impl Simulation {
     /// this name.
     #[must_use]
     pub fn address(&self, name: &str) -> Option<SocketAddr> {
-        let place = self.hosts.iter().position(|host| &*host.name == name)?;
-        Some(socket_address(u32::try_from(place).ok()?))
+        let index = self.hosts.iter().position(|host| &*host.name == name)?;
+        Some(socket_address(u32::try_from(index).ok()?))
     }
 
     /// Runs the simulation from the beginning on the current thread.
@@ -692,16 +692,16 @@ impl Simulation {
     /// # Errors
     /// Fails under the same conditions as [`run`](Self::run).
     pub fn run_to_warm_start(&self) -> Result<WarmStart, SimulationError> {
-        Running::start(self, self.recorded.clone())?.run_to_warm_start()
+        ActiveRun::start(self, self.recorded.clone())?.run_to_warm_start()
     }
 
     /// Runs the simulation, and adds the items of a timeline to the report.
     pub(crate) fn run_for_timeline(&self) -> Result<Report, SimulationError> {
-        Running::start(self, 0..0)?.with_recording().run()
+        ActiveRun::start(self, 0..0)?.with_recording().run()
     }
 
     pub(super) fn run_recording(&self, events: Range<u64>) -> Result<Report, SimulationError> {
-        Running::start(self, events)?.run()
+        ActiveRun::start(self, events)?.run()
     }
 
     /// Runs the simulation twice and compares the traces.
@@ -735,10 +735,10 @@ impl Simulation {
         F: Future<Output = AppResult> + 'static,
     {
         let key = self.secret_key(name);
-        let place = u32::try_from(self.hosts.len()).expect("there are fewer hosts than addresses");
-        let is_node = |host: &&mut Host| host.deployment.is_none() && !host.is_client;
+        let index = u32::try_from(self.hosts.len()).expect("there are fewer hosts than addresses");
+        let is_node = |host: &&mut HostSpec| host.deployment.is_none() && !host.is_client;
         let first = self.hosts.iter_mut().find(is_node);
-        let first = first.filter(|_| !self.are_near).map(|first| {
+        let first = first.filter(|_| !self.uses_local_discovery).map(|first| {
             first.is_listed = true;
             first.name.clone()
         });
@@ -750,12 +750,12 @@ impl Simulation {
         let app: App = Rc::new(move |runtime, start| {
             let builder = NetworkBuilder::new(network);
             let builder = match start {
-                Key::New => builder.with_new_secret_key(key.clone()),
-                Key::Retained => builder.with_secret_key(key.clone()),
-                Key::Generated => builder,
+                StartKey::New => builder.with_new_secret_key(key.clone()),
+                StartKey::Retained => builder.with_secret_key(key.clone()),
+                StartKey::Generated => builder,
             };
             let builder = builder
-                .with_addresses([socket_address(place)])
+                .with_addresses([socket_address(index)])
                 .with_bootstrap(bootstrap.clone());
             let (builder, app) = (configure(builder), app.clone());
             Box::pin(async move {
@@ -770,7 +770,7 @@ impl Simulation {
                 app(network).await
             })
         });
-        self.hosts.push(Host {
+        self.hosts.push(HostSpec {
             name: name.into(),
             awaited,
             is_listed: false,
@@ -782,7 +782,7 @@ impl Simulation {
     }
 
     /// Returns the reason why the setup is invalid, if any.
-    pub(super) fn flaw(&self) -> Option<String> {
+    pub(super) fn setup_error(&self) -> Option<String> {
         #[cfg(feature = "full")]
         if let Some(warm_start) = &self.warm_start
             && (self.over_quic || self.real_stores)
@@ -825,7 +825,7 @@ impl Simulation {
 }
 
 /// Wraps `app` so that a failure to start the node fails the application.
-fn give_node<F>(
+fn require_node<F>(
     app: impl Fn(Network) -> F + 'static,
 ) -> impl Fn(Result<Network, NetworkError>) -> LocalFuture<AppResult> + 'static
 where
@@ -837,6 +837,6 @@ where
     }
 }
 
-fn socket_address(place: u32) -> SocketAddr {
-    SocketAddr::new(first_address_of(NodeIndex(place)), PORT)
+fn socket_address(index: u32) -> SocketAddr {
+    SocketAddr::new(first_address_of(NodeIndex(index)), PORT)
 }

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use smalti_base::time::Instant;
 use smalti_core::runtime::BindError;
 
-use super::state::{Life, Run, RunState};
+use super::state::{BootId, Run, RunState};
 use crate::NodeIndex;
 use crate::faults::Copies;
 use crate::time::SimTime;
@@ -15,7 +15,7 @@ use crate::trace::{EventKind, TraceHasher};
 
 pub(super) struct Socket {
     run: Run,
-    life: Life,
+    boot: BootId,
     port: u16,
 }
 
@@ -23,11 +23,11 @@ impl Socket {
     /// Binds the first of `addresses` whose port is free, or any free port if `addresses` is empty.
     pub(super) fn bind_first(
         run: &Run,
-        life: Life,
+        boot: BootId,
         addresses: &[SocketAddr],
     ) -> Result<Self, BindError> {
         let mut state = run.lock();
-        let now = state.sim_time(life);
+        let now = state.sim_time(boot);
         let any = [SocketAddr::from(([0, 0, 0, 0], 0))];
         let wanted = if addresses.is_empty() {
             &any
@@ -35,12 +35,12 @@ impl Socket {
             addresses
         };
         let mut ports = wanted.iter().map(SocketAddr::port);
-        let port = ports.find_map(|port| state.wire.open(life.node, port, now));
+        let port = ports.find_map(|port| state.wire.open(boot.node, port, now));
         drop(state);
         match port {
             Some(port) => Ok(Self {
                 run: run.clone(),
-                life,
+                boot,
                 port,
             }),
             None => Err(BindError::Address {
@@ -59,12 +59,12 @@ impl Socket {
         let readers = {
             let mut state = self.run.lock();
             let digest = digest_of(&bytes, to);
-            let Some(route) = state.route(self.life, self.port, to, bytes.len(), digest) else {
+            let Some(route) = state.route(self.boot, self.port, to, bytes.len(), digest) else {
                 return;
             };
-            let (now, copies) = (state.sim_time(self.life), route.copies);
+            let (now, copies) = (state.sim_time(self.boot), route.copies);
             let packet = match copies.corrupt {
-                Some(change) => changed(&bytes, change),
+                Some(change) => corrupted(&bytes, change),
                 None => bytes,
             };
             let port = (route.target, route.port);
@@ -78,7 +78,7 @@ impl Socket {
     /// Returns the next packet that has arrived, with its source address.
     pub(super) fn receive(&self) -> Option<(SocketAddr, Bytes)> {
         let mut state = self.run.lock();
-        let (now, node) = (state.sim_time(self.life), self.life.node);
+        let (now, node) = (state.sim_time(self.boot), self.boot.node);
         let (from, packet) = state.wire.receive((node, self.port), now)?;
         let digest = digest_of(&packet, from);
         state
@@ -94,9 +94,9 @@ impl Socket {
         let mut state = self.run.lock();
         let deadline = match deadline {
             Instant::FAR_FUTURE => SimTime::NEVER,
-            deadline => state.host(self.life.node).clock.when(deadline),
+            deadline => state.host(self.boot.node).clock.when(deadline),
         };
-        let (port, now) = ((self.life.node, self.port), state.sim_time(self.life));
+        let (port, now) = ((self.boot.node, self.port), state.sim_time(self.boot));
         state.wire.poll_arrival(cx, port, now, deadline)
     }
 }
@@ -117,13 +117,13 @@ impl RunState {
     /// packet.
     pub(super) fn route(
         &mut self,
-        sender: Life,
+        sender: BootId,
         port: u16,
         to: SocketAddr,
         len: usize,
         digest: u64,
     ) -> Option<Route> {
-        let target = self.places.host_at(to.ip(), self.hosts.len())?;
+        let target = self.addresses.host_at(to.ip(), self.hosts.len())?;
         if !self.is_live(sender) {
             return None;
         }
@@ -139,7 +139,7 @@ impl RunState {
         }
         let describe = || format!("to {target}, {len} bytes, {copies:?}");
         self.trace.record(now, node, kind, digest, describe);
-        let mut from = SocketAddr::new(self.places.address_of(node), port);
+        let mut from = SocketAddr::new(self.addresses.address_of(node), port);
         if let Some(router) = self.routers.get_mut(&node) {
             from.set_port(router.send(port, to));
         }
@@ -158,21 +158,21 @@ impl RunState {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        let port = (self.life.node, self.port);
+        let port = (self.boot.node, self.port);
         self.run.lock().wire.close(port);
     }
 }
 
-/// Returns a copy of the packet in which the byte at `place`, modulo the length, is XORed with
-/// `by`.
-fn changed(bytes: &Bytes, (place, by): (u64, u8)) -> Bytes {
-    let mut changed = BytesMut::from(&bytes[..]);
-    if !changed.is_empty() {
+/// Returns a copy of the packet in which the byte at `offset`, modulo the length, is XORed with
+/// `mask`.
+fn corrupted(bytes: &Bytes, (offset, mask): (u64, u8)) -> Bytes {
+    let mut corrupted = BytesMut::from(&bytes[..]);
+    if !corrupted.is_empty() {
         // The remainder is below the length, so it fits in a `usize`.
-        let place = (place % changed.len() as u64) as usize;
-        changed[place] ^= by;
+        let offset = (offset % corrupted.len() as u64) as usize;
+        corrupted[offset] ^= mask;
     }
-    changed.freeze()
+    corrupted.freeze()
 }
 
 fn digest_of(bytes: &[u8], peer: SocketAddr) -> u64 {

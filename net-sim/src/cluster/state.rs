@@ -8,19 +8,19 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
 use smalti_core::runtime::Variation;
 
-use super::agreement::Agreement;
-use super::alarm::Reading;
-use super::deployment::{Fleet, Order, ReplicaState};
+use super::addresses::AddressTable;
+use super::alarm::ExecutorInstant;
+use super::buggify::BuggifyPoint;
+use super::cached_time::CachedTime;
+use super::cpu::SimCpu;
+use super::deployment::{Fleet, HostAction, ReplicaState};
+use super::divergence_check::DivergenceCheck;
 use super::effects::Effects;
-use super::nat::Router;
-use super::nearby::Shown;
+use super::local_discovery::Announcement;
+use super::nat::NatRouter;
 use super::net::Fabric;
 use super::observations::Observations;
 use super::operations::Operations;
-use super::places::Places;
-use super::points::Point;
-use super::present::Present;
-use super::processor::Processor;
 use super::stores::HostDisk;
 use super::wire::Wire;
 use crate::disk::SimDisk;
@@ -41,38 +41,38 @@ pub(crate) struct RunState {
     pub(super) step: Duration,
     /// The start of the running host's step, on the clock of its executor. `None` if no host is
     /// running.
-    pub(super) stepped_at: Option<Reading>,
+    pub(super) stepped_at: Option<ExecutorInstant>,
     pub(super) streams: Streams,
     pub(super) variation: Variation,
     pub(super) wire: Wire,
     /// The sockets of the applications, once one of them has used a socket.
     pub(super) fabric: Option<Fabric>,
-    pub(super) places: Places,
+    pub(super) addresses: AddressTable,
     pub(super) faults: FaultLayer,
     pub(super) trace: Trace,
     pub(super) hosts: Vec<HostState>,
     /// The DNS names that were set with `Control::point_dns`.
     pub(super) names: BTreeMap<String, NodeIndex>,
     /// The faults that the script has requested and that have not been injected yet.
-    pub(super) asked: Vec<Fault>,
+    pub(super) requested_faults: Vec<Fault>,
     /// The deployments, by name.
     pub(super) fleets: BTreeMap<Arc<str>, Fleet>,
     /// The actions of the orchestrator that take effect before the next step.
-    pub(super) orders: Vec<(NodeIndex, Order)>,
+    pub(super) actions: Vec<(NodeIndex, HostAction)>,
     pub(super) recorded: Vec<FaultEvent>,
     pub(super) effects: Effects,
     /// Compares the states of group members.
-    pub(super) agreement: Agreement,
+    pub(super) divergence_check: DivergenceCheck,
     pub(super) observations: Observations,
     pub(super) operations: Operations,
-    /// Whether hosts use local discovery. `shown` contains their announcements.
-    pub(super) are_near: bool,
-    pub(super) shown: BTreeMap<NodeIndex, Shown>,
+    /// Whether hosts use local discovery. `announcements` contains their announcements.
+    pub(super) uses_local_discovery: bool,
+    pub(super) announcements: BTreeMap<NodeIndex, Announcement>,
     /// The NAT of each host that has one.
-    pub(super) routers: BTreeMap<NodeIndex, Router>,
+    pub(super) routers: BTreeMap<NodeIndex, NatRouter>,
     pub(crate) coverage: Coverage,
     /// The `buggify` points that applications have called.
-    pub(super) points: BTreeMap<&'static str, Point>,
+    pub(super) buggify_points: BTreeMap<&'static str, BuggifyPoint>,
     /// Whether the run has ended.
     pub(super) is_over: bool,
     /// Whether nodes use the production QUIC stack instead of the [`link`](crate::link) transport.
@@ -83,13 +83,13 @@ pub(crate) struct RunState {
     pub(super) real_stores: bool,
     /// The random streams for cryptography.
     #[cfg(feature = "full")]
-    pub(super) secrets: super::full::Secrets,
+    pub(super) secrets: super::full::CryptoStreams,
 }
 
 pub(super) struct HostState {
     pub(super) name: Arc<str>,
     /// The number of times that the host has restarted.
-    pub(super) life: u32,
+    pub(super) boot: u32,
     /// Whether the host is down, in which case the actions of this boot have no effect.
     pub(super) fenced: bool,
     /// Whether the node restarts with its first key, which is configured or stored on the disk.
@@ -97,13 +97,13 @@ pub(super) struct HostState {
     /// Set if the host belongs to a deployment.
     pub(super) replica: Option<ReplicaState>,
     pub(super) paused: bool,
-    pub(super) processor: Processor,
+    pub(super) cpu: SimCpu,
     pub(super) clock: NodeClock,
     pub(super) disk: HostDisk,
     /// The number of bytes sent in all boots.
     pub(super) bytes_sent: u64,
     /// The number of disk failures in the current boot, by the name of the blocking job.
-    pub(super) failed_work: BTreeMap<&'static str, u64>,
+    pub(super) disk_failures_by_job: BTreeMap<&'static str, u64>,
     pub(super) executor: Option<tokio::runtime::Id>,
     /// Whether the run waits for the application to return.
     pub(super) awaited: bool,
@@ -137,18 +137,18 @@ impl HostState {
     }
 
     pub(super) fn new(name: Arc<str>, awaited: bool, streams: &Streams) -> Self {
-        let of_host = streams.branch(&format!("host {name}"));
+        let host_streams = streams.branch(&format!("host {name}"));
         Self {
-            disk: HostDisk::new(SimDisk::with_pending_syncs(&of_host)),
-            failed_work: BTreeMap::new(),
+            disk: HostDisk::new(SimDisk::with_pending_syncs(&host_streams)),
+            disk_failures_by_job: BTreeMap::new(),
             bytes_sent: 0,
             name,
-            life: 0,
+            boot: 0,
             fenced: false,
             retains_key: false,
             replica: None,
             paused: false,
-            processor: Processor::default(),
+            cpu: SimCpu::default(),
             clock: NodeClock::new(),
             executor: None,
             awaited,
@@ -192,34 +192,34 @@ impl RunState {
         if let Some(node) = self.names.get(name) {
             return Some(*node);
         }
-        let place = self.hosts.iter().position(|host| &*host.name == name)?;
-        u32::try_from(place).ok().map(NodeIndex)
+        let index = self.hosts.iter().position(|host| &*host.name == name)?;
+        u32::try_from(index).ok().map(NodeIndex)
     }
 
     /// Returns the latest boot of a host.
-    pub(super) fn life_of(&self, node: NodeIndex) -> Life {
-        let life = self.host(node).life;
-        Life { node, life }
+    pub(super) fn boot_of(&self, node: NodeIndex) -> BootId {
+        let boot = self.host(node).boot;
+        BootId { node, boot }
     }
 
     /// Returns whether `life` is the current boot of its host and has not crashed.
-    pub(super) fn is_live(&self, life: Life) -> bool {
-        let host = self.host(life.node);
-        host.life == life.life && !host.fenced
+    pub(super) fn is_live(&self, boot: BootId) -> bool {
+        let host = self.host(boot.node);
+        host.boot == boot.boot && !host.fenced
     }
 
     /// Returns the simulated time for `life`, at the timer resolution of the running host.
-    pub(super) fn sim_time(&self, life: Life) -> SimTime {
+    pub(super) fn sim_time(&self, boot: BootId) -> SimTime {
         // A crashed host has no executor clock while its tasks are being dropped.
-        if !self.is_live(life) {
+        if !self.is_live(boot) {
             return self.now;
         }
-        self.time_here()
+        self.current_time()
     }
 
     /// Returns the simulated time at the timer resolution of the running host.
-    pub(super) fn time_here(&self) -> SimTime {
-        if let Some(present) = Present::get() {
+    pub(super) fn current_time(&self) -> SimTime {
+        if let Some(present) = CachedTime::get() {
             return present;
         }
         if let Some(began) = self.stepped_at {
@@ -228,46 +228,46 @@ impl RunState {
         self.now
     }
 
-    pub(super) fn monotonic(&self, life: Life) -> Instant {
-        self.host(life.node).clock.monotonic(self.sim_time(life))
+    pub(super) fn monotonic(&self, boot: BootId) -> Instant {
+        self.host(boot.node).clock.monotonic(self.sim_time(boot))
     }
 
     /// Returns a seed that is derived from the run's seed, the host, its boot, `label` and the
     /// number of previous calls with that label.
-    pub(super) fn draw_seed(&mut self, life: Life, label: &str) -> [u8; 32] {
-        let host = self.host_mut(life.node);
+    pub(super) fn next_seed(&mut self, boot: BootId, label: &str) -> [u8; 32] {
+        let host = self.host_mut(boot.node);
         let count = host.seeds.entry(label.to_owned()).or_default();
         let number = *count;
         *count += 1;
         let name = host.name.clone();
-        let of_host = self.streams.branch(&format!("host {name}"));
-        of_host
-            .branch(&format!("life {}", life.life))
+        let host_streams = self.streams.branch(&format!("host {name}"));
+        host_streams
+            .branch(&format!("life {}", boot.boot))
             .seed(&format!("{label} {number}"))
     }
 
     /// Replaces the disk of a host that is down with an empty one.
     pub(super) fn wipe_disk(&mut self, node: NodeIndex) {
-        let HostState { name, life, .. } = self.host(node);
-        let streams = self.streams.branch(&format!("disk {life} of {name}"));
+        let HostState { name, boot, .. } = self.host(node);
+        let streams = self.streams.branch(&format!("disk {boot} of {name}"));
         self.host_mut(node).disk = HostDisk::new(SimDisk::with_pending_syncs(&streams));
     }
 
-    pub(super) fn begin_life(&mut self, node: NodeIndex) -> Life {
+    pub(super) fn begin_boot(&mut self, node: NodeIndex) -> BootId {
         let now = self.now;
         let host = self.host_mut(node);
         host.clock.restart(now);
         host.seeds.clear();
-        host.failed_work.clear();
-        let life = Life {
+        host.disk_failures_by_job.clear();
+        let boot = BootId {
             node,
-            life: host.life,
+            boot: host.boot,
         };
         self.trace
-            .record(now, node, EventKind::Start, u64::from(life.life), || {
-                format!("boot {}", life.life)
+            .record(now, node, EventKind::Start, u64::from(boot.boot), || {
+                format!("boot {}", boot.boot)
             });
-        life
+        boot
     }
 
     pub(super) fn record_fault(&mut self, fault: Fault) {
@@ -290,7 +290,7 @@ impl RunState {
 
 /// Identifies one boot of a host, which lasts from a start to the next crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Life {
+pub(super) struct BootId {
     pub(super) node: NodeIndex,
-    pub(super) life: u32,
+    pub(super) boot: u32,
 }

@@ -18,22 +18,22 @@ thread_local! {
 
 /// The timers of one boot of a host. Clones share the same timers.
 #[derive(Clone, Default)]
-pub(super) struct Timers(Arc<Mutex<Queue>>);
+pub(super) struct Timers(Arc<Mutex<TimerQueue>>);
 
 /// The deadline and the sequence number of a timer. Timers with the same deadline fire in the order
 /// of their creation.
-type Key = (SimTime, u64);
+type TimerKey = (SimTime, u64);
 
 #[derive(Default)]
-struct Queue {
-    waiting: BTreeMap<Key, Waker>,
-    made: u64,
+struct TimerQueue {
+    waiting: BTreeMap<TimerKey, Waker>,
+    created: u64,
 }
 
 impl Timers {
     /// Registers timers that are created on this thread with `self`, until the guard is dropped.
-    pub(super) fn enter(&self) -> Entered {
-        Entered(ENTERED.replace(Some(self.clone())))
+    pub(super) fn enter(&self) -> TimersGuard {
+        TimersGuard(ENTERED.replace(Some(self.clone())))
     }
 
     /// Returns the earliest deadline if it is before `end`.
@@ -44,7 +44,7 @@ impl Timers {
     }
 
     /// Wakes the tasks whose timers are due by `now`.
-    pub(super) fn set_off(&self, now: SimTime) {
+    pub(super) fn fire_due(&self, now: SimTime) {
         // Wake outside the lock, because a waker can run arbitrary code.
         while let Some(waker) = self.take_due(now) {
             waker.wake();
@@ -57,15 +57,15 @@ impl Timers {
         (first.key().0 <= now).then(|| first.remove())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Queue> {
+    fn lock(&self) -> MutexGuard<'_, TimerQueue> {
         self.0.lock().ignore_poison()
     }
 }
 
 /// A guard that restores the previously entered timers.
-pub(super) struct Entered(Option<Timers>);
+pub(super) struct TimersGuard(Option<Timers>);
 
-impl Drop for Entered {
+impl Drop for TimersGuard {
     fn drop(&mut self) {
         ENTERED.set(self.0.take());
     }
@@ -74,18 +74,18 @@ impl Drop for Entered {
 /// One of the [`Timers`] of a host. Dropping the timer cancels it.
 pub(super) struct Timer {
     timers: Timers,
-    key: Key,
+    key: TimerKey,
 }
 
 impl Timer {
     /// Creates an unarmed timer on the running host. Returns `None` if the host uses tokio's
     /// timers.
-    pub(super) fn of_this_host() -> Option<Self> {
+    pub(super) fn on_current_host() -> Option<Self> {
         let timers = ENTERED.with_borrow(Clone::clone)?;
         let number = {
             let mut queue = timers.lock();
-            queue.made += 1;
-            queue.made
+            queue.created += 1;
+            queue.created
         };
         let key = (SimTime::NEVER, number);
         Some(Self { timers, key })
@@ -144,11 +144,12 @@ mod tests {
 
     #[test]
     fn timers_fire_once_at_their_latest_deadline() {
-        assert!(Timer::of_this_host().is_none());
+        assert!(Timer::on_current_host().is_none());
         let (timers, woken) = (Timers::default(), Arc::new(Mutex::new(String::new())));
         let _entered = timers.enter();
         let task = |name| Waker::from(Arc::new(Task(name, woken.clone())));
-        let [mut a, mut b, mut c, mut dropped] = [(); 4].map(|()| Timer::of_this_host().unwrap());
+        let [mut a, mut b, mut c, mut dropped] =
+            [(); 4].map(|()| Timer::on_current_host().unwrap());
         a.set(at(1_000), &task('x'));
         a.set(at(2_900), &task('y'));
         a.set(at(3_000), &task('a'));
@@ -160,10 +161,10 @@ mod tests {
 
         assert_eq!(timers.next_before(at(2_000)), None);
         assert_eq!(timers.next_before(at(2_001)), Some(at(2_000)));
-        timers.set_off(at(2_999));
+        timers.fire_due(at(2_999));
         assert_eq!(*woken.lock().unwrap(), "c");
         c.move_to(at(1_000));
-        timers.set_off(at(3_000));
+        timers.fire_due(at(3_000));
         assert_eq!(*woken.lock().unwrap(), "cab");
         assert_eq!(timers.next_before(SimTime::NEVER), None);
     }

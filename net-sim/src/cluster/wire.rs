@@ -14,16 +14,16 @@ use crate::NodeIndex;
 use crate::time::SimTime;
 
 /// The maximum number of packets in flight to one port.
-const ON_THEIR_WAY_MAX: usize = 65_536;
+const IN_FLIGHT_MAX: usize = 65_536;
 /// The first ephemeral port.
-const FREE_PORTS: u16 = 49_152;
+const FIRST_EPHEMERAL_PORT: u16 = 49_152;
 
 /// A port of a host.
-pub(super) type PortOf = (NodeIndex, u16);
+pub(super) type HostPort = (NodeIndex, u16);
 
 #[derive(Default)]
 pub(super) struct Wire {
-    ports: BTreeMap<PortOf, Port>,
+    ports: BTreeMap<HostPort, Port>,
 }
 
 /// A port that is open or has been open.
@@ -41,7 +41,7 @@ struct Port {
 
 impl Port {
     /// Discards the packets that have arrived by `now`.
-    fn lose(&mut self, now: SimTime) {
+    fn discard_arrived(&mut self, now: SimTime) {
         self.packets.drain(..self.arrived_by(now));
     }
 
@@ -57,16 +57,16 @@ impl Wire {
     pub(super) fn open(&mut self, node: NodeIndex, port: u16, now: SimTime) -> Option<u16> {
         let is_free = |port: &u16| !self.ports.get(&(node, *port)).is_some_and(|it| it.is_open);
         let port = match port {
-            0 => (FREE_PORTS..=u16::MAX).find(is_free)?,
+            0 => (FIRST_EPHEMERAL_PORT..=u16::MAX).find(is_free)?,
             port => Some(port).filter(is_free)?,
         };
         let opened = self.ports.entry((node, port)).or_default();
         opened.is_open = true;
-        opened.lose(now);
+        opened.discard_arrived(now);
         Some(port)
     }
 
-    pub(super) fn close(&mut self, port: PortOf) {
+    pub(super) fn close(&mut self, port: HostPort) {
         if let Some(closed) = self.ports.get_mut(&port) {
             (closed.is_open, closed.alarm, closed.reader) = (false, Alarm::default(), None);
         }
@@ -77,25 +77,25 @@ impl Wire {
     pub(super) fn send(
         &mut self,
         now: SimTime,
-        to: PortOf,
+        to: HostPort,
         at: SimTime,
         packet: (SocketAddr, Bytes),
     ) -> Option<Waker> {
         let port = self.ports.get_mut(&to)?;
         if !port.is_open {
-            port.lose(now);
+            port.discard_arrived(now);
         }
-        if port.packets.len() >= ON_THEIR_WAY_MAX {
+        if port.packets.len() >= IN_FLIGHT_MAX {
             return None;
         }
-        let place = port.arrived_by(at);
-        port.packets.insert(place, (at, packet));
-        port.alarm.hasten(at);
+        let index = port.arrived_by(at);
+        port.packets.insert(index, (at, packet));
+        port.alarm.advance_to(at);
         port.reader.take()
     }
 
     /// Returns the next packet that has arrived, with its source address.
-    pub(super) fn receive(&mut self, port: PortOf, now: SimTime) -> Option<(SocketAddr, Bytes)> {
+    pub(super) fn receive(&mut self, port: HostPort, now: SimTime) -> Option<(SocketAddr, Bytes)> {
         let packets = &mut self.ports.get_mut(&port)?.packets;
         packets.front().filter(|(at, _)| *at <= now)?;
         packets.pop_front().map(|(_, packet)| packet)
@@ -106,7 +106,7 @@ impl Wire {
     pub(super) fn poll_arrival(
         &mut self,
         cx: &mut Context<'_>,
-        port: PortOf,
+        port: HostPort,
         now: SimTime,
         deadline: SimTime,
     ) -> Poll<()> {
@@ -122,7 +122,7 @@ impl Wire {
 mod tests {
     use super::*;
 
-    const PORT: PortOf = (NodeIndex(1), 4_400);
+    const PORT: HostPort = (NodeIndex(1), 4_400);
 
     fn at(nanos: u64) -> SimTime {
         SimTime::from_nanos(nanos)
@@ -157,8 +157,14 @@ mod tests {
     fn ephemeral_ports_skip_ports_in_use() {
         let mut wire = Wire::default();
         let ports = [(); 2].map(|()| wire.open(NodeIndex(0), 0, at(0)));
-        assert_eq!(ports, [Some(FREE_PORTS), Some(FREE_PORTS + 1)]);
-        wire.close((NodeIndex(0), FREE_PORTS));
-        assert_eq!(wire.open(NodeIndex(0), 0, at(0)), Some(FREE_PORTS));
+        assert_eq!(
+            ports,
+            [Some(FIRST_EPHEMERAL_PORT), Some(FIRST_EPHEMERAL_PORT + 1)]
+        );
+        wire.close((NodeIndex(0), FIRST_EPHEMERAL_PORT));
+        assert_eq!(
+            wire.open(NodeIndex(0), 0, at(0)),
+            Some(FIRST_EPHEMERAL_PORT)
+        );
     }
 }

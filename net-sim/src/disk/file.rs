@@ -5,11 +5,11 @@ use rand::Rng;
 use crate::rng::{MILLION, below, chance};
 
 /// The sequence number of an operation among all operations that have modified a disk.
-pub(crate) type Place = u64;
+pub(crate) type DiskSequence = u64;
 
 /// A change that has not been synced.
 #[derive(Clone, Debug)]
-enum Change {
+enum FileChange {
     Write { offset: u64, bytes: Vec<u8> },
     Length(u64),
 }
@@ -19,11 +19,11 @@ enum Change {
 pub(super) struct FileState {
     durable: Vec<u8>,
     /// The contents that reads return, which include the unsynced changes.
-    seen: Vec<u8>,
+    visible: Vec<u8>,
     /// The unsynced changes, in the order in which they were issued.
-    changes: Vec<(Place, Change)>,
+    changes: Vec<(DiskSequence, FileChange)>,
     /// The syncs that have not completed, and the number of changes that each one covers.
-    syncs: Vec<(Place, usize)>,
+    syncs: Vec<(DiskSequence, usize)>,
 }
 
 /// Selects the changes that survive a crash.
@@ -38,7 +38,7 @@ enum Survival {
 impl FileState {
     pub(super) fn with(contents: Vec<u8>) -> Self {
         Self {
-            seen: contents.clone(),
+            visible: contents.clone(),
             durable: contents,
             changes: Vec::new(),
             syncs: Vec::new(),
@@ -46,42 +46,45 @@ impl FileState {
     }
 
     pub(super) fn len(&self) -> u64 {
-        self.seen.len() as u64
+        self.visible.len() as u64
     }
 
     pub(super) fn durable_len(&self) -> u64 {
         self.durable.len() as u64
     }
 
-    pub(super) fn seen(&self) -> &[u8] {
-        &self.seen
+    pub(super) fn visible(&self) -> &[u8] {
+        &self.visible
     }
 
-    pub(super) fn write(&mut self, place: Place, offset: u64, bytes: &[u8]) {
-        put(&mut self.seen, offset, bytes);
+    pub(super) fn write(&mut self, sequence: DiskSequence, offset: u64, bytes: &[u8]) {
+        put(&mut self.visible, offset, bytes);
         let bytes = bytes.to_vec();
-        self.changes.push((place, Change::Write { offset, bytes }));
+        self.changes
+            .push((sequence, FileChange::Write { offset, bytes }));
     }
 
-    pub(super) fn set_len(&mut self, place: Place, len: u64) {
-        self.seen.resize(len as usize, 0);
-        self.changes.push((place, Change::Length(len)));
+    pub(super) fn set_len(&mut self, sequence: DiskSequence, len: u64) {
+        self.visible.resize(len as usize, 0);
+        self.changes.push((sequence, FileChange::Length(len)));
     }
 
     /// Starts a sync. All current changes are durable once the sync has
     /// [completed](Self::end_syncs).
-    pub(super) fn sync(&mut self, place: Place) {
-        self.syncs.push((place, self.changes.len()));
+    pub(super) fn sync(&mut self, sequence: DiskSequence) {
+        self.syncs.push((sequence, self.changes.len()));
     }
 
     /// Completes all syncs up to the sequence number `through`.
-    pub(super) fn end_syncs(&mut self, through: Place) {
-        let ended = self.syncs.partition_point(|(place, _)| *place <= through);
+    pub(super) fn end_syncs(&mut self, through: DiskSequence) {
+        let ended = self
+            .syncs
+            .partition_point(|(sequence, _)| *sequence <= through);
         let Some((_, covered)) = self.syncs.drain(..ended).next_back() else {
             return;
         };
         for (_, change) in self.changes.drain(..covered) {
-            change.carry_out(&mut self.durable);
+            change.apply(&mut self.durable);
         }
         for (_, covers) in &mut self.syncs {
             *covers -= covered;
@@ -91,19 +94,22 @@ impl FileState {
     /// Simulates a failed sync. Some of the changes become durable, and the others never will.
     pub(super) fn fail_sync(&mut self, rng: &mut impl Rng, sector_len: u32) {
         let changes = self.changes.drain(..).map(|(_, change)| change).collect();
-        survive(&mut self.durable, changes, rng, sector_len);
+        apply_survivors(&mut self.durable, changes, rng, sector_len);
     }
 
     /// Simulates a power loss just after the operation `at` was issued. Returns the number of
     /// changes that were completely or partly lost.
-    pub(super) fn crash(&mut self, at: Place, rng: &mut impl Rng, sector_len: u32) -> u64 {
+    pub(super) fn crash(&mut self, at: DiskSequence, rng: &mut impl Rng, sector_len: u32) -> u64 {
         self.end_syncs(at);
         self.syncs.clear();
         let before = self.changes.len() as u64;
-        let changes = self.changes.drain(..).filter(|(place, _)| *place <= at);
+        let changes = self
+            .changes
+            .drain(..)
+            .filter(|(sequence, _)| *sequence <= at);
         let changes = changes.map(|(_, change)| change).collect();
-        let whole = survive(&mut self.durable, changes, rng, sector_len);
-        self.seen.clone_from(&self.durable);
+        let whole = apply_survivors(&mut self.durable, changes, rng, sector_len);
+        self.visible.clone_from(&self.durable);
         before - whole
     }
 
@@ -114,17 +120,17 @@ impl FileState {
         let Some(durable) = self.durable.get_mut(at) else {
             return;
         };
-        if let Some(seen) = self.seen.get_mut(at)
-            && *seen == *durable
+        if let Some(visible) = self.visible.get_mut(at)
+            && *visible == *durable
         {
-            *seen ^= mask;
+            *visible ^= mask;
         }
         *durable ^= mask;
     }
 }
 
-impl Change {
-    fn carry_out(&self, file: &mut Vec<u8>) {
+impl FileChange {
+    fn apply(&self, file: &mut Vec<u8>) {
         match self {
             Self::Write { offset, bytes } => put(file, *offset, bytes),
             Self::Length(len) => file.resize(*len as usize, 0),
@@ -163,9 +169,9 @@ impl Change {
 
 /// Applies a random subset of the changes, and returns the number of changes that survived
 /// completely.
-fn survive(
+fn apply_survivors(
     durable: &mut Vec<u8>,
-    changes: Vec<Change>,
+    changes: Vec<FileChange>,
     rng: &mut impl Rng,
     sector_len: u32,
 ) -> u64 {
@@ -186,17 +192,17 @@ fn survive(
         let mut is_whole = true;
         // A cache writes sectors back in any order, but never overwrites a sector with an older
         // version. Applying a random subset in order produces every such outcome.
-        for (place, sector) in change.sectors(sector_len).into_iter().enumerate() {
+        for (sequence, sector) in change.sectors(sector_len).into_iter().enumerate() {
             let survives = match survival {
                 Survival::Sectors(ppm) => chance(rng, ppm),
                 Survival::Prefix(torn, bytes) => {
-                    let before = place as u64 * u64::from(sector_len);
+                    let before = sequence as u64 * u64::from(sector_len);
                     number < torn || (number == torn && before < bytes)
                 }
             };
             is_whole &= survives;
             if survives {
-                sector.carry_out(durable);
+                sector.apply(durable);
             }
         }
         whole += u64::from(is_whole);

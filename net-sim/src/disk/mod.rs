@@ -36,8 +36,8 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::sync::IgnorePoison;
 
+pub(crate) use self::file::DiskSequence;
 use self::file::FileState;
-pub(crate) use self::file::Place;
 pub use self::mount::Mount;
 use crate::rng::{self, Streams};
 
@@ -144,18 +144,18 @@ impl DiskCounts {
 /// # std::io::Result::Ok(())
 /// ```
 #[derive(Clone, Debug)]
-pub struct SimDisk(Arc<Mutex<State>>);
+pub struct SimDisk(Arc<Mutex<DiskState>>);
 
 #[derive(Debug)]
-struct State {
+struct DiskState {
     files: BTreeMap<String, Arc<Mutex<FileState>>>,
     faults: DiskFaults,
     counts: DiskCounts,
     cost: Duration,
     /// The current boot. Mounts from earlier boots fail all calls.
-    life: u64,
+    boot: u64,
     /// The number of changes that remain before the power fails.
-    power_for: Option<u64>,
+    changes_until_power_loss: Option<u64>,
     fails_next_sync: bool,
     fails_next_write: bool,
     fails_next_read: bool,
@@ -168,27 +168,27 @@ struct State {
     /// The factor by which all latencies are multiplied.
     slowdown: u32,
     /// Whether a sync completes when it returns. Otherwise it completes in [`SimDisk::end_syncs`].
-    syncs_end_at_once: bool,
+    syncs_complete_immediately: bool,
     /// The sequence number up to which all syncs have completed.
-    ended: Place,
+    ended: DiskSequence,
     /// The directories that are currently mounted.
-    held: BTreeSet<String>,
+    mounted: BTreeSet<String>,
     /// Decides which operations fail and which unsynced writes survive.
     rng: ChaCha8Rng,
-    slowness: ChaCha8Rng,
+    latency_rng: ChaCha8Rng,
 }
 
 impl SimDisk {
     /// Creates an empty disk without faults, which uses the `disk/` streams of `streams`.
     #[must_use]
     pub fn new(streams: &Streams) -> Self {
-        Self(Arc::new(Mutex::new(State {
+        Self(Arc::new(Mutex::new(DiskState {
             files: BTreeMap::new(),
             faults: DiskFaults::default(),
             counts: DiskCounts::default(),
             cost: Duration::ZERO,
-            life: 0,
-            power_for: None,
+            boot: 0,
+            changes_until_power_loss: None,
             fails_next_sync: false,
             fails_next_write: false,
             fails_next_read: false,
@@ -196,25 +196,25 @@ impl SimDisk {
             lost: 0,
             is_full: false,
             slowdown: 1,
-            syncs_end_at_once: true,
+            syncs_complete_immediately: true,
             ended: 0,
-            held: BTreeSet::new(),
+            mounted: BTreeSet::new(),
             rng: streams.stream("disk/faults"),
-            slowness: streams.stream("disk/slowness"),
+            latency_rng: streams.stream("disk/slowness"),
         })))
     }
 
     /// Creates a disk on which a sync completes only when [`end_syncs`](Self::end_syncs) is called.
     pub(crate) fn with_pending_syncs(streams: &Streams) -> Self {
         let disk = Self::new(streams);
-        disk.lock().syncs_end_at_once = false;
+        disk.lock().syncs_complete_immediately = false;
         disk
     }
 
     /// Mounts the disk for the current boot of the host.
     #[must_use]
     pub fn mount(&self) -> Arc<Mount> {
-        Arc::new(Mount::new(self.clone(), self.lock().life, None))
+        Arc::new(Mount::new(self.clone(), self.lock().boot, None))
     }
 
     /// Mounts a directory for the current boot of the host. The file `NAME` in the mount is
@@ -223,15 +223,15 @@ impl SimDisk {
     /// Returns `None` if the directory is already mounted in this boot.
     #[must_use]
     pub fn mount_directory(&self, directory: &str) -> Option<Arc<Mount>> {
-        let life = {
+        let boot = {
             let mut state = self.lock();
-            if !state.held.insert(directory.to_owned()) {
+            if !state.mounted.insert(directory.to_owned()) {
                 return None;
             }
-            state.life
+            state.boot
         };
         let directory = Some(directory.to_owned());
-        Some(Arc::new(Mount::new(self.clone(), life, directory)))
+        Some(Arc::new(Mount::new(self.clone(), boot, directory)))
     }
 
     /// Sets the error rates, capacity and latency.
@@ -280,34 +280,34 @@ impl SimDisk {
     ///
     /// All later changes fail without effect until [`crash`](Self::crash) is called.
     pub fn lose_power_after(&self, changes: u64) {
-        self.lock().power_for = Some(changes);
+        self.lock().changes_until_power_loss = Some(changes);
     }
 
     /// Simulates a power loss. All mounts become invalid, and a random part of the unsynced data
     /// survives.
     pub fn crash(&self) {
-        self.crash_somewhere();
+        self.crash_at_random_point();
     }
 
     /// Performs a [`crash`](Self::crash), and returns the sequence number of the last change that
     /// was issued before the power failed.
     ///
     /// That change is selected at random from those whose completion the callers have not observed.
-    pub(crate) fn crash_somewhere(&self) -> Place {
+    pub(crate) fn crash_at_random_point(&self) -> DiskSequence {
         let mut state = self.lock();
-        let State {
+        let DiskState {
             files,
             rng,
             faults,
             counts,
             ended,
-            syncs_end_at_once,
+            syncs_complete_immediately,
             lost,
             ..
         } = &mut *state;
         let last = counts.changes();
         let pending = last - *ended;
-        let at = if *syncs_end_at_once || pending == 0 {
+        let at = if *syncs_complete_immediately || pending == 0 {
             last
         } else {
             *ended + rng::below(rng, pending + 1)
@@ -316,19 +316,19 @@ impl SimDisk {
             *lost += lock(file).crash(at, rng, faults.sector_len);
         }
         *ended = last;
-        state.end_life();
+        state.end_boot();
         at
     }
 
     /// Completes all syncs up to the sequence number `through`.
-    pub(crate) fn end_syncs(&self, through: Place) {
+    pub(crate) fn end_syncs(&self, through: DiskSequence) {
         self.lock().end_syncs(through);
     }
 
     /// Simulates a process crash while the machine stays up. All mounts become invalid, and all
     /// written data is retained.
     pub fn kill(&self) {
-        self.lock().end_life();
+        self.lock().end_boot();
     }
 
     /// Flips `count` random bits in the durable contents of a file, and returns their byte offsets.
@@ -351,7 +351,7 @@ impl SimDisk {
     }
 
     /// Flips `count` bits of each file.
-    pub(crate) fn rot_all(&self, count: u32) {
+    pub(crate) fn corrupt_all(&self, count: u32) {
         let names: Vec<String> = self.lock().files.keys().cloned().collect();
         for name in names {
             self.corrupt(&name, count as usize);
@@ -371,7 +371,10 @@ impl SimDisk {
     #[must_use]
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
         let state = self.lock();
-        state.files.get(name).map(|file| lock(file).seen().to_vec())
+        state
+            .files
+            .get(name)
+            .map(|file| lock(file).visible().to_vec())
     }
 
     /// Returns the name and contents of each file, including unsynced changes.
@@ -379,7 +382,7 @@ impl SimDisk {
         let state = self.lock();
         let files = state.files.iter();
         files
-            .map(|(name, file)| (name.clone(), lock(file).seen().to_vec()))
+            .map(|(name, file)| (name.clone(), lock(file).visible().to_vec()))
             .collect()
     }
 
@@ -403,41 +406,41 @@ impl SimDisk {
     }
 
     /// Returns a random number below `bound` from the fault stream of the disk.
-    pub(crate) fn draw_below(&self, bound: u64) -> u64 {
+    pub(crate) fn random_below(&self, bound: u64) -> u64 {
         rng::below(&mut self.lock().rng, bound)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
         lock(&self.0)
     }
 }
 
 /// The kind of a disk operation, which determines its faults and latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub(crate) enum DiskOperation {
     Read,
     Write { bytes: u64 },
     Directory,
     Sync,
 }
 
-impl State {
-    fn end_life(&mut self) {
-        self.life += 1;
-        self.power_for = None;
+impl DiskState {
+    fn end_boot(&mut self) {
+        self.boot += 1;
+        self.changes_until_power_loss = None;
         self.fails_next_sync = false;
         self.fails_next_write = false;
         self.fails_next_read = false;
         self.failures = 0;
-        self.held.clear();
+        self.mounted.clear();
     }
 
     /// Returns the sequence number of the operation that has just [begun](Self::begin).
-    const fn place(&self) -> Place {
+    const fn sequence(&self) -> DiskSequence {
         self.counts.changes()
     }
 
-    fn end_syncs(&mut self, through: Place) {
+    fn end_syncs(&mut self, through: DiskSequence) {
         self.ended = self.ended.max(through);
         for file in self.files.values() {
             lock(file).end_syncs(self.ended);
@@ -447,40 +450,40 @@ impl State {
     /// Completes all pending syncs. This precedes operations that are durable as soon as they
     /// return.
     fn end_all_syncs(&mut self) {
-        self.end_syncs(self.place());
+        self.end_syncs(self.sequence());
     }
 
     /// Counts `operation` and its cost, and returns whether it must fail with an I/O error. The
     /// caller applies the partial effects of such a failure.
     ///
-    /// Returns an error if the boot `life` has ended or the power is off.
-    fn begin(&mut self, life: u64, operation: Operation) -> io::Result<bool> {
-        if life != self.life {
+    /// Returns an error if the boot `boot` has ended or the power is off.
+    fn begin(&mut self, boot: u64, operation: DiskOperation) -> io::Result<bool> {
+        if boot != self.boot {
             return Err(io::Error::other("the host has crashed"));
         }
         let (ppm, range) = match operation {
-            Operation::Read => {
+            DiskOperation::Read => {
                 self.counts.reads += 1;
                 (self.faults.read_error_ppm, self.faults.access)
             }
-            Operation::Write { bytes } => {
+            DiskOperation::Write { bytes } => {
                 self.counts.writes += 1;
                 self.counts.written_bytes += bytes;
                 (self.faults.write_error_ppm, self.faults.access)
             }
-            Operation::Directory => {
+            DiskOperation::Directory => {
                 self.counts.directory += 1;
                 (self.faults.write_error_ppm, self.faults.access)
             }
-            Operation::Sync => {
+            DiskOperation::Sync => {
                 self.counts.syncs += 1;
                 (self.faults.sync_error_ppm, self.faults.sync)
             }
         };
-        let cost = rng::between(&mut self.slowness, range.0, range.1);
+        let cost = rng::between(&mut self.latency_rng, range.0, range.1);
         self.cost = self.cost.saturating_add(cost * self.slowdown);
-        if operation != Operation::Read
-            && let Some(left) = &mut self.power_for
+        if operation != DiskOperation::Read
+            && let Some(left) = &mut self.changes_until_power_loss
         {
             match left.checked_sub(1) {
                 Some(less) => *left = less,
@@ -488,19 +491,19 @@ impl State {
             }
         }
         let fails = rng::chance(&mut self.rng, ppm);
-        let is_to_fail = match operation {
-            Operation::Sync => std::mem::take(&mut self.fails_next_sync),
-            Operation::Write { .. } => std::mem::take(&mut self.fails_next_write),
-            Operation::Read => std::mem::take(&mut self.fails_next_read),
-            Operation::Directory => false,
+        let is_forced = match operation {
+            DiskOperation::Sync => std::mem::take(&mut self.fails_next_sync),
+            DiskOperation::Write { .. } => std::mem::take(&mut self.fails_next_write),
+            DiskOperation::Read => std::mem::take(&mut self.fails_next_read),
+            DiskOperation::Directory => false,
         };
-        let fails = fails || is_to_fail;
+        let fails = fails || is_forced;
         self.failures += u64::from(fails);
         Ok(fails)
     }
 
     /// Returns an error if the disk has no space for `growth` more bytes.
-    fn make_room(&mut self, growth: u64) -> io::Result<()> {
+    fn check_space(&mut self, growth: u64) -> io::Result<()> {
         let is_over = |capacity: u64| {
             let used: u64 = self.files.values().map(|file| lock(file).len()).sum();
             used.saturating_add(growth) > capacity
@@ -515,7 +518,7 @@ impl State {
 }
 
 /// Returns the error for an injected I/O failure.
-fn medium_error() -> io::Error {
+fn injected_error() -> io::Error {
     io::Error::other("input/output error")
 }
 

@@ -7,7 +7,7 @@ use std::{fmt, io};
 use smalti_core::runtime::{Disk, DiskFile};
 
 use super::file::FileState;
-use super::{Operation, Place, SimDisk, lock, medium_error};
+use super::{DiskOperation, DiskSequence, SimDisk, injected_error, lock};
 use crate::rng::below;
 
 /// A view of a [`SimDisk`], or of one of its directories, during one boot. All calls fail once the
@@ -15,7 +15,7 @@ use crate::rng::below;
 #[derive(Debug)]
 pub struct Mount {
     disk: SimDisk,
-    life: u64,
+    boot: u64,
     directory: Option<String>,
 }
 
@@ -23,39 +23,39 @@ impl Drop for Mount {
     fn drop(&mut self) {
         if let Some(directory) = &self.directory {
             let mut state = self.disk.lock();
-            if state.life == self.life {
-                state.held.remove(directory);
+            if state.boot == self.boot {
+                state.mounted.remove(directory);
             }
         }
     }
 }
 
 impl Mount {
-    pub(super) const fn new(disk: SimDisk, life: u64, directory: Option<String>) -> Self {
+    pub(super) const fn new(disk: SimDisk, boot: u64, directory: Option<String>) -> Self {
         Self {
             disk,
-            life,
+            boot,
             directory,
         }
     }
 
     /// Simulates `operation` for a store that has no files, and returns its sequence number.
     /// Returns an error if the disk fails.
-    pub(crate) fn begin(&self, operation: Operation) -> io::Result<Place> {
+    pub(crate) fn begin(&self, operation: DiskOperation) -> io::Result<DiskSequence> {
         let mut state = self.disk.lock();
-        let fails = state.begin(self.life, operation)?;
-        if let Operation::Write { bytes } = operation {
-            state.make_room(bytes)?;
+        let fails = state.begin(self.boot, operation)?;
+        if let DiskOperation::Write { bytes } = operation {
+            state.check_space(bytes)?;
         }
         if fails {
-            return Err(medium_error());
+            return Err(injected_error());
         }
-        Ok(state.place())
+        Ok(state.sequence())
     }
 
     /// Returns whether the boot of this mount is still running.
     pub(crate) fn is_live(&self) -> bool {
-        self.disk.lock().life == self.life
+        self.disk.lock().boot == self.boot
     }
 
     pub(crate) const fn disk(&self) -> &SimDisk {
@@ -73,16 +73,19 @@ impl Mount {
     fn file(&self, state: &Arc<Mutex<FileState>>) -> Arc<dyn DiskFile> {
         Arc::new(MountedFile {
             disk: self.disk.clone(),
-            life: self.life,
+            boot: self.boot,
             state: Arc::clone(state),
         })
     }
 
     /// Applies a directory operation, unless a fault makes it fail.
-    fn change<T>(&self, change: impl FnOnce(&mut super::State) -> io::Result<T>) -> io::Result<T> {
+    fn change<T>(
+        &self,
+        change: impl FnOnce(&mut super::DiskState) -> io::Result<T>,
+    ) -> io::Result<T> {
         let mut state = self.disk.lock();
-        if state.begin(self.life, Operation::Directory)? {
-            return Err(medium_error());
+        if state.begin(self.boot, DiskOperation::Directory)? {
+            return Err(injected_error());
         }
         state.end_all_syncs();
         change(&mut state)
@@ -92,8 +95,8 @@ impl Mount {
 impl Disk for Mount {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.disk.lock();
-        if state.begin(self.life, Operation::Read)? {
-            return Err(medium_error());
+        if state.begin(self.boot, DiskOperation::Read)? {
+            return Err(injected_error());
         }
         let found = state.files.get(&self.path(name));
         found
@@ -128,8 +131,8 @@ impl Disk for Mount {
 
     fn list(&self) -> io::Result<Vec<String>> {
         let mut state = self.disk.lock();
-        if state.begin(self.life, Operation::Read)? {
-            return Err(medium_error());
+        if state.begin(self.boot, DiskOperation::Read)? {
+            return Err(injected_error());
         }
         let directory = self.path("");
         let names = state.files.keys();
@@ -149,26 +152,26 @@ impl Disk for Mount {
 /// A file that is open during one boot of the host.
 struct MountedFile {
     disk: SimDisk,
-    life: u64,
+    boot: u64,
     state: Arc<Mutex<FileState>>,
 }
 
 impl fmt::Debug for MountedFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MountedFile")
-            .field("boot", &self.life)
+            .field("boot", &self.boot)
             .finish_non_exhaustive()
     }
 }
 
 impl DiskFile for MountedFile {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        if self.disk.lock().begin(self.life, Operation::Read)? {
-            return Err(medium_error());
+        if self.disk.lock().begin(self.boot, DiskOperation::Read)? {
+            return Err(injected_error());
         }
         let state = lock(&self.state);
         let from = usize::try_from(offset).ok();
-        let found = from.and_then(|from| state.seen().get(from..from.checked_add(into.len())?));
+        let found = from.and_then(|from| state.visible().get(from..from.checked_add(into.len())?));
         into.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
@@ -177,48 +180,48 @@ impl DiskFile for MountedFile {
         let len = bytes.len() as u64;
         let end = offset.checked_add(len).ok_or(io::ErrorKind::FileTooLarge)?;
         let mut disk = self.disk.lock();
-        let fails = disk.begin(self.life, Operation::Write { bytes: len })?;
+        let fails = disk.begin(self.boot, DiskOperation::Write { bytes: len })?;
         let before = lock(&self.state).len();
-        disk.make_room(end.saturating_sub(before))?;
-        let (place, mut file) = (disk.place(), lock(&self.state));
+        disk.check_space(end.saturating_sub(before))?;
+        let (sequence, mut file) = (disk.sequence(), lock(&self.state));
         if fails {
             let written = below(&mut disk.rng, len) as usize;
-            file.write(place, offset, &bytes[..written]);
-            return Err(medium_error());
+            file.write(sequence, offset, &bytes[..written]);
+            return Err(injected_error());
         }
-        file.write(place, offset, bytes);
+        file.write(sequence, offset, bytes);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut disk = self.disk.lock();
-        if disk.begin(self.life, Operation::Write { bytes: 0 })? {
-            return Err(medium_error());
+        if disk.begin(self.boot, DiskOperation::Write { bytes: 0 })? {
+            return Err(injected_error());
         }
         let before = lock(&self.state).len();
-        disk.make_room(len.saturating_sub(before))?;
-        lock(&self.state).set_len(disk.place(), len);
+        disk.check_space(len.saturating_sub(before))?;
+        lock(&self.state).set_len(disk.sequence(), len);
         Ok(())
     }
 
     fn len(&self) -> io::Result<u64> {
-        if self.disk.lock().begin(self.life, Operation::Read)? {
-            return Err(medium_error());
+        if self.disk.lock().begin(self.boot, DiskOperation::Read)? {
+            return Err(injected_error());
         }
         Ok(lock(&self.state).len())
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut disk = self.disk.lock();
-        let fails = disk.begin(self.life, Operation::Sync)?;
+        let fails = disk.begin(self.boot, DiskOperation::Sync)?;
         if fails {
             disk.end_all_syncs();
             let sector_len = disk.faults.sector_len;
             lock(&self.state).fail_sync(&mut disk.rng, sector_len);
-            return Err(medium_error());
+            return Err(injected_error());
         }
-        lock(&self.state).sync(disk.place());
-        if disk.syncs_end_at_once {
+        lock(&self.state).sync(disk.sequence());
+        if disk.syncs_complete_immediately {
             disk.end_all_syncs();
         }
         Ok(())

@@ -288,10 +288,10 @@ fn directory_mounts_are_exclusive_and_isolated() {
     assert!(disk.mount_directory("two").is_some());
 
     disk.kill();
-    let next_life = disk.mount_directory("one").unwrap();
+    let next_boot = disk.mount_directory("one").unwrap();
     drop(first);
     assert!(disk.mount_directory("one").is_none());
-    assert_eq!(next_life.list().unwrap(), [NAME]);
+    assert_eq!(next_boot.list().unwrap(), [NAME]);
 }
 
 #[test]

@@ -58,7 +58,7 @@ const RETRANSMIT_MIN: Duration = Duration::from_millis(20);
 pub struct FaultLayer {
     default: LinkFaults,
     paths: BTreeMap<(NodeIndex, NodeIndex), LinkFaults>,
-    cuts: CutMatrix,
+    partitions: PartitionMatrix,
     /// The time until which each bandwidth-limited path is occupied by earlier packets.
     busy_until: BTreeMap<(NodeIndex, NodeIndex), SimTime>,
     loss: ChaCha8Rng,
@@ -75,7 +75,7 @@ impl FaultLayer {
         Self {
             default: links,
             paths: BTreeMap::new(),
-            cuts: CutMatrix::default(),
+            partitions: PartitionMatrix::default(),
             busy_until: BTreeMap::new(),
             loss: streams.stream("net/loss"),
             latency: streams.stream("net/latency"),
@@ -88,22 +88,22 @@ impl FaultLayer {
     /// Applies a network fault. Faults of nodes and disks are ignored.
     pub fn apply(&mut self, fault: &Fault) {
         match fault {
-            Fault::PartitionOneWay(from, to) => self.cuts.cut(from, to),
+            Fault::PartitionOneWay(from, to) => self.partitions.partition(from, to),
             Fault::Partition(left, right) => {
-                self.cuts.cut(left, right);
-                self.cuts.cut(right, left);
+                self.partitions.partition(left, right);
+                self.partitions.partition(right, left);
             }
-            Fault::RepairOneWay(from, to) => self.cuts.mend(from, to),
+            Fault::RepairOneWay(from, to) => self.partitions.repair(from, to),
             Fault::Repair(left, right) => {
-                self.cuts.mend(left, right);
-                self.cuts.mend(right, left);
+                self.partitions.repair(left, right);
+                self.partitions.repair(right, left);
             }
-            Fault::EndPartitionOneWay(from, to) => self.cuts.end_cut(from, to),
+            Fault::EndPartitionOneWay(from, to) => self.partitions.end_partition(from, to),
             Fault::EndPartition(left, right) => {
-                self.cuts.end_cut(left, right);
-                self.cuts.end_cut(right, left);
+                self.partitions.end_partition(left, right);
+                self.partitions.end_partition(right, left);
             }
-            Fault::RepairAll => self.cuts.clear(),
+            Fault::RepairAll => self.partitions.clear(),
             Fault::Links(links) => self.default = *links,
             Fault::Path(from, to, links) => {
                 self.paths.insert((*from, *to), *links);
@@ -131,7 +131,7 @@ impl FaultLayer {
     /// Returns whether a partition drops the packets from `from` to `to`.
     #[must_use]
     pub fn is_partitioned(&self, from: NodeIndex, to: NodeIndex) -> bool {
-        self.cuts.contains(from, to)
+        self.partitions.contains(from, to)
     }
 
     /// Returns the settings of the path from `from` to `to`.
@@ -161,13 +161,13 @@ impl FaultLayer {
             };
         }
         let links = self.links(from, to);
-        let leaves = self.through(now, from, to, len, &links);
+        let leaves = self.apply_bandwidth(now, from, to, len, &links);
         // Sample these for lost packets too, so that removing packet loss does not change the
         // latency of other packets.
-        let first = leaves + self.draw_latency(&links);
-        let held_back = self.draw_reorder(&links);
+        let first = leaves + self.sample_latency(&links);
+        let held_back = self.sample_reorder(&links);
         let second = chance(&mut self.duplicate, links.duplicate_ppm)
-            .then(|| leaves + draw_latency(&mut self.duplicate, &links));
+            .then(|| leaves + sample_latency(&mut self.duplicate, &links));
         let corrupt = chance(&mut self.corrupt, links.corrupt_ppm).then(|| {
             let draw = self.corrupt.next_u64();
             (draw >> 8, (draw as u8).max(1))
@@ -201,7 +201,7 @@ impl FaultLayer {
             };
         }
         let links = self.links(from, to);
-        let mut leaves = self.through(now, from, to, len, &links);
+        let mut leaves = self.apply_bandwidth(now, from, to, len, &links);
         let mut timeout = RETRANSMIT_MIN.max(links.latency.mean * 3);
         for _ in 1..TRANSMISSIONS_MAX {
             if !chance(&mut self.loss, links.loss_ppm) {
@@ -210,24 +210,24 @@ impl FaultLayer {
             leaves = leaves + timeout;
             timeout *= 2;
         }
-        let held_back = self.draw_reorder(&links);
+        let held_back = self.sample_reorder(&links);
         Transmission {
             leaves,
-            arrives: leaves + self.draw_latency(&links) + held_back,
+            arrives: leaves + self.sample_latency(&links) + held_back,
         }
     }
 
     /// Samples a latency for the path from `from` to `to`.
     pub fn latency(&mut self, from: NodeIndex, to: NodeIndex) -> Duration {
         let links = self.links(from, to);
-        self.draw_latency(&links)
+        self.sample_latency(&links)
     }
 
-    fn draw_latency(&mut self, links: &LinkFaults) -> Duration {
-        draw_latency(&mut self.latency, links)
+    fn sample_latency(&mut self, links: &LinkFaults) -> Duration {
+        sample_latency(&mut self.latency, links)
     }
 
-    fn draw_reorder(&mut self, links: &LinkFaults) -> Duration {
+    fn sample_reorder(&mut self, links: &LinkFaults) -> Duration {
         if chance(&mut self.reorder, links.reorder_ppm) {
             let delay = below(
                 &mut self.reorder,
@@ -240,7 +240,7 @@ impl FaultLayer {
 
     /// Returns the time at which `len` bytes that are sent at `now` have passed the bandwidth
     /// limit.
-    fn through(
+    fn apply_bandwidth(
         &mut self,
         now: SimTime,
         from: NodeIndex,
@@ -258,7 +258,7 @@ impl FaultLayer {
     }
 }
 
-fn draw_latency(rng: &mut ChaCha8Rng, links: &LinkFaults) -> Duration {
+fn sample_latency(rng: &mut ChaCha8Rng, links: &LinkFaults) -> Duration {
     let (min, mean, max) = (
         nanos(links.latency.min),
         nanos(links.latency.mean),
@@ -277,12 +277,12 @@ fn draw_latency(rng: &mut ChaCha8Rng, links: &LinkFaults) -> Duration {
 /// Faults of different classes can partition the same path simultaneously. The path recovers when
 /// all of them have ended.
 #[derive(Clone, Debug, Default)]
-struct CutMatrix {
+struct PartitionMatrix {
     rows: BTreeMap<NodeIndex, Vec<u16>>,
 }
 
-impl CutMatrix {
-    fn cut(&mut self, from: &[NodeIndex], to: &[NodeIndex]) {
+impl PartitionMatrix {
+    fn partition(&mut self, from: &[NodeIndex], to: &[NodeIndex]) {
         let len = to.iter().map(|node| node.0 as usize + 1).max().unwrap_or(0);
         for sender in from {
             let row = self.rows.entry(*sender).or_default();
@@ -295,12 +295,12 @@ impl CutMatrix {
     }
 
     /// Ends one partition on each path.
-    fn end_cut(&mut self, from: &[NodeIndex], to: &[NodeIndex]) {
+    fn end_partition(&mut self, from: &[NodeIndex], to: &[NodeIndex]) {
         self.lower(from, to, |count| count.saturating_sub(1));
     }
 
     /// Ends all partitions on each path.
-    fn mend(&mut self, from: &[NodeIndex], to: &[NodeIndex]) {
+    fn repair(&mut self, from: &[NodeIndex], to: &[NodeIndex]) {
         self.lower(from, to, |_| 0);
     }
 

@@ -221,15 +221,15 @@ impl FaultPlan {
     ///
     /// Use this method if the nodes store data on disk.
     pub fn add_disk_faults(&mut self, rng: &mut ChaCha8Rng) {
-        self.failed_syncs = now_and_then(rng);
-        self.failed_writes = now_and_then(rng);
-        self.slow_disks = now_and_then(rng);
-        self.full_disks = now_and_then(rng);
+        self.failed_syncs = random_churn(rng);
+        self.failed_writes = random_churn(rng);
+        self.slow_disks = random_churn(rng);
+        self.full_disks = random_churn(rng);
     }
 
     /// Enables slow nodes with a probability of 30%, with a random frequency and duration.
     pub fn add_slow_nodes(&mut self, rng: &mut ChaCha8Rng) {
-        self.slow_nodes = now_and_then(rng);
+        self.slow_nodes = random_churn(rng);
     }
 
     /// Generates the schedule for `nodes` nodes from the start of the run to `until`.
@@ -239,13 +239,13 @@ impl FaultPlan {
     #[must_use]
     pub fn schedule(&self, streams: &Streams, nodes: u32, until: SimTime) -> FaultSchedule {
         let mut events = Vec::new();
-        let mut class = |label: &str, churn: &Option<Churn>, draw: &mut DrawFault<'_>| {
+        let mut class = |label: &str, churn: &Option<Churn>, generate: &mut GenerateFault<'_>| {
             if let Some(churn) = churn {
                 let mut rng = streams.stream(label);
                 // A separate stream, so that prolonging faults does not change their victims.
                 let mut durations = streams.branch("prolonged").stream(label);
                 let mut prolong = |lasts| self.prolong(&mut durations, label, lasts);
-                come_and_go(&mut rng, churn, until, &mut events, draw, &mut prolong);
+                schedule_recurring(&mut rng, churn, until, &mut events, generate, &mut prolong);
             }
         };
         if nodes > 1 {
@@ -326,7 +326,7 @@ impl FaultPlan {
         if let Some(churn) = &self.blackouts {
             let mut rng = streams.stream("fault/blackout");
             let victims: Vec<_> = (self.spared..nodes).map(NodeIndex).collect();
-            black_out(&mut rng, churn, &victims, nodes, until, &mut events);
+            schedule_blackouts(&mut rng, churn, &victims, nodes, until, &mut events);
         }
         let mut clocks = streams.stream("fault/clock");
         for node in (0..nodes).map(NodeIndex) {
@@ -345,7 +345,7 @@ impl FaultPlan {
                 at_start(Fault::Jump(node, offset));
             }
         }
-        set_clocks_right(&mut events, until);
+        reset_clocks(&mut events, until);
         // The sort is stable, so simultaneous events keep the order of their classes.
         events.sort_by_key(|event| event.at);
         FaultSchedule {
@@ -370,7 +370,7 @@ impl FaultPlan {
 }
 
 /// Enables a class of fault with a probability of 30%, with a mean duration of up to 10 s.
-fn now_and_then(rng: &mut ChaCha8Rng) -> Option<Churn> {
+fn random_churn(rng: &mut ChaCha8Rng) -> Option<Churn> {
     chance(rng, 300_000).then(|| Churn {
         every: between(rng, Duration::from_secs(2), Duration::from_secs(20)),
         lasts: between(rng, Duration::from_millis(50), Duration::from_secs(10)),
@@ -379,7 +379,7 @@ fn now_and_then(rng: &mut ChaCha8Rng) -> Option<Churn> {
 
 /// Adds events at `until` that undo all clock jumps and stop all drift. The offset that drift has
 /// accumulated remains.
-fn set_clocks_right(events: &mut Vec<FaultEvent>, until: SimTime) {
+fn reset_clocks(events: &mut Vec<FaultEvent>, until: SimTime) {
     let (mut jumps, mut drifts) = (BTreeMap::<NodeIndex, i64>::new(), BTreeSet::new());
     for event in &*events {
         match event.fault {
@@ -405,20 +405,20 @@ fn set_clocks_right(events: &mut Vec<FaultEvent>, until: SimTime) {
 }
 
 /// Generates one fault of a class and the event that ends it.
-type DrawFault<'a> = dyn FnMut(&mut ChaCha8Rng, &Churn) -> (Fault, Option<Fault>) + 'a;
+type GenerateFault<'a> = dyn FnMut(&mut ChaCha8Rng, &Churn) -> (Fault, Option<Fault>) + 'a;
 
-fn come_and_go(
+fn schedule_recurring(
     rng: &mut ChaCha8Rng,
     churn: &Churn,
     until: SimTime,
     events: &mut Vec<FaultEvent>,
-    draw: &mut DrawFault<'_>,
+    generate: &mut GenerateFault<'_>,
     prolong: &mut dyn FnMut(Duration) -> Duration,
 ) {
     let around = |rng: &mut ChaCha8Rng, mean: Duration| between(rng, mean / 2, mean / 2 * 3);
     let mut now = SimTime::ZERO + around(rng, churn.every);
     while now < until && events.len() < EVENTS_MAX {
-        let (begin, end) = draw(rng, churn);
+        let (begin, end) = generate(rng, churn);
         events.push(FaultEvent {
             at: now,
             fault: begin,
@@ -430,11 +430,11 @@ fn come_and_go(
 }
 
 /// The window within which the nodes of a blackout crash.
-const BLACKOUT_WITHIN: Duration = Duration::from_millis(300);
+const BLACKOUT_WINDOW: Duration = Duration::from_millis(300);
 
 /// Schedules blackouts, in which enough `victims` crash that the remaining nodes are not a
 /// majority. Each victim has its own downtime.
-fn black_out(
+fn schedule_blackouts(
     rng: &mut ChaCha8Rng,
     churn: &Churn,
     victims: &[NodeIndex],
@@ -450,7 +450,7 @@ fn black_out(
         let mut last = now;
         for _ in 0..count {
             let node = left.swap_remove(below(rng, left.len() as u64) as usize);
-            let down = now + between(rng, Duration::ZERO, BLACKOUT_WITHIN);
+            let down = now + between(rng, Duration::ZERO, BLACKOUT_WINDOW);
             let up = down + between(rng, Duration::ZERO, churn.lasts * 2);
             last = last.max(up);
             for (at, fault) in [(down, Fault::Crash(node)), (up, Fault::Restart(node))] {

@@ -6,7 +6,7 @@ use std::future::Future;
 use std::rc::Rc;
 
 use super::{Checker, Model};
-use crate::cluster::{SCRIPT, here};
+use crate::cluster::{SCRIPT, current_time_and_host};
 use crate::history::{ClientId, History};
 
 /// Records the calls that simulated hosts make to one shared object, and checks that they are
@@ -58,7 +58,7 @@ use crate::history::{ClientId, History};
 /// simulation.run().unwrap();
 /// calls.assert_linearizable();
 /// ```
-pub struct Calls<Op, Output, State>(Rc<Inner<Op, Output, State>>);
+pub struct Calls<Op, Output, State>(Rc<CallsInner<Op, Output, State>>);
 
 impl<Op, Output, State> Debug for Calls<Op, Output, State> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -66,8 +66,8 @@ impl<Op, Output, State> Debug for Calls<Op, Output, State> {
     }
 }
 
-struct Inner<Op, Output, State> {
-    object: Object<Op, Output, State>,
+struct CallsInner<Op, Output, State> {
+    model: FnModel<Op, Output, State>,
     history: RefCell<History<Op, Output>>,
 }
 
@@ -89,9 +89,9 @@ where
     /// deterministic.
     #[must_use]
     pub fn new(initial: State, apply: fn(&mut State, &Op) -> Output) -> Self {
-        let object = Object { initial, apply };
+        let model = FnModel { initial, apply };
         let history = RefCell::new(History::new());
-        Self(Rc::new(Inner { object, history }))
+        Self(Rc::new(CallsInner { model, history }))
     }
 
     /// Awaits `call`, records it as an invocation of `op`, and returns its result.
@@ -123,13 +123,13 @@ where
         op: Op,
         call: impl Future<Output = Result<Output, E>>,
     ) -> Result<Output, E> {
-        let (now, host) = here();
+        let (now, host) = current_time_and_host();
         let client = ClientId(host.unwrap_or(SCRIPT).0);
         let id = self.0.history.borrow_mut().call(client, op, now);
         let result = call.await;
         let mut history = self.0.history.borrow_mut();
         match &result {
-            Ok(output) => history.returned(id, output.clone(), here().0),
+            Ok(output) => history.returned(id, output.clone(), current_time_and_host().0),
             Err(_) => history.unknown(id),
         }
         result
@@ -146,7 +146,7 @@ where
     /// not finish within [`STEPS_MAX`](super::STEPS_MAX) steps.
     #[track_caller]
     pub fn assert_linearizable(&self) {
-        let checker = Checker::new(self.0.object.clone());
+        let checker = Checker::new(self.0.model.clone());
         checker
             .check(&self.0.history.borrow())
             .assert_linearizable();
@@ -154,12 +154,12 @@ where
 }
 
 /// A [`Model`] defined by an initial state and a transition function.
-struct Object<Op, Output, State> {
+struct FnModel<Op, Output, State> {
     initial: State,
     apply: fn(&mut State, &Op) -> Output,
 }
 
-impl<Op, Output, State: Clone> Clone for Object<Op, Output, State> {
+impl<Op, Output, State: Clone> Clone for FnModel<Op, Output, State> {
     fn clone(&self) -> Self {
         Self {
             initial: self.initial.clone(),
@@ -168,7 +168,7 @@ impl<Op, Output, State: Clone> Clone for Object<Op, Output, State> {
     }
 }
 
-impl<Op, Output, State> Model for Object<Op, Output, State>
+impl<Op, Output, State> Model for FnModel<Op, Output, State>
 where
     Op: Clone + Ord + Debug,
     Output: Clone + PartialEq + Debug,
@@ -187,9 +187,9 @@ where
 
     fn step(&self, state: &State, op: &Op, output: Option<&Output>) -> Option<State> {
         let mut state = state.clone();
-        let right = (self.apply)(&mut state, op);
+        let expected = (self.apply)(&mut state, op);
         output
-            .is_none_or(|output| *output == right)
+            .is_none_or(|output| *output == expected)
             .then_some(state)
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::part::{HELPERS_MAX, Helpers, Part};
-use super::search::{Found, Search, Want};
+use super::partition::{ENABLERS_MAX, EnablerCache, KeyPartition};
+use super::search::{LinearizationSearch, SearchGoal, SearchResult};
 use super::{CounterExample, HistoryOf, Model};
 
 /// The default step budget for each key.
@@ -70,18 +70,18 @@ impl<M: Model> Checker<M> {
             let key = self.model.key(operation.op());
             keys.entry(key).or_default().push(operation);
         }
-        let mut verdict = CheckResult::Linearizable;
+        let mut result = CheckResult::Linearizable;
         for (key, operations) in keys {
-            let part = Part::new(key, operations);
+            let part = KeyPartition::new(key, operations);
             match self.search(&part) {
-                Found::Orders(_) => {}
-                Found::None(good) => {
+                SearchResult::Orders(_) => {}
+                SearchResult::None(good) => {
                     let example = CounterExample::new(&self.model, &part, good, self.steps_max);
                     return CheckResult::NotLinearizable(Box::new(example));
                 }
-                Found::Undecided => {
-                    if verdict.is_linearizable() {
-                        verdict = CheckResult::Undecided {
+                SearchResult::Undecided => {
+                    if result.is_linearizable() {
+                        result = CheckResult::Undecided {
                             operations: part.operations.len(),
                             key: part.key,
                             steps: self.steps_max,
@@ -90,24 +90,24 @@ impl<M: Model> Checker<M> {
                 }
             }
         }
-        verdict
+        result
     }
 
     /// Searches for a linearization of the operations of one key.
-    fn search<'a>(&'a self, part: &Part<'a, M>) -> Found<M::State> {
+    fn search<'a>(&'a self, part: &KeyPartition<'a, M>) -> SearchResult<M::State> {
         let mut known = part.returned();
-        let mut helpers = Helpers::new(&self.model, part, Some(&known));
+        let mut helpers = EnablerCache::new(&self.model, part, Some(&known));
         let mut steps = self.steps_max;
-        let search = Search::new(&self.model, part, &known, &mut helpers, &mut steps);
-        let found = search.run(Want::One);
-        if !matches!(found, Found::Undecided) {
+        let search = LinearizationSearch::new(&self.model, part, &known, &mut helpers, &mut steps);
+        let found = search.run(SearchGoal::One);
+        if !matches!(found, SearchResult::Undecided) {
             return found;
         }
         // Retry with the expensive operations treated as unknown. If the remaining operations have
         // no linearization regardless of those outcomes, the whole history has none.
         let mut is_easier = false;
         for (op, known) in known.iter_mut().enumerate() {
-            if *known && helpers.helpers_of(part, op, true).len() > HELPERS_MAX {
+            if *known && helpers.enablers_of(part, op, true).len() > ENABLERS_MAX {
                 *known = false;
                 is_easier = true;
             }
@@ -115,12 +115,12 @@ impl<M: Model> Checker<M> {
         if !is_easier {
             return found;
         }
-        let mut helpers = Helpers::new(&self.model, part, Some(&known));
+        let mut helpers = EnablerCache::new(&self.model, part, Some(&known));
         let mut steps = self.steps_max;
-        let search = Search::new(&self.model, part, &known, &mut helpers, &mut steps);
-        match search.run(Want::One) {
-            Found::None(_) => Found::None(0),
-            Found::Orders(_) | Found::Undecided => Found::Undecided,
+        let search = LinearizationSearch::new(&self.model, part, &known, &mut helpers, &mut steps);
+        match search.run(SearchGoal::One) {
+            SearchResult::None(_) => SearchResult::None(0),
+            SearchResult::Orders(_) | SearchResult::Undecided => SearchResult::Undecided,
         }
     }
 }

@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::part::Part;
+use super::partition::KeyPartition;
 use super::shrink::shrink;
 use super::{Model, OperationOf};
 use crate::time::SimTime;
 
 /// The maximum number of linearized operations, and of states, to display.
-const SHOWN: usize = 8;
+const ORDER_SHOWN_MAX: usize = 8;
 
 /// The maximum number of conflicting operations to display. Earlier ones are omitted.
-const CONFLICT_SHOWN: usize = 24;
+const CONFLICT_SHOWN_MAX: usize = 24;
 
 /// Evidence that the operations on one key are not linearizable.
 ///
@@ -30,7 +30,7 @@ pub struct CounterExample<M: Model> {
     pub conflict: Vec<Entry<M>>,
     /// Whether every operation in `conflict` is necessary. `false` means that the step budget was
     /// exhausted before this was established.
-    pub is_smallest: bool,
+    pub is_minimal: bool,
     /// The number of other operations on the key.
     pub others: usize,
     /// The first operation whose return no linearization can explain. This may be a later operation
@@ -59,7 +59,7 @@ pub struct Entry<M: Model> {
 impl<M: Model> CounterExample<M> {
     /// Builds the counterexample for `part`, which is not linearizable although the first `good`
     /// operations to return are.
-    pub(super) fn new(model: &M, part: &Part<'_, M>, good: usize, steps: u64) -> Self {
+    pub(super) fn new(model: &M, part: &KeyPartition<'_, M>, good: usize, steps: u64) -> Self {
         let reason = shrink(model, part, good, steps);
         let mut conflict = reason.conflict;
         conflict.sort_unstable();
@@ -72,7 +72,7 @@ impl<M: Model> CounterExample<M> {
             key: part.key.clone(),
             others: part.operations.len() - conflict.len(),
             conflict: conflict.into_iter().map(entry).collect(),
-            is_smallest: reason.is_smallest,
+            is_minimal: reason.is_smallest,
             blocked: entry(reason.blocked),
             order: order.into_iter().map(entry).collect(),
             states,
@@ -117,7 +117,7 @@ impl<M: Model> fmt::Display for CounterExample<M> {
         if self.others > 0 {
             writeln!(f, "(regardless of the other {})", self.others)?;
         }
-        if !self.is_smallest {
+        if !self.is_minimal {
             writeln!(
                 f,
                 "(the conflict may not be minimal: the step budget was exhausted)"
@@ -130,7 +130,7 @@ impl<M: Model> fmt::Display for CounterExample<M> {
             "first return that cannot be linearized:\n  {}",
             self.blocked
         )?;
-        let shown = self.order.len().min(SHOWN);
+        let shown = self.order.len().min(ORDER_SHOWN_MAX);
         writeln!(
             f,
             "linearization of the earlier operations ({shown} of {}):",
@@ -140,10 +140,10 @@ impl<M: Model> fmt::Display for CounterExample<M> {
             writeln!(f, "  {entry}")?;
         }
         write!(f, "possible states at that point:")?;
-        for state in self.states.iter().take(SHOWN) {
+        for state in self.states.iter().take(ORDER_SHOWN_MAX) {
             write!(f, "\n  {state:?}")?;
         }
-        match self.states.len().saturating_sub(SHOWN) {
+        match self.states.len().saturating_sub(ORDER_SHOWN_MAX) {
             0 => Ok(()),
             more => write!(f, "\n  and {more} more"),
         }
@@ -154,7 +154,7 @@ impl<M: Model> CounterExample<M> {
     /// Writes one line per conflicting operation, with its call and return times, a bar and its
     /// description. The distinct times are spaced evenly, not to scale.
     fn write_timeline(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let hidden = self.conflict.len().saturating_sub(CONFLICT_SHOWN);
+        let hidden = self.conflict.len().saturating_sub(CONFLICT_SHOWN_MAX);
         if hidden > 0 {
             writeln!(f, "  ({hidden} earlier operations omitted)")?;
         }

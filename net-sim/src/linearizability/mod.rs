@@ -65,7 +65,7 @@ mod checker;
 mod counterexample;
 mod model;
 mod models;
-mod part;
+mod partition;
 mod search;
 mod shrink;
 #[cfg(test)]

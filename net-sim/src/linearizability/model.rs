@@ -91,7 +91,7 @@ pub trait Model {
     ///   read of a different value.
     /// - The output of `next` was not observed either, and `next` does not change the state after
     ///   `unknown`.
-    fn can_matter(
+    fn can_affect(
         &self,
         unknown: &Self::Op,
         next: &Self::Op,

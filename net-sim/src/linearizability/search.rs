@@ -26,12 +26,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use super::Model;
-use super::part::{Helpers, Part, Plan, index};
+use super::partition::{EnablerCache, KeyPartition, OrderConstraints, index};
 
 /// The result of a search.
-pub(super) enum Found<State> {
+pub(super) enum SearchResult<State> {
     /// All known operations can be linearized.
-    Orders(Ends<State>),
+    Orders(Linearizations<State>),
     /// There is no linearization. The value is the length of the longest prefix of known
     /// operations, in return order, that could be linearized.
     None(usize),
@@ -40,7 +40,7 @@ pub(super) enum Found<State> {
 }
 
 /// Linearizations of all known operations.
-pub(super) struct Ends<State> {
+pub(super) struct Linearizations<State> {
     /// One linearization, including the unknown operations that it uses.
     pub(super) order: Vec<usize>,
     /// The final states of the linearizations that were found.
@@ -49,7 +49,7 @@ pub(super) struct Ends<State> {
 
 /// The linearizations to search for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Want {
+pub(super) enum SearchGoal {
     /// Stop at the first linearization.
     One,
     /// Find as many as the step budget allows, except those that use more unknown operations than
@@ -80,17 +80,17 @@ impl Configuration {
     fn linearize(&mut self, number: u32) {
         self.last = None;
         if number as usize != self.first {
-            let place = self.ahead.partition_point(|&other| other < number);
-            self.ahead.insert(place, number);
+            let slot = self.ahead.partition_point(|&other| other < number);
+            self.ahead.insert(slot, number);
             return;
         }
         self.first += 1;
         let ahead = self.ahead.iter().zip(self.first..);
-        let gone = ahead
+        let contiguous = ahead
             .take_while(|(number, first)| **number as usize == *first)
             .count();
-        self.ahead.drain(..gone);
-        self.first += gone;
+        self.ahead.drain(..contiguous);
+        self.first += contiguous;
     }
 
     fn uses(&self, op: usize) -> bool {
@@ -98,10 +98,10 @@ impl Configuration {
     }
 
     /// Marks an unknown operation as linearized.
-    fn using(&mut self, op: usize) {
+    fn mark_used(&mut self, op: usize) {
         let op = index(op);
-        let place = self.used.partition_point(|&other| other < op);
-        self.used.insert(place, op);
+        let slot = self.used.partition_point(|&other| other < op);
+        self.used.insert(slot, op);
     }
 }
 
@@ -112,7 +112,7 @@ enum Choice {
 }
 
 /// A configuration on the current search path, with the choices that remain to be tried.
-struct Frame {
+struct SearchFrame {
     configuration: Configuration,
     /// The tree node of the last linearized operation.
     node: usize,
@@ -121,7 +121,7 @@ struct Frame {
 }
 
 /// A linearized operation with a link to its predecessor.
-struct Node {
+struct TreeNode {
     before: usize,
     op: usize,
 }
@@ -130,11 +130,11 @@ struct Node {
 const ROOT: usize = usize::MAX;
 
 /// The number of operation comparisons that cost as much as one step.
-const COMPARED: usize = 16;
+const COMPARISONS_PER_STEP: usize = 16;
 
 /// Identifies the configurations that differ only in the unknown operations that they have used.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct VisitedKey {
     first: usize,
     state: usize,
     ahead: Box<[u32]>,
@@ -142,19 +142,19 @@ struct Place {
     last: Option<usize>,
 }
 
-pub(super) struct Search<'s, 'a, M: Model> {
+pub(super) struct LinearizationSearch<'s, 'a, M: Model> {
     model: &'a M,
-    part: &'s Part<'a, M>,
-    plan: Plan,
-    helpers: &'s mut Helpers<'a, M>,
+    part: &'s KeyPartition<'a, M>,
+    constraints: OrderConstraints,
+    enablers: &'s mut EnablerCache<'a, M>,
     /// Whether each known operation is a read, indexed by number.
     reads: Vec<bool>,
     /// The interned states. `numbers` is the reverse mapping.
     states: Vec<Rc<M::State>>,
     numbers: BTreeMap<Rc<M::State>, usize>,
-    visited: BTreeMap<Place, Vec<Box<[u32]>>>,
-    tree: Vec<Node>,
-    stack: Vec<Frame>,
+    visited: BTreeMap<VisitedKey, Vec<Box<[u32]>>>,
+    tree: Vec<TreeNode>,
+    stack: Vec<SearchFrame>,
     /// The highest value of `first` reached so far.
     furthest: usize,
     /// The last tree node of the first linearization found. `ends` holds the final states.
@@ -163,27 +163,27 @@ pub(super) struct Search<'s, 'a, M: Model> {
     steps: &'s mut u64,
 }
 
-impl<'s, 'a, M: Model> Search<'s, 'a, M> {
+impl<'s, 'a, M: Model> LinearizationSearch<'s, 'a, M> {
     /// Creates a search in which the operations marked in `is_known` must be linearized with their
     /// outputs. All other operations may take effect at any time after their calls, or never. Each
     /// step decrements `steps`.
     pub(super) fn new(
         model: &'a M,
-        part: &'s Part<'a, M>,
+        part: &'s KeyPartition<'a, M>,
         is_known: &[bool],
-        helpers: &'s mut Helpers<'a, M>,
+        enablers: &'s mut EnablerCache<'a, M>,
         steps: &'s mut u64,
     ) -> Self {
-        let plan = Plan::new(part, is_known);
-        let known = plan.known.iter().map(|&op| part.operations[op]);
+        let constraints = OrderConstraints::new(part, is_known);
+        let known = constraints.known.iter().map(|&op| part.operations[op]);
         let reads = known
             .map(|known| model.is_read(known.op(), known.output()))
             .collect();
         Self {
             model,
             part,
-            plan,
-            helpers,
+            constraints,
+            enablers,
             reads,
             states: Vec::new(),
             numbers: BTreeMap::new(),
@@ -197,7 +197,7 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         }
     }
 
-    pub(super) fn run(mut self, want: Want) -> Found<M::State> {
+    pub(super) fn run(mut self, goal: SearchGoal) -> SearchResult<M::State> {
         let state = self.number(self.model.initial(&self.part.key));
         let mut arrived = Some((
             Configuration {
@@ -211,19 +211,19 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         ));
         loop {
             if let Some((configuration, node)) = arrived {
-                let Some((configuration, node)) = self.read_all(configuration, node) else {
-                    return self.gave_up();
+                let Some((configuration, node)) = self.linearize_reads(configuration, node) else {
+                    return self.budget_exhausted();
                 };
                 self.furthest = self.furthest.max(configuration.first);
-                if configuration.first == self.plan.known.len() {
+                if configuration.first == self.constraints.known.len() {
                     self.end.get_or_insert(node);
                     self.ends.insert(configuration.state);
-                    if want == Want::One {
+                    if goal == SearchGoal::One {
                         return self.found();
                     }
                 } else if self.visit(&configuration) {
                     let choices = self.known_choices(&configuration).into_iter();
-                    self.stack.push(Frame {
+                    self.stack.push(SearchFrame {
                         configuration,
                         node,
                         choices,
@@ -237,13 +237,13 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
             arrived = None;
             if let Some(choice) = frame.choices.next() {
                 if !take_step(self.steps) {
-                    return self.gave_up();
+                    return self.budget_exhausted();
                 }
                 arrived = self.choose(&frame.configuration, frame.node, choice);
                 self.stack.push(frame);
             } else if !frame.has_unknown {
                 let Some(choices) = self.unknown_choices(&frame.configuration) else {
-                    return self.gave_up();
+                    return self.budget_exhausted();
                 };
                 frame.choices = choices.into_iter();
                 frame.has_unknown = true;
@@ -254,14 +254,14 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
 
     /// Linearizes every read that is currently possible. An earlier read never rules out a
     /// linearization. Returns `None` if the step budget is exhausted.
-    fn read_all(
+    fn linearize_reads(
         &mut self,
         mut configuration: Configuration,
         mut node: usize,
     ) -> Option<(Configuration, usize)> {
-        'again: while configuration.first < self.plan.known.len() {
-            for &number in self.plan.open(configuration.first) {
-                let op = self.plan.known[number as usize];
+        'again: while configuration.first < self.constraints.known.len() {
+            for &number in self.constraints.open(configuration.first) {
+                let op = self.constraints.known[number as usize];
                 if !self.reads[number as usize] || !self.may_come(&configuration, number) {
                     continue;
                 }
@@ -276,7 +276,7 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
                     .is_some()
                 {
                     configuration.linearize(number);
-                    node = grow(&mut self.tree, node, op);
+                    node = push_node(&mut self.tree, node, op);
                     continue 'again;
                 }
             }
@@ -291,7 +291,7 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         let mut choices = self.may_come_next(configuration);
         choices.retain(|&number| !self.reads[number as usize]);
         if let Some(last) = configuration.last {
-            choices.retain(|&number| self.prepares(last, number));
+            choices.retain(|&number| self.enables(last, number));
         }
         choices.into_iter().map(Choice::Known).collect()
     }
@@ -301,22 +301,22 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
     fn unknown_choices(&mut self, configuration: &Configuration) -> Option<Vec<Choice>> {
         let mut ops = BTreeSet::new();
         if let Some(last) = configuration.last {
-            for &kind in self.helpers.helped_by(self.part, last).iter() {
+            for &kind in self.enablers.enabled_by(self.part, last).iter() {
                 ops.extend(self.available(configuration, kind)?);
             }
-        } else if !self.plan.unknown.is_empty() {
+        } else if !self.constraints.unknown.is_empty() {
             // Collect the transitive enablers of the operations that may come next.
             let numbers = self.may_come_next(configuration).into_iter();
-            let known = numbers.map(|number| (self.plan.known[number as usize], true));
-            let mut asked: Vec<_> = known.collect();
+            let known = numbers.map(|number| (self.constraints.known[number as usize], true));
+            let mut pending: Vec<_> = known.collect();
             let mut kinds = BTreeSet::new();
-            while let Some((op, with_output)) = asked.pop() {
-                for &kind in self.helpers.helpers_of(self.part, op, with_output).iter() {
+            while let Some((op, with_output)) = pending.pop() {
+                for &kind in self.enablers.enablers_of(self.part, op, with_output).iter() {
                     if kinds.insert(kind)
-                        && let Some(helper) = self.available(configuration, kind)?
+                        && let Some(enabler) = self.available(configuration, kind)?
                     {
-                        asked.push((helper, false));
-                        ops.insert(helper);
+                        pending.push((enabler, false));
+                        ops.insert(enabler);
                     }
                 }
             }
@@ -331,48 +331,48 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         if !take_step(self.steps) {
             return None;
         }
-        let Some(ops) = self.plan.unknown.get(&kind) else {
+        let Some(ops) = self.constraints.unknown.get(&kind) else {
             return Some(None);
         };
         let operations = &self.part.operations;
-        let returned = operations[self.plan.known[configuration.first]].returned();
+        let returned = operations[self.constraints.known[configuration.first]].returned();
         let mut called = ops
             .iter()
             .copied()
             .take_while(|&op| Some(operations[op].called()) <= returned);
         Some(called.find(|&op| {
             let linearized = |number| configuration.is_linearized(number);
-            !configuration.uses(op) && self.plan.may_come(op, linearized)
+            !configuration.uses(op) && self.constraints.predecessors_linearized(op, linearized)
         }))
     }
 
     /// Returns the numbers of the known operations that may come next.
     fn may_come_next(&self, configuration: &Configuration) -> Vec<u32> {
-        let open = self.plan.open(configuration.first).iter().copied();
+        let open = self.constraints.open(configuration.first).iter().copied();
         open.filter(|&number| self.may_come(configuration, number))
             .collect()
     }
 
     fn may_come(&self, configuration: &Configuration, number: u32) -> bool {
         let linearized = |number| configuration.is_linearized(number);
-        let op = self.plan.known[number as usize];
-        !linearized(number) && self.plan.may_come(op, linearized)
+        let op = self.constraints.known[number as usize];
+        !linearized(number) && self.constraints.predecessors_linearized(op, linearized)
     }
 
     /// Returns whether `unknown` can affect the known operation `number` by directly preceding it.
-    fn prepares(&mut self, unknown: usize, number: u32) -> bool {
-        let op = self.plan.known[number as usize];
-        let helpers = self.helpers.helpers_of(self.part, op, true);
-        helpers.binary_search(&self.part.kinds[unknown]).is_ok()
+    fn enables(&mut self, unknown: usize, number: u32) -> bool {
+        let op = self.constraints.known[number as usize];
+        let enablers = self.enablers.enablers_of(self.part, op, true);
+        enablers.binary_search(&self.part.kinds[unknown]).is_ok()
     }
 
     /// Returns whether some candidate for the next operation cannot be affected by `unknown`.
     fn restricts(&mut self, configuration: &Configuration, unknown: usize) -> bool {
-        !self.helpers.help_is_general(self.part, unknown)
+        !self.enablers.enables_all(self.part, unknown)
             || self
                 .may_come_next(configuration)
                 .into_iter()
-                .any(|next| !self.prepares(unknown, next))
+                .any(|next| !self.enables(unknown, next))
     }
 
     fn choose(
@@ -383,7 +383,7 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
     ) -> Option<(Configuration, usize)> {
         let (op, output) = match choice {
             Choice::Known(number) => {
-                let op = self.plan.known[number as usize];
+                let op = self.constraints.known[number as usize];
                 (op, self.part.operations[op].output())
             }
             Choice::Unknown(op) => (op, None),
@@ -399,39 +399,39 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
             // An unknown operation that leaves the state unchanged is useless.
             Choice::Unknown(_) if next.state == configuration.state => return None,
             Choice::Unknown(op) => {
-                next.using(op);
+                next.mark_used(op);
                 next.last = self.restricts(&next, op).then_some(op);
             }
         }
-        Some((next, grow(&mut self.tree, node, op)))
+        Some((next, push_node(&mut self.tree, node, op)))
     }
 
     /// Marks `configuration` as visited. Returns `false` if it is dominated, which means that the
     /// same configuration was visited using a subset of its unknown operations.
     fn visit(&mut self, configuration: &Configuration) -> bool {
-        let mut place = Place {
+        let mut slot = VisitedKey {
             first: configuration.first,
             state: configuration.state,
             ahead: configuration.ahead.as_slice().into(),
             last: None,
         };
         let used = &configuration.used;
-        let is_as_good =
+        let dominates =
             |visited: &Vec<Box<[u32]>>| visited.iter().any(|fewer| is_subset(fewer, used));
         if let Some(last) = configuration.last {
-            if self.visited.get(&place).is_some_and(is_as_good) {
+            if self.visited.get(&slot).is_some_and(dominates) {
                 return false;
             }
-            place.last = Some(self.part.kinds[last]);
+            slot.last = Some(self.part.kinds[last]);
         }
-        let visited = self.visited.entry(place).or_default();
-        if is_as_good(visited) {
+        let visited = self.visited.entry(slot).or_default();
+        if dominates(visited) {
             return false;
         }
         // Charge the comparisons to the step budget.
         *self.steps = self
             .steps
-            .saturating_sub((visited.len() * (1 + used.len()) / COMPARED) as u64);
+            .saturating_sub((visited.len() * (1 + used.len()) / COMPARISONS_PER_STEP) as u64);
         visited.push(used.as_slice().into());
         true
     }
@@ -457,25 +457,25 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         order
     }
 
-    fn found(&self) -> Found<M::State> {
+    fn found(&self) -> SearchResult<M::State> {
         let Some(node) = self.end else {
-            return Found::None(self.furthest);
+            return SearchResult::None(self.furthest);
         };
         let states = self
             .ends
             .iter()
             .map(|&state| M::State::clone(&self.states[state]));
-        Found::Orders(Ends {
+        SearchResult::Orders(Linearizations {
             order: self.order(node),
             states: states.collect(),
         })
     }
 
     /// Returns the result of a search that exhausted its step budget.
-    fn gave_up(&self) -> Found<M::State> {
+    fn budget_exhausted(&self) -> SearchResult<M::State> {
         match self.end {
             Some(_) => self.found(),
-            None => Found::Undecided,
+            None => SearchResult::Undecided,
         }
     }
 }
@@ -487,8 +487,8 @@ fn take_step(steps: &mut u64) -> bool {
     left.is_some()
 }
 
-fn grow(tree: &mut Vec<Node>, before: usize, op: usize) -> usize {
-    tree.push(Node { before, op });
+fn push_node(tree: &mut Vec<TreeNode>, before: usize, op: usize) -> usize {
+    tree.push(TreeNode { before, op });
     tree.len() - 1
 }
 

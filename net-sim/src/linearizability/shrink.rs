@@ -7,18 +7,18 @@
 //! all others.
 
 use super::Model;
-use super::part::{HELPERS_MAX, Helpers, Part};
-use super::search::{Ends, Found, Search, Want};
+use super::partition::{ENABLERS_MAX, EnablerCache, KeyPartition};
+use super::search::{LinearizationSearch, Linearizations, SearchGoal, SearchResult};
 
 /// Each search for the first conflict may use the step budget divided by this number.
-const FIRST_SHARE: u64 = 4;
+const FIRST_CONFLICT_BUDGET_DIVISOR: u64 = 4;
 
 /// Each search for a smaller conflict may use the step budget divided by this number, so that a
 /// hard search does not starve the others.
-const SHARE: u64 = 32;
+const SHRINK_BUDGET_DIVISOR: u64 = 32;
 
 /// The explanation of why there is no linearization.
-pub(super) struct Reason<State> {
+pub(super) struct ConflictExplanation<State> {
     /// The conflicting operations, sorted by return time.
     pub(super) conflict: Vec<usize>,
     /// Whether the conflict is minimal, so that removing any one operation resolves it.
@@ -28,17 +28,17 @@ pub(super) struct Reason<State> {
     pub(super) blocked: usize,
     /// Linearizations of the operations that returned before `blocked`, or `None` if none was found
     /// within the step budget.
-    pub(super) before: Option<Ends<State>>,
+    pub(super) before: Option<Linearizations<State>>,
 }
 
 /// Explains why `part` is not linearizable, given that the first `good` operations to return are.
 /// Uses at most `steps` steps.
 pub(super) fn shrink<'a, M: Model>(
     model: &'a M,
-    part: &Part<'a, M>,
+    part: &KeyPartition<'a, M>,
     good: usize,
     steps: u64,
-) -> Reason<M::State> {
+) -> ConflictExplanation<M::State> {
     let returned = part.returned();
     let mut all: Vec<_> = (0..returned.len()).filter(|&op| returned[op]).collect();
     all.sort_by_key(|&op| part.operations[op].return_order());
@@ -46,23 +46,23 @@ pub(super) fn shrink<'a, M: Model>(
     for &op in &all[..good] {
         is_good[op] = true;
     }
-    let mut shrink = Shrink {
+    let mut shrink = ConflictShrinker {
         model,
         part,
-        helpers: Helpers::new(model, part, Some(&is_good)),
+        enablers: EnablerCache::new(model, part, Some(&is_good)),
         steps,
-        share: steps / FIRST_SHARE,
+        search_budget: steps / FIRST_CONFLICT_BUDGET_DIVISOR,
         is_decided: true,
     };
     let count = shrink.first_conflict(&all, good);
-    let before = match shrink.search(&all[..count - 1], Want::All) {
-        Found::Orders(ends) => Some(ends),
-        Found::None(_) | Found::Undecided => None,
+    let before = match shrink.search(&all[..count - 1], SearchGoal::All) {
+        SearchResult::Orders(ends) => Some(ends),
+        SearchResult::None(_) | SearchResult::Undecided => None,
     };
-    shrink.helpers = Helpers::new(model, part, None);
-    shrink.share = steps / SHARE;
-    let conflict = shrink.fewest(&all[..count]);
-    Reason {
+    shrink.enablers = EnablerCache::new(model, part, None);
+    shrink.search_budget = steps / SHRINK_BUDGET_DIVISOR;
+    let conflict = shrink.minimize_conflict(&all[..count]);
+    ConflictExplanation {
         conflict,
         is_smallest: shrink.is_decided,
         blocked: all[count - 1],
@@ -70,17 +70,17 @@ pub(super) fn shrink<'a, M: Model>(
     }
 }
 
-struct Shrink<'s, 'a, M: Model> {
+struct ConflictShrinker<'s, 'a, M: Model> {
     model: &'a M,
-    part: &'s Part<'a, M>,
-    helpers: Helpers<'a, M>,
+    part: &'s KeyPartition<'a, M>,
+    enablers: EnablerCache<'a, M>,
     steps: u64,
-    share: u64,
+    search_budget: u64,
     /// Whether all searches since the last reset of this flag finished within their budget.
     is_decided: bool,
 }
 
-impl<M: Model> Shrink<'_, '_, M> {
+impl<M: Model> ConflictShrinker<'_, '_, M> {
     /// Returns the length of the shortest prefix of `all` that is not linearizable.
     fn first_conflict(&mut self, all: &[usize], good: usize) -> usize {
         let (mut good, mut bad) = (good, all.len());
@@ -101,7 +101,7 @@ impl<M: Model> Shrink<'_, '_, M> {
 
     /// Returns a minimal conflicting subset of `operations`, which must conflict. The subset
     /// includes the last operation.
-    fn fewest(&mut self, operations: &[usize]) -> Vec<usize> {
+    fn minimize_conflict(&mut self, operations: &[usize]) -> Vec<usize> {
         let mut operations = self.latest(operations);
         // An operation that is necessary in a set is also necessary in its subsets, so no chunk is
         // tested twice.
@@ -134,12 +134,12 @@ impl<M: Model> Shrink<'_, '_, M> {
         let Some((&last, before)) = operations.split_last() else {
             return Vec::new();
         };
-        let plain = before
+        let cheap = before
             .iter()
             .copied()
-            .filter(|&op| self.helpers.helpers_of(self.part, op, true).len() <= HELPERS_MAX);
-        let plain: Vec<_> = plain.chain([last]).collect();
-        for among in [plain.as_slice(), operations] {
+            .filter(|&op| self.enablers.enablers_of(self.part, op, true).len() <= ENABLERS_MAX);
+        let cheap: Vec<_> = cheap.chain([last]).collect();
+        for among in [cheap.as_slice(), operations] {
             let mut count = 0;
             while count < among.len() {
                 count = (2 * count).clamp(1, among.len());
@@ -154,28 +154,29 @@ impl<M: Model> Shrink<'_, '_, M> {
 
     /// Returns `true` if `operations` provably conflict, regardless of the outcomes of the others.
     fn has_conflict(&mut self, operations: &[usize]) -> bool {
-        match self.search(operations, Want::One) {
-            Found::None(_) => true,
-            Found::Orders(_) => false,
-            Found::Undecided => {
+        match self.search(operations, SearchGoal::One) {
+            SearchResult::None(_) => true,
+            SearchResult::Orders(_) => false,
+            SearchResult::Undecided => {
                 self.is_decided = false;
                 false
             }
         }
     }
 
-    fn search(&mut self, known: &[usize], want: Want) -> Found<M::State> {
+    fn search(&mut self, known: &[usize], goal: SearchGoal) -> SearchResult<M::State> {
         if self.steps == 0 {
-            return Found::Undecided;
+            return SearchResult::Undecided;
         }
         let mut is_known = vec![false; self.part.operations.len()];
         for &op in known {
             is_known[op] = true;
         }
-        let given = self.steps.min(self.share);
+        let given = self.steps.min(self.search_budget);
         let mut left = given;
-        let helpers = &mut self.helpers;
-        let found = Search::new(self.model, self.part, &is_known, helpers, &mut left).run(want);
+        let enablers = &mut self.enablers;
+        let found = LinearizationSearch::new(self.model, self.part, &is_known, enablers, &mut left)
+            .run(goal);
         self.steps -= given - left;
         found
     }

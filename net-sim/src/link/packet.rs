@@ -164,10 +164,10 @@ mod tests {
     fn packet_round_trips_and_corruption_is_detected() {
         let bytes = packet().encode();
         assert_eq!(Packet::decode(&bytes), Some(packet()));
-        for place in 0..bytes.len() {
+        for index in 0..bytes.len() {
             let mut changed = bytes.to_vec();
-            changed[place] ^= 0x10;
-            assert_eq!(Packet::decode(&changed), None, "byte {place}");
+            changed[index] ^= 0x10;
+            assert_eq!(Packet::decode(&changed), None, "byte {index}");
         }
     }
 

@@ -119,7 +119,7 @@ impl SendHalf {
 
     /// Returns the next chunk to send, of at most `len_max` bytes. The tuple contains the offset,
     /// the data, whether the chunk ends the stream, and whether it is sent for the first time.
-    pub(super) fn next_piece(&mut self, len_max: usize) -> Option<(u64, Bytes, bool, bool)> {
+    pub(super) fn next_chunk(&mut self, len_max: usize) -> Option<(u64, Bytes, bool, bool)> {
         if self.reset || len_max == 0 {
             return None;
         }
@@ -157,7 +157,7 @@ impl SendHalf {
         }
     }
 
-    pub(super) fn lose(&mut self, range: Range<u64>, fin: bool) {
+    pub(super) fn mark_lost(&mut self, range: Range<u64>, fin: bool) {
         if self.reset {
             return;
         }
@@ -215,7 +215,7 @@ impl SendHalf {
 /// The receiving half of a stream, which buffers segments until they can be read in order.
 #[derive(Debug)]
 pub(super) struct RecvHalf {
-    pieces: BTreeMap<u64, Bytes>,
+    segments: BTreeMap<u64, Bytes>,
     read: u64,
     /// The end offset of the furthest data received.
     pub(super) highest: u64,
@@ -231,7 +231,7 @@ pub(super) struct RecvHalf {
 impl RecvHalf {
     pub(super) fn new() -> Self {
         Self {
-            pieces: BTreeMap::new(),
+            segments: BTreeMap::new(),
             read: 0,
             highest: 0,
             max: STREAM_WINDOW,
@@ -268,13 +268,13 @@ impl RecvHalf {
         let new = end.saturating_sub(self.highest);
         self.highest = self.highest.max(end);
         if self.reset.is_none() && !self.stopped {
-            self.keep(offset, data);
+            self.buffer(offset, data);
         }
         Ok(new)
     }
 
     /// Buffers the parts of `data` that have not been read or buffered yet.
-    fn keep(&mut self, mut offset: u64, mut data: Bytes) {
+    fn buffer(&mut self, mut offset: u64, mut data: Bytes) {
         let skip = |offset: &mut u64, data: &mut Bytes, until: u64| {
             let len = usize::try_from(until.saturating_sub(*offset)).unwrap_or(usize::MAX);
             let len = len.min(data.len());
@@ -283,17 +283,17 @@ impl RecvHalf {
         };
         skip(&mut offset, &mut data, self.read);
         while !data.is_empty() {
-            if self.pieces.is_empty() {
-                self.pieces.insert(offset, data);
+            if self.segments.is_empty() {
+                self.segments.insert(offset, data);
                 break;
             }
-            if let Some((before, piece)) = self.pieces.range(..=offset).next_back() {
-                skip(&mut offset, &mut data, before + piece.len() as u64);
+            if let Some((before, segment)) = self.segments.range(..=offset).next_back() {
+                skip(&mut offset, &mut data, before + segment.len() as u64);
             }
             if data.is_empty() {
                 break;
             }
-            let next = self.pieces.range(offset..).next().map(|(next, _)| *next);
+            let next = self.segments.range(offset..).next().map(|(next, _)| *next);
             let len = next.map_or(data.len(), |next| {
                 data.len()
                     .min(usize::try_from(next - offset).unwrap_or(usize::MAX))
@@ -301,7 +301,7 @@ impl RecvHalf {
             if len == 0 {
                 continue;
             }
-            self.pieces.insert(offset, data.split_to(len));
+            self.segments.insert(offset, data.split_to(len));
             offset += len as u64;
         }
     }
@@ -320,7 +320,7 @@ impl RecvHalf {
         self.highest = len;
         self.len = Some(len);
         self.reset.get_or_insert(code);
-        self.pieces.clear();
+        self.segments.clear();
         let unread = self.highest - self.read;
         self.read = self.highest;
         Ok((new, unread))
@@ -345,17 +345,17 @@ impl RecvHalf {
             return Ok(Some(None));
         }
         let mut taken = 0;
-        while let Some(entry) = self.pieces.first_entry() {
+        while let Some(entry) = self.segments.first_entry() {
             if *entry.key() != self.read || taken >= limit.max(1) {
                 break;
             }
-            let mut piece = entry.remove();
-            let rest = piece.split_off(piece.len().min(limit.max(1) - taken));
-            taken += piece.len();
-            self.read += piece.len() as u64;
-            chunks.push(piece);
+            let mut segment = entry.remove();
+            let rest = segment.split_off(segment.len().min(limit.max(1) - taken));
+            taken += segment.len();
+            self.read += segment.len() as u64;
+            chunks.push(segment);
             if !rest.is_empty() {
-                self.pieces.insert(self.read, rest);
+                self.segments.insert(self.read, rest);
             }
         }
         Ok((taken > 0).then_some(Some(taken)))
@@ -363,7 +363,11 @@ impl RecvHalf {
 
     /// Returns whether all data and the end of the stream have arrived and are wanted.
     pub(super) fn is_complete(&self) -> bool {
-        let buffered: u64 = self.pieces.values().map(|piece| piece.len() as u64).sum();
+        let buffered: u64 = self
+            .segments
+            .values()
+            .map(|segment| segment.len() as u64)
+            .sum();
         self.reset.is_none() && !self.stopped && self.len == Some(self.read + buffered)
     }
 
@@ -371,7 +375,7 @@ impl RecvHalf {
         self.reset.is_some()
             || self.len == Some(self.read)
             || self
-                .pieces
+                .segments
                 .first_key_value()
                 .is_some_and(|(offset, _)| *offset == self.read)
     }
@@ -379,7 +383,7 @@ impl RecvHalf {
     /// Stops reading and returns the number of received bytes that will never be read.
     pub(super) fn stop(&mut self) -> u64 {
         self.stopped = true;
-        self.pieces.clear();
+        self.segments.clear();
         let unread = self.highest - self.read;
         self.read = self.highest;
         unread

@@ -35,13 +35,13 @@ struct Net {
     now: SimTime,
     endpoints: Vec<Endpoint>,
     layer: FaultLayer,
-    under_way: BTreeMap<(SimTime, u64), (usize, SocketAddr, Vec<u8>)>,
+    in_flight: BTreeMap<(SimTime, u64), (usize, SocketAddr, Vec<u8>)>,
     sequence: u64,
     events: Vec<Vec<Event>>,
 }
 
-fn endpoint(node: usize, life: u32) -> Endpoint {
-    let streams = Streams::new(9).branch(&format!("{node} {life}"));
+fn endpoint(node: usize, boot: u32) -> Endpoint {
+    let streams = Streams::new(9).branch(&format!("{node} {boot}"));
     let peer_id = SecretKey::from_bytes([node as u8 + 1; 32]).peer_id();
     Endpoint::new(
         peer_id,
@@ -56,7 +56,7 @@ impl Net {
             now: SimTime::ZERO,
             endpoints: (0..3).map(|node| endpoint(node, 0)).collect(),
             layer: FaultLayer::new(&Streams::new(seed), links),
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             sequence: 0,
             events: vec![Vec::new(); 3],
         }
@@ -81,14 +81,14 @@ impl Net {
                     .layer
                     .packet(self.now, from, target, transmit.bytes.len());
                 let mut bytes = transmit.bytes.to_vec();
-                if let Some((place, by)) = copies.corrupt {
-                    let place = place as usize % bytes.len();
-                    bytes[place] ^= by;
+                if let Some((index, by)) = copies.corrupt {
+                    let index = index as usize % bytes.len();
+                    bytes[index] ^= by;
                 }
                 for at in [copies.first, copies.second].into_iter().flatten() {
                     self.sequence += 1;
                     let packet = (to, address(node), bytes.clone());
-                    self.under_way.insert((at, self.sequence), packet);
+                    self.in_flight.insert((at, self.sequence), packet);
                 }
             }
             while let Some(event) = self.endpoints[node].poll_event() {
@@ -100,7 +100,7 @@ impl Net {
     /// Processes the next packets and timers. Returns `false` if none is due by `limit`.
     fn step(&mut self, limit: SimTime) -> bool {
         self.flush();
-        let packet = self.under_way.first_key_value().map(|((at, _), _)| *at);
+        let packet = self.in_flight.first_key_value().map(|((at, _), _)| *at);
         let timer = self
             .endpoints
             .iter()
@@ -118,7 +118,7 @@ impl Net {
         };
         self.now = self.now.max(next);
         let now = self.instant();
-        while let Some(entry) = self.under_way.first_entry() {
+        while let Some(entry) = self.in_flight.first_entry() {
             if entry.key().0 > self.now {
                 break;
             }
@@ -183,11 +183,11 @@ impl Net {
     }
 }
 
-fn calm() -> LinkFaults {
+fn reliable_link() -> LinkFaults {
     LinkFaults::constant(Duration::from_millis(10))
 }
 
-fn rough() -> LinkFaults {
+fn lossy_link() -> LinkFaults {
     LinkFaults {
         loss_ppm: 100_000,
         duplicate_ppm: 50_000,
@@ -200,7 +200,7 @@ fn rough() -> LinkFaults {
 
 #[test]
 fn handshake_exchanges_identities_and_derives_unique_secret() {
-    let mut net = Net::new(1, calm());
+    let mut net = Net::new(1, reliable_link());
     let (a, b) = net.connected();
     let (peer, protocol, side, remote) = net.endpoints[A].describe(a).unwrap();
     assert_eq!(
@@ -235,7 +235,7 @@ fn handshake_exchanges_identities_and_derives_unique_secret() {
 
 #[test]
 fn failed_dials_report_their_cause() {
-    let mut net = Net::new(1, calm());
+    let mut net = Net::new(1, reliable_link());
     let now = net.instant();
     let unknown = net.dial(A, B, "three");
     let wrong = SecretKey::from_bytes([3; 32]).peer_id();
@@ -253,7 +253,7 @@ fn failed_dials_report_their_cause() {
 
 #[test]
 fn dial_finds_peer_among_several_addresses() {
-    let mut net = Net::new(1, calm());
+    let mut net = Net::new(1, reliable_link());
     let (now, peer) = (net.instant(), SecretKey::from_bytes([2; 32]).peer_id());
     let both = vec![address(2), address(B)];
     let dial = net.endpoints[A].dial(now, Some(peer), both, "two".into());
@@ -268,7 +268,7 @@ fn transfer(net: &mut Net, sizes: &[usize], limit: Duration) -> BTreeMap<u64, Ve
     let (a, b) = net.connected();
     let content = |stream: u64, size: usize| -> Bytes {
         (0..size)
-            .map(|place| (place as u64 * 31 + stream) as u8)
+            .map(|index| (index as u64 * 31 + stream) as u8)
             .collect()
     };
     let mut left = BTreeMap::new();
@@ -325,12 +325,12 @@ proptest! {
         seed in any::<u64>(),
         sizes in prop::collection::vec(0usize..60_000, 1..6),
     ) {
-        transfer(&mut Net::new(seed, rough()), &sizes, Duration::from_secs(600));
+        transfer(&mut Net::new(seed, lossy_link()), &sizes, Duration::from_secs(600));
     }
 
     #[test]
     fn garbage_packets_do_not_close_connection(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-        let mut net = Net::new(1, calm());
+        let mut net = Net::new(1, reliable_link());
         let (a, _) = net.connected();
         let now = net.instant();
         net.endpoints[A].handle_packet(now, address(B), &bytes);
@@ -341,13 +341,13 @@ proptest! {
 #[test]
 fn transfer_larger_than_all_windows_completes() {
     transfer(
-        &mut Net::new(1, calm()),
+        &mut Net::new(1, reliable_link()),
         &[3_000_000, 2_000_000],
         Duration::from_secs(60),
     );
     let narrow = LinkFaults {
         bandwidth: Some(1_000_000),
-        ..calm()
+        ..reliable_link()
     };
     transfer(
         &mut Net::new(1, narrow),
@@ -374,7 +374,7 @@ fn reordered_packets_are_rarely_retransmitted() {
 
 #[test]
 fn idle_reader_applies_backpressure_to_writer() {
-    let mut net = Net::new(1, calm());
+    let mut net = Net::new(1, reliable_link());
     let (a, _) = net.connected();
     let stream = net.endpoints[A].open(a).unwrap().unwrap();
     let mut written = 0;
@@ -388,7 +388,7 @@ fn idle_reader_applies_backpressure_to_writer() {
 
 #[test]
 fn streams_beyond_the_limit_wait_until_others_have_ended() {
-    let mut net = Net::new(1, calm());
+    let mut net = Net::new(1, reliable_link());
     let (a, b) = net.connected();
     let mut streams = Vec::new();
     while let Some(stream) = net.endpoints[A].open(a).unwrap() {
@@ -417,7 +417,7 @@ fn streams_beyond_the_limit_wait_until_others_have_ended() {
 
 #[test]
 fn resets_and_stops_reach_the_other_side_with_their_codes() {
-    let mut net = Net::new(2, rough());
+    let mut net = Net::new(2, lossy_link());
     let (a, b) = net.connected();
     let reset = net.endpoints[A].open(a).unwrap().unwrap();
     let stopped = net.endpoints[A].open(a).unwrap().unwrap();
@@ -442,7 +442,7 @@ fn resets_and_stops_reach_the_other_side_with_their_codes() {
 
 #[test]
 fn writer_is_notified_of_delivery() {
-    let mut net = Net::new(3, rough());
+    let mut net = Net::new(3, lossy_link());
     let (a, b) = net.connected();
     let stream = net.endpoints[A].open(a).unwrap().unwrap();
     net.endpoints[A]
@@ -457,7 +457,7 @@ fn writer_is_notified_of_delivery() {
 
 #[test]
 fn close_carries_code_and_reason() {
-    let mut net = Net::new(4, rough());
+    let mut net = Net::new(4, lossy_link());
     let (a, b) = net.connected();
     let now = net.instant();
     net.endpoints[A].close(now, a, CloseCode::GRACEFUL_SHUTDOWN, "good night");
@@ -471,7 +471,7 @@ fn close_carries_code_and_reason() {
 
 #[test]
 fn simultaneous_close_sends_one_packet_per_side() {
-    let mut net = Net::new(1, calm());
+    let mut net = Net::new(1, reliable_link());
     let (a, b) = net.connected();
     let (now, before) = (net.instant(), net.sequence);
     net.endpoints[A].close(now, a, CloseCode::SUCCESS, "");
@@ -482,7 +482,7 @@ fn simultaneous_close_sends_one_packet_per_side() {
 
 #[test]
 fn idle_connections_stay_open_and_partitioned_ones_time_out() {
-    let mut net = Net::new(1, calm());
+    let mut net = Net::new(1, reliable_link());
     let (a, b) = net.connected();
     net.run(Duration::from_secs(100));
     assert_eq!(net.endpoints[A].close_reason(a), None);
@@ -509,7 +509,7 @@ fn idle_connections_stay_open_and_partitioned_ones_time_out() {
 
 #[test]
 fn restarted_peer_resets_connection() {
-    let mut net = Net::new(1, calm());
+    let mut net = Net::new(1, reliable_link());
     let (a, _) = net.connected();
     net.endpoints[B] = endpoint(B, 1);
     net.endpoints[A]
@@ -524,7 +524,7 @@ fn restarted_peer_resets_connection() {
 
 #[test]
 fn datagrams_arrive_at_most_once() {
-    let mut net = Net::new(5, rough());
+    let mut net = Net::new(5, lossy_link());
     let (a, b) = net.connected();
     for number in 0..200u8 {
         net.endpoints[A]
@@ -548,7 +548,7 @@ fn datagrams_arrive_at_most_once() {
 
 #[test]
 fn closed_endpoint_notifies_peers_and_ignores_dials() {
-    let mut net = Net::new(1, calm());
+    let mut net = Net::new(1, reliable_link());
     let (_, b) = net.connected();
     let now = net.instant();
     net.endpoints[A].close_all(now, CloseCode::SUCCESS);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use smalti_base::time::{Instant, WallTime};
 
-use super::queue::Queue;
+use super::queue::EventQueue;
 use crate::NodeIndex;
 use crate::faults::FaultLayer;
 use crate::rng::Streams;
@@ -22,7 +22,7 @@ pub(super) enum Scheduled<I, T> {
     Timer(NodeIndex, u32),
     /// The end of a slow node's processing delay for one input. Ignored if the node has crashed
     /// since.
-    Turn(NodeIndex, u32),
+    SlowInput(NodeIndex, u32),
     /// An event for the environment.
     Event(T),
     /// A scheduled fault, identified by its index.
@@ -32,7 +32,7 @@ pub(super) enum Scheduled<I, T> {
 pub(super) struct NodeStatus {
     pub(super) up: bool,
     pub(super) paused: bool,
-    pub(super) life: u32,
+    pub(super) boot: u32,
     pub(super) clock: NodeClock,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct NodeStatus {
 /// environment. See the [module documentation](super) for an example.
 pub struct Context<I, T> {
     pub(super) now: SimTime,
-    pub(super) queue: Queue<Scheduled<I, T>>,
+    pub(super) queue: EventQueue<Scheduled<I, T>>,
     pub(super) due: VecDeque<(NodeIndex, I)>,
     pub(super) nodes: Vec<NodeStatus>,
     pub(super) faults: FaultLayer,
@@ -91,7 +91,7 @@ impl<I, T> Context<I, T> {
     /// Panics if `node` does not exist.
     #[must_use]
     pub fn boot(&self, node: NodeIndex) -> u32 {
-        self.nodes[node.0 as usize].life
+        self.nodes[node.0 as usize].boot
     }
 
     /// Returns `true` if `node` is running. A paused node counts as running.
@@ -165,9 +165,9 @@ impl<I, T> Context<I, T> {
     ///
     /// Panics if `node` does not exist.
     pub fn reply_after(&mut self, delay: Duration, node: NodeIndex, input: I) {
-        let life = self.boot(node);
+        let boot = self.boot(node);
         self.queue
-            .push(self.now + delay, Scheduled::Reply(node, life, input));
+            .push(self.now + delay, Scheduled::Reply(node, boot, input));
     }
 
     /// Schedules a call of [`Environment::event`](super::Environment::event) with `event` at time

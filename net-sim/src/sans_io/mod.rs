@@ -62,17 +62,17 @@
 //! ```
 
 mod context;
-mod effort;
+mod event_loop;
 mod links;
 mod queue;
+mod step_limit;
 #[cfg(test)]
 mod tests;
-mod world;
 
 pub use context::{Context, Datagrams};
+pub use event_loop::EventLoop;
 pub use links::{LinkClosed, LinkConfig, LinkEvent, LinkId, LinkInput, Links};
 use smalti_base::Machine;
-pub use world::EventLoop;
 
 use crate::NodeIndex;
 use crate::faults::Fault;

@@ -8,14 +8,14 @@ use crate::time::SimTime;
 /// A priority queue ordered by time and then by insertion.
 ///
 /// The heap contains only small keys. The items are stored in reusable slots and never move.
-pub(super) struct Queue<T> {
+pub(super) struct EventQueue<T> {
     heap: BinaryHeap<Reverse<(SimTime, u64, u32)>>,
     slots: Vec<Option<T>>,
     free: Vec<u32>,
     sequence: u64,
 }
 
-impl<T> Queue<T> {
+impl<T> EventQueue<T> {
     pub(super) const fn new() -> Self {
         Self {
             heap: BinaryHeap::new(),
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn items_with_equal_times_are_fifo() {
-        let mut queue = Queue::new();
+        let mut queue = EventQueue::new();
         for (time, item) in [(5, 'c'), (1, 'a'), (5, 'd'), (1, 'b'), (5, 'e')] {
             queue.push(SimTime::from_nanos(time), item);
         }

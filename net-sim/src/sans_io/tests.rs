@@ -22,16 +22,16 @@ const fn at(millis: u64) -> SimTime {
 
 /// A state machine that executes link commands and records its inputs with their times.
 #[derive(Default)]
-struct Talker {
-    outputs: VecDeque<Do>,
-    heard: Vec<(Instant, LinkInput<u32>)>,
+struct LinkClient {
+    outputs: VecDeque<LinkCommand>,
+    received: Vec<(Instant, LinkInput<u32>)>,
     deadline: Option<Instant>,
     woken: Vec<Instant>,
     refuses: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Do {
+enum LinkCommand {
     Connect(NodeIndex),
     Send(LinkId, u32),
     SendAll(LinkId, u32),
@@ -42,31 +42,31 @@ enum Do {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Hear {
-    Do(Do),
+enum ClientInput {
+    LinkCommand(LinkCommand),
     Link(LinkInput<u32>),
 }
 
-impl Machine for Talker {
-    type Input = Hear;
-    type Output = Do;
+impl Machine for LinkClient {
+    type Input = ClientInput;
+    type Output = LinkCommand;
 
-    fn handle(&mut self, now: Instant, input: Hear) {
+    fn handle(&mut self, now: Instant, input: ClientInput) {
         match input {
-            Hear::Do(Do::WakeAfter(millis)) => {
+            ClientInput::LinkCommand(LinkCommand::WakeAfter(millis)) => {
                 self.deadline = Some(now + Duration::from_millis(millis));
             }
-            Hear::Do(Do::SendAll(link, count)) => {
+            ClientInput::LinkCommand(LinkCommand::SendAll(link, count)) => {
                 self.outputs
-                    .extend((0..count).map(|number| Do::Send(link, number)));
+                    .extend((0..count).map(|number| LinkCommand::Send(link, number)));
             }
-            Hear::Do(Do::Refuse) => self.refuses = true,
-            Hear::Do(order) => self.outputs.push_back(order),
-            Hear::Link(input) => {
+            ClientInput::LinkCommand(LinkCommand::Refuse) => self.refuses = true,
+            ClientInput::LinkCommand(command) => self.outputs.push_back(command),
+            ClientInput::Link(input) => {
                 if let (true, LinkInput::Incoming(link, _)) = (self.refuses, &input) {
-                    self.outputs.push_back(Do::Close(*link));
+                    self.outputs.push_back(LinkCommand::Close(*link));
                 }
-                self.heard.push((now, input));
+                self.received.push((now, input));
             }
         }
     }
@@ -82,7 +82,7 @@ impl Machine for Talker {
         self.deadline.map(|deadline| (deadline, "alarm"))
     }
 
-    fn poll_output(&mut self) -> Option<Do> {
+    fn poll_output(&mut self) -> Option<LinkCommand> {
         self.outputs.pop_front()
     }
 
@@ -90,7 +90,7 @@ impl Machine for Talker {
 }
 
 #[derive(Default)]
-struct Wires {
+struct LinkEnvironment {
     links: Links<u32>,
     last: Option<LinkId>,
     sent: u32,
@@ -98,17 +98,27 @@ struct Wires {
     numbered: Option<BTreeMap<(LinkId, NodeIndex), u32>>,
 }
 
-impl Environment<Talker> for Wires {
+impl Environment<LinkClient> for LinkEnvironment {
     type Event = LinkEvent<u32>;
 
-    fn start(&mut self, _: NodeIndex, _: u32, _: &mut Context<Hear, Self::Event>) -> Talker {
-        Talker::default()
+    fn start(
+        &mut self,
+        _: NodeIndex,
+        _: u32,
+        _: &mut Context<ClientInput, Self::Event>,
+    ) -> LinkClient {
+        LinkClient::default()
     }
 
-    fn output(&mut self, node: NodeIndex, order: Do, context: &mut Context<Hear, Self::Event>) {
-        match order {
-            Do::Connect(to) => self.last = Some(self.links.connect(node, to, context)),
-            Do::Send(link, number) => {
+    fn output(
+        &mut self,
+        node: NodeIndex,
+        command: LinkCommand,
+        context: &mut Context<ClientInput, Self::Event>,
+    ) {
+        match command {
+            LinkCommand::Connect(to) => self.last = Some(self.links.connect(node, to, context)),
+            LinkCommand::Send(link, number) => {
                 self.sent += 1;
                 let next = self
                     .numbered
@@ -117,79 +127,77 @@ impl Environment<Talker> for Wires {
                 let number = next.map_or(number, |next| std::mem::replace(next, *next + 1));
                 self.links.send(link, node, number, 100, context);
             }
-            Do::Close(link) => self.links.close(link, node, context),
-            Do::Finish(link) => self.links.finish(link, node, context),
-            Do::SendAll(..) | Do::WakeAfter(_) | Do::Refuse => {}
+            LinkCommand::Close(link) => self.links.close(link, node, context),
+            LinkCommand::Finish(link) => self.links.finish(link, node, context),
+            LinkCommand::SendAll(..) | LinkCommand::WakeAfter(_) | LinkCommand::Refuse => {}
         }
     }
 
-    fn event(&mut self, event: Self::Event, context: &mut Context<Hear, Self::Event>) {
+    fn event(&mut self, event: Self::Event, context: &mut Context<ClientInput, Self::Event>) {
         if let Some((node, input)) = self.links.handle(event, context) {
-            context.deliver(node, Hear::Link(input));
+            context.deliver(node, ClientInput::Link(input));
         }
     }
 
-    fn fault(&mut self, fault: &Fault, context: &mut Context<Hear, Self::Event>) {
+    fn fault(&mut self, fault: &Fault, context: &mut Context<ClientInput, Self::Event>) {
         self.links.fault(fault, context);
     }
 
-    fn digest(input: &Hear) -> u64 {
+    fn digest(input: &ClientInput) -> u64 {
         digest(input)
     }
 
-    fn describe(input: &Hear) -> String {
+    fn describe(input: &ClientInput) -> String {
         format!("{input:?}")
     }
 }
 
-type Talk = EventLoop<Talker, Wires>;
+type LinkSimulation = EventLoop<LinkClient, LinkEnvironment>;
 
-fn talk(links: LinkFaults) -> Talk {
-    let mut world = EventLoop::new(1, Wires::default());
-    world.add_node();
-    world.add_node();
-    world.apply(Fault::Links(links));
-    world
+fn two_nodes(links: LinkFaults) -> LinkSimulation {
+    let mut sim = EventLoop::new(1, LinkEnvironment::default());
+    sim.add_node();
+    sim.add_node();
+    sim.apply(Fault::Links(links));
+    sim
 }
 
 /// Creates two nodes with 10 ms of latency, and an open link from the first to the second.
-fn linked() -> (Talk, LinkId) {
+fn linked() -> (LinkSimulation, LinkId) {
     linked_over(LinkFaults::constant(Duration::from_millis(10)))
 }
 
-fn linked_over(links: LinkFaults) -> (Talk, LinkId) {
-    let mut world = talk(links);
-    world.input(A, Hear::Do(Do::Connect(B)));
-    world.run_until(at(1_000));
-    let link = world.environment().last.unwrap();
-    assert!(heard(&world, B).contains(&LinkInput::Incoming(link, A)));
-    assert!(heard(&world, A).contains(&LinkInput::Opened(link, B)));
-    (world, link)
+fn linked_over(links: LinkFaults) -> (LinkSimulation, LinkId) {
+    let mut sim = two_nodes(links);
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Connect(B)));
+    sim.run_until(at(1_000));
+    let link = sim.environment().last.unwrap();
+    assert!(received(&sim, B).contains(&LinkInput::Incoming(link, A)));
+    assert!(received(&sim, A).contains(&LinkInput::Opened(link, B)));
+    (sim, link)
 }
 
-fn heard(world: &Talk, node: NodeIndex) -> Vec<LinkInput<u32>> {
-    world
-        .machine(node)
+fn received(sim: &LinkSimulation, node: NodeIndex) -> Vec<LinkInput<u32>> {
+    sim.machine(node)
         .unwrap()
-        .heard
+        .received
         .iter()
         .map(|(_, input)| input.clone())
         .collect()
 }
 
-fn numbers(world: &Talk, node: NodeIndex) -> Vec<u32> {
+fn numbers(sim: &LinkSimulation, node: NodeIndex) -> Vec<u32> {
     let number = |input: LinkInput<u32>| match input {
         LinkInput::Message(_, _, number) => Some(number),
         _ => None,
     };
-    heard(world, node).into_iter().filter_map(number).collect()
+    received(sim, node).into_iter().filter_map(number).collect()
 }
 
 /// Returns the time in milliseconds at which the end at `node` closed, and the reason.
-fn closed(world: &Talk, node: NodeIndex) -> Option<(u64, LinkClosed)> {
-    world
-        .machine(node)?
-        .heard
+fn closed(sim: &LinkSimulation, node: NodeIndex) -> Option<(u64, LinkClosed)> {
+    sim.machine(node)?
+        .received
         .iter()
         .find_map(|(when, input)| match input {
             LinkInput::Closed(_, _, reason) | LinkInput::Failed(_, _, reason) => {
@@ -201,9 +209,9 @@ fn closed(world: &Talk, node: NodeIndex) -> Option<(u64, LinkClosed)> {
 
 #[test]
 fn a_link_opens_after_one_round_trip() {
-    let (world, _) = linked();
-    assert_eq!(world.machine(B).unwrap().heard[0].0.as_nanos(), 10_000_000);
-    assert_eq!(world.machine(A).unwrap().heard[0].0.as_nanos(), 20_000_000);
+    let (sim, _) = linked();
+    assert_eq!(sim.machine(B).unwrap().received[0].0.as_nanos(), 10_000_000);
+    assert_eq!(sim.machine(A).unwrap().received[0].0.as_nanos(), 20_000_000);
 }
 
 #[test]
@@ -214,254 +222,268 @@ fn messages_stay_ordered_under_loss_and_reordering() {
         reorder_delay: Duration::from_millis(200),
         ..LinkFaults::default()
     };
-    let (mut world, link) = linked_over(rough);
-    world.input(A, Hear::Do(Do::SendAll(link, 500)));
-    world.run_until(at(30_000));
-    assert_eq!(numbers(&world, B), (0..500).collect::<Vec<_>>());
+    let (mut sim, link) = linked_over(rough);
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::SendAll(link, 500)));
+    sim.run_until(at(30_000));
+    assert_eq!(numbers(&sim, B), (0..500).collect::<Vec<_>>());
 }
 
 #[test]
 fn packet_loss_appears_as_delay() {
-    let (mut world, link) = linked();
+    let (mut sim, link) = linked();
     let lossy = LinkFaults {
         loss_ppm: 500_000,
         ..LinkFaults::constant(Duration::from_millis(10))
     };
-    world.apply(Fault::Links(lossy));
+    sim.apply(Fault::Links(lossy));
     let mut late = 0;
     for round in 0..100 {
         let sent = at(1_000 + round * 2_000);
-        world.input_at(sent, A, Hear::Do(Do::Send(link, 0)));
-        world.run_until(sent + Duration::from_millis(11));
-        late += usize::from(numbers(&world, B).len() < round as usize + 1);
-        world.run_until(sent + Duration::from_millis(1_999));
+        sim.input_at(
+            sent,
+            A,
+            ClientInput::LinkCommand(LinkCommand::Send(link, 0)),
+        );
+        sim.run_until(sent + Duration::from_millis(11));
+        late += usize::from(numbers(&sim, B).len() < round as usize + 1);
+        sim.run_until(sent + Duration::from_millis(1_999));
     }
     assert!((25..75).contains(&late), "{late}");
-    assert_eq!(closed(&world, A), None);
+    assert_eq!(closed(&sim, A), None);
 }
 
 #[test]
 fn a_short_partition_only_delays() {
-    let (mut world, link) = linked();
-    world.input(A, Hear::Do(Do::Send(link, 1)));
-    world.apply(Fault::Partition(vec![A], vec![B]));
-    world.input(A, Hear::Do(Do::Send(link, 2)));
-    world.run_until(at(6_000));
+    let (mut sim, link) = linked();
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Send(link, 1)));
+    sim.apply(Fault::Partition(vec![A], vec![B]));
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Send(link, 2)));
+    sim.run_until(at(6_000));
     // The message that was already in flight arrived.
-    assert_eq!(numbers(&world, B), [1]);
-    world.apply(Fault::RepairAll);
-    world.input(A, Hear::Do(Do::Send(link, 3)));
-    world.run_until(at(60_000));
-    assert_eq!(numbers(&world, B), [1, 2, 3]);
-    assert_eq!((closed(&world, A), closed(&world, B)), (None, None));
+    assert_eq!(numbers(&sim, B), [1]);
+    sim.apply(Fault::RepairAll);
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Send(link, 3)));
+    sim.run_until(at(60_000));
+    assert_eq!(numbers(&sim, B), [1, 2, 3]);
+    assert_eq!((closed(&sim, A), closed(&sim, B)), (None, None));
 }
 
 #[test]
 fn a_long_partition_closes_both_ends_and_the_tail_is_lost() {
-    let (mut world, link) = linked();
-    world.apply(Fault::Partition(vec![A], vec![B]));
-    world.input(A, Hear::Do(Do::Send(link, 1)));
-    world.run_until(at(20_000));
-    world.apply(Fault::RepairAll);
-    world.run_until(at(60_000));
-    assert!(numbers(&world, B).is_empty());
-    assert_eq!(closed(&world, A), Some((11_000, LinkClosed::TimedOut)));
-    assert_eq!(closed(&world, B), Some((11_000, LinkClosed::TimedOut)));
-    assert!(world.environment().links.is_empty());
+    let (mut sim, link) = linked();
+    sim.apply(Fault::Partition(vec![A], vec![B]));
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Send(link, 1)));
+    sim.run_until(at(20_000));
+    sim.apply(Fault::RepairAll);
+    sim.run_until(at(60_000));
+    assert!(numbers(&sim, B).is_empty());
+    assert_eq!(closed(&sim, A), Some((11_000, LinkClosed::TimedOut)));
+    assert_eq!(closed(&sim, B), Some((11_000, LinkClosed::TimedOut)));
+    assert!(sim.environment().links.is_empty());
 }
 
 #[test]
 fn one_way_partition_closes_receiving_end_first() {
-    let (mut world, link) = linked();
-    world.apply(Fault::PartitionOneWay(vec![A], vec![B]));
-    world.input(A, Hear::Do(Do::Send(link, 1)));
-    world.input(B, Hear::Do(Do::Send(link, 2)));
-    world.run_until(at(60_000));
-    assert_eq!((numbers(&world, A), numbers(&world, B)), (vec![2], vec![]));
-    assert_eq!(closed(&world, B), Some((11_000, LinkClosed::TimedOut)));
-    assert_eq!(closed(&world, A), Some((21_000, LinkClosed::TimedOut)));
+    let (mut sim, link) = linked();
+    sim.apply(Fault::PartitionOneWay(vec![A], vec![B]));
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Send(link, 1)));
+    sim.input(B, ClientInput::LinkCommand(LinkCommand::Send(link, 2)));
+    sim.run_until(at(60_000));
+    assert_eq!((numbers(&sim, A), numbers(&sim, B)), (vec![2], vec![]));
+    assert_eq!(closed(&sim, B), Some((11_000, LinkClosed::TimedOut)));
+    assert_eq!(closed(&sim, A), Some((21_000, LinkClosed::TimedOut)));
 }
 
 #[test]
 fn timed_out_end_resets_peer_after_partition_heals() {
-    let (mut world, _) = linked();
-    world.apply(Fault::PartitionOneWay(vec![A], vec![B]));
-    world.run_until(at(12_000));
-    world.apply(Fault::RepairAll);
-    world.run_until(at(60_000));
-    assert_eq!(closed(&world, A), Some((12_020, LinkClosed::Reset)));
+    let (mut sim, _) = linked();
+    sim.apply(Fault::PartitionOneWay(vec![A], vec![B]));
+    sim.run_until(at(12_000));
+    sim.apply(Fault::RepairAll);
+    sim.run_until(at(60_000));
+    assert_eq!(closed(&sim, A), Some((12_020, LinkClosed::Reset)));
 }
 
 #[test]
 fn messages_sent_before_crash_arrive_and_peer_times_out() {
-    let (mut world, link) = linked();
-    world.input(A, Hear::Do(Do::Send(link, 1)));
-    world.apply(Fault::Crash(A));
-    world.run_until(at(60_000));
-    assert_eq!(numbers(&world, B), [1]);
-    assert_eq!(closed(&world, B), Some((11_000, LinkClosed::TimedOut)));
-    assert!(world.machine(A).is_none());
+    let (mut sim, link) = linked();
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Send(link, 1)));
+    sim.apply(Fault::Crash(A));
+    sim.run_until(at(60_000));
+    assert_eq!(numbers(&sim, B), [1]);
+    assert_eq!(closed(&sim, B), Some((11_000, LinkClosed::TimedOut)));
+    assert!(sim.machine(A).is_none());
 }
 
 #[test]
 fn restarted_node_resets_links_of_previous_boot() {
-    let (mut world, link) = linked();
-    world.apply(Fault::Crash(A));
-    world.run_until(at(2_000));
-    world.apply(Fault::Restart(A));
-    world.input(B, Hear::Do(Do::Send(link, 1)));
-    world.run_until(at(60_000));
-    assert_eq!(closed(&world, B), Some((2_020, LinkClosed::Reset)));
-    assert_eq!(heard(&world, A), []);
+    let (mut sim, link) = linked();
+    sim.apply(Fault::Crash(A));
+    sim.run_until(at(2_000));
+    sim.apply(Fault::Restart(A));
+    sim.input(B, ClientInput::LinkCommand(LinkCommand::Send(link, 1)));
+    sim.run_until(at(60_000));
+    assert_eq!(closed(&sim, B), Some((2_020, LinkClosed::Reset)));
+    assert_eq!(received(&sim, A), []);
 }
 
 #[test]
 fn crash_can_occur_between_outputs_of_one_step() {
-    let (mut world, link) = linked();
-    world.apply(Fault::CrashAfter(A, 3));
-    world.input(A, Hear::Do(Do::SendAll(link, 10)));
-    assert_eq!(world.environment().sent, 3);
-    assert!(world.machine(A).is_none());
-    world.run_until(at(2_000));
-    assert_eq!(numbers(&world, B), [0, 1, 2]);
+    let (mut sim, link) = linked();
+    sim.apply(Fault::CrashAfter(A, 3));
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::SendAll(link, 10)));
+    assert_eq!(sim.environment().sent, 3);
+    assert!(sim.machine(A).is_none());
+    sim.run_until(at(2_000));
+    assert_eq!(numbers(&sim, B), [0, 1, 2]);
 }
 
 #[test]
 fn a_node_that_is_down_is_dialled_until_it_is_up_again() {
-    let mut world = talk(LinkFaults::constant(Duration::from_millis(10)));
-    world.apply(Fault::Crash(B));
-    world.input(A, Hear::Do(Do::Connect(B)));
-    let link = world.environment().last.unwrap();
-    world.input(A, Hear::Do(Do::Send(link, 7)));
-    world.run_until(at(2_000));
-    world.apply(Fault::Restart(B));
-    world.run_until(at(4_000));
-    assert_eq!(heard(&world, A), [LinkInput::Opened(link, B)]);
+    let mut sim = two_nodes(LinkFaults::constant(Duration::from_millis(10)));
+    sim.apply(Fault::Crash(B));
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Connect(B)));
+    let link = sim.environment().last.unwrap();
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Send(link, 7)));
+    sim.run_until(at(2_000));
+    sim.apply(Fault::Restart(B));
+    sim.run_until(at(4_000));
+    assert_eq!(received(&sim, A), [LinkInput::Opened(link, B)]);
     assert_eq!(
-        heard(&world, B),
+        received(&sim, B),
         [LinkInput::Incoming(link, A), LinkInput::Message(link, A, 7)]
     );
 }
 
 #[test]
 fn dial_to_unreachable_node_times_out() {
-    let mut world = talk(LinkFaults::constant(Duration::from_millis(10)));
-    world.apply(Fault::PartitionOneWay(vec![B], vec![A]));
-    world.input(A, Hear::Do(Do::Connect(B)));
-    world.run_until(at(60_000));
-    assert_eq!(closed(&world, A), Some((5_000, LinkClosed::Unreachable)));
-    assert_eq!(closed(&world, B), Some((15_000, LinkClosed::TimedOut)));
-    assert!(world.environment().links.is_empty());
+    let mut sim = two_nodes(LinkFaults::constant(Duration::from_millis(10)));
+    sim.apply(Fault::PartitionOneWay(vec![B], vec![A]));
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Connect(B)));
+    sim.run_until(at(60_000));
+    assert_eq!(closed(&sim, A), Some((5_000, LinkClosed::Unreachable)));
+    assert_eq!(closed(&sim, B), Some((15_000, LinkClosed::TimedOut)));
+    assert!(sim.environment().links.is_empty());
 }
 
 #[test]
 fn a_refused_link_never_opens() {
-    let mut world = talk(LinkFaults::constant(Duration::from_millis(10)));
-    world.input(B, Hear::Do(Do::Refuse));
-    world.input(A, Hear::Do(Do::Connect(B)));
-    world.run_until(at(60_000));
-    let link = world.environment().last.unwrap();
+    let mut sim = two_nodes(LinkFaults::constant(Duration::from_millis(10)));
+    sim.input(B, ClientInput::LinkCommand(LinkCommand::Refuse));
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Connect(B)));
+    sim.run_until(at(60_000));
+    let link = sim.environment().last.unwrap();
     assert_eq!(
-        heard(&world, A),
+        received(&sim, A),
         [LinkInput::Failed(link, B, LinkClosed::Refused)]
     );
 }
 
 #[test]
 fn finish_delivers_all_messages_but_close_may_not() {
-    let (mut world, link) = linked();
-    world.input(A, Hear::Do(Do::SendAll(link, 100)));
-    world.input(A, Hear::Do(Do::Finish(link)));
-    world.run_until(at(60_000));
-    assert_eq!(numbers(&world, B).len(), 100);
-    assert_eq!(heard(&world, B).last(), Some(&LinkInput::Finished(link, A)));
+    let (mut sim, link) = linked();
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::SendAll(link, 100)));
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Finish(link)));
+    sim.run_until(at(60_000));
+    assert_eq!(numbers(&sim, B).len(), 100);
+    assert_eq!(
+        received(&sim, B).last(),
+        Some(&LinkInput::Finished(link, A))
+    );
 
-    let (mut world, link) = linked_over(LinkFaults {
+    let (mut sim, link) = linked_over(LinkFaults {
         loss_ppm: 500_000,
         ..LinkFaults::constant(Duration::from_millis(10))
     });
-    world.input(A, Hear::Do(Do::SendAll(link, 100)));
-    world.input(A, Hear::Do(Do::Close(link)));
-    world.run_until(at(60_000));
-    assert!(numbers(&world, B).len() < 100);
-    assert_eq!(closed(&world, B).unwrap().1, LinkClosed::ByPeer);
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::SendAll(link, 100)));
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Close(link)));
+    sim.run_until(at(60_000));
+    assert!(numbers(&sim, B).len() < 100);
+    assert_eq!(closed(&sim, B).unwrap().1, LinkClosed::ByPeer);
 }
 
 #[test]
 fn queue_overflow_closes_link() {
-    let (mut world, link) = linked();
-    world.input(A, Hear::Do(Do::SendAll(link, 2_000)));
-    world.run_until(at(60_000));
-    assert_eq!(closed(&world, A).unwrap().1, LinkClosed::Overflow);
-    assert!(numbers(&world, B).len() <= 1_024);
-    assert!(closed(&world, B).is_some());
+    let (mut sim, link) = linked();
+    sim.input(
+        A,
+        ClientInput::LinkCommand(LinkCommand::SendAll(link, 2_000)),
+    );
+    sim.run_until(at(60_000));
+    assert_eq!(closed(&sim, A).unwrap().1, LinkClosed::Overflow);
+    assert!(numbers(&sim, B).len() <= 1_024);
+    assert!(closed(&sim, B).is_some());
 }
 
 #[test]
 fn paused_node_receives_backlog_on_resume() {
-    let (mut world, link) = linked();
-    world.input(B, Hear::Do(Do::WakeAfter(500)));
-    world.apply(Fault::Pause(B));
-    world.input(A, Hear::Do(Do::SendAll(link, 3)));
-    world.run_until(at(4_000));
-    assert!(numbers(&world, B).is_empty());
-    world.apply(Fault::Resume(B));
-    world.run_until(at(4_001));
-    assert_eq!(numbers(&world, B), [0, 1, 2]);
+    let (mut sim, link) = linked();
+    sim.input(B, ClientInput::LinkCommand(LinkCommand::WakeAfter(500)));
+    sim.apply(Fault::Pause(B));
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::SendAll(link, 3)));
+    sim.run_until(at(4_000));
+    assert!(numbers(&sim, B).is_empty());
+    sim.apply(Fault::Resume(B));
+    sim.run_until(at(4_001));
+    assert_eq!(numbers(&sim, B), [0, 1, 2]);
     assert_eq!(
-        world.machine(B).unwrap().woken,
+        sim.machine(B).unwrap().woken,
         [Instant::from_nanos(4_000_000_000)]
     );
-    world.run_until(at(60_000));
-    assert_eq!(closed(&world, A), None);
+    sim.run_until(at(60_000));
+    assert_eq!(closed(&sim, A), None);
 }
 
 #[test]
 fn slow_node_processes_inputs_sequentially_and_in_order() {
-    let (mut world, link) = linked();
-    let begun = world.now();
-    let heard_after = |world: &mut Talk, millis| {
-        world.run_until(begun + Duration::from_millis(millis));
-        numbers(world, B)
+    let (mut sim, link) = linked();
+    let begun = sim.now();
+    let received_after = |sim: &mut LinkSimulation, millis| {
+        sim.run_until(begun + Duration::from_millis(millis));
+        numbers(sim, B)
     };
-    world.apply(Fault::SlowNode(B, Duration::from_millis(100)));
-    world.input(A, Hear::Do(Do::SendAll(link, 5)));
-    assert!(heard_after(&mut world, 99).is_empty());
-    assert_eq!(heard_after(&mut world, 250), [0, 1]);
-    world.apply(Fault::Pause(B));
-    assert_eq!(heard_after(&mut world, 350), [0, 1]);
-    world.apply(Fault::Resume(B));
-    assert_eq!(heard_after(&mut world, 399), [0, 1]);
-    assert_eq!(heard_after(&mut world, 450), [0, 1, 2]);
+    sim.apply(Fault::SlowNode(B, Duration::from_millis(100)));
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::SendAll(link, 5)));
+    assert!(received_after(&mut sim, 99).is_empty());
+    assert_eq!(received_after(&mut sim, 250), [0, 1]);
+    sim.apply(Fault::Pause(B));
+    assert_eq!(received_after(&mut sim, 350), [0, 1]);
+    sim.apply(Fault::Resume(B));
+    assert_eq!(received_after(&mut sim, 399), [0, 1]);
+    assert_eq!(received_after(&mut sim, 450), [0, 1, 2]);
     // The node finishes the current input at the slow rate, and then catches up.
-    world.apply(Fault::SlowNode(B, Duration::ZERO));
-    world.input(A, Hear::Do(Do::Send(link, 5)));
-    assert_eq!(heard_after(&mut world, 499), [0, 1, 2]);
-    assert_eq!(heard_after(&mut world, 550), [0, 1, 2, 3, 4, 5]);
+    sim.apply(Fault::SlowNode(B, Duration::ZERO));
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Send(link, 5)));
+    assert_eq!(received_after(&mut sim, 499), [0, 1, 2]);
+    assert_eq!(received_after(&mut sim, 550), [0, 1, 2, 3, 4, 5]);
 }
 
 #[test]
 fn a_clock_that_runs_fast_wakes_early() {
-    let mut world = talk(LinkFaults::default());
-    world.apply(Fault::Drift(B, 100_000));
-    world.input(A, Hear::Do(Do::WakeAfter(1_100)));
-    world.input(B, Hear::Do(Do::WakeAfter(1_100)));
-    world.run_until(at(1_000));
-    assert!(world.machine(A).unwrap().woken.is_empty());
-    assert_eq!(world.machine(B).unwrap().woken.len(), 1);
-    world.run_until(at(1_100));
-    assert_eq!(world.machine(A).unwrap().woken.len(), 1);
+    let mut sim = two_nodes(LinkFaults::default());
+    sim.apply(Fault::Drift(B, 100_000));
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::WakeAfter(1_100)));
+    sim.input(B, ClientInput::LinkCommand(LinkCommand::WakeAfter(1_100)));
+    sim.run_until(at(1_000));
+    assert!(sim.machine(A).unwrap().woken.is_empty());
+    assert_eq!(sim.machine(B).unwrap().woken.len(), 1);
+    sim.run_until(at(1_100));
+    assert_eq!(sim.machine(A).unwrap().woken.len(), 1);
 }
 
 #[test]
 fn postponed_deadline_fires_once() {
-    let mut world = talk(LinkFaults::default());
+    let mut sim = two_nodes(LinkFaults::default());
     for round in 0..10 {
-        world.input_at(at(round * 10), A, Hear::Do(Do::WakeAfter(50)));
+        sim.input_at(
+            at(round * 10),
+            A,
+            ClientInput::LinkCommand(LinkCommand::WakeAfter(50)),
+        );
     }
-    world.run_until(at(1_000));
+    sim.run_until(at(1_000));
     assert_eq!(
-        world.machine(A).unwrap().woken,
+        sim.machine(A).unwrap().woken,
         [Instant::from_nanos(140_000_000)]
     );
 }
@@ -469,11 +491,15 @@ fn postponed_deadline_fires_once() {
 #[test]
 #[should_panic(expected = "without any time passing")]
 fn livelock_without_time_passing_is_reported() {
-    let mut world = talk(LinkFaults::default());
+    let mut sim = two_nodes(LinkFaults::default());
     for number in 0..2_000_000 {
-        world.input_at(at(1), A, Hear::Do(Do::Send(LinkId::for_test(number), 0)));
+        sim.input_at(
+            at(1),
+            A,
+            ClientInput::LinkCommand(LinkCommand::Send(LinkId::for_test(number), 0)),
+        );
     }
-    world.run_until(at(2));
+    sim.run_until(at(2));
 }
 
 /// A state machine that replies to every message. Two of them exchange one message per millisecond
@@ -503,9 +529,9 @@ impl Machine for Echo {
     fn check_invariants(&self) {}
 }
 
-struct Canyon;
+struct EchoEnvironment;
 
-impl Environment<Echo> for Canyon {
+impl Environment<Echo> for EchoEnvironment {
     type Event = ();
 
     fn start(&mut self, _: NodeIndex, _: u32, _: &mut Context<u64, ()>) -> Echo {
@@ -530,14 +556,14 @@ impl Environment<Echo> for Canyon {
     }
 }
 
-fn echoes(limit: u64) -> EventLoop<Echo, Canyon> {
-    let mut world = EventLoop::new(1, Canyon);
-    world.limit_effort(limit);
-    world.add_node();
-    world.add_node();
-    world.input(A, 0);
-    world.run_until(at(5_500));
-    world
+fn echoes(limit: u64) -> EventLoop<Echo, EchoEnvironment> {
+    let mut sim = EventLoop::new(1, EchoEnvironment);
+    sim.limit_steps(limit);
+    sim.add_node();
+    sim.add_node();
+    sim.input(A, 0);
+    sim.run_until(at(5_500));
+    sim
 }
 
 #[test]
@@ -550,37 +576,37 @@ fn run_within_step_limit_continues() {
     expected = "more than 999 steps in one simulated second: n1 took 500 of them, and the last \
                 was an input of n1: echo 999"
 )]
-fn a_run_that_runs_away_fails_with_who_and_what() {
+fn exceeding_step_limit_reports_node_and_input() {
     echoes(999);
 }
 
 /// Runs eight nodes with random link traffic under the faults derived from `seed`, or under
 /// `schedule` if it is set.
-fn crowd(seed: u64, schedule: Option<&FaultSchedule>) -> Talk {
+fn run_random_traffic(seed: u64, schedule: Option<&FaultSchedule>) -> LinkSimulation {
     let numbered = Some(BTreeMap::new());
-    let mut world = EventLoop::new(
+    let mut sim = EventLoop::new(
         seed,
-        Wires {
+        LinkEnvironment {
             numbered,
-            ..Wires::default()
+            ..LinkEnvironment::default()
         },
     );
     for _ in 0..8 {
-        world.add_node();
+        sim.add_node();
     }
     let streams = Streams::new(seed);
-    let drawn = FaultPlan::swarm(&mut streams.stream("plan")).schedule(&streams, 8, at(60_000));
-    world.add_faults(schedule.unwrap_or(&drawn));
+    let generated = FaultPlan::swarm(&mut streams.stream("plan")).schedule(&streams, 8, at(60_000));
+    sim.add_faults(schedule.unwrap_or(&generated));
     let mut rng = streams.stream("workload");
     for _ in 0..2_000 {
         use crate::rng::below;
         let when = at(below(&mut rng, 60_000));
         let node = NodeIndex(below(&mut rng, 8) as u32);
         let peer = NodeIndex(below(&mut rng, 8) as u32);
-        world.run_until(when.max(world.now()));
-        let link = world.machine(node).and_then(|talker| {
-            talker
-                .heard
+        sim.run_until(when.max(sim.now()));
+        let link = sim.machine(node).and_then(|client| {
+            client
+                .received
                 .iter()
                 .rev()
                 .find_map(|(_, input)| match input {
@@ -588,33 +614,39 @@ fn crowd(seed: u64, schedule: Option<&FaultSchedule>) -> Talk {
                     _ => None,
                 })
         });
-        let order = match (below(&mut rng, 4), link) {
-            (0, _) | (_, None) => Do::Connect(peer),
-            (1, Some(link)) if below(&mut rng, 4) == 0 => Do::Close(link),
-            (1, Some(link)) => Do::SendAll(link, 20),
-            (2, Some(link)) if below(&mut rng, 4) == 0 => Do::Finish(link),
-            (_, Some(link)) => Do::Send(link, below(&mut rng, 1_000) as u32),
+        let command = match (below(&mut rng, 4), link) {
+            (0, _) | (_, None) => LinkCommand::Connect(peer),
+            (1, Some(link)) if below(&mut rng, 4) == 0 => LinkCommand::Close(link),
+            (1, Some(link)) => LinkCommand::SendAll(link, 20),
+            (2, Some(link)) if below(&mut rng, 4) == 0 => LinkCommand::Finish(link),
+            (_, Some(link)) => LinkCommand::Send(link, below(&mut rng, 1_000) as u32),
         };
-        world.input(node, Hear::Do(order));
+        sim.input(node, ClientInput::LinkCommand(command));
     }
-    world.run_until(at(200_000));
-    world
+    sim.run_until(at(200_000));
+    sim
 }
 
 #[test]
 fn trace_is_determined_by_seed() {
-    let first = crowd(7, None);
+    let first = run_random_traffic(7, None);
     assert!(first.trace().events() > 2_000);
-    assert_eq!(first.trace().hash(), crowd(7, None).trace().hash());
-    assert_ne!(first.trace().hash(), crowd(8, None).trace().hash());
+    assert_eq!(
+        first.trace().hash(),
+        run_random_traffic(7, None).trace().hash()
+    );
+    assert_ne!(
+        first.trace().hash(),
+        run_random_traffic(8, None).trace().hash()
+    );
 }
 
 #[test]
 fn a_run_is_replayed_from_its_recorded_faults() {
     for seed in 0..5 {
-        let first = crowd(seed, None);
+        let first = run_random_traffic(seed, None);
         let again = FaultSchedule::from_recorded(first.recorded_faults());
-        let second = crowd(seed, Some(&again));
+        let second = run_random_traffic(seed, Some(&again));
         assert_eq!(first.recorded_faults(), second.recorded_faults());
         assert_eq!(first.trace().hash(), second.trace().hash());
     }
@@ -624,10 +656,10 @@ fn a_run_is_replayed_from_its_recorded_faults() {
 fn link_opens_once_and_delivers_without_gaps_under_faults() {
     let mut messages = 0;
     for seed in 0..100 {
-        let world = crowd(seed, None);
-        for (_, talker) in world.machines() {
+        let sim = run_random_traffic(seed, None);
+        for (_, client) in sim.machines() {
             let mut open = BTreeMap::new();
-            for (_, input) in &talker.heard {
+            for (_, input) in &client.received {
                 match input {
                     LinkInput::Incoming(link, _) | LinkInput::Opened(link, _) => {
                         assert_eq!(open.insert(*link, 0), None, "seed {seed}: opened twice");
@@ -653,15 +685,18 @@ fn link_opens_once_and_delivers_without_gaps_under_faults() {
 
 #[test]
 fn the_trace_is_the_same_in_every_build_and_process() {
-    assert_eq!(crowd(3, None).trace().hash(), 14_278_318_001_007_417_754);
+    assert_eq!(
+        run_random_traffic(3, None).trace().hash(),
+        14_278_318_001_007_417_754
+    );
 }
 
 #[test]
 fn recorded_trace_describes_inputs() {
-    let mut world = talk(LinkFaults::default());
-    world.trace_mut().record_lines(0..10);
-    world.input(A, Hear::Do(Do::Connect(B)));
-    let trace: &Trace = world.trace();
+    let mut sim = two_nodes(LinkFaults::default());
+    sim.trace_mut().record_lines(0..10);
+    sim.input(A, ClientInput::LinkCommand(LinkCommand::Connect(B)));
+    let trace: &Trace = sim.trace();
     assert!(
         trace.lines().iter().any(|line| line.contains("Connect")),
         "{:?}",
@@ -671,9 +706,9 @@ fn recorded_trace_describes_inputs() {
 
 /// A state machine that counts how often it receives each number.
 #[derive(Default)]
-struct Counter(BTreeMap<u32, u32>);
+struct InputCounter(BTreeMap<u32, u32>);
 
-impl Machine for Counter {
+impl Machine for InputCounter {
     type Input = u32;
     type Output = ();
 
@@ -694,13 +729,13 @@ impl Machine for Counter {
     fn check_invariants(&self) {}
 }
 
-struct Nothing;
+struct NullEnvironment;
 
-impl Environment<Counter> for Nothing {
+impl Environment<InputCounter> for NullEnvironment {
     type Event = ();
 
-    fn start(&mut self, _: NodeIndex, _: u32, _: &mut Context<u32, ()>) -> Counter {
-        Counter::default()
+    fn start(&mut self, _: NodeIndex, _: u32, _: &mut Context<u32, ()>) -> InputCounter {
+        InputCounter::default()
     }
 
     fn output(&mut self, _: NodeIndex, (): (), _: &mut Context<u32, ()>) {}
@@ -714,41 +749,40 @@ impl Environment<Counter> for Nothing {
 
 #[test]
 fn datagrams_are_dropped_and_duplicated_independently() {
-    let mut world = EventLoop::new(1, Nothing);
-    world.add_node();
-    world.add_node();
-    world.apply(Fault::Links(LinkFaults {
+    let mut sim = EventLoop::new(1, NullEnvironment);
+    sim.add_node();
+    sim.add_node();
+    sim.apply(Fault::Links(LinkFaults {
         loss_ppm: 200_000,
         duplicate_ppm: 100_000,
         corrupt_ppm: 100_000,
         ..LinkFaults::default()
     }));
     for number in 0..1_000 {
-        let (_, context) = world.environment_mut();
+        let (_, context) = sim.environment_mut();
         Datagrams.send(A, B, number, 100, context);
     }
-    world.run_until(at(10_000));
-    let heard = &world.machine(B).unwrap().0;
-    assert!((680..760).contains(&heard.len()), "{}", heard.len());
-    let doubled = heard.values().filter(|count| **count == 2).count();
+    sim.run_until(at(10_000));
+    let received = &sim.machine(B).unwrap().0;
+    assert!((680..760).contains(&received.len()), "{}", received.len());
+    let doubled = received.values().filter(|count| **count == 2).count();
     assert!((40..110).contains(&doubled), "{doubled}");
-    assert!(heard.values().all(|count| *count <= 2));
+    assert!(received.values().all(|count| *count <= 2));
 }
 
 #[test]
 fn restart_drops_replies_but_not_datagrams() {
-    let mut world = EventLoop::new(1, Nothing);
-    let node = world.add_node();
-    let (_, context) = world.environment_mut();
+    let mut sim = EventLoop::new(1, NullEnvironment);
+    let node = sim.add_node();
+    let (_, context) = sim.environment_mut();
     context.reply_after(Duration::from_secs(2), node, 1);
     context.deliver_after(Duration::from_secs(2), node, 2);
-    world.run_until(at(1_000));
-    world.apply(Fault::Crash(node));
-    world.apply(Fault::Restart(node));
-    world.run_until(at(3_000));
+    sim.run_until(at(1_000));
+    sim.apply(Fault::Crash(node));
+    sim.apply(Fault::Restart(node));
+    sim.run_until(at(3_000));
     assert_eq!(
-        world
-            .machine(node)
+        sim.machine(node)
             .unwrap()
             .0
             .keys()

@@ -8,11 +8,11 @@ use crate::faults::{Fault, FaultEvent};
 /// maps to the preceding crash.
 pub(super) fn episodes(events: &[FaultEvent]) -> Vec<usize> {
     let mut open: Vec<usize> = Vec::new();
-    let mut begun_by = |(place, event): (usize, &FaultEvent)| {
+    let mut begun_by = |(index, event): (usize, &FaultEvent)| {
         let ended = (open.iter()).rposition(|begun| ends(&event.fault, &events[*begun].fault));
         ended.map(|ended| open.remove(ended)).unwrap_or_else(|| {
-            open.push(place);
-            place
+            open.push(index);
+            index
         })
     };
     events.iter().enumerate().map(&mut begun_by).collect()
@@ -21,8 +21,8 @@ pub(super) fn episodes(events: &[FaultEvent]) -> Vec<usize> {
 /// Returns, for each event, the index of the first event that started an episode of the same kind.
 /// For example, all crashes and restarts form one group.
 pub(super) fn kinds(events: &[FaultEvent]) -> Vec<usize> {
-    let kind = |place: usize| std::mem::discriminant(&events[place].fault);
-    let first = |begun| (0..begun).find(|place| kind(*place) == kind(begun));
+    let kind = |index: usize| std::mem::discriminant(&events[index].fault);
+    let first = |begun| (0..begun).find(|index| kind(*index) == kind(begun));
     let episodes = episodes(events).into_iter();
     episodes
         .map(|begun| first(begun).unwrap_or(begun))

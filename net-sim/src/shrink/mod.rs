@@ -19,7 +19,7 @@
 mod episodes;
 mod search;
 
-pub(crate) use self::search::{Failed, Runner, search};
+pub(crate) use self::search::{FailedRun, Runner, search};
 
 /// Returns a minimal subsequence of `all` for which `fails` returns `true`.
 ///

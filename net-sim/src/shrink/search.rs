@@ -16,10 +16,10 @@ use crate::reduced::Reduced;
 
 /// The initial number of consecutive passing runs after which the search moves to the next pass.
 /// The number doubles whenever a whole round makes no progress.
-const PATIENCE_FIRST: usize = 12;
+const PATIENCE_INITIAL: usize = 12;
 
 /// A run that reproduced the failure.
-pub(crate) struct Failed {
+pub(crate) struct FailedRun {
     /// The operations of the run, in start order.
     pub(crate) operations: Vec<OperationId>,
     /// The simulated time until the failure.
@@ -30,10 +30,10 @@ pub(crate) struct Failed {
 pub(crate) trait Runner {
     /// Runs `reduced`. A run that has not failed after the simulated time `limit` may be treated as
     /// passing.
-    fn run(&mut self, reduced: &Reduced, limit: Duration) -> Option<Failed>;
+    fn run(&mut self, reduced: &Reduced, limit: Duration) -> Option<FailedRun>;
 
     /// Returns whether the budget for further runs is exhausted.
-    fn is_over(&self) -> bool;
+    fn is_exhausted(&self) -> bool;
 
     /// Returns whether a fault may be retained without its end. A permanent fault also blocks a
     /// correct application, so it would replace the real cause of a timeout.
@@ -42,32 +42,32 @@ pub(crate) trait Runner {
     }
 }
 
-/// Shrinks the run `whole`, whose failure is described by `failed`. Removes the faults, operations
+/// Shrinks the run `original`, whose failure is described by `failed`. Removes the faults, operations
 /// and `hosts` that the failure does not depend on.
 pub(crate) fn search(
     runner: &mut impl Runner,
-    whole: Reduced,
-    failed: Failed,
+    original: Reduced,
+    failed: FailedRun,
     hosts: &[NodeIndex],
 ) -> Reduced {
-    let mut search = Search {
+    let mut search = ShrinkSearch {
         runner,
-        found: whole,
+        found: original,
         failed,
         passed: Vec::new(),
-        patience: PATIENCE_FIRST,
+        patience: PATIENCE_INITIAL,
     };
-    while !search.runner.is_over() {
+    while !search.runner.is_exhausted() {
         let before = search.size(hosts);
-        search.calm_links();
-        search.fewer_faults(kinds);
-        search.fewer_operations(by_host);
-        search.fewer_faults(episodes);
-        search.fewer_operations(singly);
+        search.try_constant_links();
+        search.remove_faults(kinds);
+        search.remove_operations(by_host);
+        search.remove_faults(episodes);
+        search.remove_operations(individually);
         if search.runner.allows_permanent_faults() {
-            search.fewer_faults(singly);
+            search.remove_faults(individually);
         }
-        search.fewer_hosts(hosts);
+        search.remove_hosts(hosts);
         if search.size(hosts) == before {
             // Trying the chunks of all sizes requires about twice as many runs as there are items.
             if search.patience > 3 * before {
@@ -82,7 +82,7 @@ pub(crate) fn search(
 /// Maps each item to a group. The items of a group are removed together.
 type Grouping<T> = fn(&[T]) -> Vec<usize>;
 
-fn singly<T>(all: &[T]) -> Vec<usize> {
+fn individually<T>(all: &[T]) -> Vec<usize> {
     (0..all.len()).collect()
 }
 
@@ -90,17 +90,17 @@ fn by_host(operations: &[OperationId]) -> Vec<usize> {
     operations.iter().map(|it| it.host.0 as usize).collect()
 }
 
-struct Search<'a, R> {
+struct ShrinkSearch<'a, R> {
     runner: &'a mut R,
     /// The latest run that reproduced the failure.
     found: Reduced,
-    failed: Failed,
+    failed: FailedRun,
     /// The candidates that have passed since `found` last changed.
     passed: Vec<Reduced>,
     patience: usize,
 }
 
-impl<R: Runner> Search<'_, R> {
+impl<R: Runner> ShrinkSearch<'_, R> {
     fn size(&self, hosts: &[NodeIndex]) -> usize {
         let found = &self.found;
         found.faults.events.len() + found.operations.len() + hosts.len() - found.absent.len()
@@ -109,12 +109,12 @@ impl<R: Runner> Search<'_, R> {
     /// Returns whether the run still fails after `change`. If so, the search continues from the
     /// changed run.
     fn fails(&mut self, change: impl FnOnce(&mut Reduced)) -> bool {
-        let mut tried = self.found.clone();
-        change(&mut tried);
-        if tried == self.found {
+        let mut candidate = self.found.clone();
+        change(&mut candidate);
+        if candidate == self.found {
             return true;
         }
-        if self.runner.is_over() || self.passed.contains(&tried) {
+        if self.runner.is_exhausted() || self.passed.contains(&candidate) {
             return false;
         }
         let limit = match self.failed.after {
@@ -122,39 +122,39 @@ impl<R: Runner> Search<'_, R> {
             Duration::ZERO => Duration::MAX,
             after => after * 5 / 4 + Duration::from_secs(5),
         };
-        let Some(failed) = self.runner.run(&tried, limit) else {
-            self.passed.push(tried);
+        let Some(failed) = self.runner.run(&candidate, limit) else {
+            self.passed.push(candidate);
             return false;
         };
         // The run may fail earlier than before, without starting all its operations.
-        tried.operations = failed.operations.iter().copied().collect();
-        (self.found, self.failed) = (tried, failed);
+        candidate.operations = failed.operations.iter().copied().collect();
+        (self.found, self.failed) = (candidate, failed);
         self.passed.clear();
         true
     }
 
-    /// Removes groups of `all` until `patience` consecutive runs pass. `put` stores the remaining
+    /// Removes groups of `all` until `patience` consecutive runs pass. `set_items` stores the remaining
     /// items in a candidate run.
-    fn fewer<T: Clone>(
+    fn remove_groups<T: Clone>(
         &mut self,
         all: &[T],
         grouping: Grouping<T>,
-        put: impl Fn(&mut Reduced, Vec<T>),
+        set_items: impl Fn(&mut Reduced, Vec<T>),
     ) {
         let mut groups: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-        for (place, group) in grouping(all).into_iter().enumerate() {
-            groups.entry(group).or_default().push(place);
+        for (index, group) in grouping(all).into_iter().enumerate() {
+            groups.entry(group).or_default().push(index);
         }
         let groups: Vec<&[usize]> = groups.values().map(Vec::as_slice).collect();
         let mut passed = 0;
         minimize(groups, |left| {
-            if passed >= self.patience || self.runner.is_over() {
+            if passed >= self.patience || self.runner.is_exhausted() {
                 return false;
             }
-            let mut places = left.concat();
-            places.sort_unstable();
-            let left = places.into_iter().map(|place| all[place].clone());
-            let fails = self.fails(|reduced| put(reduced, left.collect()));
+            let mut indices = left.concat();
+            indices.sort_unstable();
+            let left = indices.into_iter().map(|index| all[index].clone());
+            let fails = self.fails(|reduced| set_items(reduced, left.collect()));
             passed = if fails { 0 } else { passed + 1 };
             fails
         });
@@ -164,36 +164,37 @@ impl<R: Runner> Search<'_, R> {
     ///
     /// With random latency and loss, removing one packet changes the outcome for all later packets.
     /// Removing an unrelated operation can then hide the failure.
-    fn calm_links(&mut self) {
-        let calm = |links: &mut LinkFaults| *links = LinkFaults::constant(links.latency.mean);
+    fn try_constant_links(&mut self) {
+        let make_constant =
+            |links: &mut LinkFaults| *links = LinkFaults::constant(links.latency.mean);
         self.fails(|Reduced { faults, .. }| {
-            calm(&mut faults.links);
+            make_constant(&mut faults.links);
             for event in &mut faults.events {
                 if let Fault::Links(links) | Fault::Path(_, _, links) = &mut event.fault {
-                    calm(links);
+                    make_constant(links);
                 }
             }
         });
     }
 
-    fn fewer_faults(&mut self, grouping: Grouping<FaultEvent>) {
+    fn remove_faults(&mut self, grouping: Grouping<FaultEvent>) {
         let events = self.found.faults.events.clone();
-        self.fewer(&events, grouping, |reduced, left| {
+        self.remove_groups(&events, grouping, |reduced, left| {
             reduced.faults.events = left;
         });
     }
 
-    fn fewer_operations(&mut self, grouping: Grouping<OperationId>) {
+    fn remove_operations(&mut self, grouping: Grouping<OperationId>) {
         let operations = self.failed.operations.clone();
-        self.fewer(&operations, grouping, |reduced, left| {
+        self.remove_groups(&operations, grouping, |reduced, left| {
             reduced.operations = left.into_iter().collect();
         });
     }
 
-    fn fewer_hosts(&mut self, hosts: &[NodeIndex]) {
+    fn remove_hosts(&mut self, hosts: &[NodeIndex]) {
         let all: BTreeSet<NodeIndex> = hosts.iter().copied().collect();
         let present: Vec<NodeIndex> = all.difference(&self.found.absent).copied().collect();
-        self.fewer(&present, singly, |reduced, left| {
+        self.remove_groups(&present, individually, |reduced, left| {
             reduced.absent = &all - &left.into_iter().collect();
         });
     }
@@ -205,38 +206,41 @@ mod tests {
     use crate::faults::FaultSchedule;
     use crate::time::SimTime;
 
-    /// A runner that fails if `is_wrong` returns `true`, and records all runs.
-    struct Table<F> {
-        is_wrong: F,
+    /// A runner that fails if `should_fail` returns `true`, and records all runs.
+    struct FakeRunner<F> {
+        should_fail: F,
         runs: Vec<Reduced>,
         runs_max: usize,
     }
 
-    impl<F: Fn(&Reduced) -> bool> Runner for Table<F> {
-        fn run(&mut self, reduced: &Reduced, _: Duration) -> Option<Failed> {
+    impl<F: Fn(&Reduced) -> bool> Runner for FakeRunner<F> {
+        fn run(&mut self, reduced: &Reduced, _: Duration) -> Option<FailedRun> {
             self.runs.push(reduced.clone());
-            (self.is_wrong)(reduced).then(|| failed(reduced))
+            (self.should_fail)(reduced).then(|| failed(reduced))
         }
 
-        fn is_over(&self) -> bool {
+        fn is_exhausted(&self) -> bool {
             self.runs.len() >= self.runs_max
         }
     }
 
-    fn failed(reduced: &Reduced) -> Failed {
-        Failed {
+    fn failed(reduced: &Reduced) -> FailedRun {
+        FailedRun {
             operations: reduced.operations.iter().copied().collect(),
             after: Duration::from_secs(1),
         }
     }
 
     /// Shrinks a run with 100 operations, and with 30 crashes and 30 pauses that are each reverted.
-    fn searched(runs_max: usize, is_wrong: impl Fn(&Reduced) -> bool) -> (Reduced, Vec<Reduced>) {
+    fn run_search(
+        runs_max: usize,
+        should_fail: impl Fn(&Reduced) -> bool,
+    ) -> (Reduced, Vec<Reduced>) {
         let faults = (0..30).map(NodeIndex).flat_map(|node| {
             [Fault::Crash, Fault::Pause, Fault::Restart, Fault::Resume].map(|fault| fault(node))
         });
         let at = SimTime::ZERO;
-        let whole = Reduced {
+        let original = Reduced {
             seed: 0,
             faults: FaultSchedule {
                 links: LinkFaults::default(),
@@ -251,13 +255,13 @@ mod tests {
                 })
                 .collect(),
         };
-        let mut table = Table {
-            is_wrong,
+        let mut table = FakeRunner {
+            should_fail,
             runs: Vec::new(),
             runs_max,
         };
         let hosts = [0, 1, 2].map(NodeIndex);
-        let found = search(&mut table, whole.clone(), failed(&whole), &hosts);
+        let found = search(&mut table, original.clone(), failed(&original), &hosts);
         (found, table.runs)
     }
 
@@ -268,7 +272,7 @@ mod tests {
 
     /// The failure requires one crash, two operations and one host. A run passes if any node stays
     /// down or paused.
-    fn is_wrong(reduced: &Reduced) -> bool {
+    fn should_fail(reduced: &Reduced) -> bool {
         let has = |fault| count(reduced, |it| *it == fault) > 0;
         let all_end = (0..30).map(NodeIndex).all(|node| {
             has(Fault::Crash(node)) == has(Fault::Restart(node))
@@ -283,7 +287,7 @@ mod tests {
 
     #[test]
     fn fault_is_removed_together_with_its_repair() {
-        let (found, _) = searched(usize::MAX, is_wrong);
+        let (found, _) = run_search(usize::MAX, should_fail);
         let faults: Vec<&Fault> = found.faults.events.iter().map(|it| &it.fault).collect();
         let node = NodeIndex(17);
         assert_eq!(faults, [&Fault::Crash(node), &Fault::Restart(node)]);
@@ -292,7 +296,7 @@ mod tests {
 
     #[test]
     fn no_candidate_runs_twice_as_patience_grows() {
-        let (found, runs) = searched(usize::MAX, |_| false);
+        let (found, runs) = run_search(usize::MAX, |_| false);
         assert_eq!(found.operations.len(), 100);
         for (number, run) in runs.iter().enumerate() {
             assert!(!runs[..number].contains(run), "run {number}");
@@ -302,8 +306,8 @@ mod tests {
     #[test]
     fn interrupted_search_returns_failing_run() {
         for runs_max in 0..20 {
-            let (found, runs) = searched(runs_max, is_wrong);
-            assert!(is_wrong(&found) && runs.len() == runs_max);
+            let (found, runs) = run_search(runs_max, should_fail);
+            assert!(should_fail(&found) && runs.len() == runs_max);
         }
     }
 }

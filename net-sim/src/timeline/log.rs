@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use serde::Serialize;
 use smalti_base::sync::IgnorePoison;
 
-use crate::cluster::{Fields, log_filter};
-use crate::names::Names;
+use crate::cluster::{TabSeparatedTime, log_filter};
+use crate::names::HostNameMap;
 use crate::time::SimTime;
 
 /// The maximum number of detail lines on a page, and of other lines. Older lines are omitted.
@@ -43,7 +43,7 @@ pub(super) struct Line {
 }
 
 impl Line {
-    /// Parses a line that starts with the output of [`Fields`].
+    /// Parses a line that starts with the output of [`TabSeparatedTime`].
     fn parse(number: u64, line: &str) -> Option<Self> {
         let mut fields = line.splitn(3, '\t');
         let (time, host, rest) = (fields.next()?, fields.next()?, fields.next()?);
@@ -104,11 +104,15 @@ impl io::Write for Writer {
 }
 
 /// Calls `run`, and returns its result and the lines that match `filter`, sorted by time.
-pub(super) fn capture<T>(filter: &str, names: &Names, run: impl FnOnce() -> T) -> (T, Vec<Line>) {
+pub(super) fn capture<T>(
+    filter: &str,
+    names: &HostNameMap,
+    run: impl FnOnce() -> T,
+) -> (T, Vec<Line>) {
     let writer = Writer::default();
     let shared = writer.0.clone();
     let subscriber = tracing_subscriber::fmt()
-        .with_timer(Fields)
+        .with_timer(TabSeparatedTime)
         .with_env_filter(log_filter(filter))
         .with_ansi(false)
         .with_writer(move || writer.clone())
@@ -122,7 +126,7 @@ pub(super) fn capture<T>(filter: &str, names: &Names, run: impl FnOnce() -> T) -
         .collect();
     lines.sort_by_key(|line| (line.time, line.number));
     for line in &mut lines {
-        line.text = names.put_into(&line.text);
+        line.text = names.replace_ids(&line.text);
     }
     (result, lines)
 }

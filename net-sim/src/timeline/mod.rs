@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use self::log::Line;
-use self::recording::Item;
-pub(crate) use self::recording::{Kind, Recording};
+use self::recording::TimelineItem;
+pub(crate) use self::recording::{Recording, TimelineItemKind};
 use crate::cluster::SCRIPT;
 use crate::faults::{Fault, FaultEvent};
 use crate::time::SimTime;
@@ -29,7 +29,7 @@ struct Timeline {
     end: SimTime,
     failure: Option<Failure>,
     /// Sorted by start time.
-    items: Vec<Item>,
+    items: Vec<TimelineItem>,
     /// The number of early requests and messages that are not in `items`.
     omitted: u64,
     log: Vec<Line>,
@@ -81,19 +81,24 @@ impl Timeline {
         let mut items = recording.finish(end);
         for operation in &report.operations {
             let (host, label) = (operation.id.host, operation.text.clone());
-            items.push(Item::at(operation.at, host, Kind::Operation, label));
+            items.push(TimelineItem::at(
+                operation.at,
+                host,
+                TimelineItemKind::Operation,
+                label,
+            ));
         }
         for FaultEvent { at, fault } in report.faults.iter().filter(|it| is_instant(it)) {
             let (host, label) = (
                 fault.node().unwrap_or(SCRIPT),
                 fault.describe(&report.hosts),
             );
-            items.push(Item::at(*at, host, Kind::Fault, label));
+            items.push(TimelineItem::at(*at, host, TimelineItemKind::Fault, label));
         }
         items.sort_by_key(|item| item.start);
         for item in &mut items {
-            item.label = names.put_into(&item.label);
-            item.result = names.put_into(&item.result);
+            item.label = names.replace_ids(&item.label);
+            item.result = names.replace_ids(&item.result);
         }
         let timeline = Self {
             title: title.to_owned(),
@@ -101,7 +106,7 @@ impl Timeline {
             end,
             failure: cause.as_ref().map(|cause| Failure {
                 host: failed_host(cause).cloned(),
-                text: names.put_into(&cause.to_string()),
+                text: names.replace_ids(&cause.to_string()),
             }),
             items,
             omitted,
@@ -145,7 +150,7 @@ fn is_instant(event: &FaultEvent) -> bool {
 
 const fn failed_host(cause: &Cause) -> Option<&String> {
     match cause {
-        Cause::App { host, .. } | Cause::Spins { host } => Some(host),
+        Cause::App { host, .. } | Cause::BusyLoop { host } => Some(host),
         Cause::Panic { host, .. } => host.as_ref(),
         _ => None,
     }

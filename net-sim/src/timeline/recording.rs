@@ -11,10 +11,10 @@ use crate::time::SimTime;
 /// The maximum number of requests and messages on a page. Older ones are omitted.
 const FREQUENT_MAX: usize = 50_000;
 
-/// The category of an [`Item`], which selects its row and its colour.
+/// The category of an [`TimelineItem`], which selects its row and its colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Kind {
+pub(crate) enum TimelineItemKind {
     Down,
     Paused,
     Partitioned,
@@ -45,10 +45,10 @@ pub(super) enum Status {
 
 /// An interval on the timeline, or an instant if `start` and `end` are equal.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Item {
+pub(super) struct TimelineItem {
     /// The index of the host. The script and the network use an index that belongs to no host.
     pub(super) host: NodeIndex,
-    pub(super) kind: Kind,
+    pub(super) kind: TimelineItemKind,
     pub(super) start: SimTime,
     pub(super) end: SimTime,
     pub(super) label: String,
@@ -57,8 +57,13 @@ pub(super) struct Item {
     pub(super) result: String,
 }
 
-impl Item {
-    pub(super) const fn at(time: SimTime, host: NodeIndex, kind: Kind, label: String) -> Self {
+impl TimelineItem {
+    pub(super) const fn at(
+        time: SimTime,
+        host: NodeIndex,
+        kind: TimelineItemKind,
+        label: String,
+    ) -> Self {
         Self {
             host,
             kind,
@@ -84,15 +89,15 @@ impl Item {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Recording {
     /// The activities that have not ended.
-    activities: BTreeMap<SpanId, Item>,
+    activities: BTreeMap<SpanId, TimelineItem>,
     /// The fault intervals that have not ended.
-    conditions: BTreeMap<(NodeIndex, Kind), Item>,
+    conditions: BTreeMap<(NodeIndex, TimelineItemKind), TimelineItem>,
     /// The number of restarts of each host.
     boots: BTreeMap<NodeIndex, u32>,
     /// The most recent requests and messages. They have a separate queue, so that they do not evict
     /// other items.
-    frequent: VecDeque<Item>,
-    others: Vec<Item>,
+    frequent: VecDeque<TimelineItem>,
+    others: Vec<TimelineItem>,
     /// The number of items that were removed from `frequent`.
     pub(super) omitted: u64,
 }
@@ -104,26 +109,28 @@ impl Recording {
             Event::Started(span, activity) => {
                 let (kind, label) = describe(activity);
                 self.activities
-                    .insert(span, Item::at(now, host, kind, label));
+                    .insert(span, TimelineItem::at(now, host, kind, label));
                 return;
             }
             Event::Ended(span, outcome) => return self.end(now, span, outcome),
             Event::State(_) => return,
-            Event::Sent(stream) => (Kind::Send, format!("send {}", stream.label())),
-            Event::SnapshotRestored => (Kind::Event, "snapshot restored".to_owned()),
-            Event::QuorumLost(group) => (Kind::Event, format!("{group} lost quorum")),
-            Event::LeaseExpired(leases) => {
-                (Kind::Event, format!("lease of {} expired", leases.label()))
-            }
-            Event::Subscribed(stream, _) => {
-                (Kind::Event, format!("subscribed to {}", stream.label()))
-            }
+            Event::Sent(stream) => (TimelineItemKind::Send, format!("send {}", stream.label())),
+            Event::SnapshotRestored => (TimelineItemKind::Event, "snapshot restored".to_owned()),
+            Event::QuorumLost(group) => (TimelineItemKind::Event, format!("{group} lost quorum")),
+            Event::LeaseExpired(leases) => (
+                TimelineItemKind::Event,
+                format!("lease of {} expired", leases.label()),
+            ),
+            Event::Subscribed(stream, _) => (
+                TimelineItemKind::Event,
+                format!("subscribed to {}", stream.label()),
+            ),
             Event::MessagesMissed(stream) => (
-                Kind::Event,
+                TimelineItemKind::Event,
                 format!("missed messages of {}", stream.label()),
             ),
         };
-        self.push(Item::at(now, host, kind, label));
+        self.push(TimelineItem::at(now, host, kind, label));
     }
 
     fn end(&mut self, now: SimTime, span: SpanId, outcome: Outcome<'_>) {
@@ -151,10 +158,10 @@ impl Recording {
             for item in interrupted.into_values() {
                 self.push(item.ended(now, Status::Unfinished, "host crashed".to_owned()));
             }
-            self.set_condition(now, host, Kind::Down, Some("down"));
+            self.set_condition(now, host, TimelineItemKind::Down, Some("down"));
         }
         if !is_down {
-            self.set_condition(now, host, Kind::Down, None);
+            self.set_condition(now, host, TimelineItemKind::Down, None);
         }
     }
 
@@ -163,7 +170,7 @@ impl Recording {
         &mut self,
         now: SimTime,
         host: NodeIndex,
-        kind: Kind,
+        kind: TimelineItemKind,
         label: Option<&str>,
     ) {
         let key = (host, kind);
@@ -171,16 +178,19 @@ impl Recording {
             return;
         }
         if let Some(item) = self.conditions.remove(&key) {
-            self.push(Item { end: now, ..item });
+            self.push(TimelineItem { end: now, ..item });
         }
         if let Some(label) = label {
-            let item = Item::at(now, host, kind, label.to_owned());
+            let item = TimelineItem::at(now, host, kind, label.to_owned());
             self.conditions.insert(key, item);
         }
     }
 
-    fn push(&mut self, item: Item) {
-        if !matches!(item.kind, Kind::Request | Kind::Send) {
+    fn push(&mut self, item: TimelineItem) {
+        if !matches!(
+            item.kind,
+            TimelineItemKind::Request | TimelineItemKind::Send
+        ) {
             return self.others.push(item);
         }
         if self.frequent.len() == FREQUENT_MAX {
@@ -197,7 +207,7 @@ impl Recording {
     }
 
     /// Returns all items. Intervals that are still open last until `end`.
-    pub(super) fn finish(self, end: SimTime) -> Vec<Item> {
+    pub(super) fn finish(self, end: SimTime) -> Vec<TimelineItem> {
         let open = self.activities.into_values();
         let open = open.chain(self.conditions.into_values());
         let open = open.map(|item| item.ended(end, Status::Unfinished, String::new()));
@@ -206,15 +216,25 @@ impl Recording {
     }
 }
 
-fn describe(activity: Activity<'_>) -> (Kind, String) {
+fn describe(activity: Activity<'_>) -> (TimelineItemKind, String) {
     match activity {
-        Activity::Leadership { name, term, .. } => {
-            (Kind::Leader, format!("leads {name}, term {term}"))
-        }
-        Activity::Lease(leases) => (Kind::Lease, format!("lease of {}", leases.label())),
-        Activity::Command(group) => (Kind::Request, format!("write {group}")),
-        Activity::Query(group) => (Kind::Request, format!("read {group}")),
-        Activity::Call(function) => (Kind::Request, format!("call {}", function.label())),
-        Activity::Serve(function) => (Kind::Request, format!("serve {}", function.label())),
+        Activity::Leadership { name, term, .. } => (
+            TimelineItemKind::Leader,
+            format!("leads {name}, term {term}"),
+        ),
+        Activity::Lease(leases) => (
+            TimelineItemKind::Lease,
+            format!("lease of {}", leases.label()),
+        ),
+        Activity::Command(group) => (TimelineItemKind::Request, format!("write {group}")),
+        Activity::Query(group) => (TimelineItemKind::Request, format!("read {group}")),
+        Activity::Call(function) => (
+            TimelineItemKind::Request,
+            format!("call {}", function.label()),
+        ),
+        Activity::Serve(function) => (
+            TimelineItemKind::Request,
+            format!("serve {}", function.label()),
+        ),
     }
 }

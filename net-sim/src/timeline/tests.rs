@@ -52,7 +52,7 @@ fn timeline() -> Timeline {
 }
 
 /// Returns the host, the start and end in whole seconds, and the label of each item of `kind`.
-fn items(timeline: &Timeline, kind: Kind) -> Vec<(u32, u64, u64, &str)> {
+fn items(timeline: &Timeline, kind: TimelineItemKind) -> Vec<(u32, u64, u64, &str)> {
     let seconds = |time: SimTime| time.since(SimTime::ZERO).as_secs();
     let items = timeline.items.iter().filter(|item| item.kind == kind);
     let items = items.map(|it| (it.host.0, seconds(it.start), seconds(it.end), &*it.label));
@@ -64,9 +64,12 @@ fn items(timeline: &Timeline, kind: Kind) -> Vec<(u32, u64, u64, &str)> {
 #[test]
 fn faults_are_intervals_of_the_hosts_that_they_affect() {
     let timeline = timeline();
-    assert_eq!(items(&timeline, Kind::Paused), [(1, 5, 6, "paused")]);
     assert_eq!(
-        items(&timeline, Kind::Down),
+        items(&timeline, TimelineItemKind::Paused),
+        [(1, 5, 6, "paused")]
+    );
+    assert_eq!(
+        items(&timeline, TimelineItemKind::Down),
         [(1, 6, 8, "down"), (2, 6, 6, "down")]
     );
     let partitioned = [
@@ -74,14 +77,17 @@ fn faults_are_intervals_of_the_hosts_that_they_affect() {
         (1, 5, 8, "partitioned from ann"),
         (2, 5, 8, "partitioned from ann"),
     ];
-    assert_eq!(items(&timeline, Kind::Partitioned), partitioned);
-    assert_eq!(items(&timeline, Kind::Fault), []);
+    assert_eq!(items(&timeline, TimelineItemKind::Partitioned), partitioned);
+    assert_eq!(items(&timeline, TimelineItemKind::Fault), []);
 }
 
 #[test]
 fn requests_last_from_invocation_to_result() {
     let timeline = timeline();
-    assert_eq!(items(&timeline, Kind::Operation), [(0, 3, 3, "restock")]);
+    assert_eq!(
+        items(&timeline, TimelineItemKind::Operation),
+        [(0, 3, 3, "restock")]
+    );
     let writes = timeline
         .items
         .iter()
@@ -101,7 +107,7 @@ fn requests_last_from_invocation_to_result() {
         (cancelled.status, &*cancelled.result),
         (Status::Unfinished, "cancelled")
     );
-    let leaders = items(&timeline, Kind::Leader);
+    let leaders = items(&timeline, TimelineItemKind::Leader);
     assert!(
         leaders[0].3.starts_with("leads stock, term "),
         "{leaders:?}"

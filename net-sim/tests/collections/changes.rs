@@ -7,7 +7,7 @@ use smalti_base::unique_id;
 use smalti_core::collections::{Map, MapChange};
 use smalti_sim::Simulation;
 
-use crate::stay;
+use crate::keep_open;
 
 const ID: StoreId = unique_id!("followed map of the tests");
 
@@ -38,7 +38,7 @@ fn replaying_changes_reproduces_contents() {
                 }
             }
             map.insert(99, 99).await?;
-            stay(map).await
+            keep_open(map).await
         })
         .host("reader", |network| async move {
             let map = Numbers::builder(&network, ID).online_reader().await?;
@@ -84,7 +84,7 @@ fn reader_can_await_version_written_on_another_host() {
                 let written = map.insert(number, number).await?;
                 versions.insert(number, written.version).await?;
             }
-            stay(map).await
+            keep_open(map).await
         })
         .host("reader", |network| async move {
             let map = Numbers::reader(&network, ID).await?;

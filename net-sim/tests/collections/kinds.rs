@@ -9,7 +9,7 @@ use smalti_base::unique_id;
 use smalti_core::collections::{self, Cell, Inserted, Once, PriorityQueue, Set, WriteError};
 use smalti_sim::{AppResult, Simulation};
 
-use crate::stay;
+use crate::keep_open;
 
 const ID: StoreId = unique_id!("collection of the tests");
 const HOSTS: [&str; 3] = ["a", "b", "c"];
@@ -57,7 +57,7 @@ fn vec_operations_return_their_results() {
             let results = items.commit(batch).await?;
             assert_eq!(results.get(&last)?, Some(text("e")));
             assert_eq!(results.get(&place)?, 2);
-            stay(items).await
+            keep_open(items).await
         })
         .host("reader", |network| async move {
             let items = Items::builder(&network, ID).online_reader().await?;
@@ -233,7 +233,7 @@ fn await_value_returns_after_write() {
             tokio::time::sleep(Duration::from_secs(5)).await;
             assert!(once.is_empty());
             once.write(7).await?.expect("there is no other writer");
-            stay(once).await
+            keep_open(once).await
         })
         .host("reader", |network| async move {
             let once = Once::<u64>::builder(&network, ID).online_reader().await?;

@@ -10,12 +10,12 @@ mod conditions;
 mod deleting;
 mod kinds;
 mod map;
-mod meeting;
 mod migration;
 mod online;
 mod recovering;
 mod roles;
 mod schema;
+mod split_brain;
 mod warm_start;
 
 use std::future::pending;
@@ -24,7 +24,7 @@ use smalti_core::collections::{Collection, Writer};
 use smalti_sim::AppResult;
 
 /// Keeps `writer` open until the run ends.
-async fn stay<C: Collection>(writer: Writer<C>) -> AppResult {
+async fn keep_open<C: Collection>(writer: Writer<C>) -> AppResult {
     pending::<()>().await;
     drop(writer);
     Ok(())

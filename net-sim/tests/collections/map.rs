@@ -12,7 +12,7 @@ use smalti_core::groups::{ConsensusConfig, Index};
 use smalti_sim::Simulation;
 use tokio::time::sleep;
 
-use crate::stay;
+use crate::keep_open;
 
 const ID: StoreId = unique_id!("map of the tests");
 const WRITERS: [&str; 3] = ["a", "b", "c"];
@@ -54,7 +54,7 @@ fn readers_observe_all_writes_in_same_order() {
                 assert_eq!(map.get(&key(name, number)), Some(number));
                 map.when().reaches(written).await?;
             }
-            stay(map).await
+            keep_open(map).await
         });
     }
     for name in ["reader 1", "reader 2"] {
@@ -204,7 +204,7 @@ fn late_joiner_receives_snapshot_while_writes_continue() {
                     sleep(Duration::from_millis(20)).await;
                 }
             }
-            stay(map).await
+            keep_open(map).await
         });
     }
     let simulation = simulation.host("late", move |network| async move {

@@ -67,7 +67,7 @@ fn config(stored: Stored) -> CollectionConfig {
 const WRITES: u32 = 36;
 
 /// One collection of each kind that has values, or the error from opening it.
-struct All<V: Value> {
+struct AllCollections<V: Value> {
     map: Result<Writer<Map<u32, V>>, OpenError>,
     list: Result<Writer<List<V>>, OpenError>,
     queue: Result<Writer<PriorityQueue<u32, u32, V>>, OpenError>,
@@ -75,7 +75,7 @@ struct All<V: Value> {
     once: Result<Writer<Once<V>>, OpenError>,
 }
 
-impl<V: Value> All<V> {
+impl<V: Value> AllCollections<V> {
     async fn open(network: &Network, stored: Stored) -> Self {
         Self {
             map: Map::builder(network, "map")
@@ -117,7 +117,7 @@ impl<V: Value> All<V> {
 
 async fn release(network: &Network, number: u32, stored: Stored, is_complete: bool) -> AppResult {
     if number == 1 {
-        let all = All::<Initial>::open(network, stored).await;
+        let all = AllCollections::<Initial>::open(network, stored).await;
         for id in 0..WRITES {
             all.put(id % 2, Initial { id }).await?;
         }
@@ -126,7 +126,7 @@ async fn release(network: &Network, number: u32, stored: Stored, is_complete: bo
             all.once?.write(Initial { id: 0 }).await?.unwrap();
         }
     } else if number == 2 {
-        let all = All::<Optional>::open(network, stored).await;
+        let all = AllCollections::<Optional>::open(network, stored).await;
         all.put(0, optional(0)).await?;
         if is_complete {
             all.put(1, optional(1)).await?;
@@ -140,7 +140,7 @@ async fn release(network: &Network, number: u32, stored: Stored, is_complete: bo
                 .await?;
         }
     } else if is_complete {
-        let all = All::<Required>::open(network, stored).await;
+        let all = AllCollections::<Required>::open(network, stored).await;
         let (map, both) = (all.map.clone()?, [required(0), required(1)]);
         assert_eq!([0, 1].map(|key| map.get(&key).unwrap()), both);
         assert_eq!(all.list.clone()?.iter().collect::<Vec<_>>(), both);
@@ -157,18 +157,20 @@ async fn release(network: &Network, number: u32, stored: Stored, is_complete: bo
         all.put(0, required(7)).await?;
         assert!(changes.next().await.unwrap().is_ok());
     } else {
-        let All {
+        let AllCollections {
             map,
             list,
             queue,
             cell,
             once,
-        } = All::<Required>::open(network, stored).await;
+        } = AllCollections::<Required>::open(network, stored).await;
         for error in [map.err(), list.err(), queue.err(), cell.err(), once.err()] {
             assert_names_the_field(error);
         }
         // The previous release still finds all data.
-        let map = All::<Optional>::open(network, stored).await.map?;
+        let map = AllCollections::<Optional>::open(network, stored)
+            .await
+            .map?;
         assert_eq!(map.get(&0), Some(optional(0)));
         assert_eq!(map.get(&1).map(|it| it.currency), Some(None));
     }
@@ -232,7 +234,7 @@ const HOSTS: [&str; 3] = ["a", "b", "c"];
 
 /// The state that the script shares with the three nodes.
 #[derive(Default)]
-struct Board {
+struct SharedState {
     releases: [Flag<u32>; 3],
     /// The number of writes of each node since the last restart of any node.
     writes: [Flag<u32>; 3],
@@ -244,7 +246,7 @@ struct Board {
 async fn write<V: Value>(
     network: &Network,
     host: usize,
-    board: &Board,
+    shared: &SharedState,
     stored: Stored,
     value: fn(u32) -> V,
 ) -> AppResult {
@@ -255,33 +257,33 @@ async fn write<V: Value>(
     {
         Ok(map) => map,
         Err(error) => {
-            board.error.replace(Some(error));
+            shared.error.replace(Some(error));
             return pending().await;
         }
     };
     for id in 0.. {
         map.insert(host, value(id)).await?;
         assert!(map.get(&host) == Some(value(id)));
-        board.writes[host].set(board.writes[host].get() + 1);
+        shared.writes[host].set(shared.writes[host].get() + 1);
         sleep(Duration::from_millis(200)).await;
     }
     Ok(())
 }
 
-fn three_nodes(board: &Rc<Board>, stored: Stored) -> Simulation {
+fn three_nodes(shared: &Rc<SharedState>, stored: Stored) -> Simulation {
     let mut simulation = Simulation::new(1).duration(Duration::from_secs(300));
     for (host, name) in HOSTS.into_iter().enumerate() {
-        let board = board.clone();
+        let shared = shared.clone();
         simulation = simulation.service_with(
             name,
             |builder| builder.with_data_dir("data"),
             move |network| {
-                let board = board.clone();
+                let shared = shared.clone();
                 async move {
-                    match board.releases[host].get() {
-                        0 => write(&network, host, &board, stored, |id| Initial { id }).await,
-                        1 => write(&network, host, &board, stored, optional).await,
-                        _ => write(&network, host, &board, stored, required).await,
+                    match shared.releases[host].get() {
+                        0 => write(&network, host, &shared, stored, |id| Initial { id }).await,
+                        1 => write(&network, host, &shared, stored, optional).await,
+                        _ => write(&network, host, &shared, stored, required).await,
                     }
                 }
             },
@@ -293,20 +295,20 @@ fn three_nodes(board: &Rc<Board>, stored: Stored) -> Simulation {
 #[test]
 fn three_nodes_migrate_in_two_rolling_upgrades() {
     for stored in [Stored::Log, Stored::Snapshot] {
-        let board = Rc::new(Board::default());
-        let simulation = three_nodes(&board, stored).script(move |control| {
-            let board = board.clone();
+        let shared = Rc::new(SharedState::default());
+        let simulation = three_nodes(&shared, stored).script(move |control| {
+            let shared = shared.clone();
             async move {
                 let all_write = || {
-                    assert_eq!(*board.error.borrow(), None);
-                    board.writes.iter().all(|it| it.get() > WRITES / 3)
+                    assert_eq!(*shared.error.borrow(), None);
+                    shared.writes.iter().all(|it| it.get() > WRITES / 3)
                 };
                 control.wait_until(all_write).await;
                 for release in [1, 2] {
                     for (host, name) in HOSTS.into_iter().enumerate() {
                         control.crash(name);
-                        board.releases[host].set(release);
-                        board.writes.iter().for_each(|it| it.set(0));
+                        shared.releases[host].set(release);
+                        shared.writes.iter().for_each(|it| it.set(0));
                         control.restart(name);
                         control.wait_until(all_write).await;
                     }
@@ -319,19 +321,19 @@ fn three_nodes_migrate_in_two_rolling_upgrades() {
 
 #[test]
 fn a_premature_upgrade_of_one_node_does_not_block_the_others() {
-    let board = Rc::new(Board::default());
-    let simulation = three_nodes(&board, Stored::Snapshot).script(move |control| {
-        let board = board.clone();
+    let shared = Rc::new(SharedState::default());
+    let simulation = three_nodes(&shared, Stored::Snapshot).script(move |control| {
+        let shared = shared.clone();
         async move {
             let writes = |hosts: &[Flag<u32>]| hosts.iter().all(|it| it.get() > WRITES);
-            control.wait_until(|| writes(&board.writes)).await;
+            control.wait_until(|| writes(&shared.writes)).await;
             control.crash("a");
-            board.releases[0].set(2);
+            shared.releases[0].set(2);
             control.restart("a");
-            control.wait_until(|| board.error.borrow().is_some()).await;
-            assert_names_the_field(board.error.take());
-            board.writes.iter().for_each(|it| it.set(0));
-            control.wait_until(|| writes(&board.writes[1..])).await;
+            control.wait_until(|| shared.error.borrow().is_some()).await;
+            assert_names_the_field(shared.error.take());
+            shared.writes.iter().for_each(|it| it.set(0));
+            control.wait_until(|| writes(&shared.writes[1..])).await;
         }
     });
     simulation.run().unwrap();

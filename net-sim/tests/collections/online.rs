@@ -10,32 +10,32 @@ use smalti_core::collections::Map;
 use smalti_sim::Simulation;
 use tokio::time::sleep;
 
-use crate::stay;
+use crate::keep_open;
 
 const ID: StoreId = unique_id!("long map of the tests");
 /// Few enough entries that a reader catches up from the log, but enough data to require several
 /// messages.
 const ENTRIES: u64 = 900;
 
-type Long = Map<u64, Vec<u8>>;
+type LargeMap = Map<u64, Vec<u8>>;
 
 /// Creates a host that writes all entries, sets the returned flag, and then keeps overwriting them.
 fn written(seed: u64) -> (Simulation, Rc<Cell<bool>>) {
     let is_done = Rc::new(Cell::new(false));
-    let told = is_done.clone();
+    let done_flag = is_done.clone();
     let simulation = Simulation::new(seed).service("a", move |network| {
-        let told = told.clone();
+        let done_flag = done_flag.clone();
         async move {
-            let map = Long::builder(&network, ID).online_writer().await?;
+            let map = LargeMap::builder(&network, ID).online_writer().await?;
             for key in 0..ENTRIES {
                 map.insert(key, vec![0; 4 << 10]).await?;
             }
-            told.set(true);
+            done_flag.set(true);
             for key in (0..ENTRIES).cycle() {
                 map.insert(key, vec![1; 16]).await?;
                 sleep(Duration::from_millis(50)).await;
             }
-            stay(map).await
+            keep_open(map).await
         }
     });
     (simulation, is_done)
@@ -50,7 +50,7 @@ fn online_node_has_entries_committed_before_it_found_leader() {
             while !is_done.get() {
                 sleep(Duration::from_millis(100)).await;
             }
-            let map = Long::reader(&network, ID).await?;
+            let map = LargeMap::reader(&network, ID).await?;
             map.when().online().await?;
             assert_eq!(map.len() as u64, ENTRIES);
             Ok(())
@@ -68,7 +68,7 @@ fn online_reader_has_previously_acknowledged_writes() {
             while !is_done.get() {
                 sleep(Duration::from_millis(100)).await;
             }
-            let map = Long::builder(&network, ID).online_reader().await?;
+            let map = LargeMap::builder(&network, ID).online_reader().await?;
             assert_eq!(map.len() as u64, ENTRIES);
             Ok(())
         }

@@ -12,7 +12,7 @@ use smalti_core::groups::Storage;
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::stay;
+use crate::keep_open;
 
 const ID: StoreId = unique_id!("map that loses its quorum");
 const HOSTS: [&str; 3] = ["a", "b", "c"];
@@ -21,13 +21,13 @@ type Numbers = Map<u32, u32>;
 
 /// The progress of the hosts.
 #[derive(Clone, Default)]
-struct Board {
+struct RecoveryProgress {
     complete: Rc<Cell<u32>>,
     has_recovered: Rc<Cell<bool>>,
 }
 
 /// Writes a key, waits until quorum is lost, and then forces a recovery.
-async fn live(network: Network, key: u32, board: Board) -> AppResult {
+async fn write_and_recover(network: Network, key: u32, progress: RecoveryProgress) -> AppResult {
     let config = CollectionConfig::default().with_storage(Storage::Durable);
     let map = Numbers::builder(&network, ID)
         .with_config(config)
@@ -38,7 +38,7 @@ async fn live(network: Network, key: u32, board: Board) -> AppResult {
         sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(map.missing_writers(), None);
-    board.complete.set(board.complete.get() + 1);
+    progress.complete.set(progress.complete.get() + 1);
     map.when().quorum_lost().await?;
     let missing = map.missing_writers().ok_or("no writer is missing")?;
     assert_eq!(missing.len(), 2);
@@ -62,29 +62,29 @@ async fn live(network: Network, key: u32, board: Board) -> AppResult {
     }
     map.insert(9, 1).await?;
     assert!(map.keys().eq([0, 1, 2, 9]));
-    board.has_recovered.set(true);
-    stay(map).await
+    progress.has_recovered.set(true);
+    keep_open(map).await
 }
 
 #[test]
 fn map_without_quorum_reports_missing_writers_and_recovers_on_request() {
-    let board = Board::default();
+    let progress = RecoveryProgress::default();
     let mut simulation = Simulation::new(161).duration(Duration::from_secs(180));
     for (key, name) in (0..).zip(HOSTS) {
-        let board = board.clone();
+        let progress = progress.clone();
         simulation = simulation.service_with(
             name,
             |builder| builder.with_data_dir("data"),
-            move |network| live(network, key, board.clone()),
+            move |network| write_and_recover(network, key, progress.clone()),
         );
     }
     let simulation = simulation.script(move |control| {
-        let board = board.clone();
+        let progress = progress.clone();
         async move {
-            control.wait_until(|| board.complete.get() == 3).await;
+            control.wait_until(|| progress.complete.get() == 3).await;
             control.crash("a");
             control.crash("b");
-            control.wait_until(|| board.has_recovered.get()).await;
+            control.wait_until(|| progress.has_recovered.get()).await;
         }
     });
     simulation.run().unwrap();

@@ -12,7 +12,7 @@ use smalti_core::groups::WriteKey;
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::{sleep, timeout};
 
-use crate::stay;
+use crate::keep_open;
 
 const ID: StoreId = unique_id!("map of few writers");
 
@@ -31,7 +31,7 @@ fn reading() -> CollectionConfig {
 }
 
 /// Waits until `key` has `value` on the reader.
-async fn has(map: &MapReader<u32, u32>, key: u32, value: u32) {
+async fn wait_for_value(map: &MapReader<u32, u32>, key: u32, value: u32) {
     while map.get(&key) != Some(value) {
         map.when().updated().await.expect("still running");
     }
@@ -39,30 +39,30 @@ async fn has(map: &MapReader<u32, u32>, key: u32, value: u32) {
 
 #[test]
 fn readers_follow_through_loss_of_all_writers() {
-    let lives: Rc<RefCell<u32>> = Rc::default();
-    let (of_writer, of_script) = (lives.clone(), lives.clone());
+    let boots: Rc<RefCell<u32>> = Rc::default();
+    let (of_writer, of_script) = (boots.clone(), boots.clone());
     // The name of each reader with each boot of the writer whose writes it has seen.
     let seen: Rc<RefCell<Vec<(&str, u32)>>> = Rc::default();
     let mut simulation = Simulation::new(161).service("writer", move |network| {
-        let lives = of_writer.clone();
+        let boots = of_writer.clone();
         async move {
             let map = Numbers::builder(&network, ID)
                 .with_config(writing())
                 .online_writer()
                 .await?;
-            let life = *lives.borrow() + 1;
-            *lives.borrow_mut() = life;
-            let kept = if life == 1 { 0 } else { 50 };
+            let boot = *boots.borrow() + 1;
+            *boots.borrow_mut() = boot;
+            let kept = if boot == 1 { 0 } else { 50 };
             assert_eq!(
                 map.len(),
                 kept,
                 "the writer should be restored from the readers"
             );
             for key in 0..50 {
-                map.insert(key, life).await?;
+                map.insert(key, boot).await?;
             }
             assert_eq!(map.len(), 50);
-            stay(map).await
+            keep_open(map).await
         }
     });
     for name in ["a", "b"] {
@@ -79,21 +79,21 @@ fn readers_follow_through_loss_of_all_writers() {
                     .with_config(reading())
                     .online_reader()
                     .await?;
-                for life in [1, 2] {
-                    has(&map, 49, life).await;
+                for boot in [1, 2] {
+                    wait_for_value(&map, 49, boot).await;
                     let strong = map.strong().await?;
-                    assert!((0..50).all(|key| strong.get(&key) == Some(&life)));
-                    seen.borrow_mut().push((name, life));
+                    assert!((0..50).all(|key| strong.get(&key) == Some(&boot)));
+                    seen.borrow_mut().push((name, boot));
                 }
                 Ok(())
             }
         });
     }
     let simulation = simulation.script(move |control| {
-        let (seen, lives) = (seen.clone(), of_script.clone());
+        let (seen, boots) = (seen.clone(), of_script.clone());
         async move {
             control.wait_until(|| seen.borrow().len() >= 2).await;
-            assert_eq!(*lives.borrow(), 1);
+            assert_eq!(*boots.borrow(), 1);
             control.crash("writer");
             control.restart("writer");
         }
@@ -116,7 +116,7 @@ fn new_writer_is_restored_from_readers() {
                     .online_reader()
                     .await?;
                 for key in [49, 50] {
-                    has(&map, key, key).await;
+                    wait_for_value(&map, key, key).await;
                     *read.borrow_mut() = key;
                 }
                 std::future::pending().await
@@ -186,7 +186,7 @@ fn nodes_with_different_write_keys_do_not_join_each_other() {
                 map.insert(key, 1).await?;
                 sleep(Duration::from_secs(1)).await;
             }
-            stay(map).await
+            keep_open(map).await
         })
         .host("open", |network| {
             never_online(network, CollectionConfig::default())
@@ -203,7 +203,7 @@ fn nodes_with_different_write_keys_do_not_join_each_other() {
 fn reader_stays_available_when_one_of_several_writers_crashes() {
     let written: Rc<RefCell<u32>> = Rc::default();
     let mut simulation = Simulation::new(163);
-    for (place, name) in (0..).zip(["a", "b", "c"]) {
+    for (index, name) in (0..).zip(["a", "b", "c"]) {
         let written = written.clone();
         simulation = simulation.service(name, move |network| {
             let written = written.clone();
@@ -213,11 +213,11 @@ fn reader_stays_available_when_one_of_several_writers_crashes() {
                     .online_writer()
                     .await?;
                 for number in 0.. {
-                    map.insert(1_000 * place + number, number).await?;
+                    map.insert(1_000 * index + number, number).await?;
                     *written.borrow_mut() += 1;
                     sleep(Duration::from_millis(50)).await;
                 }
-                stay(map).await
+                keep_open(map).await
             }
         });
     }

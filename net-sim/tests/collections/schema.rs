@@ -16,7 +16,7 @@ use smalti_core::groups::{CommandError, Stopped, Storage};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::{sleep, timeout};
 
-use crate::stay;
+use crate::keep_open;
 
 const ID: StoreId = unique_id!("changed map of the tests");
 
@@ -65,19 +65,19 @@ fn conflict() -> SchemaConflict {
 
 #[test]
 fn node_with_different_key_type_is_rejected_and_others_continue() {
-    let told = Rc::new(Cell::new(0));
+    let shared = Rc::new(Cell::new(0));
     let mut simulation = Simulation::new(131);
     for name in ["a", "b"] {
         simulation = simulation.service(name, |network| async move {
             let map = Before::builder(&network, ID).online_writer().await?;
             map.insert(ARTICLE, 310).await?;
-            stay(map).await
+            keep_open(map).await
         });
     }
     for (name, writes) in [("changed writer", true), ("changed reader", false)] {
-        let told = told.clone();
+        let shared = shared.clone();
         simulation = simulation.host(name, move |network| {
-            let told = told.clone();
+            let shared = shared.clone();
             async move {
                 sleep(Duration::from_secs(10)).await;
                 let error = if writes {
@@ -97,16 +97,16 @@ fn node_with_different_key_type_is_rejected_and_others_continue() {
                     After::builder(&network, ID).online_reader().await.err()
                 };
                 assert_eq!(error, Some(OpenError::Schema(conflict())));
-                told.set(told.get() + 1);
+                shared.set(shared.get() + 1);
                 Ok(())
             }
         });
     }
     let simulation = simulation.host("reader", move |network| {
-        let told = told.clone();
+        let shared = shared.clone();
         async move {
             let map = Before::builder(&network, ID).online_reader().await?;
-            while told.get() < 2 {
+            while shared.get() < 2 {
                 sleep(Duration::from_millis(100)).await;
             }
             let strong = map.strong().await?;
@@ -180,7 +180,7 @@ fn reader_with_different_key_type_stops_at_first_write() {
                 "one id, one collection"
             );
             map.insert(ARTICLE, 310).await?;
-            stay(map).await
+            keep_open(map).await
         })
         .host("reader", |network| async move {
             let map = After::reader(&network, ID).await?;
@@ -200,10 +200,10 @@ fn reader_with_different_key_type_stops_at_first_write() {
 #[test]
 fn write_error_describes_schema_conflict() {
     let error = WriteError::<Before>::Schema(conflict());
-    let says = error.to_string();
+    let message = error.to_string();
     assert!(
-        says.contains("`Article.number`: u32 there, String here"),
-        "{says}"
+        message.contains("`Article.number`: u32 there, String here"),
+        "{message}"
     );
     assert!(error.is_rejected());
     assert_eq!(error.into_batch(), None);
@@ -240,7 +240,7 @@ const HOSTS: [&str; 3] = ["a", "b", "c"];
 
 /// The state that the script shares with the hosts.
 #[derive(Default)]
-struct Board {
+struct SharedState {
     /// Whether each host runs the new version.
     are_new: [Cell<bool>; 3],
     /// The number of times that each host has raised the price since the last restart.
@@ -254,7 +254,7 @@ struct Board {
 }
 
 /// Raises a shared price and updates a per-host entry until the script ends the test.
-async fn trade<P: Price>(network: Network, host: usize, board: Rc<Board>) -> AppResult {
+async fn trade<P: Price>(network: Network, host: usize, board: Rc<SharedState>) -> AppResult {
     let config = CollectionConfig::default().with_storage(Storage::Durable);
     let prices = Map::<String, P>::builder(&network, ID)
         .with_config(config)
@@ -286,12 +286,12 @@ async fn trade<P: Price>(network: Network, host: usize, board: Rc<Board>) -> App
     let all = prices.strong().await?;
     let all = all.iter().map(|(key, price)| (key.clone(), price.cents()));
     board.seen.borrow_mut().push(all.collect());
-    stay(prices).await
+    keep_open(prices).await
 }
 
 #[test]
 fn two_versions_share_map_during_rolling_upgrade() {
-    let board = Rc::new(Board::default());
+    let board = Rc::new(SharedState::default());
     let mut simulation = Simulation::new(134).duration(Duration::from_secs(180));
     for (host, name) in HOSTS.into_iter().enumerate() {
         let board = board.clone();
@@ -310,19 +310,19 @@ fn two_versions_share_map_during_rolling_upgrade() {
             },
         );
     }
-    let told = board.clone();
+    let shared = board.clone();
     let simulation = simulation.script(move |control| {
-        let board = told.clone();
+        let board = shared.clone();
         async move {
             // All hosts must make progress, regardless of their version.
-            let do_all = || board.raised.iter().all(|raised| raised.get() > 10);
-            control.wait_until(do_all).await;
+            let all_progress = || board.raised.iter().all(|raised| raised.get() > 10);
+            control.wait_until(all_progress).await;
             for (host, name) in HOSTS.into_iter().enumerate() {
                 control.crash(name);
                 board.are_new[host].set(true);
                 board.raised.iter().for_each(|raised| raised.set(0));
                 control.restart(name);
-                control.wait_until(do_all).await;
+                control.wait_until(all_progress).await;
             }
             board.is_over.set(true);
             control
@@ -370,7 +370,7 @@ fn new_variant_is_rejected_until_all_voters_can_decode_it() {
                         .online_writer()
                         .await?;
                     marks.insert(host as u32, fewer::Mark::Cheap).await?;
-                    return stay(marks).await;
+                    return keep_open(marks).await;
                 }
                 // Write immediately, before any peer is known.
                 let marks = Map::<u32, more::Mark>::writer(&network, ID).await?;
@@ -381,13 +381,13 @@ fn new_variant_is_rejected_until_all_voters_can_decode_it() {
                     let CommandError::IncompatibleSchema { difference, .. } = *error else {
                         panic!("{error}");
                     };
-                    let says = "`Mark::Dear`: unknown there, a variant here";
-                    assert_eq!(difference.to_string(), says);
+                    let message = "`Mark::Dear`: unknown there, a variant here";
+                    assert_eq!(difference.to_string(), message);
                     refused.set(refused.get() + 1);
                     marks.insert(host as u32, more::Mark::Cheap).await?;
                     sleep(Duration::from_millis(100)).await;
                 }
-                stay(marks).await
+                keep_open(marks).await
             }
         });
     }

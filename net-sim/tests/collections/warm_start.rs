@@ -11,13 +11,13 @@ use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::time::EPOCH;
 use smalti_sim::{AppResult, Simulation, WarmStart, sleep};
 
-use crate::stay;
+use crate::keep_open;
 
 const ID: StoreId = unique_id!("map that is filled once");
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 const FILLED: u32 = 100;
 /// The time that a run waits after writing, so that all writers become voters.
-const RESTS: Duration = Duration::from_secs(20);
+const SETTLE_TIME: Duration = Duration::from_secs(20);
 
 type Numbers = Map<u32, u32>;
 
@@ -43,7 +43,7 @@ where
     let first = simulation.host_with(HOSTS[0], on_disk, app);
     HOSTS[1..].iter().fold(first, |simulation, name| {
         simulation.service_with(name, on_disk, async |network| {
-            stay(open(&network).await?).await
+            keep_open(open(&network).await?).await
         })
     })
 }
@@ -54,7 +54,7 @@ fn filling(simulation: Simulation) -> Simulation {
         for key in 0..FILLED {
             map.insert(key, key).await?;
         }
-        sleep(RESTS).await;
+        sleep(SETTLE_TIME).await;
         Ok(())
     })
 }
@@ -63,7 +63,7 @@ fn filling(simulation: Simulation) -> Simulation {
 fn adding(warm_start: &WarmStart, seed: u32, others: u32) -> Simulation {
     let simulation = Simulation::from_warm_start(warm_start, seed.into());
     with_hosts(simulation, move |network| async move {
-        assert!(network.clock().wall().since(EPOCH) > RESTS);
+        assert!(network.clock().wall().since(EPOCH) > SETTLE_TIME);
         let map = open(&network).await?;
         assert_eq!(map.status().voters.len(), HOSTS.len());
         map.insert(FILLED + seed, 0).await?;
@@ -94,7 +94,7 @@ fn warm_starts_can_be_chained_and_new_hosts_inherit_time() {
     let first = filling(Simulation::new(7)).run_to_warm_start().unwrap();
     let second = adding(&first, 1, FILLED).run_to_warm_start().unwrap();
     let joined = adding(&second, 2, FILLED + 1).host("new", async |network| {
-        assert!(network.clock().wall().since(EPOCH) > RESTS);
+        assert!(network.clock().wall().since(EPOCH) > SETTLE_TIME);
         Ok(())
     });
     joined.run().unwrap();

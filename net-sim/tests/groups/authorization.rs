@@ -179,7 +179,7 @@ fn a_node_without_a_ticket_or_the_write_key_exchanges_no_backup() {
         let credentials = protected().credentials("prices", group);
         let backup = network.backup(a, &credentials, |_| {}).await?;
         for (peer, error) in [
-            (no_ticket, OperationError::Unproved),
+            (no_ticket, OperationError::Unauthenticated),
             (reader, OperationRefused::ReadOnly.into()),
         ] {
             let no_data = |bytes: usize| panic!("{bytes} bytes were transferred");
@@ -310,7 +310,7 @@ fn a_named_operator_with_keys_accepts_only_the_group_of_those_keys() {
             keyless.with_write_key(OTHER_WRITE_KEY),
         ] {
             let verified = network.verify_member(a, credentials).await;
-            assert_eq!(verified, Err(OperationError::Unproved));
+            assert_eq!(verified, Err(OperationError::Unauthenticated));
         }
         Ok(())
     };

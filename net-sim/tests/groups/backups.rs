@@ -28,17 +28,17 @@ fn operator_key() -> SecretKey {
 
 /// The state that the hosts share outside the simulated network.
 #[derive(Clone, Default)]
-struct Shared {
+struct RestoreState {
     names: Names,
     prices: Rc<RefCell<Vec<MapWriter<u32, String>>>>,
     is_restoring: Rc<RefCell<bool>>,
 }
 
 /// Fills a collection, takes a backup, writes bad data, and restores the backup.
-async fn spoil_and_restore(network: Network, shared: Shared) -> AppResult {
+async fn corrupt_and_restore(network: Network, shared: RestoreState) -> AppResult {
     let names = shared.names.clone();
     let operator = Operator { network, names };
-    let (leader, report) = operator.led(|_, it| it.voters.len() == 3).await;
+    let (leader, report) = operator.wait_for_leader(|_, it| it.voters.len() == 3).await;
     let group = report.group;
     while shared.prices.borrow().len() < 3 {
         sleep(Duration::from_millis(100)).await;
@@ -55,7 +55,7 @@ async fn spoil_and_restore(network: Network, shared: Shared) -> AppResult {
     prices.insert(ENTRIES, "another".to_owned()).await?;
     *shared.is_restoring.borrow_mut() = true;
     loop {
-        let (leader, _) = operator.led(|_, _| true).await;
+        let (leader, _) = operator.wait_for_leader(|_, _| true).await;
         match network.restore(leader, group, &backup, |_| {}).await {
             Ok(()) => break,
             // The script has crashed the leader.
@@ -66,15 +66,15 @@ async fn spoil_and_restore(network: Network, shared: Shared) -> AppResult {
         }
     }
     // The restore returns once one node has applied it, so wait for the others.
-    let is_back = |it: &MapWriter<u32, String>| {
-        let spoilt = it.get(&7).is_none_or(|price| price == "a mistake");
-        it.len() == ENTRIES as usize && !spoilt
+    let is_restored = |it: &MapWriter<u32, String>| {
+        let is_corrupt = it.get(&7).is_none_or(|price| price == "a mistake");
+        it.len() == ENTRIES as usize && !is_corrupt
     };
     loop {
         let all = shared.prices.borrow().clone();
         let running = all.iter().filter(|it| it.status().stopped.is_none());
         let running: Vec<_> = running.collect();
-        if running.len() == 3 && running.iter().all(|it| is_back(it)) {
+        if running.len() == 3 && running.iter().all(|it| is_restored(it)) {
             return Ok(());
         }
         sleep(Duration::from_millis(100)).await;
@@ -84,7 +84,7 @@ async fn spoil_and_restore(network: Network, shared: Shared) -> AppResult {
 #[test]
 fn restore_reaches_all_members_despite_concurrent_crash() {
     check(5, |seed| {
-        let shared = Shared::default();
+        let shared = RestoreState::default();
         let mut simulation = Simulation::new(seed).duration(Duration::from_secs(120));
         for name in HOSTS {
             let shared = shared.clone();
@@ -102,15 +102,15 @@ fn restore_reaches_all_members_despite_concurrent_crash() {
                 },
             );
         }
-        let of_script = shared.clone();
+        let for_script = shared.clone();
         simulation
             .host_with(
                 "operator",
                 |builder| builder.with_secret_key(operator_key()),
-                move |network| spoil_and_restore(network, shared.clone()),
+                move |network| corrupt_and_restore(network, shared.clone()),
             )
             .script(move |control| {
-                let shared = of_script.clone();
+                let shared = for_script.clone();
                 // Reset the shared state, because the first seed runs twice.
                 shared.names.borrow_mut().clear();
                 shared.prices.borrow_mut().clear();
@@ -160,7 +160,7 @@ impl StateMachine for Sum {
 
 /// The state that the operator of a poisoned group shares with the hosts.
 #[derive(Clone, Default)]
-struct Poisoned {
+struct PoisonedState {
     names: Names,
     /// The entry that has stopped the group.
     entry: Rc<RefCell<Option<Cursor>>>,
@@ -172,7 +172,7 @@ struct Poisoned {
     sum: Rc<RefCell<Option<u32>>>,
 }
 
-async fn add(network: Network, name: &'static str, shared: Poisoned) -> AppResult {
+async fn add(network: Network, name: &'static str, shared: PoisonedState) -> AppResult {
     shared.names.borrow_mut().insert(network.local().id(), name);
     let group = network
         .groups()
@@ -216,7 +216,7 @@ async fn add(network: Network, name: &'static str, shared: Poisoned) -> AppResul
 
 /// Follows the documented procedure: skips the entry on the members that have stopped, restarts
 /// them, and repeats this until all members are online.
-async fn skip(network: Network, shared: Poisoned) -> AppResult {
+async fn skip(network: Network, shared: PoisonedState) -> AppResult {
     let names = shared.names.clone();
     let operator = Operator { network, names };
     let mut rounds = Vec::new();
@@ -253,7 +253,7 @@ async fn skip(network: Network, shared: Poisoned) -> AppResult {
 
 #[test]
 fn poisoned_group_resumes_after_all_members_skip_entry() {
-    let shared = Poisoned::default();
+    let shared = PoisonedState::default();
     let mut simulation = Simulation::new(3).duration(Duration::from_secs(120));
     for name in HOSTS {
         let shared = shared.clone();
@@ -266,15 +266,15 @@ fn poisoned_group_resumes_after_all_members_skip_entry() {
             move |network| add(network, name, shared.clone()),
         );
     }
-    let (of_operator, of_script) = (shared.clone(), shared.clone());
+    let (for_operator, for_script) = (shared.clone(), shared.clone());
     simulation
         .service_with(
             "operator",
             |builder| builder.with_secret_key(operator_key()),
-            move |network| skip(network, of_operator.clone()),
+            move |network| skip(network, for_operator.clone()),
         )
         .script(move |control| {
-            let shared = of_script.clone();
+            let shared = for_script.clone();
             async move {
                 let is_done = || shared.sum.borrow().is_some();
                 while !is_done() {

@@ -12,7 +12,7 @@ use smalti_core::network::Backend;
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::{Line, Notes, join, write};
+use crate::journal::{Line, Observations, join, write};
 
 /// The progress of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,19 +23,19 @@ enum Phase {
 }
 
 /// Starts in phase `begins`, writes one line, and records the group's state until the run ends.
-async fn live(
+async fn run_node(
     runtime: Arc<dyn Backend>,
     name: &'static str,
     begins: Phase,
     phase: Rc<Cell<Phase>>,
-    notes: Notes,
+    notes: Observations,
 ) -> AppResult {
     while phase.get() < begins {
         sleep(Duration::from_millis(100)).await;
     }
-    let door: BootstrapPeer = "door:4400".parse()?;
+    let bootstrap_peer: BootstrapPeer = "door:4400".parse()?;
     let builder = NetworkBuilder::new("simulation").with_network_secret("secret");
-    let network = builder.with_bootstrap(door);
+    let network = builder.with_bootstrap(bootstrap_peer);
     let network = network.build_on(runtime).await?;
     let group = join(&network).await?;
     let line = Line {
@@ -44,13 +44,13 @@ async fn live(
     };
     while phase.get() < Phase::Over {
         if group.status().waiting == Some(Waiting::Unreachable(["door:4400".to_owned()].into())) {
-            notes.answer(name);
+            notes.record_query(name);
         }
         let is_new = !notes.acknowledged().contains(&line);
         if is_new && group.status().is_online && group.execute(line.clone()).await.is_ok() {
             notes.acknowledge(line.clone());
         }
-        notes.keep(
+        notes.record_applied(
             name,
             group
                 .query((), smalti_core::Consistency::Weak)
@@ -66,13 +66,13 @@ async fn live(
 /// still running.
 #[test]
 fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
-    let (notes, phase) = (Notes::default(), Rc::new(Cell::new(Phase::Begun)));
-    let lives = Cell::new(0);
+    let (notes, phase) = (Observations::default(), Rc::new(Cell::new(Phase::Begun)));
+    let boots = Cell::new(0);
     let mut simulation = Simulation::new(41).service_with(
         "seed",
         move |builder| {
-            lives.set(lives.get() + 1);
-            let key = format!("machine {}", lives.get());
+            boots.set(boots.get() + 1);
+            let key = format!("machine {}", boots.get());
             let builder = builder.with_new_secret_key(key.as_str());
             builder.with_network_secret("secret")
         },
@@ -85,7 +85,7 @@ fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
     ] {
         let (notes, phase) = (notes.clone(), phase.clone());
         simulation = simulation.host_on_runtime(name, move |runtime| {
-            live(runtime, name, begins, phase.clone(), notes.clone())
+            run_node(runtime, name, begins, phase.clone(), notes.clone())
         });
     }
     let simulation = simulation.script(move |control| {
@@ -94,7 +94,7 @@ fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
             // The name does not resolve yet, so no node may create the group.
             control.sleep(Duration::from_secs(20)).await;
             assert_eq!(notes.acknowledged(), []);
-            assert!(["a", "b"].iter().all(|host| notes.answers_of(host) > 0));
+            assert!(["a", "b"].iter().all(|host| notes.query_count(host) > 0));
             control.point_dns("door", "seed");
             control.wait_until(|| notes.acknowledged().len() == 2).await;
 
@@ -109,7 +109,7 @@ fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
             control.repair_all();
             control
                 .wait_until(|| {
-                    let of = |host| notes.kept_by(host);
+                    let of = |host| notes.applied_by(host);
                     of("late").len() == 3 && of("a") == of("late") && of("b") == of("late")
                 })
                 .await;
@@ -123,7 +123,7 @@ fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
 /// recognize itself.
 #[test]
 fn bootstrap_peer_accepts_its_own_address() {
-    let (notes, phase) = (Notes::default(), Rc::new(Cell::new(Phase::Begun)));
+    let (notes, phase) = (Observations::default(), Rc::new(Cell::new(Phase::Begun)));
     let own = notes.clone();
     let mut simulation = Simulation::new(42).service_with(
         "door",
@@ -144,13 +144,17 @@ fn bootstrap_peer_accepts_its_own_address() {
     for name in ["a", "b"] {
         let (notes, phase) = (notes.clone(), phase.clone());
         simulation = simulation.host_on_runtime(name, move |runtime| {
-            live(runtime, name, Phase::Begun, phase.clone(), notes.clone())
+            run_node(runtime, name, Phase::Begun, phase.clone(), notes.clone())
         });
     }
     let simulation = simulation.script(move |control| {
         let (notes, phase) = (notes.clone(), phase.clone());
         async move {
-            let all = || ["a", "b"].iter().all(|host| notes.kept_by(host).len() == 3);
+            let all = || {
+                ["a", "b"]
+                    .iter()
+                    .all(|host| notes.applied_by(host).len() == 3)
+            };
             control.wait_until(all).await;
             phase.set(Phase::Over);
         }

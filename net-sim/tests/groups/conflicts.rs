@@ -20,7 +20,7 @@ const NETWORK: &str = "simulation";
 const NEW: [&str; 3] = ["a", "b", "c"];
 
 /// A request from the script to a node.
-enum Request {
+enum ScriptRequest {
     Insert(Range<u32>),
     Recover,
     Resolve(Generation),
@@ -29,8 +29,8 @@ enum Request {
 
 /// The state of a node, as the script sees it.
 #[derive(Default)]
-struct Node {
-    request: Option<Request>,
+struct NodeState {
+    request: Option<ScriptRequest>,
     /// The result of the last request.
     result: Option<Result<(), String>>,
     status: Option<GroupStatus>,
@@ -42,12 +42,12 @@ struct Node {
 
 #[derive(Clone, Default)]
 struct Nodes {
-    nodes: Rc<RefCell<BTreeMap<&'static str, Node>>>,
+    nodes: Rc<RefCell<BTreeMap<&'static str, NodeState>>>,
     is_over: Rc<Cell<bool>>,
 }
 
 impl Nodes {
-    fn get(&self, host: &'static str) -> RefMut<'_, Node> {
+    fn get(&self, host: &'static str) -> RefMut<'_, NodeState> {
         RefMut::map(self.nodes.borrow_mut(), |all| all.entry(host).or_default())
     }
 
@@ -64,7 +64,7 @@ impl Nodes {
         &self,
         control: &Control,
         host: &'static str,
-        request: Request,
+        request: ScriptRequest,
     ) -> Result<(), String> {
         self.get(host).request = Some(request);
         control.wait_until(|| self.get(host).result.is_some()).await;
@@ -75,7 +75,9 @@ impl Nodes {
         control
             .wait_until(|| self.is(host, |it| it.is_online))
             .await;
-        let result = self.request(control, host, Request::Insert(keys)).await;
+        let result = self
+            .request(control, host, ScriptRequest::Insert(keys))
+            .await;
         result.expect("the write is acknowledged");
     }
 
@@ -92,7 +94,7 @@ impl Nodes {
     async fn restart(&self, control: &Control, host: &'static str) -> Vec<Backup> {
         control.sleep(Duration::from_secs(1)).await;
         control.crash(host);
-        *self.get(host) = Node::default();
+        *self.get(host) = NodeState::default();
         control.restart(host);
         control.wait_until(|| self.is(host, |_| true)).await;
         self.get(host).backups.clone()
@@ -138,13 +140,15 @@ async fn node(
         let request = nodes.get(host).request.take();
         let result = match request {
             None => None,
-            Some(Request::Insert(keys)) => {
+            Some(ScriptRequest::Insert(keys)) => {
                 let written = map.extend(keys.map(|key| (key, ()))).await;
                 Some(written.map(drop).map_err(|error| error.to_string()))
             }
-            Some(Request::Recover) => Some(map.recover().map_err(|it| it.to_string())),
-            Some(Request::Resolve(keep)) => Some(map.resolve(keep).map_err(|it| it.to_string())),
-            Some(Request::Restore(backup)) => Some(restore(&network, &backup).await),
+            Some(ScriptRequest::Recover) => Some(map.recover().map_err(|it| it.to_string())),
+            Some(ScriptRequest::Resolve(keep)) => {
+                Some(map.resolve(keep).map_err(|it| it.to_string()))
+            }
+            Some(ScriptRequest::Restore(backup)) => Some(restore(&network, &backup).await),
         };
         {
             let mut node = nodes.get(host);
@@ -210,26 +214,28 @@ fn the_younger_generation_is_sealed_until_an_operator_discards_it() {
         async move |control, nodes| {
             split_brain(control, nodes, &NEW).await;
             control.sleep(Duration::from_secs(30)).await;
-            let rejected = nodes.request(control, "b", Request::Insert(200..201)).await;
+            let rejected = nodes
+                .request(control, "b", ScriptRequest::Insert(200..201))
+                .await;
             assert!(rejected.is_err_and(|it| it.contains("smalti group resolve")));
             assert_eq!(nodes.get("b").keys, [100, 101, 102]);
             let readyz = nodes.get("b").readyz.clone().unwrap_or_default();
             assert!(readyz.contains("smalti group resolve"), "{readyz}");
             assert_eq!(nodes.get("old").readyz, None);
 
-            let keep = Request::Resolve(nodes.generation("old"));
+            let keep = ScriptRequest::Resolve(nodes.generation("old"));
             nodes.request(control, "b", keep).await.unwrap();
             nodes.converge(control, &all, 0..100).await;
 
             // The backup holds the discarded writes, and restoring it backs up the winner's writes.
             let [discarded] = nodes.restart(control, "a").await.try_into().unwrap();
             nodes.converge(control, &all, 0..100).await;
-            let restore = Request::Restore(discarded);
+            let restore = ScriptRequest::Restore(discarded);
             nodes.request(control, "a", restore).await.unwrap();
             nodes.converge(control, &all, 100..103).await;
             let [replaced] = nodes.restart(control, "old").await.try_into().unwrap();
             nodes.converge(control, &all, 100..103).await;
-            let restore = Request::Restore(replaced);
+            let restore = ScriptRequest::Restore(replaced);
             nodes.request(control, "old", restore).await.unwrap();
             nodes.converge(control, &all, 0..100).await;
         },
@@ -248,10 +254,12 @@ fn a_sealed_generation_survives_a_restart_without_the_winner_and_can_be_kept() {
             control.crash("old");
             nodes.restart(control, "a").await;
             control.sleep(Duration::from_secs(60)).await;
-            let rejected = nodes.request(control, "a", Request::Insert(200..201)).await;
+            let rejected = nodes
+                .request(control, "a", ScriptRequest::Insert(200..201))
+                .await;
             assert!(rejected.is_err_and(|it| it.contains("is sealed")));
 
-            let keep = Request::Resolve(nodes.generation("a"));
+            let keep = ScriptRequest::Resolve(nodes.generation("a"));
             nodes.request(control, "a", keep).await.unwrap();
             nodes.insert(control, "a", 103..105).await;
             control.restart("old");
@@ -273,7 +281,7 @@ fn keeps_its_state_if_the_backup_fails(consensus: ConsensusConfig) -> bool {
         control.links(LinkFaults::constant(Duration::from_millis(200)));
         let applied = || nodes.get("a").status.as_ref().map(|it| it.applied);
         let before = applied();
-        let keep = Request::Resolve(nodes.generation("old"));
+        let keep = ScriptRequest::Resolve(nodes.generation("old"));
         nodes
             .request(control, "old", keep)
             .await
@@ -323,10 +331,10 @@ async fn old_disks_return(control: &Control, nodes: &Nodes, late: Range<u32>) {
     }
     control.crash(["a", "b"]);
     control.repair_all();
-    let is_stalled = || nodes.is("c", |it| it.quorum_lost.is_some());
-    control.wait_until(is_stalled).await;
+    let has_lost_quorum = || nodes.is("c", |it| it.quorum_lost.is_some());
+    control.wait_until(has_lost_quorum).await;
     nodes
-        .request(control, "c", Request::Recover)
+        .request(control, "c", ScriptRequest::Recover)
         .await
         .expect("the node is running");
     nodes.insert(control, "c", 10..12).await;
@@ -354,13 +362,13 @@ fn old_disks_with_late_writes_are_sealed_until_an_operator_resolves() {
             .await;
         nodes.insert(control, "c", 12..13).await;
         assert!(nodes.get("a").keys.contains(&50));
-        let keep = Request::Resolve(nodes.generation("c"));
+        let keep = ScriptRequest::Resolve(nodes.generation("c"));
         nodes.request(control, "c", keep).await.unwrap();
         nodes.converge(control, &NEW, 0..13).await;
 
         let [late] = nodes.restart(control, "b").await.try_into().unwrap();
         nodes.converge(control, &NEW, 0..13).await;
-        let restore = Request::Restore(late);
+        let restore = ScriptRequest::Restore(late);
         nodes.request(control, "b", restore).await.unwrap();
         control
             .wait_until(|| nodes.get("c").keys.contains(&50))

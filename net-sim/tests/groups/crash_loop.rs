@@ -45,7 +45,7 @@ fn crash_looping_member_does_not_fail_writes_of_others() {
             })
             .script(move |control| async move {
                 let mut rng = Streams::new(seed).stream("crash loop");
-                let mut draw = |from: u64, to: u64| {
+                let mut random_delay = |from: u64, to: u64| {
                     between(
                         &mut rng,
                         Duration::from_millis(from),
@@ -55,9 +55,9 @@ fn crash_looping_member_does_not_fail_writes_of_others() {
                 control.sleep(Duration::from_secs(10)).await;
                 for _ in 0..6 {
                     control.crash("c");
-                    control.sleep(draw(100, 3_000)).await;
+                    control.sleep(random_delay(100, 3_000)).await;
                     control.restart("c");
-                    control.sleep(draw(1_000, 8_000)).await;
+                    control.sleep(random_delay(1_000, 8_000)).await;
                 }
             });
         if let Err(error) = simulation.run() {

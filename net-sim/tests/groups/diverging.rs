@@ -15,16 +15,16 @@ use smalti_core::{Bytes, Network};
 use smalti_sim::{AppResult, Cause, Simulation};
 use tokio::time::sleep;
 
-/// Counts commands. To simulate a bug, it adds `too_much` extra when the count is 20.
-struct Count {
+/// Counts commands. To simulate a bug, it adds `error_offset` extra when the count is 20.
+struct FaultyCounter {
     count: u64,
-    too_much: u64,
+    error_offset: u64,
 }
 
 /// A canonical snapshot in one chunk, so that equal states have equal bytes.
-struct Counted(u64);
+struct CounterSnapshot(u64);
 
-impl Snapshot for Counted {
+impl Snapshot for CounterSnapshot {
     const CANONICAL: bool = true;
 
     fn chunks(&self, _: usize) -> Vec<Bytes> {
@@ -38,12 +38,12 @@ impl Snapshot for Counted {
     }
 }
 
-impl StateMachine for Count {
+impl StateMachine for FaultyCounter {
     type Command = ();
     type Output = u64;
     type Query = ();
     type QueryResult = u64;
-    type Snapshot = Counted;
+    type Snapshot = CounterSnapshot;
 
     const COMMANDS_DESCRIBE_THEMSELVES: bool = true;
 
@@ -51,32 +51,44 @@ impl StateMachine for Count {
         unique_id!("count that may be broken")
     }
     fn apply(&mut self, (): (), _: ApplyContext) -> u64 {
-        self.count += 1 + if self.count == 20 { self.too_much } else { 0 };
+        self.count += 1 + if self.count == 20 {
+            self.error_offset
+        } else {
+            0
+        };
         self.count
     }
     fn query(&self, (): ()) -> u64 {
         self.count
     }
-    fn snapshot(&self) -> Counted {
-        Counted(self.count)
+    fn snapshot(&self) -> CounterSnapshot {
+        CounterSnapshot(self.count)
     }
-    fn restore(&mut self, Counted(count): Counted) {
+    fn restore(&mut self, CounterSnapshot(count): CounterSnapshot) {
         self.count = count;
     }
 }
 
 /// The events and acknowledged writes that the members have reported.
 #[derive(Default)]
-struct Told {
+struct MemberReports {
     stopped: Vec<(usize, Stopped)>,
     diverged: Vec<usize>,
     acknowledged: [u64; 3],
 }
 
-async fn work(network: Network, host: usize, too_much: u64, told: Rc<RefCell<Told>>) -> AppResult {
+async fn work(
+    network: Network,
+    host: usize,
+    error_offset: u64,
+    reports: Rc<RefCell<MemberReports>>,
+) -> AppResult {
     let config = ConsensusConfig::default().with_snapshot_interval(8);
     let group = network.groups().with_key(GroupKey::from_bytes([3; 32]));
-    let count = Count { count: 0, too_much };
+    let count = FaultyCounter {
+        count: 0,
+        error_offset,
+    };
     let group = group
         .with_state_machine(count)
         .with_consensus_config(config);
@@ -85,8 +97,8 @@ async fn work(network: Network, host: usize, too_much: u64, told: Rc<RefCell<Tol
     let watching = async {
         while let Some(Ok(event)) = events.recv().await {
             match event {
-                GroupEvent::Stopped(why) => told.borrow_mut().stopped.push((host, why)),
-                GroupEvent::Diverged(..) => told.borrow_mut().diverged.push(host),
+                GroupEvent::Stopped(why) => reports.borrow_mut().stopped.push((host, why)),
+                GroupEvent::Diverged(..) => reports.borrow_mut().diverged.push(host),
                 _ => {}
             }
         }
@@ -94,7 +106,7 @@ async fn work(network: Network, host: usize, too_much: u64, told: Rc<RefCell<Tol
     let writing = async {
         while group.when().online().await.is_ok() {
             if group.execute(()).await.is_ok() {
-                told.borrow_mut().acknowledged[host] += 1;
+                reports.borrow_mut().acknowledged[host] += 1;
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -104,40 +116,40 @@ async fn work(network: Network, host: usize, too_much: u64, told: Rc<RefCell<Tol
 }
 
 /// Creates a group of three members, each with its own counting error.
-fn members(too_much: [u64; 3], told: &Rc<RefCell<Told>>) -> Simulation {
+fn members(error_offset: [u64; 3], reports: &Rc<RefCell<MemberReports>>) -> Simulation {
     let mut simulation = Simulation::new(1).duration(Duration::from_secs(60));
-    for (host, too_much) in too_much.into_iter().enumerate() {
-        let told = told.clone();
+    for (host, error_offset) in error_offset.into_iter().enumerate() {
+        let reports = reports.clone();
         simulation = simulation.service(&format!("host-{host}"), move |network| {
-            work(network, host, too_much, told.clone())
+            work(network, host, error_offset, reports.clone())
         });
     }
     simulation
 }
 
 /// Runs the members until they detect the divergence, and returns their reports.
-fn run(too_much: [u64; 3]) -> Told {
-    let told = Rc::new(RefCell::new(Told::default()));
-    let simulation = members(too_much, &told).states_may_differ();
-    let seen = told.clone();
+fn run(error_offset: [u64; 3]) -> MemberReports {
+    let reports = Rc::new(RefCell::new(MemberReports::default()));
+    let simulation = members(error_offset, &reports).states_may_differ();
+    let seen = reports.clone();
     let simulation = simulation.script(move |control| {
         let seen = seen.clone();
         async move {
-            let has_said = || {
-                let told = seen.borrow();
-                !told.stopped.is_empty() || told.diverged.len() == 6
+            let has_reported = || {
+                let reports = seen.borrow();
+                !reports.stopped.is_empty() || reports.diverged.len() == 6
             };
-            control.wait_until(has_said).await;
+            control.wait_until(has_reported).await;
             // The remaining members stay available.
             let before = seen.borrow().acknowledged[0];
-            let goes_on = || seen.borrow().acknowledged[0] > before + 10;
-            control.wait_until(goes_on).await;
+            let makes_progress = || seen.borrow().acknowledged[0] > before + 10;
+            control.wait_until(makes_progress).await;
         }
     });
     simulation
         .run()
         .expect("the members should detect the divergence and continue");
-    told.take()
+    reports.take()
 }
 
 #[test]
@@ -155,17 +167,17 @@ fn simulation_fails_if_member_states_diverge() {
 
 #[test]
 fn member_that_diverges_from_majority_stops() {
-    let told = run([0, 0, 1]);
-    let [(2, Stopped::Diverged(_))] = told.stopped[..] else {
-        panic!("{:?}", told.stopped)
+    let reports = run([0, 0, 1]);
+    let [(2, Stopped::Diverged(_))] = reports.stopped[..] else {
+        panic!("{:?}", reports.stopped)
     };
 }
 
 #[test]
 fn without_a_majority_all_report_a_difference_and_none_stops() {
-    let mut told = run([0, 1, 2]);
-    told.diverged.sort_unstable();
+    let mut reports = run([0, 1, 2]);
+    reports.diverged.sort_unstable();
     // Each member reports both of the others.
-    assert_eq!(told.diverged, [0, 0, 1, 1, 2, 2]);
-    assert!(told.stopped.is_empty(), "{:?}", told.stopped);
+    assert_eq!(reports.diverged, [0, 0, 1, 1, 2, 2]);
+    assert!(reports.stopped.is_empty(), "{:?}", reports.stopped);
 }

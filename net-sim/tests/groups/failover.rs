@@ -9,7 +9,7 @@ use smalti_core::groups::{ConsensusConfig, Storage};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::{Line, Notes, join_with};
+use crate::journal::{Line, Observations, join_with};
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 
@@ -17,16 +17,16 @@ const HOSTS: [&str; 3] = ["a", "b", "c"];
 const SEEDS: u64 = 11;
 
 #[derive(Clone, Copy, Debug)]
-enum Fault {
+enum LeaderFault {
     /// The leader crashes.
     Crash,
     /// The leader can send but cannot receive.
-    Deaf,
+    InboundPartition,
 }
 
 /// Writes continuously. Records the acknowledged lines, and whether this host leads a group in
 /// which all hosts are voters.
-async fn work(network: Network, name: &'static str, notes: Notes) -> AppResult {
+async fn work(network: Network, name: &'static str, notes: Observations) -> AppResult {
     let group = join_with(&network, Storage::InMemory, ConsensusConfig::default()).await?;
     for number in 0.. {
         group.when().online().await?;
@@ -38,7 +38,7 @@ async fn work(network: Network, name: &'static str, notes: Notes) -> AppResult {
             notes.acknowledge(line);
         }
         let leads = group.is_leader() && group.status().voters.len() == HOSTS.len();
-        notes.follow(name, leads.then(|| name.to_owned()));
+        notes.record_leader(name, leads.then(|| name.to_owned()));
         sleep(Duration::from_millis(50)).await;
     }
     Ok(())
@@ -46,8 +46,8 @@ async fn work(network: Network, name: &'static str, notes: Notes) -> AppResult {
 
 /// Returns the time from the fault until a host other than the old leader gets a write
 /// acknowledged.
-fn pause(seed: u64, fault: Fault) -> Duration {
-    let notes = Notes::default();
+fn pause(seed: u64, fault: LeaderFault) -> Duration {
+    let notes = Observations::default();
     let mut simulation = Simulation::new(seed).duration(Duration::from_secs(60));
     for name in HOSTS {
         let notes = notes.clone();
@@ -68,8 +68,8 @@ fn pause(seed: u64, fault: Fault) -> Duration {
             let leader = leader().expect("the leader is stable before the fault");
             let others: Vec<&str> = HOSTS.into_iter().filter(|host| *host != leader).collect();
             match fault {
-                Fault::Crash => control.crash([leader]),
-                Fault::Deaf => control.partition_oneway(others, [leader]),
+                LeaderFault::Crash => control.crash([leader]),
+                LeaderFault::InboundPartition => control.partition_oneway(others, [leader]),
             }
             let begun = control.elapsed();
             // Writes that were in flight may still be acknowledged.
@@ -90,7 +90,7 @@ fn pause(seed: u64, fault: Fault) -> Duration {
 #[test]
 fn crashed_or_isolated_leader_is_replaced_in_about_one_election_timeout() {
     let timeout = ConsensusConfig::default().election_timeout;
-    for fault in [Fault::Crash, Fault::Deaf] {
+    for fault in [LeaderFault::Crash, LeaderFault::InboundPartition] {
         let mut pauses: Vec<Duration> = (0..SEEDS).map(|seed| pause(seed, fault)).collect();
         pauses.sort();
         let median = pauses[pauses.len() / 2];

@@ -6,7 +6,7 @@ use smalti_core::groups::{ConsensusConfig, Group, GroupEvent, NoOp, QueryError, 
 use smalti_core::{Consistency::Strong, Consistency::Weak, NetworkBuilder};
 use smalti_sim::{AppResult, Simulation};
 
-use crate::journal::{Journal, Line, Notes, join, join_with, key, write};
+use crate::journal::{Journal, Line, Observations, join, join_with, key, write};
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 const LINES: u32 = 20;
@@ -36,7 +36,7 @@ fn three_hosts_form_group_and_apply_same_history() {
                 while group.status().voters.len() < HOSTS.len() {
                     group.when().committed().await?;
                 }
-                let notes = Notes::default();
+                let notes = Observations::default();
                 write(&group, name, 0..LINES, &notes).await?;
                 let all = lines(&group, HOSTS.len() * LINES as usize).await?;
                 // Each line is applied exactly once, in the order in which its host wrote it.
@@ -58,7 +58,7 @@ fn single_host_forms_group() {
     let simulation = Simulation::new(2).host("a", |network| async move {
         let group = join(&network).await?;
         group.when().is_leader().await?;
-        let notes = Notes::default();
+        let notes = Observations::default();
         write(&group, "a", 0..3, &notes).await?;
         assert_eq!(group.query((), Strong).await?.len(), 3);
         Ok(())
@@ -101,7 +101,7 @@ fn many_commands_are_executed_in_their_order() {
 
 #[test]
 fn group_stays_available_after_leader_crash() {
-    let notes = Notes::default();
+    let notes = Observations::default();
     let mut simulation = Simulation::new(4);
     for name in HOSTS {
         let notes = notes.clone();
@@ -114,7 +114,7 @@ fn group_stays_available_after_leader_crash() {
                     group.when().leader_changed().await?;
                     let leader = group.leader();
                     let leader = peers.iter().find(|(peer, _)| Some(*peer) == leader);
-                    notes.follow(name, leader.map(|(_, host)| (*host).to_owned()));
+                    notes.record_leader(name, leader.map(|(_, host)| (*host).to_owned()));
                     write(&group, name, 0..LINES, &notes).await?;
                 }
             }

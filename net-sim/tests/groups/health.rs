@@ -90,19 +90,19 @@ fn a_node_with_a_hung_disk_is_not_ready_and_the_others_continue() {
     for is_leader in [true, false] {
         let log = run(async move |control, nodes| {
             let has_role = |it: &Observed| it.is_leader == is_leader;
-            let sick = nodes.borrow().iter().position(has_role);
-            let sick = sick.expect("there are a leader and followers");
-            control.slow_disk(HOSTS[sick], 100_000_000);
+            let stalled_host = nodes.borrow().iter().position(has_role);
+            let stalled_host = stalled_host.expect("there are a leader and followers");
+            control.slow_disk(HOSTS[stalled_host], 100_000_000);
             control.sleep(Duration::from_secs(7)).await;
             let before = nodes.borrow().clone();
-            assert_eq!(before[sick].reason, Some("disk_stalled"));
-            let readyz = before[sick].readyz.as_deref().unwrap_or_default();
+            assert_eq!(before[stalled_host].reason, Some("disk_stalled"));
+            let readyz = before[stalled_host].readyz.as_deref().unwrap_or_default();
             assert!(readyz.contains("check the disk"), "{readyz}");
 
             control.sleep(Duration::from_secs(30)).await;
             for (index, now) in nodes.borrow().iter().enumerate() {
-                assert_eq!(now.readyz.is_some(), index == sick, "{now:?}");
-                if index != sick {
+                assert_eq!(now.readyz.is_some(), index == stalled_host, "{now:?}");
+                if index != stalled_host {
                     assert!(now.holds_lease, "{now:?}");
                     assert!(now.writes > before[index].writes + 150, "{now:?}");
                 }

@@ -38,7 +38,7 @@ const STARTUP: Duration = Duration::from_secs(15);
 const SETTLE: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Request {
+enum RequestKind {
     Join,
     ReadAtLeader,
     ReadAtFollower,
@@ -54,7 +54,7 @@ enum Request {
     StreamMessage,
 }
 
-impl Request {
+impl RequestKind {
     /// Returns how much slower than the baseline the request may be.
     fn tolerance(self) -> Duration {
         match self {
@@ -70,24 +70,24 @@ impl Request {
 }
 
 /// The requests to a group, one per slot of the schedule.
-const GROUP_REQUESTS: [Request; 10] = [
-    Request::Join,
-    Request::ReadAtLeader,
-    Request::ReadAtFollower,
-    Request::ReadAtLearner,
-    Request::WriteAtLeader,
-    Request::ForwardedWrite,
-    Request::SafeToStop,
-    Request::TransferLeadership,
-    Request::ReplaceVoter,
-    Request::WriteAfterLeaderCrash,
+const GROUP_REQUESTS: [RequestKind; 10] = [
+    RequestKind::Join,
+    RequestKind::ReadAtLeader,
+    RequestKind::ReadAtFollower,
+    RequestKind::ReadAtLearner,
+    RequestKind::WriteAtLeader,
+    RequestKind::ForwardedWrite,
+    RequestKind::SafeToStop,
+    RequestKind::TransferLeadership,
+    RequestKind::ReplaceVoter,
+    RequestKind::WriteAfterLeaderCrash,
 ];
 
 /// The schedule and the results of one run.
 struct Run {
     idle: Duration,
     leader: Cell<&'static str>,
-    latencies: RefCell<BTreeMap<Request, Duration>>,
+    latencies: RefCell<BTreeMap<RequestKind, Duration>>,
 }
 
 impl Run {
@@ -102,14 +102,14 @@ impl Run {
 }
 
 /// One host of a run.
-struct Host {
+struct IdleHost {
     name: &'static str,
     network: Network,
     started: Instant,
     run: Rc<Run>,
 }
 
-impl Host {
+impl IdleHost {
     async fn sleep_until(&self, at: Duration) {
         let clock = self.network.clock();
         let elapsed = clock.now().since(self.started);
@@ -117,7 +117,7 @@ impl Host {
         clock.sleep(at - elapsed).await;
     }
 
-    async fn measure<T>(&self, request: Request, future: impl Future<Output = T>) -> T {
+    async fn measure<T>(&self, request: RequestKind, future: impl Future<Output = T>) -> T {
         let clock = self.network.clock();
         let start = clock.now();
         let output = future.await;
@@ -133,33 +133,35 @@ impl Host {
     }
 
     /// Returns whether this host sends `request`.
-    fn sends(&self, request: Request, group: &Group<Journal>) -> bool {
+    fn sends(&self, request: RequestKind, group: &Group<Journal>) -> bool {
         let (status, me) = (group.status(), self.network.local().addr().id);
         let mut followers = status
             .voters
             .iter()
             .filter(|id| Some(**id) != status.leader);
         match request {
-            Request::Join => false,
-            Request::ReadAtLeader | Request::WriteAtLeader | Request::TransferLeadership => {
-                status.is_leader()
-            }
-            Request::ReadAtLearner => !status.voters.contains(&me),
+            RequestKind::Join => false,
+            RequestKind::ReadAtLeader
+            | RequestKind::WriteAtLeader
+            | RequestKind::TransferLeadership => status.is_leader(),
+            RequestKind::ReadAtLearner => !status.voters.contains(&me),
             _ => status.stopped.is_none() && followers.next() == Some(&me),
         }
     }
 
-    async fn send(&self, request: Request, group: &Group<Journal>) -> AppResult {
+    async fn send(&self, request: RequestKind, group: &Group<Journal>) -> AppResult {
         match request {
-            Request::ReadAtLeader | Request::ReadAtFollower | Request::ReadAtLearner => {
+            RequestKind::ReadAtLeader
+            | RequestKind::ReadAtFollower
+            | RequestKind::ReadAtLearner => {
                 group.query((), Consistency::Strong).await?;
             }
-            Request::SafeToStop => assert_eq!(group.when().safe_to_stop().await, Ok(())),
-            Request::TransferLeadership => {
+            RequestKind::SafeToStop => assert_eq!(group.when().safe_to_stop().await, Ok(())),
+            RequestKind::TransferLeadership => {
                 let leader = group.transfer_leadership(None).await?;
                 assert_eq!(group.leader(), Some(leader));
             }
-            Request::ReplaceVoter => group.leave().await?,
+            RequestKind::ReplaceVoter => group.leave().await?,
             _ => self.write(group).await?,
         }
         Ok(())
@@ -167,7 +169,7 @@ impl Host {
 }
 
 /// Sends this host's share of [`GROUP_REQUESTS`]. Host `d` joins late and is a learner at first.
-async fn group_member(host: Host) -> AppResult {
+async fn group_member(host: IdleHost) -> AppResult {
     let online = async {
         let group = join(&host.network).await?;
         assert_eq!(group.when().online().await, Ok(()));
@@ -176,7 +178,7 @@ async fn group_member(host: Host) -> AppResult {
     let is_late = host.name == "d";
     let group = if is_late {
         host.sleep_until(host.run.request_at(0)).await;
-        host.measure(Request::Join, online).await?
+        host.measure(RequestKind::Join, online).await?
     } else {
         online.await?
     };
@@ -199,7 +201,7 @@ const LOCKS: StoreId = unique_id!("locks");
 function!(Echo = fn(u64) -> u64, "echo");
 
 /// Host `a` serves calls and produces messages. Host `b` calls, consumes and locks.
-async fn service_user(host: Host) -> AppResult {
+async fn service_user(host: IdleHost) -> AppResult {
     let (network, stream) = (&host.network, StreamId::from("messages"));
     let locks = Leases::<u8>::open(network, LOCKS).await?;
     let times = [host.run.activity_at(0), host.run.request_at(0)];
@@ -221,9 +223,9 @@ async fn service_user(host: Host) -> AppResult {
         for at in times {
             host.sleep_until(at).await;
             let (message, reply, lock) = futures_util::future::join3(
-                host.measure(Request::StreamMessage, consumer.recv()),
-                host.measure(Request::Call, caller.call(7)),
-                host.measure(Request::Lock, locks.lock(0)),
+                host.measure(RequestKind::StreamMessage, consumer.recv()),
+                host.measure(RequestKind::Call, caller.call(7)),
+                host.measure(RequestKind::Lock, locks.lock(0)),
             )
             .await;
             assert!(message.is_some() && reply == Ok(7));
@@ -236,10 +238,10 @@ async fn service_user(host: Host) -> AppResult {
 /// Runs `app` on the hosts, and returns the latencies of `requests` after `idle`.
 fn latencies<F: Future<Output = AppResult> + 'static>(
     hosts: &[&'static str],
-    app: fn(Host) -> F,
-    requests: &'static [Request],
+    app: fn(IdleHost) -> F,
+    requests: &'static [RequestKind],
     idle: Duration,
-) -> BTreeMap<Request, Duration> {
+) -> BTreeMap<RequestKind, Duration> {
     let run = Rc::new(Run {
         idle,
         leader: Cell::new(""),
@@ -251,7 +253,7 @@ fn latencies<F: Future<Output = AppResult> + 'static>(
         let run = run.clone();
         simulation = simulation.service(name, move |network| {
             let (started, run) = (network.clock().now(), run.clone());
-            app(Host {
+            app(IdleHost {
                 name,
                 network,
                 started,
@@ -265,7 +267,7 @@ fn latencies<F: Future<Output = AppResult> + 'static>(
         async move {
             control.links(LinkFaults::constant(LATENCY));
             let mut slots = (0..).zip(requests);
-            match slots.find(|(_, request)| **request == Request::WriteAfterLeaderCrash) {
+            match slots.find(|(_, request)| **request == RequestKind::WriteAfterLeaderCrash) {
                 Some((slot, _)) => {
                     control.sleep(run.request_at(slot)).await;
                     control.crash([run.leader.get()]);
@@ -282,8 +284,8 @@ fn latencies<F: Future<Output = AppResult> + 'static>(
 
 fn assert_idle_is_not_slower<F: Future<Output = AppResult> + 'static>(
     hosts: &[&'static str],
-    app: fn(Host) -> F,
-    requests: &'static [Request],
+    app: fn(IdleHost) -> F,
+    requests: &'static [RequestKind],
 ) {
     let baseline = latencies(hosts, app, requests, ACTIVE);
     println!("active: {baseline:?}");
@@ -307,6 +309,10 @@ fn group_requests_are_not_slower_after_an_idle_period() {
 
 #[test]
 fn locks_calls_and_streams_are_not_slower_after_an_idle_period() {
-    let requests = &[Request::Lock, Request::Call, Request::StreamMessage];
+    let requests = &[
+        RequestKind::Lock,
+        RequestKind::Call,
+        RequestKind::StreamMessage,
+    ];
     assert_idle_is_not_slower(&["a", "b", "c"], service_user, requests);
 }

@@ -75,30 +75,30 @@ pub(crate) async fn join_with(
 
 /// The observations that the hosts and the script share outside the simulated network.
 #[derive(Clone, Default)]
-pub(crate) struct Notes(Rc<RefCell<Inner>>);
+pub(crate) struct Observations(Rc<RefCell<ObservationsInner>>);
 
 #[derive(Default)]
-struct Inner {
+struct ObservationsInner {
     /// The acknowledged lines, in order of acknowledgement.
     acknowledged: Vec<Line>,
     /// The hosts whose strong queries succeeded, in order of completion.
-    answered: Vec<String>,
+    queried_hosts: Vec<String>,
     /// The leader that each host sees.
     leaders: BTreeMap<String, Option<String>>,
     /// The lines that each host has applied.
-    kept: BTreeMap<String, Vec<Line>>,
+    applied: BTreeMap<String, Vec<Line>>,
 }
 
-impl Notes {
+impl Observations {
     pub(crate) fn acknowledge(&self, line: Line) {
         self.0.borrow_mut().acknowledged.push(line);
     }
 
-    pub(crate) fn answer(&self, host: &str) {
-        self.0.borrow_mut().answered.push(host.to_owned());
+    pub(crate) fn record_query(&self, host: &str) {
+        self.0.borrow_mut().queried_hosts.push(host.to_owned());
     }
 
-    pub(crate) fn follow(&self, host: &str, leader: Option<String>) {
+    pub(crate) fn record_leader(&self, host: &str, leader: Option<String>) {
         self.0.borrow_mut().leaders.insert(host.to_owned(), leader);
     }
 
@@ -107,26 +107,26 @@ impl Notes {
     }
 
     /// Records the lines that `host` has applied so far.
-    pub(crate) fn keep(&self, host: &str, lines: Vec<Line>) {
-        self.0.borrow_mut().kept.insert(host.to_owned(), lines);
+    pub(crate) fn record_applied(&self, host: &str, lines: Vec<Line>) {
+        self.0.borrow_mut().applied.insert(host.to_owned(), lines);
     }
 
-    pub(crate) fn kept_by(&self, host: &str) -> BTreeSet<Line> {
-        let lines = self.0.borrow().kept.get(host).cloned();
+    pub(crate) fn applied_by(&self, host: &str) -> BTreeSet<Line> {
+        let lines = self.0.borrow().applied.get(host).cloned();
         lines.into_iter().flatten().collect()
     }
 
-    pub(crate) fn answers_of(&self, host: &str) -> usize {
+    pub(crate) fn query_count(&self, host: &str) -> usize {
         let inner = self.0.borrow();
-        inner.answered.iter().filter(|of| *of == host).count()
+        inner.queried_hosts.iter().filter(|of| *of == host).count()
     }
 
     pub(crate) fn acknowledged(&self) -> Vec<Line> {
         self.0.borrow().acknowledged.clone()
     }
 
-    pub(crate) fn answered(&self) -> Vec<String> {
-        self.0.borrow().answered.clone()
+    pub(crate) fn queried_hosts(&self) -> Vec<String> {
+        self.0.borrow().queried_hosts.clone()
     }
 }
 
@@ -135,7 +135,7 @@ pub(crate) async fn write(
     group: &Group<Journal>,
     host: &str,
     numbers: std::ops::Range<u32>,
-    notes: &Notes,
+    notes: &Observations,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     for number in numbers {
         let line = Line {

@@ -9,7 +9,7 @@ use smalti_core::{Consistency::Strong, Consistency::Weak};
 use smalti_sim::{Control, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::{Line, Notes, join, write};
+use crate::journal::{Line, Observations, join, write};
 
 fn line(number: u32) -> Line {
     Line {
@@ -50,7 +50,7 @@ fn leaving_leader_transfers_leadership_and_keeps_writes() {
         simulation = simulation.host(name, move |network| async move {
             let group = join(&network).await?;
             group.when().online().await?;
-            let notes = Notes::default();
+            let notes = Observations::default();
             write(&group, name, 0..5, &notes).await?;
             while group.query((), Strong).await?.len() < 15 {
                 group.when().committed().await?;
@@ -61,8 +61,13 @@ fn leaving_leader_transfers_leadership_and_keeps_writes() {
             }
             group.when().leader_changed().await?;
             write(&group, name, 5..10, &notes).await?;
-            let kept = group.query((), Strong).await?.result;
-            assert!(notes.acknowledged().iter().all(|line| kept.contains(line)));
+            let applied = group.query((), Strong).await?.result;
+            assert!(
+                notes
+                    .acknowledged()
+                    .iter()
+                    .all(|line| applied.contains(line))
+            );
             Ok(())
         });
     }
@@ -98,14 +103,14 @@ fn dropping_the_last_handle_leaves() {
 #[test]
 fn member_partitioned_while_all_others_left_continues_alone() {
     for (seed, later) in [(24, 0), (25, 10)] {
-        the_last_goes_on(seed, Duration::from_secs(later));
+        assert_last_member_continues(seed, Duration::from_secs(later));
     }
 }
 
 /// Hosts "a" and "b" leave while "c" is partitioned. Then "c" reconnects to "a" and, after the
 /// delay `later`, to "b".
-fn the_last_goes_on(seed: u64, later: Duration) {
-    let notes = Notes::default();
+fn assert_last_member_continues(seed: u64, later: Duration) {
+    let notes = Observations::default();
     let mut simulation = Simulation::new(seed).duration(Duration::from_secs(120));
     let has_left = Rc::new(Cell::new(0));
     for name in ["a", "b", "c"] {
@@ -116,7 +121,7 @@ fn the_last_goes_on(seed: u64, later: Duration) {
                 let group = join(&network).await?;
                 group.when().online().await?;
                 write(&group, name, 0..3, &notes).await?;
-                notes.follow(name, Some("somebody".to_owned()));
+                notes.record_leader(name, Some("somebody".to_owned()));
                 if name == "c" {
                     while has_left.get() < 2 {
                         sleep(Duration::from_millis(100)).await;
@@ -125,7 +130,7 @@ fn the_last_goes_on(seed: u64, later: Duration) {
                         assert!(matches!(error, CommandError::TimedOut(_)), "{error}");
                     }
                     notes.acknowledge(line(3));
-                    notes.keep(name, group.query((), Strong).await?.result);
+                    notes.record_applied(name, group.query((), Strong).await?.result);
                 } else {
                     // Wait until the script has partitioned "c".
                     while notes.leader_of("cut").is_none() {
@@ -139,35 +144,42 @@ fn the_last_goes_on(seed: u64, later: Duration) {
             }
         });
     }
-    let told = notes.clone();
+    let observations = notes.clone();
     let simulation = simulation.script(move |control| {
-        let (told, has_left) = (told.clone(), has_left.clone());
-        watch_the_last(control, told, has_left, later)
+        let (observations, has_left) = (observations.clone(), has_left.clone());
+        partition_last_member(control, observations, has_left, later)
     });
     simulation.run().expect("the last member should continue");
 }
 
 /// Partitions "c" while the others leave, and expects "c" to accept writes soon after the partition
 /// heals.
-async fn watch_the_last(control: Control, told: Notes, has_left: Rc<Cell<u32>>, later: Duration) {
+async fn partition_last_member(
+    control: Control,
+    observations: Observations,
+    has_left: Rc<Cell<u32>>,
+    later: Duration,
+) {
     let is_ready = || {
         ["a", "b", "c"]
             .iter()
-            .all(|it| told.leader_of(it).is_some())
+            .all(|it| observations.leader_of(it).is_some())
     };
     control.wait_until(is_ready).await;
     control.partition(["c"], ["a", "b"]);
     control.sleep(Duration::from_secs(3)).await;
-    told.follow("cut", Some(String::new()));
+    observations.record_leader("cut", Some(String::new()));
     control.wait_until(|| has_left.get() == 2).await;
     control.sleep(Duration::from_secs(10)).await;
     control.repair(["c"], ["a"]);
     control.sleep(later).await;
     control.repair_all();
     let healed_at = control.elapsed();
-    control.wait_until(|| !told.kept_by("c").is_empty()).await;
+    control
+        .wait_until(|| !observations.applied_by("c").is_empty())
+        .await;
     let took = control.elapsed() - healed_at;
     assert!(took < Duration::from_secs(15), "{took:?}");
-    let (kept, acknowledged) = (told.kept_by("c"), told.acknowledged());
-    assert!(acknowledged.iter().all(|line| kept.contains(line)));
+    let (applied, acknowledged) = (observations.applied_by("c"), observations.acknowledged());
+    assert!(acknowledged.iter().all(|line| applied.contains(line)));
 }

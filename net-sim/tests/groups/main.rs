@@ -22,9 +22,9 @@ mod leaving;
 #[path = "../common/log.rs"]
 mod log;
 mod logging;
-mod meeting;
 mod operators;
+mod partitions;
 mod recovering;
-mod splits;
+mod split_brain;
 mod successors;
 mod voters;

@@ -24,7 +24,7 @@ pub(crate) type Names = Rc<RefCell<BTreeMap<PeerId, &'static str>>>;
 
 /// The operator's requests to the script.
 #[derive(Default)]
-struct Wishes {
+struct OperatorRequests {
     /// A host to crash permanently.
     crash: Option<&'static str>,
     is_done: bool,
@@ -53,7 +53,7 @@ impl Operator {
     }
 
     /// Waits for an online leader whose report satisfies `is_wanted`.
-    pub(crate) async fn led(
+    pub(crate) async fn wait_for_leader(
         &self,
         is_wanted: impl Fn(PeerId, &GroupReport) -> bool,
     ) -> (PeerId, GroupReport) {
@@ -68,7 +68,7 @@ impl Operator {
     }
 
     /// Sends `operation` to `peer` and asserts that it is accepted.
-    async fn obeyed(&self, peer: PeerId, group: GroupId, operation: Operation) {
+    async fn assert_accepted(&self, peer: PeerId, group: GroupId, operation: Operation) {
         let done = self.operate(peer, group, operation).await;
         assert_eq!(done, Ok(()), "{operation:?}");
     }
@@ -90,7 +90,7 @@ impl Operator {
 
 /// Creates three hosts with a durable group and a network secret, and a script that executes the
 /// operator's requests.
-fn hosts(seed: u64, names: &Names, wishes: &Rc<RefCell<Wishes>>) -> Simulation {
+fn hosts(seed: u64, names: &Names, requests: &Rc<RefCell<OperatorRequests>>) -> Simulation {
     let mut simulation = Simulation::new(seed).duration(Duration::from_secs(120));
     for name in HOSTS {
         let names = names.clone();
@@ -108,14 +108,14 @@ fn hosts(seed: u64, names: &Names, wishes: &Rc<RefCell<Wishes>>) -> Simulation {
             },
         );
     }
-    let wishes = wishes.clone();
+    let requests = requests.clone();
     simulation.script(move |control| {
-        let wishes = wishes.clone();
+        let requests = requests.clone();
         async move {
-            let has_wish = || wishes.borrow().crash.is_some() || wishes.borrow().is_done;
-            while !wishes.borrow().is_done {
-                control.wait_until(has_wish).await;
-                if let Some(host) = wishes.borrow_mut().crash.take() {
+            let has_request = || requests.borrow().crash.is_some() || requests.borrow().is_done;
+            while !requests.borrow().is_done {
+                control.wait_until(has_request).await;
+                if let Some(host) = requests.borrow_mut().crash.take() {
                     control.crash(host);
                 }
             }
@@ -125,25 +125,25 @@ fn hosts(seed: u64, names: &Names, wishes: &Rc<RefCell<Wishes>>) -> Simulation {
 
 #[test]
 fn operator_transfers_leadership_removes_dead_voter_and_forces_recovery() {
-    let (names, wishes) = (Names::default(), Rc::default());
-    let simulation = hosts(7, &names, &wishes);
+    let (names, requests) = (Names::default(), Rc::default());
+    let simulation = hosts(7, &names, &requests);
     let simulation = simulation.service_with(
         "operator",
         |builder| builder.with_network_secret(SECRET),
         move |network| {
-            let (names, wishes) = (names.clone(), wishes.clone());
-            operate(Operator { network, names }, wishes)
+            let (names, requests) = (names.clone(), requests.clone());
+            operate(Operator { network, names }, requests)
         },
     );
     simulation.run().expect("all admin commands should succeed");
 }
 
-async fn operate(operator: Operator, wishes: Rc<RefCell<Wishes>>) -> AppResult {
+async fn operate(operator: Operator, requests: Rc<RefCell<OperatorRequests>>) -> AppResult {
     let crash = |peer: PeerId| {
         let host = operator.names.borrow()[&peer];
-        wishes.borrow_mut().crash = Some(host);
+        requests.borrow_mut().crash = Some(host);
     };
-    let (first, report) = operator.led(|_, it| it.voters.len() == 3).await;
+    let (first, report) = operator.wait_for_leader(|_, it| it.voters.len() == 3).await;
     let group = report.group;
     let others = report.voters.iter().filter(|voter| **voter != first);
     let others: Vec<PeerId> = others.copied().collect();
@@ -151,7 +151,7 @@ async fn operate(operator: Operator, wishes: Rc<RefCell<Wishes>>) -> AppResult {
     let refused = operator
         .operate(others[0], group, Operation::TransferLeadership)
         .await;
-    assert_eq!(refused, Err(OperationRefused::NotTheLeader));
+    assert_eq!(refused, Err(OperationRefused::NotLeader));
     let refused = operator
         .operate(first, GroupId::from("none"), Operation::Recover)
         .await;
@@ -160,34 +160,36 @@ async fn operate(operator: Operator, wishes: Rc<RefCell<Wishes>>) -> AppResult {
     assert_eq!(refused, Err(OperationRefused::HasQuorum));
 
     operator
-        .obeyed(first, group, Operation::TransferLeadership)
+        .assert_accepted(first, group, Operation::TransferLeadership)
         .await;
-    let (second, _) = operator.led(|peer, _| peer != first).await;
+    let (second, _) = operator.wait_for_leader(|peer, _| peer != first).await;
 
     // A reachable voter remains a voter even if an operator tries to remove it.
     let third = others.into_iter().find(|peer| *peer != second);
     let third = third.expect("there are three voters");
     operator
-        .obeyed(second, group, Operation::Remove(third))
+        .assert_accepted(second, group, Operation::Remove(third))
         .await;
     sleep(Duration::from_secs(5)).await;
-    let (leader, _) = operator.led(|_, it| it.voters.contains(&third)).await;
+    let (leader, _) = operator
+        .wait_for_leader(|_, it| it.voters.contains(&third))
+        .await;
 
     crash(first);
     let leader = if leader == first {
-        operator.led(|peer, _| peer != first).await.0
+        operator.wait_for_leader(|peer, _| peer != first).await.0
     } else {
         leader
     };
     // Retry until the leader has detected the failure.
     let (leader, _) = loop {
         operator
-            .obeyed(leader, group, Operation::Remove(first))
+            .assert_accepted(leader, group, Operation::Remove(first))
             .await;
         sleep(Duration::from_secs(1)).await;
-        let led = operator.led(|_, _| true).await;
-        if !led.1.voters.contains(&first) {
-            break led;
+        let wait_for_leader = operator.wait_for_leader(|_, _| true).await;
+        if !wait_for_leader.1.voters.contains(&first) {
+            break wait_for_leader;
         }
     };
 
@@ -198,9 +200,9 @@ async fn operate(operator: Operator, wishes: Rc<RefCell<Wishes>>) -> AppResult {
     {
         sleep(Duration::from_millis(500)).await;
     }
-    let (_, report) = operator.led(|peer, _| peer == last).await;
+    let (_, report) = operator.wait_for_leader(|peer, _| peer == last).await;
     assert_eq!(*report.voters, [last]);
-    wishes.borrow_mut().is_done = true;
+    requests.borrow_mut().is_done = true;
     std::future::pending().await
 }
 
@@ -240,7 +242,7 @@ fn a_node_that_names_operators_accepts_only_those_and_requires_no_write_key() {
     .into();
     let is_done = Rc::new(RefCell::new(false));
     let wait_for = is_done.clone();
-    let asks = move |network: Network| {
+    let run_operator = move |network: Network| {
         let (names, expected, is_done) = (names.clone(), expected.clone(), is_done.clone());
         async move {
             let operator = Operator { network, names };
@@ -266,7 +268,7 @@ fn a_node_that_names_operators_accepts_only_those_and_requires_no_write_key() {
     let simulation = simulation.service_with(
         "operator",
         move |builder| builder.with_secret_key(key.clone()),
-        asks,
+        run_operator,
     );
     let simulation = simulation.script(move |control| {
         let is_done = wait_for.clone();

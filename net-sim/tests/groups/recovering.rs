@@ -9,51 +9,60 @@ use smalti_core::{Consistency::Weak, Network};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::{Line, Notes, join_with, write};
+use crate::journal::{Line, Observations, join_with, write};
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 const LINES: u32 = 5;
 
 /// The state that the script shares with the hosts.
 #[derive(Clone, Default)]
-struct Board {
-    notes: Notes,
+struct RecoveryState {
+    notes: Observations,
     /// The hosts that observed a recovery, each with whether the loss of the voters was proved.
     recovered: Rc<RefCell<Vec<(&'static str, bool)>>>,
-    stalled: Rc<RefCell<Vec<&'static str>>>,
+    quorum_lost: Rc<RefCell<Vec<&'static str>>>,
     /// The host on which to force a recovery.
-    ordered: Rc<RefCell<Option<&'static str>>>,
+    recovery_requested: Rc<RefCell<Option<&'static str>>>,
 }
 
-impl Board {
+impl RecoveryState {
     /// Returns an acknowledged line that `host` has not applied, if any.
     fn lost_by(&self, host: &str) -> Option<Line> {
-        let kept = self.notes.kept_by(host);
+        let applied = self.notes.applied_by(host);
         let acknowledged = self.notes.acknowledged();
-        acknowledged.into_iter().find(|line| !kept.contains(line))
+        acknowledged
+            .into_iter()
+            .find(|line| !applied.contains(line))
     }
 }
 
 /// Writes `LINES` lines in the first boot and one more after each recovery. Records the applied
 /// state and the events.
-async fn live(network: Network, name: &'static str, storage: Storage, board: Board) -> AppResult {
+async fn run_member(
+    network: Network,
+    name: &'static str,
+    storage: Storage,
+    shared: RecoveryState,
+) -> AppResult {
     let group = join_with(&network, storage, ConsensusConfig::default()).await?;
     let mut events = group.events();
     group.when().online().await?;
-    let is_first = board.notes.kept_by(name).is_empty();
+    let is_first = shared.notes.applied_by(name).is_empty();
     if is_first {
-        write(&group, name, 0..LINES, &board.notes).await?;
+        write(&group, name, 0..LINES, &shared.notes).await?;
     }
     let mut extra = LINES;
     loop {
-        board.notes.keep(name, group.query((), Weak).await?.result);
-        board
+        shared
             .notes
-            .follow(name, group.leader().map(|leader| leader.to_string()));
+            .record_applied(name, group.query((), Weak).await?.result);
+        shared
+            .notes
+            .record_leader(name, group.leader().map(|leader| leader.to_string()));
         while let Some(Some(Ok(event))) = futures_util::FutureExt::now_or_never(events.recv()) {
             match event {
                 GroupEvent::Recovered(recovered) => {
-                    board
+                    shared
                         .recovered
                         .borrow_mut()
                         .push((name, recovered.is_proved));
@@ -63,20 +72,20 @@ async fn live(network: Network, name: &'static str, storage: Storage, board: Boa
                     };
                     extra += 1;
                     match group.execute(line.clone()).await {
-                        Ok(_) => board.notes.acknowledge(line),
+                        Ok(_) => shared.notes.acknowledge(line),
                         Err(CommandError::Unknown | CommandError::TimedOut(_)) => {}
                         Err(error) => return Err(error.into()),
                     }
                 }
                 GroupEvent::QuorumLost { missing, .. } => {
                     assert!(group.status().quorum_lost.is_some() && !missing.is_empty());
-                    board.stalled.borrow_mut().push(name);
+                    shared.quorum_lost.borrow_mut().push(name);
                 }
                 _ => {}
             }
         }
-        if board
-            .ordered
+        if shared
+            .recovery_requested
             .borrow_mut()
             .take_if(|host| *host == name)
             .is_some()
@@ -87,10 +96,10 @@ async fn live(network: Network, name: &'static str, storage: Storage, board: Boa
     }
 }
 
-fn hosts(seed: u64, storage: Storage, board: &Board) -> Simulation {
+fn hosts(seed: u64, storage: Storage, shared: &RecoveryState) -> Simulation {
     let mut simulation = Simulation::new(seed).duration(Duration::from_secs(180));
     for name in HOSTS {
-        let board = board.clone();
+        let shared = shared.clone();
         simulation = simulation.service_with(
             name,
             move |builder| match storage {
@@ -98,7 +107,7 @@ fn hosts(seed: u64, storage: Storage, board: &Board) -> Simulation {
                 Storage::InMemory => builder,
                 _ => unreachable!("the test must handle the new variant"),
             },
-            move |network| live(network, name, storage, board.clone()),
+            move |network| run_member(network, name, storage, shared.clone()),
         );
     }
     simulation
@@ -106,16 +115,16 @@ fn hosts(seed: u64, storage: Storage, board: &Board) -> Simulation {
 
 #[test]
 fn in_memory_majority_restart_loses_no_write_if_one_member_survives() {
-    let board = Board::default();
-    let seen = board.clone();
-    let simulation = hosts(41, Storage::InMemory, &board).script(move |control| {
-        let board = seen.clone();
+    let shared = RecoveryState::default();
+    let seen = shared.clone();
+    let simulation = hosts(41, Storage::InMemory, &shared).script(move |control| {
+        let shared = seen.clone();
         async move {
             let all = HOSTS.len() * LINES as usize;
             let have_all = |count| {
                 HOSTS
                     .iter()
-                    .all(|host| board.notes.kept_by(host).len() >= count)
+                    .all(|host| shared.notes.applied_by(host).len() >= count)
             };
             control.wait_until(|| have_all(all)).await;
             control.crash("a");
@@ -124,23 +133,23 @@ fn in_memory_majority_restart_loses_no_write_if_one_member_survives() {
             control.restart("a");
             control.restart("b");
             control
-                .wait_until(|| !board.recovered.borrow().is_empty())
+                .wait_until(|| !shared.recovered.borrow().is_empty())
                 .await;
             control
-                .wait_until(|| board.notes.acknowledged().len() > all)
+                .wait_until(|| shared.notes.acknowledged().len() > all)
                 .await;
             control
                 .wait_until(|| {
                     HOSTS
                         .iter()
-                        .all(|host| board.lost_by(host).is_none() && have_all(all + 1))
+                        .all(|host| shared.lost_by(host).is_none() && have_all(all + 1))
                 })
                 .await;
         }
     });
     simulation.run().expect("the group should recover");
     assert!(
-        board
+        shared
             .recovered
             .borrow()
             .iter()
@@ -150,63 +159,65 @@ fn in_memory_majority_restart_loses_no_write_if_one_member_survives() {
 
 #[test]
 fn durable_group_without_quorum_waits_for_forced_recovery() {
-    let board = Board::default();
-    let seen = board.clone();
-    let simulation = hosts(42, Storage::Durable, &board).script(move |control| {
-        let board = seen.clone();
+    let shared = RecoveryState::default();
+    let seen = shared.clone();
+    let simulation = hosts(42, Storage::Durable, &shared).script(move |control| {
+        let shared = seen.clone();
         async move {
             let all = HOSTS.len() * LINES as usize;
             control
                 .wait_until(|| {
                     HOSTS
                         .iter()
-                        .all(|host| board.notes.kept_by(host).len() >= all)
+                        .all(|host| shared.notes.applied_by(host).len() >= all)
                 })
                 .await;
             control.crash("a");
             control.crash("b");
             control
-                .wait_until(|| !board.stalled.borrow().is_empty())
+                .wait_until(|| !shared.quorum_lost.borrow().is_empty())
                 .await;
             // Recovery is not automatic, because durable voters may return at any time.
             control.sleep(Duration::from_secs(30)).await;
-            assert!(board.recovered.borrow().is_empty());
-            *board.ordered.borrow_mut() = Some("c");
+            assert!(shared.recovered.borrow().is_empty());
+            *shared.recovery_requested.borrow_mut() = Some("c");
             control
-                .wait_until(|| board.notes.acknowledged().len() > all)
+                .wait_until(|| shared.notes.acknowledged().len() > all)
                 .await;
-            assert_eq!(*board.recovered.borrow(), [("c", false)]);
-            control.wait_until(|| board.lost_by("c").is_none()).await;
+            assert_eq!(*shared.recovered.borrow(), [("c", false)]);
+            control.wait_until(|| shared.lost_by("c").is_none()).await;
         }
     });
     simulation.run().expect("the group should recover");
-    assert_eq!(*board.stalled.borrow(), ["c"]);
+    assert_eq!(*shared.quorum_lost.borrow(), ["c"]);
 }
 
-/// The generations that a host saw in recovery events (`told`) and after each join (`found`).
+/// The generations that a host saw in recovery events (`reported`) and after each join (`found`).
 #[derive(Clone, Default)]
-struct Belongings {
-    told: Rc<RefCell<Vec<Generation>>>,
+struct GenerationLog {
+    reported: Rc<RefCell<Vec<Generation>>>,
     found: Rc<RefCell<Vec<Option<Generation>>>>,
-    stalled: Rc<RefCell<bool>>,
-    ordered: Rc<RefCell<bool>>,
+    quorum_lost: Rc<RefCell<bool>>,
+    recovery_requested: Rc<RefCell<bool>>,
 }
 
-async fn belong(network: Network, belongings: Belongings) -> AppResult {
+async fn track_generations(network: Network, generations: GenerationLog) -> AppResult {
     let group = join_with(&network, Storage::Durable, ConsensusConfig::default()).await?;
     let mut events = group.events();
     sleep(Duration::from_millis(5)).await;
     let found = group.status().generation;
-    belongings.found.borrow_mut().push(found);
+    generations.found.borrow_mut().push(found);
     loop {
-        if std::mem::take(&mut *belongings.ordered.borrow_mut()) {
+        if std::mem::take(&mut *generations.recovery_requested.borrow_mut()) {
             group.recover()?;
         }
         match tokio::time::timeout(Duration::from_millis(5), events.recv()).await {
             Ok(Some(Ok(GroupEvent::Recovered(recovered)))) => {
-                belongings.told.borrow_mut().push(recovered.generation);
+                generations.reported.borrow_mut().push(recovered.generation);
             }
-            Ok(Some(Ok(GroupEvent::QuorumLost { .. }))) => *belongings.stalled.borrow_mut() = true,
+            Ok(Some(Ok(GroupEvent::QuorumLost { .. }))) => {
+                *generations.quorum_lost.borrow_mut() = true;
+            }
             _ => {}
         }
     }
@@ -214,43 +225,45 @@ async fn belong(network: Network, belongings: Belongings) -> AppResult {
 
 #[test]
 fn recovery_is_reported_only_after_it_is_durable() {
-    let belongings = Belongings::default();
+    let generations = GenerationLog::default();
     let mut simulation = Simulation::new(43).duration(Duration::from_secs(180));
     for name in ["a", "b", "c"] {
         // Only "c" is observed.
-        let belongings = if name == "c" {
-            belongings.clone()
+        let generations = if name == "c" {
+            generations.clone()
         } else {
-            Belongings::default()
+            GenerationLog::default()
         };
         simulation = simulation.service_with(
             name,
             |builder| builder.with_data_dir("data"),
-            move |network| belong(network, belongings.clone()),
+            move |network| track_generations(network, generations.clone()),
         );
     }
-    let seen = belongings.clone();
+    let seen = generations.clone();
     let simulation = simulation.script(move |control| {
-        let belongings = seen.clone();
+        let generations = seen.clone();
         async move {
             control.sleep(Duration::from_secs(10)).await;
             control.crash(["a", "b"]);
-            control.wait_until(|| *belongings.stalled.borrow()).await;
+            control
+                .wait_until(|| *generations.quorum_lost.borrow())
+                .await;
             // Slow the disk, so that each sync takes seconds.
             control.slow_disk("c", 2_000);
-            *belongings.ordered.borrow_mut() = true;
+            *generations.recovery_requested.borrow_mut() = true;
             control
-                .wait_until(|| !belongings.told.borrow().is_empty())
+                .wait_until(|| !generations.reported.borrow().is_empty())
                 .await;
             control.crash("c");
             control.slow_disk("c", 1);
             control.restart("c");
             control
-                .wait_until(|| belongings.found.borrow().len() == 2)
+                .wait_until(|| generations.found.borrow().len() == 2)
                 .await;
         }
     });
     simulation.run().expect("the group should recover");
-    let (told, found) = (belongings.told.borrow(), belongings.found.borrow());
-    assert_eq!(found[1], Some(told[0]), "before: {:?}", found[0]);
+    let (reported, found) = (generations.reported.borrow(), generations.found.borrow());
+    assert_eq!(found[1], Some(reported[0]), "before: {:?}", found[0]);
 }

@@ -114,9 +114,9 @@ fn call_returns_reply_or_specific_error() {
             // The last attempt may still be in flight.
             assert!(matches!(other, Err(CallError::Busy | CallError::TimedOut)));
 
-            let nobody = Pay::caller(&network).build().with_timeout(MS(500));
-            assert!(!nobody.is_available());
-            assert_eq!(nobody.call(1).await, Err(CallError::Unavailable));
+            let unserved = Pay::caller(&network).build().with_timeout(MS(500));
+            assert!(!unserved.is_available());
+            assert_eq!(unserved.call(1).await, Err(CallError::Unavailable));
             let keyed = count.with_key([1; 16]).call(3).await;
             assert_eq!(keyed, Err(CallError::Rejected(CallRefusal::KeyRefused)));
             Ok(())

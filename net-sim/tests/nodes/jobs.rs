@@ -15,20 +15,20 @@ const SECOND: Duration = Duration::from_secs(1);
 type Jobs = Dispatcher<u32, u32, Never>;
 
 #[derive(Default)]
-struct Log {
+struct JobLog {
     started: Vec<(&'static str, u32)>,
     completed: usize,
     done: usize,
     failed: Vec<(u32, CallError<Never>)>,
 }
 
-type Shared = Arc<Mutex<Log>>;
+type SharedJobLog = Arc<Mutex<JobLog>>;
 
 /// Runs one job at a time. Starts after `starts` seconds, and shuts down `stops` seconds later.
 async fn work(
     network: Network,
     name: &'static str,
-    log: Shared,
+    log: SharedJobLog,
     (starts, stops): (u32, u32),
 ) -> AppResult {
     sleep(starts * SECOND).await;
@@ -47,15 +47,17 @@ async fn work(
     Ok(())
 }
 
+type JobCaller = CallerBuilder<u32, u32, Never>;
+
 const ALWAYS: (u32, u32) = (0, 1_000);
 
-/// Runs `boss` after five seconds, with one worker for each schedule in `lives`.
+/// Runs `submitter` after five seconds, with one worker for each schedule in `schedules`.
 fn cluster<F: Future<Output = AppResult> + 'static>(
-    lives: &[(u32, u32)],
-    configure: fn(CallerBuilder<u32, u32, Never>) -> CallerBuilder<u32, u32, Never>,
-    boss: impl Fn(Network, Jobs) -> F + Copy + 'static,
-) -> (Simulation, Shared) {
-    let log = Shared::default();
+    schedules: &[(u32, u32)],
+    configure: fn(JobCaller) -> JobCaller,
+    submitter: impl Fn(Network, Jobs) -> F + Copy + 'static,
+) -> (Simulation, SharedJobLog) {
+    let log = SharedJobLog::default();
     let shared = log.clone();
     let mut simulation = Simulation::new(0)
         .without_tokio_timers()
@@ -67,13 +69,14 @@ fn cluster<F: Future<Output = AppResult> + 'static>(
                 jobs.on_failed(move |job, error| failed.lock().unwrap().failed.push((job, error)));
             async move {
                 sleep(5 * SECOND).await;
-                boss(network, jobs.build()).await
+                submitter(network, jobs.build()).await
             }
         });
-    for (name, &life) in ["a", "b", "c", "d", "e", "f"].into_iter().zip(lives) {
+    for (name, &schedule) in ["a", "b", "c", "d", "e", "f"].into_iter().zip(schedules) {
         let log = log.clone();
-        simulation =
-            simulation.service(name, move |network| work(network, name, log.clone(), life));
+        simulation = simulation.service(name, move |network| {
+            work(network, name, log.clone(), schedule)
+        });
     }
     (simulation, log)
 }
@@ -99,8 +102,8 @@ fn short_jobs_do_not_wait_behind_a_long_one() {
 
 #[test]
 fn new_workers_take_the_waiting_jobs() {
-    let lives = [0, 6, 6, 6, 6, 6].map(|starts| (starts, 1_000));
-    let (simulation, _) = cluster(&lives, |it| it, |_, jobs| submit(jobs, [2; 60]));
+    let schedules = [0, 6, 6, 6, 6, 6].map(|starts| (starts, 1_000));
+    let (simulation, _) = cluster(&schedules, |it| it, |_, jobs| submit(jobs, [2; 60]));
     let report = simulation.run().unwrap();
     assert!(report.time < (30 * SECOND).into(), "{}", report.time);
 }

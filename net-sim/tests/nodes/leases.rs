@@ -17,35 +17,35 @@ const TIME_TO_LIVE: Duration = Duration::from_secs(3);
 
 /// A global view of the critical section that the lock protects.
 #[derive(Default)]
-struct Work {
+struct CriticalSection {
     /// The fencing token of the worker that is in the critical section.
-    at_work: Cell<Option<u64>>,
+    holder: Cell<Option<u64>>,
     latest: Cell<u64>,
     done: Cell<u32>,
 }
 
 /// A guard that marks a worker as being in the critical section until it is dropped, including by a
 /// crash.
-struct AtWork<'a>(&'a Work);
+struct CriticalSectionGuard<'a>(&'a CriticalSection);
 
-impl Work {
-    fn begin(&self, lock: &Lease<u8>) -> AtWork<'_> {
+impl CriticalSection {
+    fn begin(&self, lock: &Lease<u8>) -> CriticalSectionGuard<'_> {
         let token = lock.token();
-        let other = self.at_work.replace(Some(token));
+        let other = self.holder.replace(Some(token));
         assert_eq!(other, None, "two nodes hold the lock");
-        let former = self.latest.replace(token);
-        assert!(former < token, "token {token} comes after {former}");
-        AtWork(self)
+        let previous = self.latest.replace(token);
+        assert!(previous < token, "token {token} comes after {previous}");
+        CriticalSectionGuard(self)
     }
 }
 
-impl Drop for AtWork<'_> {
+impl Drop for CriticalSectionGuard<'_> {
     fn drop(&mut self) {
-        self.0.at_work.set(None);
+        self.0.holder.set(None);
     }
 }
 
-async fn works(network: Network, work: Rc<Work>) -> AppResult {
+async fn run_worker(network: Network, work: Rc<CriticalSection>) -> AppResult {
     let config = LeaseConfig::default().with_time_to_live(TIME_TO_LIVE);
     let locks = Leases::<u8>::open_with_config(&network, LOCKS, config).await?;
     let clock = network.clock();
@@ -54,12 +54,12 @@ async fn works(network: Network, work: Rc<Work>) -> AppResult {
         let Ok(lock) = locks.lock(0).await else {
             continue;
         };
-        let at_work = work.begin(&lock);
+        let holder = work.begin(&lock);
         let is_done = select! {
             () = lock.lost() => false,
             () = clock.sleep(2 * TIME_TO_LIVE) => true,
         };
-        drop(at_work);
+        drop(holder);
         if is_done {
             work.done.set(work.done.get() + 1);
         }
@@ -69,18 +69,18 @@ async fn works(network: Network, work: Rc<Work>) -> AppResult {
 
 /// Creates three nodes that compete for one lock for a minute under `faults`.
 fn workers(seed: u64, faults: FaultPlan) -> Simulation {
-    let work = Rc::new(Work::default());
-    let judged = work.clone();
+    let work = Rc::new(CriticalSection::default());
+    let observed = work.clone();
     let mut simulation = Simulation::new(seed)
         .faults(faults)
         .host("judge", move |network| {
-            let judged = judged.clone();
+            let observed = observed.clone();
             async move {
                 // Each seed runs twice.
-                judged.latest.set(0);
-                judged.done.set(0);
+                observed.latest.set(0);
+                observed.done.set(0);
                 network.clock().sleep(Duration::from_secs(60)).await;
-                let done = judged.done.get();
+                let done = observed.done.get();
                 assert!(
                     done >= 2,
                     "the critical section completed only {done} times"
@@ -90,12 +90,12 @@ fn workers(seed: u64, faults: FaultPlan) -> Simulation {
         });
     for name in WORKERS {
         let work = work.clone();
-        simulation = simulation.service(name, move |network| works(network, work.clone()));
+        simulation = simulation.service(name, move |network| run_worker(network, work.clone()));
     }
     simulation.duration(Duration::from_secs(90))
 }
 
-const NOW_AND_THEN: Churn = Churn {
+const OCCASIONAL_FAULTS: Churn = Churn {
     every: Duration::from_secs(15),
     lasts: Duration::from_secs(6),
 };
@@ -103,7 +103,7 @@ const NOW_AND_THEN: Churn = Churn {
 #[test]
 fn one_node_at_a_time_holds_a_key_while_nodes_crash() {
     check(8, |seed| {
-        let crashes = Some(NOW_AND_THEN);
+        let crashes = Some(OCCASIONAL_FAULTS);
         workers(
             seed,
             FaultPlan::default().with_crashes(crashes).with_spared(1),
@@ -114,7 +114,7 @@ fn one_node_at_a_time_holds_a_key_while_nodes_crash() {
 #[test]
 fn one_node_at_a_time_holds_a_key_under_partitions() {
     check(8, |seed| {
-        let partitions = Some(NOW_AND_THEN);
+        let partitions = Some(OCCASIONAL_FAULTS);
         workers(
             seed,
             FaultPlan::default()

@@ -14,10 +14,12 @@ use smalti_sim::{AppResult, Simulation, sleep, timeout};
 const SECOND: Duration = Duration::from_secs(1);
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 
+type Shared<T> = Arc<Mutex<T>>;
+
 /// Runs `app` on three durable hosts, with their index, their locks and a shared value.
 fn cluster<T: Default + 'static, F: Future<Output = AppResult> + 'static>(
-    app: fn(Network, usize, Leases<u32, String>, Arc<Mutex<T>>) -> F,
-) -> (Simulation, Arc<Mutex<T>>) {
+    app: fn(Network, usize, Leases<u32, String>, Shared<T>) -> F,
+) -> (Simulation, Shared<T>) {
     let (mut simulation, shared) = (
         Simulation::new(0).without_tokio_timers(),
         Arc::<Mutex<T>>::default(),
@@ -131,11 +133,13 @@ fn more_than_8_mib_of_leases_expire_after_a_full_restart() {
             *shared.lock().unwrap() = (true, 150);
             return std::future::pending().await;
         }
-        while host == 2 {
+        if host != 2 {
+            return Ok(());
+        }
+        loop {
             shared.lock().unwrap().1 = (0..150).filter(|key| locks.get(key).is_some()).count();
             locks.updated().await?;
         }
-        Ok(())
     });
     let simulation = simulation
         .with_production_settings()

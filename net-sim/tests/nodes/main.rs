@@ -12,10 +12,10 @@ mod jobs;
 mod json_reads;
 mod leases;
 mod local_delivery;
+mod local_discovery;
 mod locks;
 #[path = "../common/log.rs"]
 mod log;
-mod nearby;
 mod own_entry;
 mod peer_selection;
 mod restarts;

@@ -7,7 +7,7 @@ use smalti_base::id::Tag;
 use smalti_core::Network;
 use smalti_core::discovery::Error;
 use smalti_core::groups::{Group, GroupKey, JoinError};
-use smalti_messaging::functions::Offered;
+use smalti_messaging::functions::ServedFunctions;
 use smalti_sim::{Simulation, check, sleep, timeout};
 
 use crate::log::warnings;
@@ -41,9 +41,17 @@ fn changes_are_visible_without_yielding() {
         let handler = network.functions().handler::<u64, u64, ()>("echo");
         let handler = handler.serve(|number, _| async move { Ok(number) })?;
         let function = handler.function();
-        assert!(Offered::of(&discovery.me()).get(&function).is_some());
+        assert!(
+            ServedFunctions::of(&discovery.me())
+                .get(&function)
+                .is_some()
+        );
         drop(handler);
-        assert!(Offered::of(&discovery.me()).get(&function).is_none());
+        assert!(
+            ServedFunctions::of(&discovery.me())
+                .get(&function)
+                .is_none()
+        );
 
         network.shutdown().await;
         assert_eq!(discovery.add_tags(tag), Err(Error::ShuttingDown));

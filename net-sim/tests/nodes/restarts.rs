@@ -15,9 +15,9 @@ const DURABLE: [&str; 5] = ["a", "b", "c", "d", "e"];
 const SOON: Duration = Duration::from_secs(5);
 
 /// The number of peers in each host's catalog.
-type Known = Rc<RefCell<BTreeMap<&'static str, usize>>>;
+type PeerCounts = Rc<RefCell<BTreeMap<&'static str, usize>>>;
 
-async fn watch(network: Network, name: &'static str, known: Known) -> AppResult {
+async fn watch(network: Network, name: &'static str, known: PeerCounts) -> AppResult {
     let mut catalog = network.discovery().catalog_watch();
     loop {
         let count = catalog.current().peers_count();
@@ -27,7 +27,7 @@ async fn watch(network: Network, name: &'static str, known: Known) -> AppResult 
 }
 
 /// Creates nodes with data directories. Their only bootstrap peer is the host "first".
-fn durable_nodes(seed: u64, known: &Known) -> Simulation {
+fn durable_nodes(seed: u64, known: &PeerCounts) -> Simulation {
     let first = |_network| std::future::pending();
     let mut simulation = Simulation::new(seed).service("first", first);
     for name in DURABLE {
@@ -44,7 +44,7 @@ fn durable_nodes(seed: u64, known: &Known) -> Simulation {
 #[test]
 fn durable_nodes_rediscover_each_other_without_bootstrap_peer() {
     for seed in 1..=5 {
-        let known = Known::default();
+        let known = PeerCounts::default();
         let seen = known.clone();
         let simulation = durable_nodes(seed, &known).script(move |control| {
             let known = seen.clone();
@@ -63,8 +63,8 @@ fn durable_nodes_rediscover_each_other_without_bootstrap_peer() {
                 control.restart(DURABLE);
                 let restarted = control.elapsed();
                 control.wait_until(|| all_know(4)).await;
-                let taken = control.elapsed() - restarted;
-                assert!(taken < SOON, "seed {seed}: {taken:?}");
+                let elapsed = control.elapsed() - restarted;
+                assert!(elapsed < SOON, "seed {seed}: {elapsed:?}");
             }
         });
         simulation.run().unwrap();
@@ -74,7 +74,7 @@ fn durable_nodes_rediscover_each_other_without_bootstrap_peer() {
 #[test]
 fn restarted_stateless_bootstrap_peer_is_rediscovered() {
     for (seed, away) in [(1, 1), (2, 20), (3, 400)] {
-        let known = Known::default();
+        let known = PeerCounts::default();
         let seen = known.clone();
         let simulation = Simulation::new(seed)
             .duration(Duration::from_secs(600))
@@ -95,27 +95,27 @@ fn restarted_stateless_bootstrap_peer_is_rediscovered() {
                     control.restart("first");
                     let restarted = control.elapsed();
                     control.wait_until(knows_all).await;
-                    let taken = control.elapsed() - restarted;
-                    assert!(taken < SOON, "away {away} s: {taken:?}");
+                    let elapsed = control.elapsed() - restarted;
+                    assert!(elapsed < SOON, "away {away} s: {elapsed:?}");
                 }
             });
         simulation.run().unwrap();
     }
 }
 
-/// Returns the builder of a bootstrap peer that knows no other peers. `place` is the last octet of
+/// Returns the builder of a bootstrap peer that knows no other peers. `octet` is the last octet of
 /// its address.
-fn named_peer(place: u8) -> NetworkBuilder {
+fn named_peer(octet: u8) -> NetworkBuilder {
     NetworkBuilder::new("simulation")
         .with_secret_key("named")
-        .with_addresses([([192, 168, 0, place], PORT).into()])
+        .with_addresses([([192, 168, 0, octet], PORT).into()])
 }
 
 #[test]
 fn bootstrap_peer_is_found_after_its_dns_name_moves() {
     // Detecting that the peer has failed requires ten seconds.
     for (seed, away) in [(1, 10), (2, 13), (3, 40), (4, 400)] {
-        let known = Known::default();
+        let known = PeerCounts::default();
         let seen = known.clone();
         let id = SecretKey::from("named").peer_id();
         let bootstrap: PeerAddr = format!("{id}@seed.example:{PORT}").parse().unwrap();
@@ -126,11 +126,11 @@ fn bootstrap_peer_is_found_after_its_dns_name_moves() {
                 move |builder| builder.with_bootstrap(bootstrap.clone()),
                 |_network| std::future::pending(),
             );
-        for (name, place) in [("here", 2), ("there", 3)] {
+        for (name, octet) in [("here", 2), ("there", 3)] {
             let known = known.clone();
             simulation = simulation.service_with(
                 name,
-                move |_builder| named_peer(place),
+                move |_builder| named_peer(octet),
                 move |network| watch(network, name, known.clone()),
             );
         }
@@ -147,8 +147,8 @@ fn bootstrap_peer_is_found_after_its_dns_name_moves() {
                 control.restart("there");
                 let restarted = control.elapsed();
                 control.wait_until(|| is_found("there")).await;
-                let taken = control.elapsed() - restarted;
-                assert!(taken < SOON, "away {away} s: {taken:?}");
+                let elapsed = control.elapsed() - restarted;
+                assert!(elapsed < SOON, "away {away} s: {elapsed:?}");
             }
         });
         simulation.run().unwrap();

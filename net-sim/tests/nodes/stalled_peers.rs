@@ -36,20 +36,20 @@ const CATALOG: Alpn = Alpn::new("/smalti/catalog/1");
 /// The time that a node waits for a closed link to drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An upper bound on one round trip, including the node's processing time.
-const A_MOMENT: Duration = Duration::from_millis(500);
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 /// A number of replies with the node's entry that far exceeds all windows, buffers and queues.
 const FLOOD: usize = 1_800;
 /// A number of replies that fills the windows and buffers, but not the send queue.
-const ALL_THAT_IS_BETWEEN: usize = 250;
+const BUFFER_FILL_COUNT: usize = 250;
 /// A delay longer than any test.
 const NEVER: Duration = Duration::from_secs(100_000);
 
 type Failure = Box<dyn Error + Send + Sync>;
 type Received = Message<SignedPeerEntry>;
 
-/// Runs a node and a scripted peer that executes `behave`. The node's entry is a few kilobytes
+/// Runs a node and a scripted peer that executes `script`. The node's entry is a few kilobytes
 /// long, and the node shuts down after `leaves_after`.
-fn against_node<F>(leaves_after: Duration, behave: impl Fn(Peer) -> F + Copy + 'static)
+fn against_node<F>(leaves_after: Duration, script: impl Fn(ScriptedPeer) -> F + Copy + 'static)
 where
     F: Future<Output = AppResult> + 'static,
 {
@@ -79,7 +79,7 @@ where
                 };
                 let endpoint = runtime.bind(config).await?;
                 let id = own.peer_id();
-                behave(Peer { endpoint, id, node }).await
+                script(ScriptedPeer { endpoint, id, node }).await
             }
         })
         .run()
@@ -87,15 +87,15 @@ where
 }
 
 /// A scripted peer that uses the wire protocol directly.
-struct Peer {
+struct ScriptedPeer {
     endpoint: Arc<dyn Endpoint>,
     id: PeerId,
     node: PeerAddr,
 }
 
-impl Peer {
+impl ScriptedPeer {
     /// Dials the node for `protocol` and completes the hello exchange.
-    async fn enter(&self, protocol: Alpn) -> Result<Arc<dyn Connection>, Failure> {
+    async fn connect(&self, protocol: Alpn) -> Result<Arc<dyn Connection>, Failure> {
         let (node, addresses) = (self.node.id, self.node.addresses.clone());
         let connection = self.endpoint.dial(Some(node), addresses, protocol).await?;
         let network = NetworkId::from("simulation");
@@ -114,7 +114,7 @@ impl Peer {
         );
         let mut frame = BytesMut::new();
         encode_frame(&hello, HELLO_LEN_MAX, &mut frame)?;
-        let mut stream = Stream::from(connection.open().await?);
+        let mut stream = FramedStream::from(connection.open().await?);
         write(&mut stream.send, frame.freeze()).await?;
         stream
             .next()
@@ -124,12 +124,13 @@ impl Peer {
     }
 
     /// Opens a gossip link and becomes a neighbour of the node.
-    async fn become_neighbour(&self) -> Result<(Arc<dyn Connection>, Stream), Failure> {
-        let connection = self.enter(GOSSIP).await?;
-        let mut link = Stream::from(connection.open().await?);
+    async fn become_neighbour(&self) -> Result<(Arc<dyn Connection>, FramedStream), Failure> {
+        let connection = self.connect(GOSSIP).await?;
+        let mut link = FramedStream::from(connection.open().await?);
         let priority = Priority::High;
         let sender = PeerAddr::new(self.id, self.endpoint.addresses());
-        link.say(&Message::Neighbor { priority, sender }).await?;
+        link.send_message(&Message::Neighbor { priority, sender })
+            .await?;
         loop {
             let frame = link.next().await?.ok_or("expected a reply from the node")?;
             if let Received::NeighborReply { accepted, .. } = decode(&frame)? {
@@ -141,26 +142,26 @@ impl Peer {
 }
 
 /// A stream of frames.
-struct Stream {
+struct FramedStream {
     send: Box<dyn SendStream>,
     recv: Box<dyn RecvStream>,
     frames: FrameBuffer,
 }
 
-impl From<BiStream> for Stream {
+impl From<BiStream> for FramedStream {
     fn from((send, recv): BiStream) -> Self {
         let frames = FrameBuffer::new(MESSAGE_BYTES_MAX);
         Self { send, recv, frames }
     }
 }
 
-impl Stream {
-    async fn say(&mut self, message: &Message) -> Result<(), StreamError> {
+impl FramedStream {
+    async fn send_message(&mut self, message: &Message) -> Result<(), StreamError> {
         self.write_frame(&message.encode()).await
     }
 
     /// Requests the entries of `peers` in a catalog sync session.
-    async fn want(&mut self, peers: &[PeerId]) -> Result<(), StreamError> {
+    async fn request_entries(&mut self, peers: &[PeerId]) -> Result<(), StreamError> {
         // The fields are the questions, the wanted peers, the records, and whether the turn
         // continues.
         let turn = ([(); 0].as_slice(), peers, [(); 0].as_slice(), false);
@@ -190,7 +191,7 @@ impl Stream {
     }
 
     /// Waits, without reading, until the node stops the stream. Returns the elapsed time.
-    async fn abandoned(&mut self) -> Result<Duration, Failure> {
+    async fn wait_until_stopped(&mut self) -> Result<Duration, Failure> {
         let begun = Instant::now();
         let stopped = poll_fn(|cx| self.send.poll_stopped(cx));
         let code = timeout(Duration::from_secs(60), stopped).await??;
@@ -249,18 +250,21 @@ fn neighbour_that_stops_reading_is_disconnected() {
         let peers = vec![peer.node.id];
         for _ in 0..FLOOD {
             let peers = peers.clone();
-            link.say(&Message::Graft { peers }).await?;
+            link.send_message(&Message::Graft { peers }).await?;
         }
         // The node has lost its only neighbour, so it sends a new request to the only peer that it
         // knows.
         let again = timeout(CLOSE_TIMEOUT, connection.accept()).await??;
-        let frame = Stream::from(again)
+        let frame = FramedStream::from(again)
             .next()
             .await?
             .ok_or("expected a neighbour request")?;
         assert!(matches!(decode(&frame)?, Received::Neighbor { .. }));
-        let taken = link.abandoned().await?;
-        assert!(taken <= CLOSE_TIMEOUT + A_MOMENT, "took {taken:?}");
+        let elapsed = link.wait_until_stopped().await?;
+        assert!(
+            elapsed <= CLOSE_TIMEOUT + ROUND_TRIP_MAX,
+            "took {elapsed:?}"
+        );
         Ok(())
     });
 }
@@ -269,16 +273,16 @@ fn neighbour_that_stops_reading_is_disconnected() {
 fn a_link_that_the_node_has_closed_ends_though_the_peer_does_not_read() {
     against_node(NEVER, |peer| async move {
         let (_connection, mut link) = peer.become_neighbour().await?;
-        for _ in 0..ALL_THAT_IS_BETWEEN {
+        for _ in 0..BUFFER_FILL_COUNT {
             let peers = vec![peer.node.id];
-            link.say(&Message::Graft { peers }).await?;
+            link.send_message(&Message::Graft { peers }).await?;
         }
-        sleep(A_MOMENT).await;
-        link.say(&Message::Disconnect).await?;
-        let taken = link.abandoned().await?;
+        sleep(ROUND_TRIP_MAX).await;
+        link.send_message(&Message::Disconnect).await?;
+        let elapsed = link.wait_until_stopped().await?;
         // The node still has data to send, so it waits for the full close timeout.
-        let expected = CLOSE_TIMEOUT..CLOSE_TIMEOUT + A_MOMENT;
-        assert!(expected.contains(&taken), "took {taken:?}");
+        let expected = CLOSE_TIMEOUT..CLOSE_TIMEOUT + ROUND_TRIP_MAX;
+        assert!(expected.contains(&elapsed), "took {elapsed:?}");
         Ok(())
     });
 }
@@ -286,14 +290,14 @@ fn a_link_that_the_node_has_closed_ends_though_the_peer_does_not_read() {
 #[test]
 fn a_session_whose_peer_stops_reading_ends() {
     against_node(NEVER, |peer| async move {
-        let connection = peer.enter(CATALOG).await?;
-        let mut session = Stream::from(connection.open().await?);
+        let connection = peer.connect(CATALOG).await?;
+        let mut session = FramedStream::from(connection.open().await?);
         for _ in 0..FLOOD {
-            session.want(&[peer.node.id]).await?;
+            session.request_entries(&[peer.node.id]).await?;
         }
-        let taken = session.abandoned().await?;
-        let expected = CLOSE_TIMEOUT..CLOSE_TIMEOUT + A_MOMENT;
-        assert!(expected.contains(&taken), "took {taken:?}");
+        let elapsed = session.wait_until_stopped().await?;
+        let expected = CLOSE_TIMEOUT..CLOSE_TIMEOUT + ROUND_TRIP_MAX;
+        assert!(expected.contains(&elapsed), "took {elapsed:?}");
         Ok(())
     });
 }
@@ -301,15 +305,17 @@ fn a_session_whose_peer_stops_reading_ends() {
 #[test]
 fn a_session_that_the_node_has_closed_ends_though_the_peer_does_not_read() {
     against_node(NEVER, |peer| async move {
-        let connection = peer.enter(CATALOG).await?;
-        let mut session = Stream::from(connection.open().await?);
-        session.want(&[peer.node.id; ALL_THAT_IS_BETWEEN]).await?;
-        sleep(A_MOMENT).await;
+        let connection = peer.connect(CATALOG).await?;
+        let mut session = FramedStream::from(connection.open().await?);
+        session
+            .request_entries(&[peer.node.id; BUFFER_FILL_COUNT])
+            .await?;
+        sleep(ROUND_TRIP_MAX).await;
         // A turn with no requests and no records ends the session.
-        session.want(&[]).await?;
-        let taken = session.abandoned().await?;
-        let expected = CLOSE_TIMEOUT..CLOSE_TIMEOUT + A_MOMENT;
-        assert!(expected.contains(&taken), "took {taken:?}");
+        session.request_entries(&[]).await?;
+        let elapsed = session.wait_until_stopped().await?;
+        let expected = CLOSE_TIMEOUT..CLOSE_TIMEOUT + ROUND_TRIP_MAX;
+        assert!(expected.contains(&elapsed), "took {elapsed:?}");
         Ok(())
     });
 }
@@ -320,13 +326,13 @@ fn leave_message_reaches_neighbour_that_reads_late_and_keeps_sending() {
     against_node(leaves_after, move |peer| async move {
         let begun = Instant::now();
         let (_connection, mut link) = peer.become_neighbour().await?;
-        for _ in 0..ALL_THAT_IS_BETWEEN {
+        for _ in 0..BUFFER_FILL_COUNT {
             let peers = vec![peer.node.id];
-            link.say(&Message::Graft { peers }).await?;
+            link.send_message(&Message::Graft { peers }).await?;
         }
         // The leave message is queued behind the node's earlier replies.
         while begun.elapsed() < leaves_after + Duration::from_secs(2) {
-            link.say(&Message::Prune).await?;
+            link.send_message(&Message::Prune).await?;
             sleep(Duration::from_millis(1)).await;
         }
         let mut last = None;

@@ -124,7 +124,7 @@ fn late_slow_and_reconnecting_consumers_receive_whole_history() {
             }
             Ok(())
         };
-        let picking = |network: Network| async move {
+        let filtering = |network: Network| async move {
             let urgent = Criteria::field("is_urgent").is(true);
             let mut orders = consumer(&network, Start::Oldest)
                 .with_criteria(urgent)
@@ -152,7 +152,7 @@ fn late_slow_and_reconnecting_consumers_receive_whole_history() {
             .host("late", late)
             .host("slow", slow)
             .host("restarting", restarting)
-            .host("picking", picking)
+            .host("picking", filtering)
     });
 }
 
@@ -163,16 +163,16 @@ fn a_producer_that_has_restarted_is_followed_from_its_first_message() {
         let producer: PeerId = simulation.peer_id("producer");
         let follow = move |network: Network| async move {
             let mut orders = consumer(&network, Start::Oldest).build()?;
-            let mut due = 0;
+            let mut expected_sequence = 0;
             loop {
                 let (order, meta) = take(&mut orders).await?;
                 assert_eq!((order.number, meta.producer), (meta.sequence, producer));
                 // After a restart, the sequence starts again at zero.
                 assert!(
-                    meta.sequence == due || meta.sequence == 0,
-                    "received {meta:?}, expected sequence {due}"
+                    meta.sequence == expected_sequence || meta.sequence == 0,
+                    "received {meta:?}, expected sequence {expected_sequence}"
                 );
-                due = meta.sequence + 1;
+                expected_sequence = meta.sequence + 1;
                 if order.number == LEN - 1 {
                     return Ok(());
                 }
@@ -204,17 +204,17 @@ struct Entry {
 
 /// The entries that the producer has confirmed as durable.
 #[derive(Default)]
-struct Promised {
+struct SyncedEntries {
     /// The number of synced entries of each boot.
     synced: BTreeMap<u64, u64>,
     /// Whether the next entry must be the last.
     is_over: bool,
 }
 
-type Shared = Arc<Mutex<Promised>>;
+type Shared = Arc<Mutex<SyncedEntries>>;
 
 /// Sends entries until the script ends the test, and waits for a sync after every tenth entry.
-async fn record(network: Network, promised: Shared) -> AppResult {
+async fn record(network: Network, durable: Shared) -> AppResult {
     let producer = network.streams().producer::<Entry>();
     let history = History::durable("entries");
     let producer = producer
@@ -224,7 +224,7 @@ async fn record(network: Network, promised: Shared) -> AppResult {
     let clock = network.clock();
     let life = u64::from_le_bytes(network.random_seed("life")[..8].try_into()?);
     for number in 0.. {
-        let is_last = promised.lock().expect("the lock is not poisoned").is_over;
+        let is_last = durable.lock().expect("the lock is not poisoned").is_over;
         let mut entry = Entry {
             life,
             number,
@@ -241,7 +241,7 @@ async fn record(network: Network, promised: Shared) -> AppResult {
         }
         if number % 10 == 0 || is_last {
             producer.synced().await?;
-            promised
+            durable
                 .lock()
                 .expect("the lock is not poisoned")
                 .synced
@@ -258,12 +258,12 @@ async fn record(network: Network, promised: Shared) -> AppResult {
 /// Checks that the entries of each boot of the producer arrive from the first entry on, without
 /// gaps.
 #[derive(Default)]
-struct Follower {
+struct GapChecker {
     next: BTreeMap<u64, u64>,
     life: Option<u64>,
 }
 
-impl Follower {
+impl GapChecker {
     /// Checks `entry` and returns whether it is the last. Expects only every `step`th entry.
     fn take(&mut self, entry: &Entry, step: u64) -> bool {
         let Entry { life, number, .. } = *entry;
@@ -279,8 +279,8 @@ impl Follower {
         entry.is_last
     }
 
-    fn check(&self, promised: &Shared) {
-        for (life, synced) in &promised.lock().expect("the lock is not poisoned").synced {
+    fn check(&self, durable: &Shared) {
+        for (life, synced) in &durable.lock().expect("the lock is not poisoned").synced {
             let next = self.next.get(life).copied().unwrap_or(0);
             assert!(next >= *synced, "{next} of {synced} entries of {life:x}");
         }
@@ -290,46 +290,46 @@ impl Follower {
 #[test]
 fn synced_messages_reach_all_consumers_after_producer_crash() {
     check(10, |seed| {
-        let promised = Shared::default();
-        let [ours, first, second, third, fourth] = std::array::from_fn(|_| promised.clone());
+        let durable = Shared::default();
+        let [ours, first, second, third, fourth] = std::array::from_fn(|_| durable.clone());
         let entries = |network: &Network| {
             let consumer = network.streams().consumer::<Entry>();
             consumer.start(Start::Oldest).with_buffer_size(8)
         };
-        let following = move |network: Network, after: u64, promised: Shared| async move {
+        let following = move |network: Network, after: u64, durable: Shared| async move {
             network.clock().sleep(MS(after)).await;
             let mut orders = entries(&network).build()?;
-            let mut follower = Follower::default();
-            while !follower.take(&orders.recv().await.ok_or("the node has stopped")?, 1) {}
-            follower.check(&promised);
+            let mut checker = GapChecker::default();
+            while !checker.take(&orders.recv().await.ok_or("the node has stopped")?, 1) {}
+            checker.check(&durable);
             Ok(())
         };
-        let picking = move |network: Network, promised: Shared| async move {
+        let filtering = move |network: Network, durable: Shared| async move {
             let wanted = Criteria::field("kind").is(0) | Criteria::field("is_last").is(true);
             let mut orders = entries(&network).with_criteria(wanted).build()?;
-            let mut follower = Follower::default();
+            let mut checker = GapChecker::default();
             loop {
                 let entry = orders.recv().await.ok_or("the node has stopped")?;
                 if entry.kind == 0 {
-                    follower.take(&entry, 5);
+                    checker.take(&entry, 5);
                 }
                 if entry.is_last {
                     break;
                 }
             }
-            follower.check(&promised);
+            checker.check(&durable);
             Ok(())
         };
-        let restarting = move |network: Network, promised: Shared| async move {
-            let mut follower = Follower::default();
+        let restarting = move |network: Network, durable: Shared| async move {
+            let mut checker = GapChecker::default();
             let mut stored = serde_json::to_string(&Position::default())?;
             loop {
                 let position = serde_json::from_str(&stored)?;
                 let orders = entries(&network).start(Start::After(position));
                 let mut orders = orders.build()?;
                 for _ in 0..30 {
-                    if follower.take(&orders.recv().await.ok_or("the node has stopped")?, 1) {
-                        follower.check(&promised);
+                    if checker.take(&orders.recv().await.ok_or("the node has stopped")?, 1) {
+                        checker.check(&durable);
                         return Ok(());
                     }
                 }
@@ -347,14 +347,14 @@ fn synced_messages_reach_all_consumers_after_producer_crash() {
             )
             .host("follower", move |it| following(it, 0, first.clone()))
             .host("late", move |it| following(it, 32_000, second.clone()))
-            .host("picking", move |it| picking(it, third.clone()))
+            .host("picking", move |it| filtering(it, third.clone()))
             .host("restarting", move |it| restarting(it, fourth.clone()))
             .script(move |control| {
-                let promised = promised.clone();
-                *promised.lock().expect("the lock is not poisoned") = Promised::default();
+                let durable = durable.clone();
+                *durable.lock().expect("the lock is not poisoned") = SyncedEntries::default();
                 async move {
                     control.sleep(Duration::from_secs(30)).await;
-                    promised.lock().expect("the lock is not poisoned").is_over = true;
+                    durable.lock().expect("the lock is not poisoned").is_over = true;
                 }
             })
     });
@@ -386,14 +386,14 @@ fn view_converges_to_producer_state_under_faults() {
     check(10, |seed| {
         let simulation = Simulation::new(seed);
         let producer = simulation.peer_id("producer");
-        let keep = |network: Network| async move {
+        let run_producer = |network: Network| async move {
             let orders = network.streams().producer::<Order>();
             // The history is shorter than the gap that a link failure can cause, which forces a new
             // snapshot.
             let orders = orders.with_history(History::last(50)).with_fold::<Book>();
             send_orders(&network, &orders.with_buffer_size(16).build()?).await
         };
-        let look = move |network: Network, after: u64| async move {
+        let run_viewer = move |network: Network, after: u64| async move {
             network.clock().sleep(MS(after)).await;
             let mut books = network.streams().view::<Order, Book>().build()?;
             loop {
@@ -414,8 +414,8 @@ fn view_converges_to_producer_state_under_faults() {
         simulation
             .faults(plan)
             .faults_until(Duration::from_secs(20))
-            .service("producer", keep)
-            .host("early", move |network| look(network, 0))
-            .host("late", move |network| look(network, 25_000))
+            .service("producer", run_producer)
+            .host("early", move |network| run_viewer(network, 0))
+            .host("late", move |network| run_viewer(network, 25_000))
     });
 }

@@ -90,7 +90,7 @@ fn sink_without_consumers_yields_to_other_tasks() {
 fn closing_last_handle_stops_producer_in_bounded_time() {
     let closed = Arc::new(AtomicBool::new(false));
     let (noted, seen) = (closed.clone(), Arc::new(AtomicBool::new(false)));
-    let told = seen.clone();
+    let notified = seen.clone();
     Simulation::new(1)
         .duration(Duration::from_secs(60))
         .service("producer", move |network| {
@@ -117,7 +117,7 @@ fn closing_last_handle_stops_producer_in_bounded_time() {
             }
         })
         .service("consumer", move |network| {
-            let told = told.clone();
+            let notified = notified.clone();
             async move {
                 let mut consumer = network
                     .streams()
@@ -132,7 +132,7 @@ fn closing_last_handle_stops_producer_in_bounded_time() {
                         event = events.recv() => {
                             if let Some(Ok(ConsumerEvent::Unsubscribed { code, .. })) = event {
                                 assert_eq!(code, Some(CloseCode::STREAM_TOO_SLOW));
-                                told.store(true, Ordering::Relaxed);
+                                notified.store(true, Ordering::Relaxed);
                             }
                         },
                         _ = consumer.recv() => {},

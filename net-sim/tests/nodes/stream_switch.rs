@@ -60,10 +60,10 @@ fn switching_to_preferred_producer_loses_no_messages() {
             let mut events = consumer.events();
             // For each producer, the next expected sequence number and the number of messages
             // received.
-            let mut due: BTreeMap<PeerId, (u64, u64)> = BTreeMap::new();
+            let mut progress: BTreeMap<PeerId, (u64, u64)> = BTreeMap::new();
             let mut left = false;
             let mut overlap = 0;
-            while !left || due.get(&second).is_none_or(|(_, count)| *count < 100) {
+            while !left || progress.get(&second).is_none_or(|(_, count)| *count < 100) {
                 smalti_core::select! {
                     event = events.recv() => match event.ok_or("the node has stopped")?? {
                         ConsumerEvent::Lagged { messages, .. } => {
@@ -77,18 +77,18 @@ fn switching_to_preferred_producer_loses_no_messages() {
                     },
                     message = consumer.recv_with_meta() => {
                         let (_, meta) = message.ok_or("the node has stopped")?;
-                        let (next, count) = due
+                        let (next, count) = progress
                             .entry(meta.producer)
                             .or_insert((meta.sequence, 0));
                         assert_eq!(meta.sequence, *next, "a message is missing");
                         (*next, *count) = (*next + 1, *count + 1);
-                        if meta.producer == first && due.contains_key(&second) {
+                        if meta.producer == first && progress.contains_key(&second) {
                             overlap += 1;
                         }
                     },
                 }
             }
-            assert!(due[&first].1 > 1_000, "{due:?}");
+            assert!(progress[&first].1 > 1_000, "{progress:?}");
             assert!(overlap > 0, "the two subscriptions should overlap");
             assert_eq!(consumer.producers(), [second]);
             Ok(())

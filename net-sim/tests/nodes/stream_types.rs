@@ -94,8 +94,8 @@ fn a_stream_is_served_across_versions_of_its_type() {
                 if let Some(ProducerEvent::SchemaDiffers { difference, .. }) =
                     events.recv().await.transpose()?
                 {
-                    let says = "`Order.side::Cross`: unknown there, a variant here";
-                    assert_eq!(difference.to_string(), says);
+                    let expected_text = "`Order.side::Cross`: unknown there, a variant here";
+                    assert_eq!(difference.to_string(), expected_text);
                     break;
                 }
             }
@@ -135,7 +135,7 @@ fn a_stream_is_served_across_versions_of_its_type() {
 
 #[test]
 fn send_fails_with_reason_if_all_consumers_are_incompatible() {
-    let says = "`Order.id`: String there, u64 here";
+    let expected_text = "`Order.id`: String there, u64 here";
     Simulation::new(1)
         .service("foreign", |network| async move {
             let consumer = network.streams().consume::<foreign::Order>();
@@ -154,7 +154,7 @@ fn send_fails_with_reason_if_all_consumers_are_incompatible() {
             else {
                 return Err("expected an incompatible schema".into());
             };
-            assert_eq!(difference.to_string(), says);
+            assert_eq!(difference.to_string(), expected_text);
             let error = producer.try_send(order.clone()).unwrap_err();
             assert!(
                 matches!(error, TrySendError::IncompatibleSchema { .. }),
@@ -162,7 +162,7 @@ fn send_fails_with_reason_if_all_consumers_are_incompatible() {
             );
             let stats = producer.stats();
             assert_eq!(stats[0].state, SubscriptionState::Incompatible);
-            assert!(stats.to_string().ends_with(says), "{stats}");
+            assert!(stats.to_string().ends_with(expected_text), "{stats}");
             Ok(())
         })
         .run()

@@ -73,15 +73,15 @@ fn undecodable_message_is_skipped_and_reported() {
             }
             let expected: Vec<u64> = (0..=LAST).filter(|number| *number != BAD).collect();
             assert_eq!(received, expected);
-            let mut announced = 0;
+            let mut reported = 0;
             while let Ok(Some(Ok(event))) =
                 tokio::time::timeout(Duration::ZERO, events.recv()).await
             {
                 if let ConsumerEvent::Lagged { messages, .. } = event {
-                    announced += messages;
+                    reported += messages;
                 }
             }
-            assert_eq!(announced, 1);
+            assert_eq!(reported, 1);
             Ok(())
         })
         .run()

@@ -57,7 +57,7 @@ async fn consume(network: Network, producers: Vec<PeerId>) -> AppResult {
         .with_buffer_size(16)
         .build()?;
     let mut events = consumer.events();
-    let mut due: BTreeMap<PeerId, u64> = BTreeMap::new();
+    let mut next_sequence: BTreeMap<PeerId, u64> = BTreeMap::new();
     let mut missing: BTreeMap<PeerId, u64> = BTreeMap::new();
     let mut announced: BTreeMap<PeerId, u64> = BTreeMap::new();
     let mut done: BTreeSet<PeerId> = BTreeSet::new();
@@ -70,14 +70,14 @@ async fn consume(network: Network, producers: Vec<PeerId>) -> AppResult {
         if message[8..].iter().any(|byte| *byte != number as u8) {
             return Err(format!("message {number} is corrupted").into());
         }
-        match due.get(&meta.producer) {
+        match next_sequence.get(&meta.producer) {
             Some(&next) if meta.sequence < next => {
                 return Err(format!("{} after {next}", meta.sequence).into());
             }
             Some(&next) => *missing.entry(meta.producer).or_default() += meta.sequence - next,
             None => {}
         }
-        due.insert(meta.producer, meta.sequence + 1);
+        next_sequence.insert(meta.producer, meta.sequence + 1);
         if number == LAST {
             done.insert(meta.producer);
         }

@@ -6,15 +6,15 @@ use smalti_sim::Simulation;
 
 #[test]
 fn sync_with_unreachable_peer_reports_address() {
-    let nobody = PeerId::from_bytes([7; 32]);
+    let absent = PeerId::from_bytes([7; 32]);
     Simulation::new(1)
         .host("node", move |network| async move {
-            let peer = PeerAddr::new(nobody, [([192, 168, 200, 200], 1).into()]);
+            let peer = PeerAddr::new(absent, [([192, 168, 200, 200], 1).into()]);
             let error = network.discovery().sync_with(peer).await.err();
             let Some(Error::Refused(RequestError::SyncFailed { peer, failure })) = error else {
                 return Err(format!("unexpected result: {error:?}").into());
             };
-            assert_eq!(peer, nobody);
+            assert_eq!(peer, absent);
             assert!(
                 matches!(&failure, SyncFailure::Link(cause) if cause.contains("192.168.200.200")),
                 "{failure:?}"

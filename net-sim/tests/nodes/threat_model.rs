@@ -19,7 +19,7 @@ use smalti_core::tickets::{
     Expiration, Holder, InvalidTicket, Ticket, TicketClass, TicketValidator,
 };
 use smalti_core::{GroupKey, Network, NetworkBuilder, StreamConsumer, StreamProducer};
-use smalti_discovery::paths::Reachable;
+use smalti_discovery::paths::Reachability;
 use smalti_sim::{AppResult, Nat, Simulation, sleep, timeout};
 
 const DOCUMENT: &str = include_str!("../../../SECURITY.md");
@@ -32,7 +32,7 @@ const FRESH: StoreId = unique_id!("fresh");
 /// A collection that the party tries to delete.
 const OBSOLETE: StoreId = unique_id!("obsolete");
 /// The time after which an operation counts as denied.
-const PATIENCE: Duration = Duration::from_secs(20);
+const DENIAL_TIMEOUT: Duration = Duration::from_secs(20);
 const FOREVER: Duration = Duration::from_secs(100_000);
 
 smalti_core::stream!(Orders = u8, "orders", require_ticket: Staff);
@@ -119,7 +119,7 @@ impl Party {
 
 /// The observations of the servers, and the results of the party.
 #[derive(Default)]
-struct Board {
+struct SharedObservations {
     prices: Option<GroupId>,
     groups: Vec<GroupId>,
     seen: BTreeSet<&'static str>,
@@ -127,7 +127,7 @@ struct Board {
     results: Vec<bool>,
 }
 
-type Shared = Rc<RefCell<Board>>;
+type Shared = Rc<RefCell<SharedObservations>>;
 
 /// A node that only holds the collection, and names no operators.
 async fn replica(network: Network) -> AppResult {
@@ -141,7 +141,7 @@ async fn replica(network: Network) -> AppResult {
 }
 
 /// A node that offers everything, and names its operators.
-async fn server(network: Network, board: Shared) -> AppResult {
+async fn server(network: Network, shared: Shared) -> AppResult {
     add_ticket(&network, FOREVER)?;
     let config = || Party::named("Writer").config().require_ticket(Staff);
     let prices = Map::<u8, u8>::builder(&network, PRICES)
@@ -150,15 +150,15 @@ async fn server(network: Network, board: Shared) -> AppResult {
         .await?;
     prices.insert(0, 0).await?;
     let protocols = network.protocols().into_iter();
-    board.borrow_mut().protocols = protocols
+    shared.borrow_mut().protocols = protocols
         .filter_map(|(alpn, access)| Some((alpn.as_str().split('/').nth(2)?.to_owned(), access)))
         .collect();
-    board.borrow_mut().prices = network.groups().joined().first().copied();
+    shared.borrow_mut().prices = network.groups().joined().first().copied();
     let _fresh = Map::<u8, u8>::builder(&network, FRESH)
         .with_config(config().join_only())
         .writer()
         .await?;
-    board.borrow_mut().groups = network.groups().joined();
+    shared.borrow_mut().groups = network.groups().joined();
     let obsolete = Map::<u8, u8>::builder(&network, OBSOLETE)
         .with_config(config())
         .online_writer()
@@ -187,7 +187,7 @@ async fn server(network: Network, board: Shared) -> AppResult {
             ("gossip", network.discovery().catalog().peers_count() > 1),
         ];
         let seen = observations.into_iter().filter(|(_, is_seen)| *is_seen);
-        board.borrow_mut().seen.extend(seen.map(|(name, _)| name));
+        shared.borrow_mut().seen.extend(seen.map(|(name, _)| name));
         sleep(second).await;
     }
 }
@@ -204,10 +204,10 @@ async fn perform(
     operation: &str,
     (network, party): (&Network, Party),
     [server, replica]: [PeerId; 2],
-    board: &Shared,
+    shared: &Shared,
 ) -> AppResult {
-    let observed = |name: &'static str| until(move || board.borrow().seen.contains(name));
-    let group = board.borrow().prices.ok_or("no group")?;
+    let observed = |name: &'static str| until(move || shared.borrow().seen.contains(name));
+    let group = shared.borrow().prices.ok_or("no group")?;
     let credentials = match party.has_group_key {
         true => party.config().credentials(PRICES, group),
         false => GroupCredentials::new(group),
@@ -227,8 +227,8 @@ async fn perform(
         }
         "Use a relay" => {
             until(|| {
-                Reachable::of(&network.discovery().me())
-                    .through
+                Reachability::of(&network.discovery().me())
+                    .via_relays
                     .contains(&server)
             })
             .await
@@ -286,7 +286,7 @@ async fn perform(
                 .online_writer()
                 .await?;
             // With other keys, the same name denotes another group.
-            let is_real = |group: &GroupId| board.borrow().groups.contains(group);
+            let is_real = |group: &GroupId| shared.borrow().groups.contains(group);
             until(|| network.groups().joined().iter().any(is_real)).await
         }
         "Delete the collection" => {
@@ -306,7 +306,7 @@ async fn perform(
 /// Returns whether `party` can perform each of `operations`, and the protocols of a node.
 fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String, Access>) {
     let closed = |builder: NetworkBuilder| builder.with_network_secret(SECRET);
-    let (board, operations) = (Shared::default(), operations.to_vec());
+    let (shared, operations) = (Shared::default(), operations.to_vec());
     let simulation = Simulation::new(1)
         .without_tokio_timers()
         .duration(Duration::from_secs(1_800));
@@ -316,7 +316,7 @@ fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String
         "another"
     });
     let nodes = ["server", "replica"].map(|name| simulation.peer_id(name));
-    let (of_server, of_party) = (board.clone(), board.clone());
+    let (of_server, of_party) = (shared.clone(), shared.clone());
     let with_operator = move |builder| closed(builder).with_relaying().with_operators([operator]);
     let with_secret = move |builder| {
         if party.has_secret {
@@ -326,20 +326,20 @@ fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String
         }
     };
     let act = move |network: Network| {
-        let (board, operations) = (of_party.clone(), operations.clone());
+        let (shared, operations) = (of_party.clone(), operations.clone());
         async move {
             if let Some(lifetime) = party.ticket_lifetime {
                 add_ticket(&network, lifetime)?;
             }
-            until(|| board.borrow().prices.is_some()).await?;
-            sleep(PATIENCE).await;
+            until(|| shared.borrow().prices.is_some()).await?;
+            sleep(DENIAL_TIMEOUT).await;
             for operation in operations {
                 let result = timeout(
-                    PATIENCE,
-                    perform(operation, (&network, party), nodes, &board),
+                    DENIAL_TIMEOUT,
+                    perform(operation, (&network, party), nodes, &shared),
                 )
                 .await;
-                board
+                shared
                     .borrow_mut()
                     .results
                     .push(matches!(result, Some(Ok(()))));
@@ -359,8 +359,8 @@ fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String
         .behind("party", Nat::FullCone)
         .run()
         .unwrap_or_else(|error| panic!("{party:?}: {error}"));
-    let board = board.take();
-    (board.results, board.protocols)
+    let shared = shared.take();
+    (shared.results, shared.protocols)
 }
 
 #[test]
@@ -405,13 +405,13 @@ fn writer_cannot_delete_after_its_ticket_has_expired() {
     Simulation::new(1)
         .service("replica", replica)
         .host("writer", |network| async move {
-            add_ticket(&network, PATIENCE)?;
+            add_ticket(&network, DENIAL_TIMEOUT)?;
             let config = Party::named("Writer").config().require_ticket(Staff);
             let prices = Map::<u8, u8>::builder(&network, PRICES)
                 .with_config(config)
                 .online_writer()
                 .await?;
-            sleep(2 * PATIENCE).await;
+            sleep(2 * DENIAL_TIMEOUT).await;
             assert_eq!(prices.delete().await, Err(DeleteError::MissingTicket));
             Ok(())
         })

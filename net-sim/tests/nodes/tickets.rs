@@ -16,7 +16,7 @@ use smalti_core::tickets::{
 use smalti_sim::{AppResult, Simulation, check};
 
 pub(crate) const PASS: TicketClass = unique_id!("pass");
-const SAID: StoreId = unique_id!("said");
+const GUARDED_MAP: StoreId = unique_id!("said");
 
 /// Accepts tickets that name their holder and the time at which they expire.
 pub(crate) struct Passes;
@@ -39,9 +39,9 @@ impl TicketValidator for Passes {
     }
 }
 
-/// Creates a ticket for `peer` that is valid for the duration `life`.
-pub(crate) fn pass(network: &Network, peer: PeerId, life: Duration) -> Ticket {
-    let until = network.clock().wall() + life;
+/// Creates a ticket for `peer` that is valid for the duration `lifetime`.
+pub(crate) fn pass(network: &Network, peer: PeerId, lifetime: Duration) -> Ticket {
+    let until = network.clock().wall() + lifetime;
     let mut data = peer.as_bytes().to_vec();
     data.extend(until.as_micros().to_le_bytes());
     Ticket::new(PASS, data).expiring_at(until)
@@ -67,8 +67,8 @@ fn stream_accepts_only_tickets_issued_to_their_holder() {
         let guest = simulation.peer_id("guest");
         simulation
             .host("guest", move |network| async move {
-                let life = Duration::from_secs(9_999);
-                let own = pass(&network, network.local().id(), life);
+                let lifetime = Duration::from_secs(9_999);
+                let own = pass(&network, network.local().id(), lifetime);
                 network.discovery().add_ticket(own)?;
                 let mut consumer = network.streams().consume::<u64>();
                 consumer.recv().await.ok_or("the node has stopped")?;
@@ -102,10 +102,10 @@ fn renewal_keeps_subscription_and_expiry_ends_it() {
             .with_production_settings()
             .service("producer", produce)
             .host("consumer", |network| async move {
-                let life = Duration::from_secs(20);
+                let lifetime = Duration::from_secs(20);
                 let (node, local) = (network.clone(), network.local().id());
                 let renewed = network.discovery().renew_ticket(move || {
-                    let ticket = pass(&node, local, life);
+                    let ticket = pass(&node, local, lifetime);
                     async move { Ok::<_, String>(ticket) }
                 });
                 renewed.await?;
@@ -141,11 +141,11 @@ fn node_without_ticket_is_not_admitted_through_lax_member() {
             let local = network.local().id();
             let own = pass(&network, local, Duration::from_secs(9_999));
             network.discovery().add_ticket(own)?;
-            let said = open(&network).await?;
-            said.insert(local.short(), 1).await?;
+            let map = open(&network).await?;
+            map.insert(local.short(), 1).await?;
             network.clock().sleep(Duration::from_secs(60)).await;
             assert!(
-                !said.view().contains_key("late"),
+                !map.view().contains_key("late"),
                 "the node without a ticket was admitted"
             );
             Ok(())
@@ -158,28 +158,28 @@ fn node_without_ticket_is_not_admitted_through_lax_member() {
             .service("lax", |network| async move {
                 let own = pass(&network, network.local().id(), Duration::from_secs(9_999));
                 network.discovery().add_ticket(own)?;
-                let said = Map::<String, u32>::reader(&network, SAID).await?;
+                let map = Map::<String, u32>::reader(&network, GUARDED_MAP).await?;
                 std::future::pending::<()>().await;
-                drop(said);
+                drop(map);
                 Ok(())
             })
             .host("late", |network| async move {
                 // Start late. Otherwise this node might create the collection, and the others would
                 // wait for it.
                 network.clock().sleep(Duration::from_secs(10)).await;
-                let said = Map::<String, u32>::writer(&network, SAID).await?;
-                let inserted = said.insert("late".to_owned(), 1).await;
+                let map = Map::<String, u32>::writer(&network, GUARDED_MAP).await?;
+                let inserted = map.insert("late".to_owned(), 1).await;
                 assert!(inserted.is_err(), "the node without a ticket was admitted");
                 Ok(())
             })
     });
 }
 
-type Said = Writer<Map<String, u32>>;
+type GuardedMap = Writer<Map<String, u32>>;
 
-async fn open(network: &Network) -> Result<Said, smalti_core::collections::OpenError> {
+async fn open(network: &Network) -> Result<GuardedMap, smalti_core::collections::OpenError> {
     let config = CollectionConfig::default().require_ticket(Passes);
-    Map::builder(network, SAID)
+    Map::builder(network, GUARDED_MAP)
         .with_config(config)
         .writer()
         .await
@@ -204,9 +204,9 @@ fn collection_admits_only_ticket_holders_under_clock_skew() {
                 });
                 renewed.await?;
                 let mut events = network.discovery().events();
-                let said = open(&network).await?;
-                said.insert(name.to_owned(), 1).await?;
-                while said.view().len() < 4 {
+                let map = open(&network).await?;
+                map.insert(name.to_owned(), 1).await?;
+                while map.view().len() < 4 {
                     network.clock().sleep(Duration::from_millis(100)).await;
                 }
                 let is_late = |event: &Event| matches!(event, Event::TicketRejected { peer, .. } if *peer == late);
@@ -215,15 +215,15 @@ fn collection_admits_only_ticket_holders_under_clock_skew() {
             });
         }
         simulation.host("late", |network| async move {
-            let said = open(&network).await?;
+            let map = open(&network).await?;
             network.clock().sleep(Duration::from_secs(60)).await;
             assert!(
-                said.view().is_empty(),
+                map.view().is_empty(),
                 "a node without a ticket can read the collection"
             );
             let own = pass(&network, network.local().id(), Duration::from_secs(9_999));
             network.discovery().add_ticket(own)?;
-            said.insert("late".to_owned(), 1).await?;
+            map.insert("late".to_owned(), 1).await?;
             Ok(())
         })
     });

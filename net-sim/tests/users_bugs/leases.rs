@@ -13,7 +13,7 @@ use smalti_sim::faults::{Churn, FaultPlan};
 use smalti_sim::{AppResult, Simulation, operation_enabled};
 use tokio::time::{Instant, interval_at, sleep};
 
-use super::{CHURN, finds};
+use super::{CHURN, assert_finds_bug};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -45,7 +45,7 @@ fn a_stale_lease_holder() {
         lasts: 6 * SECOND,
         ..CHURN
     };
-    finds("a deposit is lost", |seed| {
+    assert_finds_bug("a deposit is lost", |seed| {
         Simulation::new(seed)
             .service("ann", |network| deposit(network, 0))
             .service("bob", |network| deposit(network, 1))

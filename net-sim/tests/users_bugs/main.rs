@@ -42,23 +42,25 @@ fn partitions(lasts: u64) -> FaultPlan {
 }
 
 /// Asserts that `check` finds a failure whose message contains `words`, and shrinks the run.
-fn finds(words: &str, simulation: impl Fn(u64) -> Simulation + Sync) {
+fn assert_finds_bug(words: &str, simulation: impl Fn(u64) -> Simulation + Sync) {
     let simulation = |seed| simulation(seed).duration(Duration::from_secs(30));
     let found = std::panic::catch_unwind(AssertUnwindSafe(|| check(SEEDS, simulation)));
-    let told = found.expect_err("some seed should fail");
-    let told = told.downcast::<String>().expect("the panic has a message");
-    let mut lines = told.lines();
+    let report = found.expect_err("some seed should fail");
+    let report = report
+        .downcast::<String>()
+        .expect("the panic has a message");
+    let mut lines = report.lines();
     assert!(
         lines.next().is_some_and(|line| line.contains(words)),
-        "{told}"
+        "{report}"
     );
-    let left = lines.find_map(|line| line.strip_prefix("shrunk to "));
-    let left = left.expect("the report describes the shrunk run");
+    let summary = lines.find_map(|line| line.strip_prefix("shrunk to "));
+    let summary = summary.expect("the report describes the shrunk run");
     let count = |what: &str| {
-        let part = left.split(", ").find(|part| part.contains(what));
+        let part = summary.split(", ").find(|part| part.contains(what));
         let count = part.and_then(|part| part.split(' ').next());
         count.map_or(0, |count| count.parse().expect("the count is a number"))
     };
-    assert!(count("faults") <= FAULTS_MAX, "{told}");
-    assert!(count("operations") <= OPERATIONS_MAX, "{told}");
+    assert!(count("faults") <= FAULTS_MAX, "{report}");
+    assert!(count("operations") <= OPERATIONS_MAX, "{report}");
 }

@@ -12,7 +12,7 @@ use smalti_core::collections::Map;
 use smalti_sim::{AppResult, Simulation, operation_enabled};
 use tokio::time::{sleep, timeout};
 
-use super::{crashes, finds, partitions};
+use super::{assert_finds_bug, crashes, partitions};
 
 const ID: StoreId = unique_id!("what they share");
 const PAUSE: Duration = Duration::from_millis(200);
@@ -24,7 +24,7 @@ struct Payment(u32);
 struct Receipt(u32);
 
 /// Retries a payment if no receipt arrives in time.
-async fn pays(network: Network) -> AppResult {
+async fn pay_with_retry(network: Network) -> AppResult {
     let mut payments = network.streams().producer::<Payment>().build()?;
     let mut receipts = network.streams().consumer::<Receipt>().build()?;
     for payment in 0..15 {
@@ -40,7 +40,7 @@ async fn pays(network: Network) -> AppResult {
 }
 
 /// Books every payment that arrives, without deduplication.
-async fn books(network: Network) -> AppResult {
+async fn book_payments(network: Network) -> AppResult {
     let mut payments = network.streams().consumer::<Payment>().build()?;
     let mut receipts = network.streams().producer::<Receipt>().build()?;
     let mut booked = BTreeSet::new();
@@ -53,16 +53,16 @@ async fn books(network: Network) -> AppResult {
 
 #[test]
 fn retry_without_deduplication() {
-    finds("it was paid twice", |seed| {
+    assert_finds_bug("it was paid twice", |seed| {
         Simulation::new(seed)
-            .host("payer", pays)
-            .service("bank", books)
+            .host("payer", pay_with_retry)
+            .service("bank", book_payments)
             .faults(partitions(2))
     });
 }
 
 /// Waits for each receipt without a timeout.
-async fn asks(network: Network) -> AppResult {
+async fn pay_without_timeout(network: Network) -> AppResult {
     let mut payments = network.streams().producer::<Payment>().build()?;
     let mut receipts = network.streams().consumer::<Receipt>().build()?;
     for payment in 0..15 {
@@ -77,16 +77,16 @@ async fn asks(network: Network) -> AppResult {
 
 #[test]
 fn a_missing_timeout() {
-    finds("while waiting for: payer", |seed| {
+    assert_finds_bug("while waiting for: payer", |seed| {
         Simulation::new(seed)
-            .host("payer", asks)
-            .service("bank", books)
+            .host("payer", pay_without_timeout)
+            .service("bank", book_payments)
             .faults(crashes(1))
     });
 }
 
 /// Assumes that every sent message is delivered.
-async fn tells(network: Network) -> AppResult {
+async fn pay_without_receipt(network: Network) -> AppResult {
     let mut payments = network.streams().producer::<Payment>().build()?;
     for payment in 0..15 {
         if operation_enabled(format_args!("payment {payment}")) {
@@ -99,7 +99,7 @@ async fn tells(network: Network) -> AppResult {
 }
 
 /// Waits for the last payment.
-async fn closes(network: Network) -> AppResult {
+async fn await_last_payment(network: Network) -> AppResult {
     let mut payments = network.streams().consumer::<Payment>().build()?;
     while payments.recv().await.is_some_and(|it| it.0 != u32::MAX) {}
     Ok(())
@@ -107,16 +107,16 @@ async fn closes(network: Network) -> AppResult {
 
 #[test]
 fn sent_message_assumed_delivered() {
-    finds("while waiting for: bank", |seed| {
+    assert_finds_bug("while waiting for: bank", |seed| {
         Simulation::new(seed)
-            .host("payer", tells)
-            .host("bank", closes)
+            .host("payer", pay_without_receipt)
+            .host("bank", await_last_payment)
             .faults(partitions(20))
     });
 }
 
 /// Records each sale in a map, and then notifies the other replicas through a stream.
-async fn sells(network: Network) -> AppResult {
+async fn sell(network: Network) -> AppResult {
     let stock = Map::<u32, bool>::builder(&network, ID)
         .online_writer()
         .await?;
@@ -132,7 +132,7 @@ async fn sells(network: Network) -> AppResult {
 }
 
 /// Reads the local replica, which may lag behind the notification.
-async fn delivers(network: Network) -> AppResult {
+async fn deliver(network: Network) -> AppResult {
     let stock = Map::<u32, bool>::builder(&network, ID)
         .online_writer()
         .await?;
@@ -145,10 +145,10 @@ async fn delivers(network: Network) -> AppResult {
 
 #[test]
 fn stale_replica_read_after_notification() {
-    finds("what was sold is unknown", |seed| {
+    assert_finds_bug("what was sold is unknown", |seed| {
         Simulation::new(seed)
-            .host("shop", sells)
-            .service("carrier", delivers)
-            .service("other carrier", delivers)
+            .host("shop", sell)
+            .service("carrier", deliver)
+            .service("other carrier", deliver)
     });
 }

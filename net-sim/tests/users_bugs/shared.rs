@@ -9,7 +9,7 @@ use smalti_core::collections::{Map, Set, Vec as SharedVec};
 use smalti_sim::{AppResult, Simulation, operation_enabled};
 use tokio::time::sleep;
 
-use super::{crashes, finds};
+use super::{assert_finds_bug, crashes};
 
 const ID: StoreId = unique_id!("what they share");
 const PAUSE: Duration = Duration::from_millis(200);
@@ -26,7 +26,7 @@ fn three<F: Future<Output = AppResult> + 'static>(
 }
 
 /// Increments a shared balance with a non-atomic read-modify-write.
-async fn pays_in(network: Network, name: &str) -> AppResult {
+async fn deposit_coins(network: Network, name: &str) -> AppResult {
     let accounts = Map::<String, u64>::builder(&network, ID)
         .online_writer()
         .await?;
@@ -54,7 +54,7 @@ async fn pays_in(network: Network, name: &str) -> AppResult {
 
 #[test]
 fn a_lost_update() {
-    finds("coins are lost", |seed| three(seed, pays_in));
+    assert_finds_bug("coins are lost", |seed| three(seed, deposit_coins));
 }
 
 /// Transfers money with two separate writes instead of one batch.
@@ -93,7 +93,7 @@ async fn audits(network: Network) -> AppResult {
 
 #[test]
 fn a_transfer_in_two_steps() {
-    finds("money is lost or made", |seed| {
+    assert_finds_bug("money is lost or made", |seed| {
         Simulation::new(seed)
             .host("auditor", audits)
             .host("keeper", audits)
@@ -103,7 +103,7 @@ fn a_transfer_in_two_steps() {
 }
 
 /// Keeps its order counter in memory, so a restart reuses the numbers.
-async fn numbers_orders(network: Network, name: &'static str) -> AppResult {
+async fn number_orders(network: Network, name: &'static str) -> AppResult {
     let orders = Map::<(String, u64), bool>::builder(&network, ID)
         .online_writer()
         .await?;
@@ -119,7 +119,7 @@ async fn numbers_orders(network: Network, name: &'static str) -> AppResult {
 
 #[test]
 fn numbers_that_are_only_in_memory() {
-    finds("two orders have one number", |seed| {
+    assert_finds_bug("two orders have one number", |seed| {
         // The first two hosts stay in the map, so that its contents survive the crash.
         let stays = |network: Network| async move {
             let _orders = Map::<(String, u64), bool>::builder(&network, ID)
@@ -130,13 +130,13 @@ fn numbers_that_are_only_in_memory() {
         Simulation::new(seed)
             .service("ann", stays)
             .service("bob", stays)
-            .host("eve", |network| numbers_orders(network, "eve"))
+            .host("eve", |network| number_orders(network, "eve"))
             .faults(crashes(2))
     });
 }
 
 /// Claims each job with a non-atomic check and insert.
-async fn works(network: Network, name: &'static str) -> AppResult {
+async fn claim_jobs(network: Network, name: &'static str) -> AppResult {
     let jobs = Map::<u32, String>::builder(&network, ID)
         .online_writer()
         .await?;
@@ -155,11 +155,11 @@ async fn works(network: Network, name: &'static str) -> AppResult {
 
 #[test]
 fn job_claimed_by_two_workers() {
-    finds("two do the same job", |seed| three(seed, works));
+    assert_finds_bug("two do the same job", |seed| three(seed, claim_jobs));
 }
 
 /// Pops each job before processing it, so the job exists only on this worker until it is done.
-async fn takes_jobs(network: Network) -> AppResult {
+async fn process_jobs(network: Network) -> AppResult {
     let queue = SharedVec::<u32>::builder(&network, ID)
         .online_writer()
         .await?;
@@ -175,18 +175,18 @@ async fn takes_jobs(network: Network) -> AppResult {
     }
 }
 
-async fn gives_jobs(network: Network) -> AppResult {
+async fn submit_jobs(network: Network) -> AppResult {
     let queue = SharedVec::<u32>::builder(&network, ID)
         .online_writer()
         .await?;
     let done = Set::<u32>::builder(&network, unique_id!("done"))
         .online_writer()
         .await?;
-    let mut given = 0;
+    let mut submitted = 0;
     for job in 0..8 {
         if operation_enabled(format_args!("give job {job}")) {
             // Count only acknowledged jobs, because a failed push may or may not have taken effect.
-            given += usize::from(queue.push_back(job).await.is_ok());
+            submitted += usize::from(queue.push_back(job).await.is_ok());
         }
         sleep(PAUSE).await;
     }
@@ -194,15 +194,15 @@ async fn gives_jobs(network: Network) -> AppResult {
         queue.when().updated().await?;
     }
     sleep(10 * PAUSE).await;
-    assert!(done.len() >= given, "a job is never done");
+    assert!(done.len() >= submitted, "a job is never done");
     Ok(())
 }
 
 #[test]
 fn a_job_that_is_lost_with_its_worker() {
-    finds("a job is never done", |seed| {
+    assert_finds_bug("a job is never done", |seed| {
         Simulation::new(seed)
-            .host("boss", gives_jobs)
+            .host("boss", submit_jobs)
             .service("keeper", |network| async move {
                 let _queue = SharedVec::<u32>::builder(&network, ID)
                     .online_writer()
@@ -212,7 +212,7 @@ fn a_job_that_is_lost_with_its_worker() {
                     .await?;
                 std::future::pending().await
             })
-            .service("worker", takes_jobs)
+            .service("worker", process_jobs)
             .faults(crashes(2))
     });
 }
@@ -234,9 +234,9 @@ async fn locks(network: Network, name: &'static str) -> AppResult {
         sleep(PAUSE).await;
     }
     // No host leaves until all are done.
-    let place = HOSTS.iter().position(|host| *host == name);
-    let place = place.ok_or("unknown host name")?;
-    locks.insert(1 + place as u32, name.to_owned()).await?;
+    let index = HOSTS.iter().position(|host| *host == name);
+    let index = index.ok_or("unknown host name")?;
+    locks.insert(1 + index as u32, name.to_owned()).await?;
     while locks.keys().filter(|key| *key > 0).count() < HOSTS.len() {
         locks.when().updated().await?;
     }
@@ -246,7 +246,7 @@ async fn locks(network: Network, name: &'static str) -> AppResult {
 
 #[test]
 fn lock_is_never_released_after_holder_crash() {
-    finds("while waiting for", |seed| {
+    assert_finds_bug("while waiting for", |seed| {
         three(seed, locks).faults(crashes(2))
     });
 }

@@ -16,69 +16,69 @@ use tokio::sync::Notify;
 use super::{Findings, name};
 
 pub(super) const LEARNT_LATE: &str = "a departure was missed and learnt later";
-pub(super) const GIVEN_UP: &str = "a live peer was purged";
-pub(super) const BACK: &str = "a purged peer was rediscovered";
+pub(super) const LIVE_PEER_PURGED: &str = "a live peer was purged";
+pub(super) const REDISCOVERED: &str = "a purged peer was rediscovered";
 
 /// The time in which a departure reaches every node if there are no faults.
-const DEPARTURE_SPREADS_WITHIN: Duration = Duration::from_secs(5);
+const DEPARTURE_PROPAGATION_TIME: Duration = Duration::from_secs(5);
 
 /// The maximum clock skew between hosts.
-const CLOCKS_DIFFER_BY: Duration = Duration::from_secs(4);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(4);
 
 /// The catalogs of all running hosts. Clones share their state.
 #[derive(Clone)]
-pub(super) struct Catalogs(Rc<RefCell<State>>);
+pub(super) struct Catalogs(Rc<RefCell<CatalogsState>>);
 
-struct State {
+struct CatalogsState {
     purge_after: Duration,
-    hosts: Vec<Host>,
+    hosts: Vec<HostState>,
     /// The incarnations that have left, with the time at which the departure was observed.
     left: BTreeMap<Incarnation, Duration>,
     /// The last observed entry of each peer in the catalog of each incarnation.
-    shown: BTreeMap<(Incarnation, PeerId), Shown>,
+    observed: BTreeMap<(Incarnation, PeerId), ObservedEntry>,
 }
 
 /// The state of a host since its last boot.
 #[derive(Default)]
-struct Host {
+struct HostState {
     /// `None` if the node is down, has left, or is still starting.
-    node: Option<Node>,
+    node: Option<NodeHandle>,
     /// Whether the host has been instructed to leave.
     leaving: bool,
     /// The incarnation that has left, until the checker records its departure.
     has_left: Option<Incarnation>,
 }
 
-struct Node {
+struct NodeHandle {
     catalog: CatalogWatch,
     leave: Rc<Notify>,
 }
 
 /// Unregisters the node when the application ends, including by a crash.
-struct Listed {
+struct RegistrationGuard {
     catalogs: Catalogs,
     host: usize,
 }
 
-impl Drop for Listed {
+impl Drop for RegistrationGuard {
     fn drop(&mut self) {
         self.catalogs.0.borrow_mut().hosts[self.host].node = None;
     }
 }
 
-struct Shown {
+struct ObservedEntry {
     incarnation: Incarnation,
     /// The creation time of the entry, according to the peer's clock.
-    made: WallTime,
-    gone: Gone,
+    created_at: WallTime,
+    removal: Removal,
 }
 
 /// Whether and why a peer was removed from a catalog.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Gone {
+enum Removal {
     No,
     /// The peer may have been purged, because its entry was old.
-    GivenUp,
+    Purged,
     /// The entry was so recent that only a departure can have removed it.
     Departed,
 }
@@ -86,11 +86,11 @@ enum Gone {
 impl Catalogs {
     /// Creates a checker for `hosts` hosts that purge unresponsive peers after `purge_after`.
     pub(super) fn new(hosts: usize, purge_after: Duration) -> Self {
-        Self(Rc::new(RefCell::new(State {
+        Self(Rc::new(RefCell::new(CatalogsState {
             purge_after,
-            hosts: (0..hosts).map(|_| Host::default()).collect(),
+            hosts: (0..hosts).map(|_| HostState::default()).collect(),
             left: BTreeMap::new(),
-            shown: BTreeMap::new(),
+            observed: BTreeMap::new(),
         })))
     }
 
@@ -102,25 +102,25 @@ impl Catalogs {
             simulation = simulation.service_with(
                 &name(host),
                 move |builder| builder.with_discovery(config.clone()),
-                move |network| catalogs.clone().stay(host, network),
+                move |network| catalogs.clone().run_host(host, network),
             );
         }
         simulation
     }
 
     /// Runs the application of `host`, which waits for an instruction to leave.
-    pub(super) async fn stay(self, host: usize, network: Network) -> AppResult {
+    pub(super) async fn run_host(self, host: usize, network: Network) -> AppResult {
         let leave = Rc::new(Notify::new());
-        let node = Node {
+        let node = NodeHandle {
             catalog: network.discovery().catalog_watch(),
             leave: leave.clone(),
         };
-        let present = Host {
+        let present = HostState {
             node: Some(node),
-            ..Host::default()
+            ..HostState::default()
         };
         self.0.borrow_mut().hosts[host] = present;
-        let listed = Listed {
+        let listed = RegistrationGuard {
             catalogs: self.clone(),
             host,
         };
@@ -173,7 +173,7 @@ impl Catalogs {
     }
 
     /// Checks that every catalog lists exactly the live hosts, each with its current incarnation.
-    pub(super) fn agreement(&self, control: &Control) -> Result<(), String> {
+    pub(super) fn check_converged(&self, control: &Control) -> Result<(), String> {
         self.all_settled(control)?;
         let live = self.live();
         let mut expected: Vec<(PeerId, Incarnation)> = live
@@ -188,11 +188,11 @@ impl Catalogs {
                 .map(|entry| (*entry.id(), *entry.incarnation()));
             let known: Vec<_> = known.collect();
             if known != expected {
-                let lacks = expected.iter().filter(|peer| !known.contains(peer)).count();
+                let missing = expected.iter().filter(|peer| !known.contains(peer)).count();
                 let surplus = known.iter().filter(|peer| !expected.contains(peer)).count();
                 let host = name(*host);
                 return Err(format!(
-                    "{host} is missing {lacks} of {} live hosts and has {surplus} stale entries",
+                    "{host} is missing {missing} of {} live hosts and has {surplus} stale entries",
                     expected.len()
                 ));
             }
@@ -201,7 +201,11 @@ impl Catalogs {
     }
 
     /// Checks that no departed peer has reappeared in a catalog from which it was removed.
-    pub(super) fn look(&self, control: &Control, findings: &Findings) -> Result<(), String> {
+    pub(super) fn check_departures(
+        &self,
+        control: &Control,
+        findings: &Findings,
+    ) -> Result<(), String> {
         let now = control.elapsed();
         let live = self.live();
         let running: Vec<Incarnation> = live
@@ -209,11 +213,11 @@ impl Catalogs {
             .filter_map(|(_, catalog)| own_incarnation(catalog))
             .collect();
         let mut state = self.0.borrow_mut();
-        let State {
+        let CatalogsState {
             purge_after,
             hosts,
             left,
-            shown,
+            observed,
         } = &mut *state;
         let leavers = hosts.iter_mut().filter_map(|host| host.has_left.take());
         left.extend(leavers.map(|incarnation| (incarnation, now)));
@@ -223,40 +227,44 @@ impl Catalogs {
             };
             for entry in catalog.peers() {
                 let incarnation = *entry.incarnation();
-                let present = Shown {
+                let present = ObservedEntry {
                     incarnation,
-                    made: entry.updated_at(),
-                    gone: Gone::No,
+                    created_at: entry.updated_at(),
+                    removal: Removal::No,
                 };
-                let before = shown.insert((observer, *entry.id()), present);
+                let before = observed.insert((observer, *entry.id()), present);
                 match before.filter(|before| before.incarnation == incarnation) {
-                    Some(before) if before.gone == Gone::Departed => {
+                    Some(before) if before.removal == Removal::Departed => {
                         let (host, id) = (name(*host), entry.id());
                         return Err(format!(
                             "{host} rediscovered {id} after receiving its departure"
                         ));
                     }
-                    Some(before) if before.gone == Gone::GivenUp => findings.reach(BACK),
+                    Some(before) if before.removal == Removal::Purged => {
+                        findings.reach(REDISCOVERED);
+                    }
                     Some(_) | None => {}
                 }
             }
             let of_observer = (observer, PeerId::from_bytes([0; 32]))
                 ..=(observer, PeerId::from_bytes([0xff; 32]));
-            for ((_, peer), shown) in shown.range_mut(of_observer) {
-                if shown.gone != Gone::No || catalog.get(peer).is_some() {
+            for ((_, peer), observed) in observed.range_mut(of_observer) {
+                if observed.removal != Removal::No || catalog.get(peer).is_some() {
                     continue;
                 }
-                let age = (EPOCH + now).since(shown.made);
-                shown.gone = if age + CLOCKS_DIFFER_BY < *purge_after {
-                    Gone::Departed
+                let age = (EPOCH + now).since(observed.created_at);
+                observed.removal = if age + CLOCK_SKEW_MAX < *purge_after {
+                    Removal::Departed
                 } else {
-                    Gone::GivenUp
+                    Removal::Purged
                 };
-                match left.get(&shown.incarnation) {
-                    Some(left) if now - *left > DEPARTURE_SPREADS_WITHIN => {
+                match left.get(&observed.incarnation) {
+                    Some(left) if now - *left > DEPARTURE_PROPAGATION_TIME => {
                         findings.reach(LEARNT_LATE);
                     }
-                    None if running.contains(&shown.incarnation) => findings.reach(GIVEN_UP),
+                    None if running.contains(&observed.incarnation) => {
+                        findings.reach(LIVE_PEER_PURGED);
+                    }
                     Some(_) | None => {}
                 }
             }

@@ -8,29 +8,29 @@ use smalti_core::discovery::Config;
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{Control, Simulation};
 
-use super::catalogs::{BACK, Catalogs, GIVEN_UP, LEARNT_LATE};
-use super::{Findings, HOSTS, agrees_within, draw_config, draw_faults, name, observe};
+use super::catalogs::{Catalogs, LEARNT_LATE, LIVE_PEER_PURGED, REDISCOVERED};
+use super::{Findings, HOSTS, convergence_timeout, name, observe, random_config, random_faults};
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `discovery-churn`.
-pub struct Churn;
+pub struct DiscoveryChurn;
 
 const LEFT: &str = "a host left";
-const CAME_LATE: &str = "a host joined late";
-const CRASHED_FOR_GOOD: &str = "a host crashed permanently";
+const JOINED_LATE: &str = "a host joined late";
+const CRASHED_PERMANENTLY: &str = "a host crashed permanently";
 
 /// The duration of the fault phase.
-const TROUBLE: Duration = Duration::from_secs(40);
+const FAULT_PHASE: Duration = Duration::from_secs(40);
 /// How long the catalogs must remain converged.
-const STAYS: Duration = Duration::from_secs(5);
+const STABLE_PERIOD: Duration = Duration::from_secs(5);
 /// How long the effects of faults may persist after the fault phase.
-const CALMS_DOWN: Duration = Duration::from_secs(20);
+const GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// The interval between checks of the catalogs.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay between a host leaving and its process exiting.
-const LINGERS: Duration = Duration::from_secs(2);
+const EXIT_DELAY: Duration = Duration::from_secs(2);
 
-impl Scenario for Churn {
+impl Scenario for DiscoveryChurn {
     fn name(&self) -> &'static str {
         "discovery-churn"
     }
@@ -46,21 +46,21 @@ impl Scenario for Churn {
     fn coverage_points(&self) -> &'static [&'static str] {
         &[
             LEFT,
-            CAME_LATE,
-            CRASHED_FOR_GOOD,
+            JOINED_LATE,
+            CRASHED_PERMANENTLY,
             LEARNT_LATE,
-            GIVEN_UP,
-            BACK,
+            LIVE_PEER_PURGED,
+            REDISCOVERED,
         ]
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
         let hosts = options.nodes(HOSTS) as usize;
-        let (plan, config) = (draw_faults(&streams), draw_config(&streams));
-        let steps = draw_steps(&mut streams.stream("steps"), hosts);
-        let mut drawn = vec![format!("{plan:?}"), format!("{config:?}")];
-        drawn.extend(steps.iter().map(|(at, step)| format!("{at:?} {step:?}")));
+        let (plan, config) = (random_faults(&streams), random_config(&streams));
+        let steps = random_steps(&mut streams.stream("steps"), hosts);
+        let mut generated = vec![format!("{plan:?}"), format!("{config:?}")];
+        generated.extend(steps.iter().map(|(at, step)| format!("{at:?} {step:?}")));
 
         let (catalogs, findings) = (
             Catalogs::new(hosts, config.purge_after),
@@ -69,31 +69,31 @@ impl Scenario for Churn {
         let simulation = Simulation::new(seed)
             .without_tokio_timers()
             .faults(plan)
-            .faults_until(TROUBLE)
-            .duration(TROUBLE + agrees_within(&config) + STAYS * 2);
+            .faults_until(FAULT_PHASE)
+            .duration(FAULT_PHASE + convergence_timeout(&config) + STABLE_PERIOD * 2);
         // Only a node that retains its key can replace its own entry after a restart.
         let simulation = match seed % 2 {
             0 => simulation.with_stable_keys(),
             _ => simulation,
         };
         let simulation = catalogs.add_hosts(simulation, &config);
-        let noted = findings.clone();
+        let script_findings = findings.clone();
         let simulation = simulation.script(move |control| {
-            let (catalogs, findings) = (catalogs.clone(), noted.clone());
+            let (catalogs, findings) = (catalogs.clone(), script_findings.clone());
             let (steps, config) = (steps.clone(), config.clone());
             async move {
                 let result = script(&steps, &config, &control, &catalogs, &findings).await;
                 findings.conclude(result);
             }
         });
-        observe(simulation, drawn, &findings, options)
+        observe(simulation, generated, &findings, options)
     }
 }
 
 /// A host lifecycle event that is not part of the fault plan. Steps never affect the first host,
 /// which is the bootstrap node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum HostStep {
     /// The host starts if it is down.
     Start(usize),
     /// The host crashes and stays down unless a step or a fault restarts it.
@@ -101,17 +101,17 @@ enum Step {
     /// The host leaves gracefully.
     Leave(usize),
     /// The process of a host that has left exits.
-    End(usize),
+    Exit(usize),
 }
 
-fn draw_steps(rng: &mut ChaCha8Rng, hosts: usize) -> Vec<(Duration, Step)> {
+fn random_steps(rng: &mut ChaCha8Rng, hosts: usize) -> Vec<(Duration, HostStep)> {
     let mut steps = Vec::new();
-    let some_time = |rng: &mut ChaCha8Rng| between(rng, Duration::from_secs(1), TROUBLE);
+    let some_time = |rng: &mut ChaCha8Rng| between(rng, Duration::from_secs(1), FAULT_PHASE);
     let latecomers = chance(rng, 500_000);
     for host in 1..hosts {
         if latecomers && chance(rng, 400_000) {
-            steps.push((Duration::ZERO, Step::Down(host)));
-            steps.push((some_time(rng), Step::Start(host)));
+            steps.push((Duration::ZERO, HostStep::Down(host)));
+            steps.push((some_time(rng), HostStep::Start(host)));
         }
     }
     let mut left = Vec::new();
@@ -119,21 +119,21 @@ fn draw_steps(rng: &mut ChaCha8Rng, hosts: usize) -> Vec<(Duration, Step)> {
         for _ in 0..=below(rng, 2) {
             let host = 1 + below(rng, hosts as u64 - 1) as usize;
             let at = some_time(rng);
-            steps.push((at, Step::Leave(host)));
-            steps.push((at + LINGERS, Step::End(host)));
+            steps.push((at, HostStep::Leave(host)));
+            steps.push((at + EXIT_DELAY, HostStep::Exit(host)));
             left.push((at, host));
         }
     }
     // Some hosts restart after leaving.
     for (at, host) in left {
         if chance(rng, 300_000) {
-            let again = at + LINGERS + between(rng, Duration::ZERO, Duration::from_secs(20));
-            steps.push((again, Step::Start(host)));
+            let again = at + EXIT_DELAY + between(rng, Duration::ZERO, Duration::from_secs(20));
+            steps.push((again, HostStep::Start(host)));
         }
     }
     if chance(rng, 300_000) {
         let host = 1 + below(rng, hosts as u64 - 1) as usize;
-        steps.push((some_time(rng), Step::Down(host)));
+        steps.push((some_time(rng), HostStep::Down(host)));
     }
     // The sort is stable, so simultaneous steps stay in the order in which they were generated.
     steps.sort_by_key(|(at, _)| *at);
@@ -141,62 +141,68 @@ fn draw_steps(rng: &mut ChaCha8Rng, hosts: usize) -> Vec<(Duration, Step)> {
 }
 
 async fn script(
-    steps: &[(Duration, Step)],
+    steps: &[(Duration, HostStep)],
     config: &Config,
     control: &Control,
     catalogs: &Catalogs,
     findings: &Findings,
 ) -> Result<(), String> {
     let mut steps = steps.iter().peekable();
-    while control.elapsed() < TROUBLE || steps.peek().is_some() {
+    while control.elapsed() < FAULT_PHASE || steps.peek().is_some() {
         let now = control.elapsed();
         while let Some((_, step)) = steps.next_if(|(at, _)| *at <= now) {
-            step.carry_out(control, catalogs, findings);
+            step.execute(control, catalogs, findings);
         }
-        catalogs.look(control, findings)?;
-        control.sleep(LOOK_EVERY).await;
+        catalogs.check_departures(control, findings)?;
+        control.sleep(POLL_INTERVAL).await;
     }
     control.repair_all();
-    let calm = control.elapsed();
-    let limit = calm + agrees_within(config);
+    let faults_ended = control.elapsed();
+    let limit = faults_ended + convergence_timeout(config);
     // The time since which the catalogs have agreed. A node that was partitioned can still be
     // purged before its next announcement arrives.
     let mut agreed = None;
     loop {
-        catalogs.look(control, findings)?;
+        catalogs.check_departures(control, findings)?;
         let now = control.elapsed();
-        match (catalogs.agreement(control), agreed) {
-            (Ok(()), Some(since)) if now >= since + STAYS => break,
+        match (catalogs.check_converged(control), agreed) {
+            (Ok(()), Some(since)) if now >= since + STABLE_PERIOD => break,
             (Ok(()), since) => agreed = since.or(Some(now)),
             (Err(cause), _) if now > limit => {
-                return Err(format!("{:?} after the last fault: {cause}", limit - calm));
+                return Err(format!(
+                    "{:?} after the last fault: {cause}",
+                    limit - faults_ended
+                ));
             }
-            (Err(cause), Some(since)) if since > calm + CALMS_DOWN => {
+            (Err(cause), Some(since)) if since > faults_ended + GRACE_PERIOD => {
                 return Err(format!("the catalogs diverged after converging: {cause}"));
             }
             (Err(_), _) => agreed = None,
         }
-        control.sleep(LOOK_EVERY).await;
+        control.sleep(POLL_INTERVAL).await;
     }
-    let (live, taken) = (catalogs.live_count(), agreed.unwrap_or(calm) - calm);
+    let (live, elapsed) = (
+        catalogs.live_count(),
+        agreed.unwrap_or(faults_ended) - faults_ended,
+    );
     findings.measure(format!(
-        "{live} hosts agreed {taken:?} after the last fault"
+        "{live} hosts agreed {elapsed:?} after the last fault"
     ));
     Ok(())
 }
 
-impl Step {
-    fn carry_out(self, control: &Control, catalogs: &Catalogs, findings: &Findings) {
+impl HostStep {
+    fn execute(self, control: &Control, catalogs: &Catalogs, findings: &Findings) {
         match self {
             Self::Start(host) => {
                 if !control.is_up(&name(host)) {
-                    findings.reach(CAME_LATE);
+                    findings.reach(JOINED_LATE);
                     control.restart(name(host));
                 }
             }
             Self::Down(host) => {
                 if control.elapsed() > Duration::ZERO && control.is_up(&name(host)) {
-                    findings.reach(CRASHED_FOR_GOOD);
+                    findings.reach(CRASHED_PERMANENTLY);
                 }
                 control.crash(name(host));
             }
@@ -205,7 +211,7 @@ impl Step {
                     findings.reach(LEFT);
                 }
             }
-            Self::End(host) => {
+            Self::Exit(host) => {
                 if control.has_finished(&name(host)) {
                     control.crash(name(host));
                 }

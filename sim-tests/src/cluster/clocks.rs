@@ -35,51 +35,51 @@ const AHEAD: [Duration; 3] = [
 /// run.
 const PURGE_AFTER: Duration = Duration::from_secs(45);
 /// The time limit for initial discovery.
-const STARTS_WITHIN: Duration = Duration::from_secs(30);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum time for which clocks are skewed.
-const WRONG_MAX: Duration = Duration::from_secs(60);
+const SKEW_DURATION_MAX: Duration = Duration::from_secs(60);
 /// The maximum delay between the first and the last clock correction.
-const SET_WITHIN: Duration = Duration::from_secs(10);
+const CORRECTION_PERIOD: Duration = Duration::from_secs(10);
 /// The maximum downtime of a host that gets purged.
 const DOWN_MAX: Duration = Duration::from_secs(120);
 /// How long the catalogs must remain complete at the end. Purged entries are forgotten within this
 /// period.
-const STAYS: Duration = Duration::from_secs(100);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const STABLE_PERIOD: Duration = Duration::from_secs(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The parameters generated from the seed.
 #[derive(Clone, Debug)]
-struct Plan {
+struct ClockPlan {
     ahead: Duration,
     /// The hosts whose clocks are ahead, either one or all.
-    wrong: Vec<usize>,
+    skewed: Vec<usize>,
     /// Whether the clocks are already skewed when the nodes start.
     from_the_start: bool,
     /// How long the clocks stay skewed.
-    lasts: Duration,
+    skew_duration: Duration,
     /// The time at which each skewed clock is corrected, relative to the start of the corrections.
-    set_right: Vec<Duration>,
+    corrections: Vec<Duration>,
     /// The host that crashes after the corrections, and its downtime.
     restarts: Option<(usize, Duration)>,
 }
 
-impl Plan {
-    fn draw(rng: &mut ChaCha8Rng, hosts: usize) -> Self {
+impl ClockPlan {
+    fn generate(rng: &mut ChaCha8Rng, hosts: usize) -> Self {
         let any = |rng: &mut ChaCha8Rng| below(rng, hosts as u64) as usize;
-        let wrong = if chance(rng, 500_000) {
+        let skewed = if chance(rng, 500_000) {
             (0..hosts).collect()
         } else {
             vec![any(rng)]
         };
-        let at_once = chance(rng, 500_000);
-        let set_right = wrong.iter().map(|_| {
-            if at_once {
+        let is_simultaneous = chance(rng, 500_000);
+        let corrections = skewed.iter().map(|_| {
+            if is_simultaneous {
                 Duration::ZERO
             } else {
-                between(rng, Duration::ZERO, SET_WITHIN)
+                between(rng, Duration::ZERO, CORRECTION_PERIOD)
             }
         });
-        let set_right = set_right.collect();
+        let corrections = corrections.collect();
         // Exclude the first host, which is the bootstrap node.
         let restarts = chance(rng, 600_000).then(|| {
             let down = if chance(rng, 300_000) {
@@ -91,10 +91,10 @@ impl Plan {
         });
         Self {
             ahead: AHEAD[below(rng, AHEAD.len() as u64) as usize],
-            wrong,
+            skewed,
             from_the_start: chance(rng, 500_000),
-            lasts: between(rng, Duration::from_secs(1), WRONG_MAX),
-            set_right,
+            skew_duration: between(rng, Duration::from_secs(1), SKEW_DURATION_MAX),
+            corrections,
             restarts,
         }
     }
@@ -120,26 +120,28 @@ impl Scenario for Clocks {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let hosts = options.nodes(HOSTS) as usize;
-        let plan = Plan::draw(&mut Streams::new(seed).stream("clocks"), hosts);
-        let drawn = vec![format!("{plan:?}")];
+        let plan = ClockPlan::generate(&mut Streams::new(seed).stream("clocks"), hosts);
+        let generated = vec![format!("{plan:?}")];
         let config = Config::builder().with_purge_after(PURGE_AFTER).build();
         let config = config.expect("`PURGE_AFTER` is valid");
         let (catalogs, findings) = (
             Catalogs::new(hosts, config.purge_after),
             Findings::default(),
         );
-        let limit = STARTS_WITHIN + WRONG_MAX + SET_WITHIN + DOWN_MAX + STAYS;
+        let limit =
+            STARTUP_TIMEOUT + SKEW_DURATION_MAX + CORRECTION_PERIOD + DOWN_MAX + STABLE_PERIOD;
         // After a restart, the entry of a node must replace one that the same key has signed.
         let simulation = Simulation::new(seed)
             .without_tokio_timers()
             .with_stable_keys()
             .duration(limit + config.announce_interval * 4);
         let simulation = catalogs.add_hosts(simulation, &config);
-        let noted = findings.clone();
+        let script_findings = findings.clone();
         let simulation = simulation.script(move |control| {
-            let (plan, catalogs, findings) = (plan.clone(), catalogs.clone(), noted.clone());
+            let (plan, catalogs, findings) =
+                (plan.clone(), catalogs.clone(), script_findings.clone());
             async move {
-                let run = Run {
+                let run = ClocksRun {
                     hosts,
                     control,
                     catalogs,
@@ -147,37 +149,38 @@ impl Scenario for Clocks {
                 findings.conclude(run.script(&plan, &findings).await);
             }
         });
-        observe(simulation, drawn, &findings, options)
+        observe(simulation, generated, &findings, options)
     }
 }
 
-struct Run {
+struct ClocksRun {
     hosts: usize,
     control: Control,
     catalogs: Catalogs,
 }
 
-impl Run {
-    async fn script(&self, plan: &Plan, findings: &Findings) -> Result<(), String> {
+impl ClocksRun {
+    async fn script(&self, plan: &ClockPlan, findings: &Findings) -> Result<(), String> {
         let control = &self.control;
-        let wrong: Vec<String> = plan.wrong.iter().map(|host| name(*host)).collect();
+        let skewed: Vec<String> = plan.skewed.iter().map(|host| name(*host)).collect();
         let ahead = i64::try_from(plan.ahead.as_micros()).expect("a day fits");
         if plan.from_the_start {
-            control.crash(&wrong[..]);
-            control.jump(&wrong[..], ahead);
-            control.restart(&wrong[..]);
+            control.crash(&skewed[..]);
+            control.jump(&skewed[..], ahead);
+            control.restart(&skewed[..]);
         }
-        self.agree_within(STARTS_WITHIN, "at the start").await?;
+        self.agree_within(STARTUP_TIMEOUT, "at the start").await?;
         if !plan.from_the_start {
-            control.jump(&wrong[..], ahead);
+            control.jump(&skewed[..], ahead);
             findings.reach(JUMPED);
         }
-        self.stay(plan.lasts, "while clocks were skewed").await?;
+        self.check_stable(plan.skew_duration, "while clocks were skewed")
+            .await?;
 
-        let mut set_right: Vec<_> = plan.set_right.iter().zip(&wrong).collect();
-        set_right.sort();
+        let mut corrections: Vec<_> = plan.corrections.iter().zip(&skewed).collect();
+        corrections.sort();
         let first = control.elapsed();
-        for (at, host) in set_right {
+        for (at, host) in corrections {
             control
                 .sleep((first + *at).saturating_sub(control.elapsed()))
                 .await;
@@ -194,11 +197,14 @@ impl Run {
                 PURGED
             });
         }
-        let taken = self
+        let elapsed = self
             .agree_within(interval, "after clocks were corrected")
             .await?;
-        findings.measure(format!("all catalogs were complete again after {taken:?}"));
-        self.stay(STAYS, "in the steady state").await
+        findings.measure(format!(
+            "all catalogs were complete again after {elapsed:?}"
+        ));
+        self.check_stable(STABLE_PERIOD, "in the steady state")
+            .await
     }
 
     /// Waits until all catalogs are complete.
@@ -206,12 +212,12 @@ impl Run {
         let begun = self.control.elapsed();
         loop {
             // Pending crashes and restarts take effect during the first sleep.
-            self.control.sleep(LOOK_EVERY).await;
-            let taken = self.control.elapsed() - begun;
+            self.control.sleep(POLL_INTERVAL).await;
+            let elapsed = self.control.elapsed() - begun;
             match self.all_agree() {
-                Ok(()) => return Ok(taken),
-                Err(cause) if taken > limit => {
-                    return Err(format!("{when}, after {taken:?}, {cause}"));
+                Ok(()) => return Ok(elapsed),
+                Err(cause) if elapsed > limit => {
+                    return Err(format!("{when}, after {elapsed:?}, {cause}"));
                 }
                 Err(_) => {}
             }
@@ -219,10 +225,10 @@ impl Run {
     }
 
     /// Checks that all catalogs remain complete for `time`.
-    async fn stay(&self, time: Duration, when: &str) -> Result<(), String> {
+    async fn check_stable(&self, time: Duration, when: &str) -> Result<(), String> {
         let end = self.control.elapsed() + time;
         while self.control.elapsed() < end {
-            self.control.sleep(LOOK_EVERY).await;
+            self.control.sleep(POLL_INTERVAL).await;
             self.all_agree()
                 .map_err(|cause| format!("{when}, {cause}"))?;
         }
@@ -234,6 +240,6 @@ impl Run {
         if live < self.hosts {
             return Err(format!("{live} of {} hosts have started", self.hosts));
         }
-        self.catalogs.agreement(&self.control)
+        self.catalogs.check_converged(&self.control)
     }
 }

@@ -8,18 +8,18 @@ use smalti_sim::rng::Streams;
 use smalti_sim::{Control, Simulation};
 
 use super::catalogs::Catalogs;
-use super::{Findings, HOSTS, draw_faults, name, observe};
+use super::{Findings, HOSTS, name, observe, random_faults};
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `discovery-converges`.
 pub struct Converges;
 
 /// The time limit for convergence.
-const CONVERGES_WITHIN: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the catalogs must remain converged.
-const STAYS: Duration = Duration::from_secs(20);
+const STABLE_PERIOD: Duration = Duration::from_secs(20);
 /// The interval between checks of the catalogs.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Scenario for Converges {
     fn name(&self) -> &'static str {
@@ -40,8 +40,8 @@ impl Scenario for Converges {
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
-        let plan = FaultPlan::default().with_links(draw_faults(&Streams::new(seed)).links);
-        let drawn = vec![format!("{plan:?}")];
+        let plan = FaultPlan::default().with_links(random_faults(&Streams::new(seed)).links);
+        let generated = vec![format!("{plan:?}")];
         let hosts = options.nodes(HOSTS) as usize;
         let (catalogs, findings) = (
             Catalogs::new(hosts, Config::default().purge_after),
@@ -50,22 +50,22 @@ impl Scenario for Converges {
         let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
             .faults(plan)
-            .duration(CONVERGES_WITHIN + STAYS * 2);
+            .duration(CONVERGENCE_TIMEOUT + STABLE_PERIOD * 2);
         for host in 0..hosts {
             let catalogs = catalogs.clone();
             simulation = simulation.service(&name(host), move |network| {
-                catalogs.clone().stay(host, network)
+                catalogs.clone().run_host(host, network)
             });
         }
-        let noted = findings.clone();
+        let script_findings = findings.clone();
         let simulation = simulation.script(move |control| {
-            let (catalogs, findings) = (catalogs.clone(), noted.clone());
+            let (catalogs, findings) = (catalogs.clone(), script_findings.clone());
             async move {
                 let result = script(hosts, &control, &catalogs, &findings).await;
                 findings.conclude(result);
             }
         });
-        observe(simulation, drawn, &findings, options)
+        observe(simulation, generated, &findings, options)
     }
 }
 
@@ -76,15 +76,17 @@ async fn script(
     findings: &Findings,
 ) -> Result<(), String> {
     while let Err(cause) = all_agree(hosts, control, catalogs) {
-        if control.elapsed() > CONVERGES_WITHIN {
-            return Err(format!("not converged after {CONVERGES_WITHIN:?}: {cause}"));
+        if control.elapsed() > CONVERGENCE_TIMEOUT {
+            return Err(format!(
+                "not converged after {CONVERGENCE_TIMEOUT:?}: {cause}"
+            ));
         }
-        control.sleep(LOOK_EVERY).await;
+        control.sleep(POLL_INTERVAL).await;
     }
-    let taken = control.elapsed();
-    findings.measure(format!("{hosts} hosts agreed after {taken:?}"));
-    while control.elapsed() < taken + STAYS {
-        control.sleep(LOOK_EVERY).await;
+    let elapsed = control.elapsed();
+    findings.measure(format!("{hosts} hosts agreed after {elapsed:?}"));
+    while control.elapsed() < elapsed + STABLE_PERIOD {
+        control.sleep(POLL_INTERVAL).await;
         all_agree(hosts, control, catalogs)
             .map_err(|cause| format!("the catalogs diverged after converging: {cause}"))?;
     }
@@ -96,5 +98,5 @@ fn all_agree(hosts: usize, control: &Control, catalogs: &Catalogs) -> Result<(),
     if live < hosts {
         return Err(format!("{live} of {hosts} hosts have started"));
     }
-    catalogs.agreement(control)
+    catalogs.check_converged(control)
 }

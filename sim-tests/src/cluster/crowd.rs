@@ -24,10 +24,10 @@ pub struct Crowd;
 
 /// The size of a run.
 #[derive(Clone, Copy)]
-struct Size {
+struct CrowdSize {
     hosts: Nodes,
     /// The number of consumers that read every message. One additional consumer never reads.
-    takers: usize,
+    readers: usize,
     /// The time limit for all messages to be delivered.
     limit: Duration,
 }
@@ -35,24 +35,24 @@ struct Size {
 /// An upper bound of the unread bytes that the transport and the queues accept for one consumer.
 const IN_FLIGHT_MAX: usize = STREAM_WINDOW as usize + (256 << 10);
 
-const FAST_DEPTH: Size = Size {
+const FAST_MODE: CrowdSize = CrowdSize {
     hosts: HOSTS,
-    takers: 499,
+    readers: 499,
     limit: Duration::from_secs(120),
 };
 
 /// QUIC is slow if packets are reordered.
-const FULL_STACK: Size = Size {
+const FULL_STACK: CrowdSize = CrowdSize {
     hosts: Nodes {
         default: HOSTS.min,
         ..HOSTS
     },
-    takers: 39,
+    readers: 39,
     limit: Duration::from_secs(1_200),
 };
 
 /// The interval between progress checks.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The workload of a run.
 #[derive(Clone, Copy, Debug)]
@@ -87,10 +87,10 @@ impl Scenario for Crowd {
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let size = match options.full_stack {
             true => FULL_STACK,
-            false => FAST_DEPTH,
+            false => FAST_MODE,
         };
         let hosts = options.nodes(size.hosts) as usize - 1;
-        let load = draw(&Streams::new(seed), size);
+        let load = random_load(&Streams::new(seed), size);
         let findings = Findings::default();
         let (done, dropped) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
         let simulation = Simulation::new(seed)
@@ -103,15 +103,16 @@ impl Scenario for Crowd {
             produce(network, load, stopped, counted.clone())
         });
         for host in 1..=hosts {
-            let takers = size.takers / hosts + usize::from(host <= size.takers % hosts);
+            let readers = size.readers / hosts + usize::from(host <= size.readers % hosts);
             let done = done.clone();
             simulation = simulation.service(&name(host), move |network| {
-                consume(network, load, takers, host == hosts, done.clone())
+                consume(network, load, readers, host == hosts, done.clone())
             });
         }
-        let noted = findings.clone();
+        let script_findings = findings.clone();
         let simulation = simulation.script(move |control| {
-            let (done, dropped, findings) = (done.clone(), dropped.clone(), noted.clone());
+            let (done, dropped, findings) =
+                (done.clone(), dropped.clone(), script_findings.clone());
             async move {
                 let result = script(&control, size, &done, &dropped).await;
                 findings.measure(format!(
@@ -125,13 +126,13 @@ impl Scenario for Crowd {
     }
 }
 
-fn draw(streams: &Streams, size: Size) -> Load {
+fn random_load(streams: &Streams, size: CrowdSize) -> Load {
     let mut rng = streams.stream("load");
     let len = 1_024 + below(&mut rng, 20_000) as usize;
     let buffer = 1 + below(&mut rng, 4) as usize;
     let messages = (IN_FLIGHT_MAX / len + 2 * buffer) as u64;
     Load {
-        consumers: size.takers + 1,
+        consumers: size.readers + 1,
         messages,
         len,
         buffer,
@@ -177,7 +178,7 @@ async fn produce(
 async fn consume(
     network: Network,
     load: Load,
-    takers: usize,
+    readers: usize,
     has_stopped: bool,
     done: Rc<Cell<usize>>,
 ) -> AppResult {
@@ -186,8 +187,10 @@ async fn consume(
         consumer.with_buffer_size(load.buffer).build()
     };
     let stopped = has_stopped.then(&consumer).transpose()?;
-    let consumers: Result<Vec<_>, _> = (0..takers).map(|_| consumer()).collect();
-    let all = consumers?.into_iter().map(|consumer| take(consumer, load));
+    let consumers: Result<Vec<_>, _> = (0..readers).map(|_| consumer()).collect();
+    let all = consumers?
+        .into_iter()
+        .map(|consumer| receive_all(consumer, load));
     let all = join_all(all.map(async |taken| {
         let consumer = taken.await;
         done.set(done.get() + 1);
@@ -200,7 +203,7 @@ async fn consume(
 }
 
 /// Receives all messages and checks that they arrive in order and without gaps.
-async fn take(mut consumer: Consumer<Raw>, load: Load) -> Consumer<Raw> {
+async fn receive_all(mut consumer: Consumer<Raw>, load: Load) -> Consumer<Raw> {
     for number in 0..load.messages {
         let message = consumer.recv_with_meta().await;
         let (message, meta) = message.expect("the node is running");
@@ -213,20 +216,20 @@ async fn take(mut consumer: Consumer<Raw>, load: Load) -> Consumer<Raw> {
 
 async fn script(
     control: &Control,
-    Size { takers, limit, .. }: Size,
+    CrowdSize { readers, limit, .. }: CrowdSize,
     done: &Cell<usize>,
     dropped: &Cell<usize>,
 ) -> Result<(), String> {
-    while done.get() < takers || dropped.get() == 0 {
+    while done.get() < readers || dropped.get() == 0 {
         if control.elapsed() > limit {
             return Err(format!(
-                "after {limit:?}, only {} of {takers} consumers have all messages, and the idle \
+                "after {limit:?}, only {} of {readers} consumers have all messages, and the idle \
                  consumer was disconnected {} times",
                 done.get(),
                 dropped.get()
             ));
         }
-        control.sleep(LOOK_EVERY).await;
+        control.sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -6,25 +6,25 @@ use std::time::Duration;
 use smalti_sim::rng::{Streams, below, between};
 use smalti_sim::{Control, Simulation};
 
-use super::readings::{Board, MISSED, NEXT_LIFE, RESUBSCRIBED};
-use super::{Findings, HOSTS, draw_config, draw_faults, name, observe};
+use super::readings::{DeliveryTracker, MISSED, NEXT_BOOT, RESUBSCRIBED};
+use super::{Findings, HOSTS, name, observe, random_config, random_faults};
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `streams-deliver`.
 pub struct Deliver;
 
 /// The duration of the fault phase.
-const TROUBLE: Duration = Duration::from_secs(40);
+const FAULT_PHASE: Duration = Duration::from_secs(40);
 /// The time limit for all consumers to subscribe to all producers after the faults.
-const SUBSCRIBES_WITHIN: Duration = Duration::from_secs(90);
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The number of final readings that each producer then sends, all of which must arrive.
 const LAST_READINGS: u64 = 200;
 /// The time limit for the final readings to arrive.
-const ARRIVES_WITHIN: Duration = Duration::from_secs(60);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between progress checks.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The maximum time until a dead connection is detected.
-const CALMS_DOWN: Duration = Duration::from_secs(15);
+const GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 impl Scenario for Deliver {
     fn name(&self) -> &'static str {
@@ -40,13 +40,13 @@ impl Scenario for Deliver {
     }
 
     fn coverage_points(&self) -> &'static [&'static str] {
-        &[MISSED, RESUBSCRIBED, NEXT_LIFE]
+        &[MISSED, RESUBSCRIBED, NEXT_BOOT]
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
         let hosts = options.nodes(HOSTS) as usize;
-        let (plan, config) = (draw_faults(&streams), draw_config(&streams));
+        let (plan, config) = (random_faults(&streams), random_config(&streams));
         let mut rng = streams.stream("roles");
         let producers = 2 + below(&mut rng, 2) as usize;
         let pace = between(
@@ -54,43 +54,43 @@ impl Scenario for Deliver {
             Duration::from_millis(1),
             Duration::from_millis(50),
         );
-        let drawn = vec![
+        let generated = vec![
             format!("{plan:?}"),
             format!("{config:?}"),
             format!("{producers} producers, each sending a reading every {pace:?}"),
         ];
-        let (board, findings) = (Board::new(pace), Findings::default());
+        let (tracker, findings) = (DeliveryTracker::new(pace), Findings::default());
         // The checker follows the runs of each producer by its node id.
         let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
             .with_stable_keys()
             .faults(plan)
-            .faults_until(TROUBLE)
-            .duration(TROUBLE + CALMS_DOWN + SUBSCRIBES_WITHIN + ARRIVES_WITHIN * 2);
+            .faults_until(FAULT_PHASE)
+            .duration(FAULT_PHASE + GRACE_PERIOD + SUBSCRIBE_TIMEOUT + DELIVERY_TIMEOUT * 2);
         for host in 0..hosts {
-            let (board, config, findings) = (board.clone(), config.clone(), findings.clone());
+            let (tracker, config, findings) = (tracker.clone(), config.clone(), findings.clone());
             let configure =
                 move |builder: smalti_core::NetworkBuilder| builder.with_discovery(config.clone());
             let name = name(host);
             simulation = if host < producers {
                 simulation.service_with(&name, configure, move |network| {
-                    board.clone().produce(network)
+                    tracker.clone().produce(network)
                 })
             } else {
                 simulation.service_with(&name, configure, move |network| {
-                    board.clone().consume(network, findings.clone())
+                    tracker.clone().consume(network, findings.clone())
                 })
             };
         }
-        let noted = findings.clone();
+        let script_findings = findings.clone();
         let simulation = simulation.script(move |control| {
-            let (board, findings) = (board.clone(), noted.clone());
+            let (tracker, findings) = (tracker.clone(), script_findings.clone());
             async move {
-                let result = script(producers, hosts - producers, &control, &board, &findings);
+                let result = script(producers, hosts - producers, &control, &tracker, &findings);
                 findings.conclude(result.await);
             }
         });
-        observe(simulation, drawn, &findings, options)
+        observe(simulation, generated, &findings, options)
     }
 }
 
@@ -98,32 +98,32 @@ async fn script(
     producers: usize,
     consumers: usize,
     control: &Control,
-    board: &Board,
+    tracker: &DeliveryTracker,
     findings: &Findings,
 ) -> Result<(), String> {
-    control.sleep(TROUBLE).await;
+    control.sleep(FAULT_PHASE).await;
     control.repair_all();
-    control.sleep(CALMS_DOWN).await;
-    let calm = control.elapsed();
-    while let Err(cause) = board.all_subscribed(producers, consumers) {
-        if control.elapsed() > calm + SUBSCRIBES_WITHIN {
+    control.sleep(GRACE_PERIOD).await;
+    let faults_ended = control.elapsed();
+    while let Err(cause) = tracker.all_subscribed(producers, consumers) {
+        if control.elapsed() > faults_ended + SUBSCRIBE_TIMEOUT {
             return Err(format!(
-                "{SUBSCRIBES_WITHIN:?} after the last fault: {cause}"
+                "{SUBSCRIBE_TIMEOUT:?} after the last fault: {cause}"
             ));
         }
-        control.sleep(LOOK_EVERY).await;
+        control.sleep(POLL_INTERVAL).await;
     }
-    board.finish(LAST_READINGS);
+    tracker.finish(LAST_READINGS);
     let finished = control.elapsed();
-    while let Err(cause) = board.all_received() {
-        if control.elapsed() > finished + ARRIVES_WITHIN {
+    while let Err(cause) = tracker.all_received() {
+        if control.elapsed() > finished + DELIVERY_TIMEOUT {
             return Err(format!(
-                "{ARRIVES_WITHIN:?} after all consumers subscribed: {cause}"
+                "{DELIVERY_TIMEOUT:?} after all consumers subscribed: {cause}"
             ));
         }
-        control.sleep(LOOK_EVERY).await;
+        control.sleep(POLL_INTERVAL).await;
     }
-    let (readings, missing) = board.totals();
+    let (readings, missing) = tracker.totals();
     findings.measure(format!(
         "{readings} readings received, {missing} reported as missing"
     ));

@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 pub use chaos::StreamsChaos;
-pub use churn::Churn;
+pub use churn::DiscoveryChurn;
 pub use clocks::Clocks;
 pub use converges::Converges;
 pub use crowd::Crowd;
@@ -42,10 +42,10 @@ const OFFSET_MAX: Duration = Duration::from_secs(2);
 
 /// The measurements, coverage and failure of a run, shared by its script and its applications.
 #[derive(Clone, Default)]
-pub(crate) struct Findings(Rc<RefCell<Found>>);
+pub(crate) struct Findings(Rc<RefCell<FindingsState>>);
 
 #[derive(Default)]
-struct Found {
+struct FindingsState {
     measured: Vec<String>,
     coverage: Coverage,
     failure: Option<String>,
@@ -69,14 +69,14 @@ impl Findings {
 /// Runs `simulation` and returns its outcome, merged with `findings`.
 pub(crate) fn observe(
     simulation: Simulation,
-    drawn: Vec<String>,
+    generated: Vec<String>,
     findings: &Findings,
     options: &Options,
 ) -> Outcome {
     let outcome = run_simulation(simulation, options);
     let found = std::mem::take(&mut *findings.0.borrow_mut());
     Outcome {
-        generated: drawn,
+        generated,
         measured: found.measured,
         coverage: found.coverage,
         failure: outcome.failure.or(found.failure),
@@ -90,7 +90,7 @@ pub(crate) fn name(host: usize) -> String {
 }
 
 /// Generates a fault plan that stays within the clock skew that nodes tolerate.
-pub(crate) fn draw_faults(streams: &Streams) -> FaultPlan {
+pub(crate) fn random_faults(streams: &Streams) -> FaultPlan {
     let mut plan = FaultPlan::swarm(&mut streams.stream("plan"));
     plan.offset_max = plan.offset_max.min(OFFSET_MAX);
     // Accumulated jumps would exceed that skew.
@@ -100,7 +100,7 @@ pub(crate) fn draw_faults(streams: &Streams) -> FaultPlan {
 
 /// Returns either the default configuration or intervals short enough for peers to be purged and
 /// rediscovered within a run.
-fn draw_config(streams: &Streams) -> Config {
+fn random_config(streams: &Streams) -> Config {
     let mut rng = streams.stream("configuration");
     let mut config = Config::default();
     if !chance(&mut rng, 250_000) {
@@ -115,7 +115,7 @@ fn draw_config(streams: &Streams) -> Config {
 /// Returns the time limit for convergence after the last fault. A permanently crashed node is
 /// purged after `purge_after`, measured by clocks that may run slow. The overlay may then need time
 /// to reconnect.
-fn agrees_within(config: &Config) -> Duration {
+fn convergence_timeout(config: &Config) -> Duration {
     let purged = config.purge_after + config.purge_after / 10;
     purged + config.announce_interval * 4 + Duration::from_secs(30)
 }

@@ -13,14 +13,14 @@ use smalti_core::{Consumer, Network, Producer, watch};
 use smalti_sim::{AppResult, sleep};
 
 use super::Findings;
-use super::gaps::{Gaps, Shown, unreceived};
+use super::gaps::{Arrival, GapChecker, unreceived};
 
 pub(super) const MISSED: &str = "a consumer was notified of missed messages";
 pub(super) const RESUBSCRIBED: &str = "a consumer subscribed to a producer again";
-pub(super) const NEXT_LIFE: &str = "a consumer continued with a restarted producer";
+pub(super) const NEXT_BOOT: &str = "a consumer continued with a restarted producer";
 
 /// The interval at which a consumer records its subscriptions.
-const SHOW_EVERY: Duration = Duration::from_millis(200);
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The message that producers send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ struct Reading {
 
 /// The phase of a run, which controls the producers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum SendPhase {
     /// Producers send continuously.
     Sending,
     /// Producers send this many more readings and then stop.
@@ -43,19 +43,19 @@ pub(super) enum Phase {
 /// Tracks the readings that producers have sent and that consumers have received since their last
 /// boot. Clones share their state.
 #[derive(Clone)]
-pub(super) struct Board {
-    state: Rc<RefCell<State>>,
-    phase: watch::Sender<Phase>,
+pub(super) struct DeliveryTracker {
+    state: Rc<RefCell<DeliveryState>>,
+    phase: watch::Sender<SendPhase>,
     /// The mean time between two readings.
     pub(super) pace: Duration,
 }
 
 #[derive(Default)]
-struct State {
+struct DeliveryState {
     /// The send progress of each producer, by node.
-    sent: BTreeMap<PeerId, Sent>,
+    sent: BTreeMap<PeerId, SendProgress>,
     /// The receive progress of each consumer, by node.
-    received: BTreeMap<PeerId, Received>,
+    received: BTreeMap<PeerId, ReceiveProgress>,
     /// The total number of received readings.
     readings: u64,
     /// The total number of readings that consumers have missed within a boot of a producer.
@@ -64,9 +64,9 @@ struct State {
 
 /// The send progress of one producer.
 #[derive(Default)]
-struct Sent {
+struct SendProgress {
     /// All boots of the producer in order, each with its next number.
-    lives: Vec<(Incarnation, u64)>,
+    boots: Vec<(Incarnation, u64)>,
     /// The number of the first final reading of the current boot.
     last_from: Option<u64>,
     /// Whether the current boot has sent all of its readings.
@@ -75,24 +75,24 @@ struct Sent {
 
 /// The receive progress of one consumer.
 #[derive(Default)]
-struct Received {
+struct ReceiveProgress {
     producers: Vec<PeerId>,
     /// The readings and loss reports from each producer.
-    gaps: BTreeMap<PeerId, Gaps<Incarnation>>,
+    gaps: BTreeMap<PeerId, GapChecker<Incarnation>>,
 }
 
-impl Board {
+impl DeliveryTracker {
     pub(super) fn new(pace: Duration) -> Self {
         Self {
             state: Rc::default(),
-            phase: watch::Sender::new(Phase::Sending),
+            phase: watch::Sender::new(SendPhase::Sending),
             pace,
         }
     }
 
     /// Instructs all producers to send `readings` more readings and then stop.
     pub(super) fn finish(&self, readings: u64) {
-        self.phase.send_replace(Phase::Last(readings));
+        self.phase.send_replace(SendPhase::Last(readings));
     }
 
     /// Runs the application of a producer.
@@ -103,11 +103,11 @@ impl Board {
         let mut phase = self.phase.subscribe();
         let mut last = None;
         self.change_sent(producer_id, |sent| {
-            sent.lives.push((life, 0));
+            sent.boots.push((life, 0));
             (sent.last_from, sent.done) = (None, false);
         });
         for number in 0.. {
-            if let (None, Phase::Last(more)) = (last, *phase.borrow_and_update()) {
+            if let (None, SendPhase::Last(more)) = (last, *phase.borrow_and_update()) {
                 last = Some(number + more);
                 self.change_sent(producer_id, |sent| sent.last_from = Some(number));
             }
@@ -117,7 +117,7 @@ impl Board {
             // Record the reading first, because it can arrive even if the host crashes during
             // `send`.
             self.change_sent(producer_id, |sent| {
-                if let Some((_, next)) = sent.lives.last_mut() {
+                if let Some((_, next)) = sent.boots.last_mut() {
                     *next = number + 1;
                 }
             });
@@ -131,7 +131,7 @@ impl Board {
         std::future::pending().await
     }
 
-    fn change_sent(&self, producer: PeerId, change: impl FnOnce(&mut Sent)) {
+    fn change_sent(&self, producer: PeerId, change: impl FnOnce(&mut SendProgress)) {
         change(self.state.borrow_mut().sent.entry(producer).or_default());
     }
 
@@ -139,16 +139,16 @@ impl Board {
     pub(super) async fn consume(self, network: Network, findings: Findings) -> AppResult {
         let local = network.local().id();
         let mut consumer: Consumer<Reading> = network.streams().consume();
-        let start = Received::default();
+        let start = ReceiveProgress::default();
         self.state.borrow_mut().received.insert(local, start);
-        let mut show = sleep(Duration::ZERO);
+        let mut report = sleep(Duration::ZERO);
         let mut events = consumer.events();
         loop {
             tokio::select! {
                 biased;
                 // Poll events before readings, so that a loss is reported before its gap is seen.
                 event = events.recv() => match event {
-                    Some(Ok(event)) => self.told(local, &event, &findings),
+                    Some(Ok(event)) => self.on_event(local, &event, &findings),
                     None => return Ok(()),
                     Some(Err(lagged)) => return Err(format!("{local} lost events: {lagged:?}").into()),
                 },
@@ -158,14 +158,14 @@ impl Board {
                         let sequence = meta.sequence;
                         return Err(format!("{reading:?} arrived with sequence number {sequence}").into());
                     }
-                    self.take(local, meta.producer, reading, &findings)?;
+                    self.on_reading(local, meta.producer, reading, &findings)?;
                 }
                 // No event or reading is pending.
-                () = &mut show => {
-                    show = sleep(SHOW_EVERY);
+                () = &mut report => {
+                    report = sleep(REPORT_INTERVAL);
                     if let Some(received) = self.state.borrow_mut().received.get_mut(&local) {
                         received.producers = consumer.producers();
-                        received.gaps.values_mut().for_each(Gaps::all_taken);
+                        received.gaps.values_mut().for_each(GapChecker::drained);
                     }
                 }
             }
@@ -173,12 +173,12 @@ impl Board {
     }
 
     /// Records a consumer event.
-    fn told(&self, consumer: PeerId, event: &ConsumerEvent, findings: &Findings) {
+    fn on_event(&self, consumer: PeerId, event: &ConsumerEvent, findings: &Findings) {
         let mut state = self.state.borrow_mut();
         let received = state.received.entry(consumer).or_default();
         match event {
             ConsumerEvent::Lagged { peer, messages } => {
-                received.gaps.entry(*peer).or_default().told(*messages);
+                received.gaps.entry(*peer).or_default().reported(*messages);
             }
             ConsumerEvent::Subscribed { peer } => {
                 let gaps = received.gaps.get(peer);
@@ -192,7 +192,7 @@ impl Board {
 
     /// Records a reading, and checks that it is not a duplicate and that the reported losses match
     /// the gap.
-    fn take(
+    fn on_reading(
         &self,
         consumer: PeerId,
         producer: PeerId,
@@ -200,7 +200,7 @@ impl Board {
         findings: &Findings,
     ) -> Result<(), String> {
         let mut state = self.state.borrow_mut();
-        let State {
+        let DeliveryState {
             sent,
             received,
             readings,
@@ -209,13 +209,13 @@ impl Board {
         *readings += 1;
         let received = received.entry(consumer).or_default();
         let gaps = received.gaps.entry(producer).or_default();
-        let of_earlier_lives = sent
+        let of_earlier_boots = sent
             .get(&producer)
-            .map_or(0, |sent| unreceived(&sent.lives, gaps.next(), reading.life));
-        match gaps.take(reading.life, reading.number, of_earlier_lives) {
-            Ok(Shown::Next | Shown::First) => {}
-            Ok(Shown::NextLife) => findings.reach(NEXT_LIFE),
-            Ok(Shown::Missing(messages)) => {
+            .map_or(0, |sent| unreceived(&sent.boots, gaps.next(), reading.life));
+        match gaps.receive(reading.life, reading.number, of_earlier_boots) {
+            Ok(Arrival::Next | Arrival::First) => {}
+            Ok(Arrival::NextBoot) => findings.reach(NEXT_BOOT),
+            Ok(Arrival::Missing(messages)) => {
                 findings.reach(MISSED);
                 *missing += messages;
             }
@@ -251,7 +251,7 @@ impl Board {
     pub(super) fn all_received(&self) -> Result<(), String> {
         let state = self.state.borrow();
         for (producer, sent) in &state.sent {
-            let (Some((life, next)), true) = (sent.lives.last(), sent.done) else {
+            let (Some((life, next)), true) = (sent.boots.last(), sent.done) else {
                 return Err(format!("{producer} is not done"));
             };
             for (consumer, received) in &state.received {
@@ -263,12 +263,12 @@ impl Board {
                          sent {next}"
                     ));
                 }
-                if gaps.unbroken_from(*life) > sent.last_from {
+                if gaps.contiguous_from(*life) > sent.last_from {
                     return Err(format!(
                         "{consumer} missed a final reading from {producer}: the final readings \
                          start at {:?}, but are only contiguous from {:?}",
                         sent.last_from,
-                        gaps.unbroken_from(*life)
+                        gaps.contiguous_from(*life)
                     ));
                 }
                 let unaccounted = gaps.unaccounted();

@@ -12,15 +12,15 @@ use smalti_sim::faults::FaultPlan;
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{Control, Simulation};
 
-use super::contents::{Decision, List, Members, Numbers, Queue, Value};
-use super::part::{Part, part};
-use super::world::{DURABLE, GUARDED, RARE_STATES, Setting, VOLATILE, World};
-use crate::cluster::{Findings, draw_faults, name, observe};
-use crate::groups::draw_sync;
+use super::contents::{Decision, List, NumberSet, Numbers, Queue, Value};
+use super::part::{CollectionWorkload, workload};
+use super::world::{COVERAGE_POINTS, CollectionSetting, DURABLE, GUARDED, RunContext, VOLATILE};
+use crate::cluster::{Findings, name, observe, random_faults};
+use crate::groups::randomize_catch_up;
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `collections-chaos`.
-pub struct Chaos;
+pub struct CollectionsChaos;
 
 const HOSTS: Nodes = Nodes {
     default: 5,
@@ -29,33 +29,33 @@ const HOSTS: Nodes = Nodes {
 };
 
 /// The duration of the fault phase.
-const TROUBLE: Duration = Duration::from_secs(40);
+const FAULT_PHASE: Duration = Duration::from_secs(40);
 /// The maximum time until dead links are detected and redial backoffs have expired.
-const CALMS_DOWN: Duration = Duration::from_secs(20);
+const GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// The time limit for all hosts to then complete a write and a read and to converge. The limit
 /// covers ten election timeouts plus the rediscovery of hosts that were unreachable.
-const SETTLES_WITHIN: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The range of durations of the initial partition.
-const APART: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(25));
+const PARTITION_DURATION: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(25));
 
 /// The collections of a run.
-type Parts = Rc<Vec<Rc<dyn Part>>>;
+type Workloads = Rc<Vec<Rc<dyn CollectionWorkload>>>;
 
 /// Creates the workload for one collection.
-type MakePart = fn(&World) -> Rc<dyn Part>;
+type WorkloadFactory = fn(&RunContext) -> Rc<dyn CollectionWorkload>;
 
 /// The parameters generated from the seed.
-struct Draw {
+struct RunParameters {
     hosts: usize,
-    setting: Setting,
+    setting: CollectionSetting,
     plan: FaultPlan,
     /// The initial partition: the number of leading hosts that are separated from the others, and
     /// the duration.
-    apart: Option<(usize, Duration)>,
-    kinds: Vec<MakePart>,
+    partition: Option<(usize, Duration)>,
+    kinds: Vec<WorkloadFactory>,
 }
 
-impl Draw {
+impl RunParameters {
     fn new(seed: u64, options: &Options) -> Self {
         let streams = Streams::new(seed);
         let mut rng = streams.stream("collections");
@@ -73,16 +73,19 @@ impl Draw {
         } else {
             Storage::InMemory
         };
-        let is_apart = chance(&mut rng, 200_000);
-        let apart = is_apart.then(|| {
+        let is_partitioned = chance(&mut rng, 200_000);
+        let partition = is_partitioned.then(|| {
             let first = 1 + below(&mut rng, writers as u64) as usize;
-            (first.min(hosts - 1), between(&mut rng, APART.0, APART.1))
+            (
+                first.min(hosts - 1),
+                between(&mut rng, PARTITION_DURATION.0, PARTITION_DURATION.1),
+            )
         });
         let mut config = ConsensusConfig::default()
             .with_snapshot_interval([8, 64, 16_384][below(&mut rng, 3) as usize])
             .with_log_window([4, 64, 16_384][below(&mut rng, 3) as usize]);
-        draw_sync(&mut config, &streams);
-        let setting = Setting {
+        randomize_catch_up(&mut config, &streams);
+        let setting = CollectionSetting {
             config,
             storage,
             writers,
@@ -102,21 +105,21 @@ impl Draw {
             hosts,
             plan: plan_for(&setting, &streams),
             setting,
-            apart,
-            kinds: draw_kinds(&mut rng),
+            partition,
+            kinds: random_kinds(&mut rng),
         }
     }
 }
 
 /// Picks one to three kinds of collections.
-fn draw_kinds(rng: &mut ChaCha8Rng) -> Vec<MakePart> {
-    let mut kinds: Vec<MakePart> = vec![
-        part::<Numbers>,
-        part::<Value>,
-        part::<Decision>,
-        part::<List>,
-        part::<Queue>,
-        part::<Members>,
+fn random_kinds(rng: &mut ChaCha8Rng) -> Vec<WorkloadFactory> {
+    let mut kinds: Vec<WorkloadFactory> = vec![
+        workload::<Numbers>,
+        workload::<Value>,
+        workload::<Decision>,
+        workload::<List>,
+        workload::<Queue>,
+        workload::<NumberSet>,
     ];
     let count = 1 + below(rng, 3) as usize;
     while kinds.len() > count {
@@ -130,15 +133,15 @@ fn draw_kinds(rng: &mut ChaCha8Rng) -> Vec<MakePart> {
 /// A writer without a disk returns from a crash as a new member, so too many crashes would
 /// permanently lose the quorum. If the collections are in memory, only readers are therefore
 /// crashed or paused.
-fn plan_for(setting: &Setting, streams: &Streams) -> FaultPlan {
-    let mut plan = draw_faults(streams);
+fn plan_for(setting: &CollectionSetting, streams: &Streams) -> FaultPlan {
+    let mut plan = random_faults(streams);
     if setting.storage == Storage::InMemory && plan.crashes.is_some() {
         plan.spared = setting.writers as u32;
     }
     plan
 }
 
-impl Scenario for Chaos {
+impl Scenario for CollectionsChaos {
     fn name(&self) -> &'static str {
         "collections-chaos"
     }
@@ -152,39 +155,43 @@ impl Scenario for Chaos {
     }
 
     fn coverage_points(&self) -> &'static [&'static str] {
-        RARE_STATES
+        COVERAGE_POINTS
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
-        let draw = Draw::new(seed, options);
+        let parameters = RunParameters::new(seed, options);
         let findings = Findings::default();
-        let world = World::new(seed, draw.setting.clone(), findings.clone());
-        let parts: Parts = Rc::new(draw.kinds.iter().map(|kind| kind(&world)).collect());
-        let storage = draw.setting.storage;
+        let world = RunContext::new(seed, parameters.setting.clone(), findings.clone());
+        let workloads: Workloads =
+            Rc::new(parameters.kinds.iter().map(|kind| kind(&world)).collect());
+        let storage = parameters.setting.storage;
         world.reach(match storage {
             Storage::Durable => DURABLE,
             Storage::InMemory => VOLATILE,
             _ => unreachable!("the test must handle the new variant"),
         });
-        if draw.setting.write_secret.is_some() {
+        if parameters.setting.write_secret.is_some() {
             world.reach(GUARDED);
         }
-        let drawn = vec![
-            format!("{} hosts, initial partition: {:?}", draw.hosts, draw.apart),
-            format!("{:?}", draw.plan),
-            format!("{:?}", draw.setting),
+        let generated = vec![
+            format!(
+                "{} hosts, initial partition: {:?}",
+                parameters.hosts, parameters.partition
+            ),
+            format!("{:?}", parameters.plan),
+            format!("{:?}", parameters.setting),
         ];
         let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
-            .faults(draw.plan.clone())
-            .faults_until(TROUBLE)
-            .duration(TROUBLE + CALMS_DOWN + SETTLES_WITHIN * 2);
+            .faults(parameters.plan.clone())
+            .faults_until(FAULT_PHASE)
+            .duration(FAULT_PHASE + GRACE_PERIOD + CONVERGENCE_TIMEOUT * 2);
         // Without a bootstrap list, each side of the partition creates its own generation.
-        if draw.apart.is_some() {
+        if parameters.partition.is_some() {
             simulation = simulation.without_bootstrap();
         }
-        for host in 0..draw.hosts {
-            let (world, parts) = (world.clone(), parts.clone());
+        for host in 0..parameters.hosts {
+            let (world, workloads) = (world.clone(), workloads.clone());
             let configure = move |builder: NetworkBuilder| match storage {
                 Storage::Durable => builder.with_data_dir("data"),
                 Storage::InMemory => builder,
@@ -192,73 +199,87 @@ impl Scenario for Chaos {
             };
             let name = name(host);
             simulation = simulation.service_with(&name, configure, move |network| {
-                let (life, parts) = (world.begin_life(), parts.clone());
+                let (boot, workloads) = (world.begin_boot(), workloads.clone());
                 async move {
-                    let all = parts
+                    let all = workloads
                         .iter()
-                        .map(|part| part.live(host, life, network.clone()));
+                        .map(|part| part.run_host(host, boot, network.clone()));
                     try_join_all(all).await?;
                     Ok(())
                 }
             });
         }
-        let (noted, hosts, apart, working) =
-            (findings.clone(), draw.hosts, draw.apart, world.clone());
+        let (script_findings, hosts, partition, script_world) = (
+            findings.clone(),
+            parameters.hosts,
+            parameters.partition,
+            world.clone(),
+        );
         let simulation = simulation.script(move |control| {
-            let (world, parts, findings) = (working.clone(), parts.clone(), noted.clone());
+            let (world, workloads, findings) = (
+                script_world.clone(),
+                workloads.clone(),
+                script_findings.clone(),
+            );
             async move {
-                let run = Run {
+                let run = CollectionsRun {
                     control,
                     world,
-                    parts,
+                    workloads,
                 };
-                findings.conclude(run.script(hosts, apart).await);
+                findings.conclude(run.script(hosts, partition).await);
                 findings.measure(run.world.totals());
-                for part in &*run.parts {
+                for part in &*run.workloads {
                     findings.measure(part.totals());
                 }
             }
         });
-        observe(simulation, drawn, &findings, options)
+        observe(simulation, generated, &findings, options)
     }
 }
 
 /// The state of the script of a run.
-struct Run {
+struct CollectionsRun {
     control: Control,
-    world: World,
-    parts: Parts,
+    world: RunContext,
+    workloads: Workloads,
 }
 
-impl Run {
-    async fn script(&self, hosts: usize, apart: Option<(usize, Duration)>) -> Result<(), String> {
-        if let Some((first, lasts)) = apart {
+impl CollectionsRun {
+    async fn script(
+        &self,
+        hosts: usize,
+        partition: Option<(usize, Duration)>,
+    ) -> Result<(), String> {
+        if let Some((first, duration)) = partition {
             let names: Vec<_> = (0..hosts).map(name).collect();
             let (one, other) = names.split_at(first);
             self.control.partition(one, other);
-            self.wait(lasts, || false).await;
+            self.wait(duration, || false).await;
             self.control.repair(one, other);
         }
-        let rest = TROUBLE.saturating_sub(self.control.elapsed());
+        let rest = FAULT_PHASE.saturating_sub(self.control.elapsed());
         self.wait(rest, || false).await;
         self.control.repair_all();
-        self.wait(CALMS_DOWN, || false).await;
+        self.wait(GRACE_PERIOD, || false).await;
         self.world.settle();
         let why_unsettled = || {
-            self.parts
+            self.workloads
                 .iter()
-                .try_for_each(|part| part.is_settled(hosts))
+                .try_for_each(|part| part.check_converged(hosts))
                 .err()
         };
-        self.wait(SETTLES_WITHIN, || why_unsettled().is_none())
+        self.wait(CONVERGENCE_TIMEOUT, || why_unsettled().is_none())
             .await;
         if let Some(failure) = self.world.failure() {
             return Err(failure);
         }
         if let Some(cause) = why_unsettled() {
-            return Err(format!("{SETTLES_WITHIN:?} after the last fault: {cause}"));
+            return Err(format!(
+                "{CONVERGENCE_TIMEOUT:?} after the last fault: {cause}"
+            ));
         }
-        self.parts.iter().try_for_each(|part| part.judge())
+        self.workloads.iter().try_for_each(|part| part.validate())
     }
 
     /// Updates the workloads' time until `holds` returns `true`, `limit` has elapsed, or a failure
@@ -269,7 +290,7 @@ impl Run {
             .wait_until(|| {
                 let now = self.control.elapsed();
                 self.world.tick(now);
-                self.parts.iter().for_each(|part| part.tick());
+                self.workloads.iter().for_each(|part| part.tick());
                 holds() || now >= until || self.world.failure().is_some()
             })
             .await;

@@ -14,13 +14,13 @@ pub(super) type Value = Cell<u64>;
 pub(super) type Decision = Once<u64>;
 pub(super) type List = Vec<u64>;
 pub(super) type Queue = PriorityQueue<u64, u64, u64>;
-pub(super) type Members = Set<u64>;
+pub(super) type NumberSet = Set<u64>;
 
 /// Two keys of the map that are always written together, with the same value.
-pub(super) const TWINS: [u64; 2] = [10, 11];
+pub(super) const PAIRED_KEYS: [u64; 2] = [10, 11];
 
 /// A collection whose changes can be applied to a model.
-pub(super) trait Contents: Collection {
+pub(super) trait Modelled: Collection {
     /// The contents as a plain value.
     type Plain: Clone + Default + PartialEq + Debug;
 
@@ -31,14 +31,15 @@ pub(super) trait Contents: Collection {
     /// # Errors
     ///
     /// Fails if no write can have produced the change.
-    fn follow(contents: &mut Self::Plain, change: Self::Change) -> Result<Moved, String>;
+    fn apply_change(contents: &mut Self::Plain, change: Self::Change)
+    -> Result<ItemEffect, String>;
 
     /// Checks the invariants that hold for every state of the collection.
     ///
     /// # Errors
     ///
     /// Returns a description of the violated invariant.
-    fn look(&self) -> Result<(), String> {
+    fn check_invariants(&self) -> Result<(), String> {
         Ok(())
     }
 
@@ -51,30 +52,33 @@ pub(super) trait Contents: Collection {
 
 /// The effect of a change on the items.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Moved {
+pub(super) enum ItemEffect {
     Nothing,
-    Came(u64),
+    Added(u64),
     /// An item was removed. The flags indicate whether it was the first item, the last item, or
     /// both.
-    Went {
+    Removed {
         item: u64,
         is_first: bool,
         is_last: bool,
     },
     /// Several items were removed simultaneously.
-    Swept(std::vec::Vec<u64>),
+    BulkRemoved(std::vec::Vec<u64>),
     /// The items at these positions were swapped.
     Swapped([u64; 2]),
 }
 
-impl Contents for Numbers {
+impl Modelled for Numbers {
     type Plain = BTreeMap<u64, u64>;
 
     fn plain(&self) -> Self::Plain {
         self.iter().map(|(key, value)| (*key, *value)).collect()
     }
 
-    fn follow(contents: &mut Self::Plain, change: MapChange<u64, u64>) -> Result<Moved, String> {
+    fn apply_change(
+        contents: &mut Self::Plain,
+        change: MapChange<u64, u64>,
+    ) -> Result<ItemEffect, String> {
         match change {
             MapChange::Inserted(key, value) => drop(contents.insert(key, value)),
             MapChange::Removed(key) => {
@@ -84,11 +88,11 @@ impl Contents for Numbers {
             MapChange::Cleared => contents.clear(),
             _ => unreachable!("the test must handle the new variant"),
         }
-        Ok(Moved::Nothing)
+        Ok(ItemEffect::Nothing)
     }
 
-    fn look(&self) -> Result<(), String> {
-        let [one, other] = TWINS.map(|key| self.get(&key));
+    fn check_invariants(&self) -> Result<(), String> {
+        let [one, other] = PAIRED_KEYS.map(|key| self.get(&key));
         if one == other {
             return Ok(());
         }
@@ -98,15 +102,18 @@ impl Contents for Numbers {
     }
 }
 
-impl Contents for Members {
+impl Modelled for NumberSet {
     type Plain = BTreeSet<u64>;
 
     fn plain(&self) -> Self::Plain {
         self.iter().copied().collect()
     }
 
-    fn follow(contents: &mut Self::Plain, change: SetChange<u64>) -> Result<Moved, String> {
-        let is_right = match change {
+    fn apply_change(
+        contents: &mut Self::Plain,
+        change: SetChange<u64>,
+    ) -> Result<ItemEffect, String> {
+        let is_valid = match change {
             SetChange::Inserted(item) => contents.insert(item),
             SetChange::Removed(item) => contents.remove(&item),
             SetChange::Cleared => {
@@ -115,58 +122,61 @@ impl Contents for Members {
             }
             _ => unreachable!("the test must handle the new variant"),
         };
-        if is_right {
-            Ok(Moved::Nothing)
+        if is_valid {
+            Ok(ItemEffect::Nothing)
         } else {
             Err(format!("{change:?} has no effect"))
         }
     }
 }
 
-impl Contents for Value {
+impl Modelled for Value {
     type Plain = Option<u64>;
 
     fn plain(&self) -> Self::Plain {
         self.read().copied()
     }
 
-    fn follow(contents: &mut Self::Plain, change: Option<u64>) -> Result<Moved, String> {
+    fn apply_change(contents: &mut Self::Plain, change: Option<u64>) -> Result<ItemEffect, String> {
         *contents = change;
-        Ok(Moved::Nothing)
+        Ok(ItemEffect::Nothing)
     }
 }
 
-impl Contents for Decision {
+impl Modelled for Decision {
     type Plain = Option<u64>;
 
     fn plain(&self) -> Self::Plain {
         self.read().copied()
     }
 
-    fn follow(contents: &mut Self::Plain, change: u64) -> Result<Moved, String> {
+    fn apply_change(contents: &mut Self::Plain, change: u64) -> Result<ItemEffect, String> {
         match contents.replace(change) {
-            None => Ok(Moved::Nothing),
+            None => Ok(ItemEffect::Nothing),
             Some(before) => Err(format!("{change} was written after {before}")),
         }
     }
 }
 
-impl Contents for List {
+impl Modelled for List {
     type Plain = std::vec::Vec<u64>;
 
     fn plain(&self) -> Self::Plain {
         self.iter().copied().collect()
     }
 
-    fn follow(contents: &mut Self::Plain, change: VecChange<u64>) -> Result<Moved, String> {
+    fn apply_change(
+        contents: &mut Self::Plain,
+        change: VecChange<u64>,
+    ) -> Result<ItemEffect, String> {
         match change {
             VecChange::Inserted(at, item) if at <= contents.len() => {
                 contents.insert(at, item);
-                Ok(Moved::Came(item))
+                Ok(ItemEffect::Added(item))
             }
             VecChange::Removed(at) if at < contents.len() => {
                 let last = contents.len() - 1;
-                Ok(Moved::Went {
+                Ok(ItemEffect::Removed {
                     item: contents.remove(at),
                     is_first: at == 0,
                     is_last: at == last,
@@ -174,10 +184,10 @@ impl Contents for List {
             }
             VecChange::Swapped(a, b) if a != b && a < contents.len() && b < contents.len() => {
                 contents.swap(a, b);
-                Ok(Moved::Swapped([a as u64, b as u64]))
+                Ok(ItemEffect::Swapped([a as u64, b as u64]))
             }
             VecChange::Truncated(len) if len < contents.len() => {
-                Ok(Moved::Swept(contents.split_off(len)))
+                Ok(ItemEffect::BulkRemoved(contents.split_off(len)))
             }
             other => Err(format!(
                 "{other:?} is not a valid change for {} items",
@@ -191,7 +201,7 @@ impl Contents for List {
     }
 }
 
-impl Contents for Queue {
+impl Modelled for Queue {
     /// Priority and value by key.
     type Plain = BTreeMap<u64, (u64, u64)>;
 
@@ -202,15 +212,15 @@ impl Contents for Queue {
             .collect()
     }
 
-    fn follow(
+    fn apply_change(
         contents: &mut Self::Plain,
         change: QueueChange<u64, u64, u64>,
-    ) -> Result<Moved, String> {
+    ) -> Result<ItemEffect, String> {
         match change {
             QueueChange::Inserted(priority, key, value) => {
                 Ok(match contents.insert(key, (priority, value)) {
-                    None => Moved::Came(key),
-                    Some(_) => Moved::Nothing,
+                    None => ItemEffect::Added(key),
+                    Some(_) => ItemEffect::Nothing,
                 })
             }
             QueueChange::Removed(key) => {
@@ -218,7 +228,7 @@ impl Contents for Queue {
                 let (priority, _) =
                     removed.ok_or(format!("key {key} was removed but is not present"))?;
                 let others = || contents.iter().map(|(other, (of, _))| (*of, *other));
-                Ok(Moved::Went {
+                Ok(ItemEffect::Removed {
                     item: key,
                     is_first: others().all(|other| (priority, key) < other),
                     is_last: others().all(|other| (priority, key) > other),
@@ -229,20 +239,20 @@ impl Contents for Queue {
             }
             QueueChange::Cleared => {
                 let keys = std::mem::take(contents).into_keys();
-                Ok(Moved::Swept(keys.collect()))
+                Ok(ItemEffect::BulkRemoved(keys.collect()))
             }
             _ => unreachable!("the test must handle the new variant"),
         }
     }
 
-    fn look(&self) -> Result<(), String> {
+    fn check_invariants(&self) -> Result<(), String> {
         let order: std::vec::Vec<_> = self.iter_asc().map(|(p, key, _)| (*p, *key)).collect();
-        let is_whole = order.len() == self.len()
+        let is_consistent = order.len() == self.len()
             && self.capacity().is_none_or(|most| self.len() as u64 <= most)
             && order
                 .iter()
                 .all(|(p, key)| self.get_priority(key) == Some(p));
-        if is_whole
+        if is_consistent
             && order.is_sorted()
             && self
                 .iter_desc()
@@ -269,52 +279,58 @@ mod tests {
     #[test]
     fn impossible_changes_are_detected() {
         let mut map = BTreeMap::from([(1, 5)]);
-        assert!(Numbers::follow(&mut map, MapChange::Removed(2)).is_err());
+        assert!(Numbers::apply_change(&mut map, MapChange::Removed(2)).is_err());
         let mut set = BTreeSet::from([1]);
-        assert!(Members::follow(&mut set, SetChange::Inserted(1)).is_err());
-        assert!(Members::follow(&mut set, SetChange::Removed(2)).is_err());
-        assert!(Decision::follow(&mut Some(3), 4).is_err());
+        assert!(NumberSet::apply_change(&mut set, SetChange::Inserted(1)).is_err());
+        assert!(NumberSet::apply_change(&mut set, SetChange::Removed(2)).is_err());
+        assert!(Decision::apply_change(&mut Some(3), 4).is_err());
         let mut list = vec![1, 2];
-        assert!(List::follow(&mut list, VecChange::Inserted(3, 9)).is_err());
-        assert!(List::follow(&mut list, VecChange::Removed(2)).is_err());
-        assert!(List::follow(&mut list, VecChange::Truncated(2)).is_err());
-        assert!(List::follow(&mut list, VecChange::Swapped(1, 1)).is_err());
-        assert!(List::follow(&mut list, VecChange::Swapped(1, 2)).is_err());
-        assert!(Queue::follow(&mut BTreeMap::new(), QueueChange::Removed(1)).is_err());
-        assert!(Queue::follow(&mut BTreeMap::new(), QueueChange::Cleared).is_err());
+        assert!(List::apply_change(&mut list, VecChange::Inserted(3, 9)).is_err());
+        assert!(List::apply_change(&mut list, VecChange::Removed(2)).is_err());
+        assert!(List::apply_change(&mut list, VecChange::Truncated(2)).is_err());
+        assert!(List::apply_change(&mut list, VecChange::Swapped(1, 1)).is_err());
+        assert!(List::apply_change(&mut list, VecChange::Swapped(1, 2)).is_err());
+        assert!(Queue::apply_change(&mut BTreeMap::new(), QueueChange::Removed(1)).is_err());
+        assert!(Queue::apply_change(&mut BTreeMap::new(), QueueChange::Cleared).is_err());
     }
 
     #[test]
     fn removal_reports_whether_item_was_first_or_last() {
-        let went = |item, is_first, is_last| Moved::Went {
+        let removed_item = |item, is_first, is_last| ItemEffect::Removed {
             item,
             is_first,
             is_last,
         };
         let mut list = vec![7, 8, 9];
-        let mut remove = |at| List::follow(&mut list, VecChange::Removed(at));
-        assert_eq!(remove(1), Ok(went(8, false, false)));
-        assert_eq!(remove(1), Ok(went(9, false, true)));
-        assert_eq!(remove(0), Ok(went(7, true, true)));
+        let mut remove = |at| List::apply_change(&mut list, VecChange::Removed(at));
+        assert_eq!(remove(1), Ok(removed_item(8, false, false)));
+        assert_eq!(remove(1), Ok(removed_item(9, false, true)));
+        assert_eq!(remove(0), Ok(removed_item(7, true, true)));
         let mut queue = BTreeMap::from([(1, (5, 0)), (2, (3, 0)), (3, (5, 0))]);
-        let mut remove = |key| Queue::follow(&mut queue, QueueChange::Removed(key));
-        assert_eq!(remove(1), Ok(went(1, false, false)));
-        assert_eq!(remove(2), Ok(went(2, true, false)));
-        assert_eq!(remove(3), Ok(went(3, true, true)));
+        let mut remove = |key| Queue::apply_change(&mut queue, QueueChange::Removed(key));
+        assert_eq!(remove(1), Ok(removed_item(1, false, false)));
+        assert_eq!(remove(2), Ok(removed_item(2, true, false)));
+        assert_eq!(remove(3), Ok(removed_item(3, true, true)));
     }
 
     #[test]
     fn bulk_changes_report_the_affected_items() {
         let mut list = vec![7, 8, 9];
-        let swapped = List::follow(&mut list, VecChange::Swapped(2, 0));
+        let swapped = List::apply_change(&mut list, VecChange::Swapped(2, 0));
         assert_eq!(
             (swapped, &list),
-            (Ok(Moved::Swapped([2, 0])), &vec![9, 8, 7])
+            (Ok(ItemEffect::Swapped([2, 0])), &vec![9, 8, 7])
         );
-        let swept = List::follow(&mut list, VecChange::Truncated(1));
-        assert_eq!((swept, &list), (Ok(Moved::Swept(vec![8, 7])), &vec![9]));
+        let cleared = List::apply_change(&mut list, VecChange::Truncated(1));
+        assert_eq!(
+            (cleared, &list),
+            (Ok(ItemEffect::BulkRemoved(vec![8, 7])), &vec![9])
+        );
         let mut queue = BTreeMap::from([(1, (5, 0)), (2, (3, 0))]);
-        let swept = Queue::follow(&mut queue, QueueChange::Cleared);
-        assert_eq!((swept, queue.len()), (Ok(Moved::Swept(vec![1, 2])), 0));
+        let cleared = Queue::apply_change(&mut queue, QueueChange::Cleared);
+        assert_eq!(
+            (cleared, queue.len()),
+            (Ok(ItemEffect::BulkRemoved(vec![1, 2])), 0)
+        );
     }
 }

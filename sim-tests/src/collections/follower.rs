@@ -3,23 +3,23 @@
 use smalti_core::collections::{Changed, Lagged};
 use smalti_core::groups::Version;
 
-use super::contents::{Contents, Moved};
+use super::contents::{ItemEffect, Modelled};
 
 /// A model of the contents that is updated only from changes.
-pub(super) struct Follower<C: Contents> {
+pub(super) struct Follower<C: Modelled> {
     /// The version of the last change.
     at: Option<Version>,
     /// Whether more changes with that version may follow. One write can produce several changes.
-    may_go_on: bool,
+    may_continue: bool,
     contents: C::Plain,
 }
 
-impl<C: Contents> Follower<C> {
+impl<C: Modelled> Follower<C> {
     /// Creates a follower for the changes after `at`, at which the collection held `contents`.
     pub(super) const fn new(at: Option<Version>, contents: C::Plain) -> Self {
         Self {
             at,
-            may_go_on: false,
+            may_continue: false,
             contents,
         }
     }
@@ -29,16 +29,16 @@ impl<C: Contents> Follower<C> {
     /// # Errors
     ///
     /// Fails if the change cannot be the next one.
-    pub(super) fn take(&mut self, changed: Changed<C::Change>) -> Result<Moved, String> {
+    pub(super) fn apply(&mut self, changed: Changed<C::Change>) -> Result<ItemEffect, String> {
         let Changed { version, change } = changed;
         if let Some(at) = self.at {
-            let goes_on = self.may_go_on && at == version;
-            if !goes_on && !is_after(version, at)? {
+            let continues = self.may_continue && at == version;
+            if !continues && !is_after(version, at)? {
                 return Err(format!("a change at {version:?} was reported after {at:?}"));
             }
         }
-        (self.at, self.may_go_on) = (Some(version), true);
-        C::follow(&mut self.contents, change)
+        (self.at, self.may_continue) = (Some(version), true);
+        C::apply_change(&mut self.contents, change)
             .map_err(|cause| format!("at {version:?}: {cause}; contents: {:?}", self.contents))
     }
 
@@ -59,7 +59,7 @@ impl<C: Contents> Follower<C> {
         {
             return Err(format!("a lag to {version:?} was reported after {at:?}"));
         }
-        (self.at, self.may_go_on) = (Some(version), false);
+        (self.at, self.may_continue) = (Some(version), false);
         self.contents = contents;
         Ok(())
     }
@@ -69,7 +69,7 @@ impl<C: Contents> Follower<C> {
     /// # Errors
     ///
     /// Fails if the contents differ.
-    pub(super) fn is_level(&self, contents: &C::Plain) -> Result<(), String> {
+    pub(super) fn check_matches(&self, contents: &C::Plain) -> Result<(), String> {
         if self.contents == *contents {
             return Ok(());
         }
@@ -101,7 +101,7 @@ mod tests {
     use smalti_core::collections::SetChange;
 
     use super::*;
-    use crate::collections::contents::Members;
+    use crate::collections::contents::NumberSet;
     use crate::collections::record::version;
 
     fn insert(version: Version, item: u64) -> Changed<SetChange<u64>> {
@@ -111,7 +111,7 @@ mod tests {
         }
     }
 
-    fn new(at: Option<Version>) -> Follower<Members> {
+    fn new(at: Option<Version>) -> Follower<NumberSet> {
         Follower::new(at, BTreeSet::new())
     }
 
@@ -119,44 +119,44 @@ mod tests {
     fn versions_increase_except_within_one_write() {
         let mut follower = new(None);
         for (index, item) in [(4, 1), (4, 2), (6, 3)] {
-            follower.take(insert(version(1, index), item)).unwrap();
+            follower.apply(insert(version(1, index), item)).unwrap();
         }
-        follower.is_level(&BTreeSet::from([1, 2, 3])).unwrap();
-        follower.take(insert(version(1, 5), 4)).unwrap_err();
+        follower.check_matches(&BTreeSet::from([1, 2, 3])).unwrap();
+        follower.apply(insert(version(1, 5), 4)).unwrap_err();
         let mut follower = new(Some(version(1, 4)));
-        follower.take(insert(version(1, 4), 1)).unwrap_err();
+        follower.apply(insert(version(1, 4), 1)).unwrap_err();
     }
 
     #[test]
     fn generation_switch_must_be_reported() {
         let mut follower = new(None);
-        follower.take(insert(version(1, 4), 1)).unwrap();
-        follower.take(insert(version(2, 5), 2)).unwrap_err();
+        follower.apply(insert(version(1, 4), 1)).unwrap();
+        follower.apply(insert(version(2, 5), 2)).unwrap_err();
         let mut follower = new(Some(version(1, 4)));
         follower
             .replace(Some(version(2, 3)), BTreeSet::new())
             .unwrap();
-        follower.take(insert(version(2, 4), 2)).unwrap();
+        follower.apply(insert(version(2, 4), 2)).unwrap();
     }
 
     #[test]
     fn lag_must_advance_the_version() {
         let mut follower = new(None);
-        follower.take(insert(version(1, 4), 1)).unwrap();
+        follower.apply(insert(version(1, 4), 1)).unwrap();
         let contents = BTreeSet::from([1]);
         follower
             .replace(Some(version(1, 4)), contents.clone())
             .unwrap_err();
         follower.replace(None, contents.clone()).unwrap_err();
         follower.replace(Some(version(1, 5)), contents).unwrap();
-        follower.take(insert(version(1, 5), 2)).unwrap_err();
+        follower.apply(insert(version(1, 5), 2)).unwrap_err();
     }
 
     #[test]
     fn contents_that_differ_from_the_changes_are_detected() {
         let mut follower = new(None);
-        follower.take(insert(version(1, 4), 1)).unwrap();
-        follower.is_level(&BTreeSet::new()).unwrap_err();
-        follower.take(insert(version(1, 5), 1)).unwrap_err();
+        follower.apply(insert(version(1, 4), 1)).unwrap();
+        follower.check_matches(&BTreeSet::new()).unwrap_err();
+        follower.apply(insert(version(1, 5), 1)).unwrap_err();
     }
 }

@@ -16,33 +16,35 @@ use smalti_sim::rng::{below, between, chance};
 use smalti_sim::{operation_enabled, sleep, timeout};
 
 use super::follower::Follower;
-use super::items::{End, Fate, Items};
+use super::items::{ItemHistory, RemovalEnd, WriteOutcome};
 use super::kinds::Kind;
-use super::record::{Acknowledged, Record, is_fresh};
-use super::slots::{Act, Seen, Slot};
-use super::world::{DISCARDED, LAGGED, LAGGED_LIVE, Phase, RECOVERED, SNAPSHOT, World, reaches};
+use super::record::{Acknowledged, CollectionHistory, check_fresh};
+use super::slots::{Slot, SlotOp, SlotResult};
+use super::world::{
+    DISCARDED, LAGGED, LAGGED_LIVE, RECOVERED, RunContext, SNAPSHOT, WorkloadPhase, includes,
+};
 
 /// The delay before a failed operation is retried.
-const TRY_AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-pub(super) struct Handle<C: Kind> {
-    world: World,
-    record: Rc<RefCell<Record<C>>>,
+pub(super) struct CollectionClient<C: Kind> {
+    world: RunContext,
+    record: Rc<RefCell<CollectionHistory<C>>>,
     host: usize,
     client: ClientId,
     reader: Reader<C>,
     /// `None` if this host only reads.
     writer: Option<Writer<C>>,
     /// Contents that were read earlier, from which a change feed can be resumed.
-    kept: RefCell<Option<(Version, C::Plain)>>,
+    checkpoint: RefCell<Option<(Version, C::Plain)>>,
     /// The number of times that this host's generation of the collection has been discarded.
-    given_up: watch::Sender<u64>,
+    discarded_count: watch::Sender<u64>,
 }
 
-impl<C: Kind> Handle<C> {
+impl<C: Kind> CollectionClient<C> {
     pub(super) async fn open(
-        world: World,
-        record: Rc<RefCell<Record<C>>>,
+        world: RunContext,
+        record: Rc<RefCell<CollectionHistory<C>>>,
         host: usize,
         client: ClientId,
         network: &Network,
@@ -60,7 +62,7 @@ impl<C: Kind> Handle<C> {
         {
             let mut record = record.borrow_mut();
             record.settled.remove(&host);
-            record.shown.remove(&host);
+            record.final_states.remove(&host);
         }
         Ok(Self {
             world,
@@ -69,28 +71,28 @@ impl<C: Kind> Handle<C> {
             client,
             reader,
             writer,
-            kept: RefCell::default(),
-            given_up: watch::Sender::new(0),
+            checkpoint: RefCell::default(),
+            discarded_count: watch::Sender::new(0),
         })
     }
 
     /// Runs the workload, follows the changes and processes events until a check fails.
-    pub(super) async fn live(&self) -> Result<(), String> {
+    pub(super) async fn run(&self) -> Result<(), String> {
         let name = format!("{} of {}", C::NAME, self.client);
         let streams = self.world.streams();
         let (mut working, mut following) = (
             streams.stream(&name),
             streams.stream(&format!("{name}, followed")),
         );
-        let (hear, work, follow) = (
-            self.hear(),
+        let (watch_events, work, follow) = (
+            self.watch_events(),
             self.work(&mut working),
             self.follow(&mut following),
         );
         let ended = tokio::select! {
             biased;
             ended = self.watch_online() => ended,
-            ended = hear => ended,
+            ended = watch_events => ended,
             never = self.resolve_conflicts(streams.stream(&format!("{name}, operator"))) => Ok(never),
             ended = work => ended,
             ended = follow => ended,
@@ -129,7 +131,7 @@ impl<C: Kind> Handle<C> {
             self.come_online().await?;
         }
         let pace = self.world.setting().pace;
-        while *phase.borrow_and_update() == Phase::Work {
+        while *phase.borrow_and_update() == WorkloadPhase::Work {
             let pause = between(rng, Duration::ZERO, pace * 2);
             // The loop condition detects a phase change.
             let _ = timeout(pause, phase.changed()).await;
@@ -146,15 +148,15 @@ impl<C: Kind> Handle<C> {
                 _ => drop(self.read().await?),
             }
         }
-        let mut given_up = self.given_up.subscribe();
+        let mut discarded_count = self.discarded_count.subscribe();
         loop {
-            given_up.borrow_and_update();
+            discarded_count.borrow_and_update();
             let version = self.settle(rng).await?;
             self.record.borrow_mut().settled.insert(self.host, version);
             let ended = tokio::select! {
                 biased;
-                changed = given_up.changed() => changed.map_err(|error| error.to_string()),
-                error = self.show() => Err(error),
+                changed = discarded_count.changed() => changed.map_err(|error| error.to_string()),
+                error = self.report_contents() => Err(error),
             };
             // Operations that completed in a discarded generation do not count.
             ended?;
@@ -171,7 +173,7 @@ impl<C: Kind> Handle<C> {
             None => self.reader.online().await,
         };
         online.map_err(|error| error.to_string())?;
-        self.has_all(&before)
+        self.check_has_all(&before)
     }
 
     /// Checks that whenever the host comes online, it has all writes that were acknowledged before
@@ -187,14 +189,14 @@ impl<C: Kind> Handle<C> {
             // If a leader was already known, the host may have queried it before `before` was
             // captured.
             if !has_leader {
-                self.has_all(&before)?;
+                self.check_has_all(&before)?;
             }
             when.offline().await.map_err(|why| why.to_string())?;
         }
     }
 
     /// Checks that local reads on this online host see all writes that were acknowledged `before`.
-    fn has_all(&self, before: &Acknowledged) -> Result<(), String> {
+    fn check_has_all(&self, before: &Acknowledged) -> Result<(), String> {
         let Some(generation) = self.reader.status().generation else {
             return Err("the collection is online but has no generation".to_owned());
         };
@@ -203,13 +205,16 @@ impl<C: Kind> Handle<C> {
             generation,
             index: Index::ZERO,
         };
-        is_fresh(self.reader.version().unwrap_or(nothing), before)
+        check_fresh(self.reader.version().unwrap_or(nothing), before)
     }
 
     /// Reads all slots using a strong view.
     async fn read(&self) -> Result<Option<Version>, String> {
-        let acts: Vec<_> = C::slots().iter().map(|slot| (*slot, Act::Read)).collect();
-        let places = self.begin(&acts);
+        let acts: Vec<_> = C::slots()
+            .iter()
+            .map(|slot| (*slot, SlotOp::Read))
+            .collect();
+        let indices = self.begin(&acts);
         let before = self.record.borrow().acknowledged_before.clone();
         let result = self.reader.strong().await;
         let mut record = self.record.borrow_mut();
@@ -218,27 +223,27 @@ impl<C: Kind> Handle<C> {
             Err(QueryError::Stopped(why)) => return Err(why.to_string()),
             Err(_) => {
                 // A failed read has observed nothing.
-                places
+                indices
                     .into_iter()
-                    .for_each(|place| record.slots.failed(place));
+                    .for_each(|index| record.slots.failed(index));
                 return Ok(None);
             }
         };
-        self.world.has_read();
+        self.world.count_read();
         let version = view.version().ok_or("a strong view has no version")?;
-        is_fresh(version, &before)?;
-        record.look(&view)?;
+        check_fresh(version, &before)?;
+        record.record_view(&view)?;
         if let Some(local) = self.reader.version()
-            && !reaches(local, version)
+            && !includes(local, version)
         {
             return Err(format!(
                 "the local version is {local:?} after a strong read of {version:?}"
             ));
         }
-        for (place, slot) in places.into_iter().zip(C::slots()) {
-            let seen = Seen::held(C::held(&view, *slot));
+        for (index, slot) in indices.into_iter().zip(C::slots()) {
+            let seen = SlotResult::held(C::held(&view, *slot));
             let (generation, now) = (version.generation, self.world.now());
-            record.slots.returned(place, seen, generation, now);
+            record.slots.returned(index, seen, generation, now);
         }
         Ok(Some(version))
     }
@@ -247,23 +252,23 @@ impl<C: Kind> Handle<C> {
     async fn settle(&self, rng: &mut ChaCha8Rng) -> Result<Version, String> {
         if let Some(writer) = &self.writer {
             while C::write(self, writer, rng).await.is_none() {
-                sleep(TRY_AGAIN).await;
+                sleep(RETRY_DELAY).await;
             }
         }
         loop {
             if let Some(version) = self.read().await? {
                 return Ok(version);
             }
-            sleep(TRY_AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Reports this host's contents after every update. Returns only if a check fails.
-    async fn show(&self) -> String {
+    async fn report_contents(&self) -> String {
         let mut updated = self.reader.when().updated();
         loop {
             let view = self.reader.view();
-            if let Err(error) = self.shows(&view) {
+            if let Err(error) = self.record_view(&view) {
                 return error;
             }
             if (&mut updated).await.is_err() {
@@ -272,23 +277,25 @@ impl<C: Kind> Handle<C> {
         }
     }
 
-    fn shows(&self, view: &View<C>) -> Result<(), String> {
+    fn record_view(&self, view: &View<C>) -> Result<(), String> {
         let mut record = self.record.borrow_mut();
-        record.look(view)?;
+        record.record_view(view)?;
         if let Some(version) = view.version() {
-            record.shown.insert(self.host, (version, view.plain()));
+            record
+                .final_states
+                .insert(self.host, (version, view.plain()));
         }
         Ok(())
     }
 
     // ---- Recording of writes ----
 
-    pub(super) const fn world(&self) -> &World {
+    pub(super) const fn world(&self) -> &RunContext {
         &self.world
     }
 
     /// Records the start of operations on slots, and returns their indices in the history.
-    pub(super) fn begin(&self, acts: &[(Slot, Act)]) -> Vec<usize> {
+    pub(super) fn begin(&self, acts: &[(Slot, SlotOp)]) -> Vec<usize> {
         let slots = &mut self.record.borrow_mut().slots;
         let now = self.world.now();
         acts.iter()
@@ -299,29 +306,29 @@ impl<C: Kind> Handle<C> {
     /// Records the outcome of operations on slots, with the value that each observed.
     pub(super) fn end<T>(
         &self,
-        places: &[usize],
+        indices: &[usize],
         result: &Result<Executed<T>, WriteError<C>>,
-        seen: impl FnOnce(&T) -> Vec<Seen>,
+        seen: impl FnOnce(&T) -> Vec<SlotResult>,
     ) -> Option<Version> {
-        let fate = self.world.fate(result);
+        let outcome = self.world.classify(result);
         let record = &mut *self.record.borrow_mut();
-        if fate == Fate::Refused {
-            places.iter().for_each(|place| record.slots.failed(*place));
+        if outcome == WriteOutcome::Rejected {
+            indices.iter().for_each(|index| record.slots.failed(*index));
         }
         let Executed { version, output } = result.as_ref().ok()?;
         record.acknowledge(*version);
-        for (place, seen) in places.iter().zip(seen(output)) {
+        for (index, seen) in indices.iter().zip(seen(output)) {
             let (generation, now) = (version.generation, self.world.now());
-            record.slots.returned(*place, seen, generation, now);
+            record.slots.returned(*index, seen, generation, now);
         }
         Some(*version)
     }
 
     /// Records the start of an insertion of a new, unique item, and returns the item.
-    pub(super) fn putting(&self, is_behind: bool) -> u64 {
+    pub(super) fn begin_put(&self, is_behind: bool) -> u64 {
         let item = self.world.number();
         let items = &mut self.record.borrow_mut().items;
-        items.putting(item, self.client, is_behind);
+        items.begin_put(item, self.client, is_behind);
         item
     }
 
@@ -331,57 +338,62 @@ impl<C: Kind> Handle<C> {
         items: &[u64],
         result: &Result<Executed<T>, WriteError<C>>,
     ) -> Option<Version> {
-        self.note(result, |record, fate| {
-            let fate = fate.map(|_| ());
-            items.iter().for_each(|item| record.put(*item, fate));
+        self.note(result, |record, outcome| {
+            let outcome = outcome.map(|_| ());
+            items.iter().for_each(|item| record.put(*item, outcome));
         })
     }
 
     /// Records the start of a removal of one item, and returns its index in the history.
-    pub(super) fn taking(&self, from: End) -> usize {
-        self.record.borrow_mut().items.taking(from)
+    pub(super) fn begin_take(&self, from: RemovalEnd) -> usize {
+        self.record.borrow_mut().items.begin_take(from)
     }
 
     /// Records the outcome of a removal, with the removed item.
-    pub(super) fn taken<T>(
+    pub(super) fn end_take<T>(
         &self,
-        place: usize,
+        index: usize,
         result: &Result<Executed<T>, WriteError<C>>,
         item: impl FnOnce(&T) -> Option<u64>,
     ) -> Option<Version> {
-        self.note(result, |items, fate| items.taken(place, fate.map(item)))
+        self.note(result, |items, outcome| {
+            items.taken(index, outcome.map(item));
+        })
     }
 
     /// Records the start of a bulk removal, and returns its index in the history. `is_one_change`
     /// indicates that the change feed reports the removal as a single change.
-    pub(super) fn sweeping(&self, is_one_change: bool) -> usize {
-        self.record.borrow_mut().items.sweeping(is_one_change)
+    pub(super) fn begin_bulk_remove(&self, is_one_change: bool) -> usize {
+        self.record
+            .borrow_mut()
+            .items
+            .begin_bulk_remove(is_one_change)
     }
 
     /// Records the outcome of a bulk removal, with the number of removed items.
-    pub(super) fn swept(
+    pub(super) fn end_bulk_remove(
         &self,
-        place: usize,
+        index: usize,
         result: &Result<Executed<u64>, WriteError<C>>,
     ) -> Option<Version> {
-        self.note(result, |items, fate| {
-            items.swept(place, fate.map(|count| *count));
+        self.note(result, |items, outcome| {
+            items.swept(index, outcome.map(|count| *count));
         })
     }
 
     /// Records the start of a swap of two positions, and returns its index in the history.
-    pub(super) fn swapping(&self, places: [u64; 2]) -> usize {
-        self.record.borrow_mut().items.swapping(places)
+    pub(super) fn begin_swap(&self, indices: [u64; 2]) -> usize {
+        self.record.borrow_mut().items.begin_swap(indices)
     }
 
     /// Records the outcome of a swap.
-    pub(super) fn swapped(
+    pub(super) fn end_swap(
         &self,
-        place: usize,
+        index: usize,
         result: &Result<Executed<()>, WriteError<C>>,
     ) -> Option<Version> {
-        self.note(result, |items, fate| {
-            items.swapped(place, fate.map(|()| ()));
+        self.note(result, |items, outcome| {
+            items.swapped(index, outcome.map(|()| ()));
         })
     }
 
@@ -389,15 +401,15 @@ impl<C: Kind> Handle<C> {
     pub(super) fn note<T>(
         &self,
         result: &Result<Executed<T>, WriteError<C>>,
-        note: impl FnOnce(&mut Items, Fate<&T>),
+        note: impl FnOnce(&mut ItemHistory, WriteOutcome<&T>),
     ) -> Option<Version> {
-        let fate = match (self.world.fate(result), result) {
-            (_, Ok(executed)) => Fate::Done(executed.version, &executed.output),
-            (Fate::Refused, Err(_)) => Fate::Refused,
-            (Fate::Unknown | Fate::Done(..), Err(_)) => Fate::Unknown,
+        let outcome = match (self.world.classify(result), result) {
+            (_, Ok(executed)) => WriteOutcome::Done(executed.version, &executed.output),
+            (WriteOutcome::Rejected, Err(_)) => WriteOutcome::Rejected,
+            (WriteOutcome::Unknown | WriteOutcome::Done(..), Err(_)) => WriteOutcome::Unknown,
         };
         let record = &mut *self.record.borrow_mut();
-        note(&mut record.items, fate);
+        note(&mut record.items, outcome);
         let version = result.as_ref().ok()?.version;
         record.acknowledge(version);
         Some(version)
@@ -410,7 +422,7 @@ impl<C: Kind> Handle<C> {
 
     // ---- Events and changes ----
 
-    async fn hear(&self) -> Result<Infallible, String> {
+    async fn watch_events(&self) -> Result<Infallible, String> {
         let mut events = self.reader.events();
         loop {
             let event = match events.recv().await {
@@ -425,8 +437,8 @@ impl<C: Kind> Handle<C> {
                     let contents = self.reader.discarded_contents(&discarded);
                     let contents = contents.map_err(|error| error.to_string())?;
                     let mut record = self.record.borrow_mut();
-                    record.views.note(discarded.version, &contents.plain())?;
-                    self.given_up.send_modify(|times| *times += 1);
+                    record.views.record(discarded.version, &contents.plain())?;
+                    self.discarded_count.send_modify(|times| *times += 1);
                 }
                 GroupEvent::Recovered(recovery) => {
                     self.world.reach(RECOVERED);
@@ -452,8 +464,8 @@ impl<C: Kind> Handle<C> {
 
     /// Picks a starting point for the feed: the beginning, the current state, or an earlier state.
     fn begin_at(&self, rng: &mut ChaCha8Rng) -> (Option<Version>, C::Plain) {
-        let kept = self.kept.borrow().clone();
-        match (below(rng, 3), kept) {
+        let checkpoint = self.checkpoint.borrow().clone();
+        match (below(rng, 3), checkpoint) {
             (0, _) => (None, C::Plain::default()),
             (1, Some((version, contents))) => (Some(version), contents),
             _ => {
@@ -470,27 +482,27 @@ impl<C: Kind> Handle<C> {
         changes: u64,
     ) -> Result<(), String> {
         let mut followed = self.reader.changes(since);
-        let mut was_level = false;
+        let mut was_caught_up = false;
         for _ in 0..changes {
-            let told = match followed.next().now_or_never() {
-                Some(told) => told,
+            let next = match followed.next().now_or_never() {
+                Some(next) => next,
                 None => {
-                    self.is_level(&follower)?;
-                    was_level = true;
+                    self.check_follower(&follower)?;
+                    was_caught_up = true;
                     followed.next().await
                 }
             };
-            match told {
+            match next {
                 Some(Ok(changed)) => {
                     let version = changed.version;
-                    let moved = follower.take(changed)?;
+                    let moved = follower.apply(changed)?;
                     self.record.borrow_mut().items.moved(version, &moved)?;
                 }
                 Some(Err(lagged)) => {
                     self.world
-                        .reach(if was_level { LAGGED_LIVE } else { LAGGED });
+                        .reach(if was_caught_up { LAGGED_LIVE } else { LAGGED });
                     follower.lag(&lagged)?;
-                    self.record.borrow_mut().look(&lagged.view)?;
+                    self.record.borrow_mut().record_view(&lagged.view)?;
                 }
                 None => return Err("the change feed has ended".to_owned()),
             }
@@ -499,12 +511,12 @@ impl<C: Kind> Handle<C> {
     }
 
     /// Checks that the reported changes yield the current contents. No change may be pending.
-    fn is_level(&self, follower: &Follower<C>) -> Result<(), String> {
+    fn check_follower(&self, follower: &Follower<C>) -> Result<(), String> {
         let view = self.reader.view();
-        follower.is_level(&view.plain())?;
-        self.record.borrow_mut().look(&view)?;
+        follower.check_matches(&view.plain())?;
+        self.record.borrow_mut().record_view(&view)?;
         if let Some(version) = view.version() {
-            *self.kept.borrow_mut() = Some((version, view.plain()));
+            *self.checkpoint.borrow_mut() = Some((version, view.plain()));
         }
         Ok(())
     }

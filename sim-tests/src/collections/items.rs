@@ -6,33 +6,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use smalti_core::groups::{Generation, Index, Version};
 use smalti_sim::history::ClientId;
 
-use super::contents::Moved;
+use super::contents::ItemEffect;
 
 /// The outcome of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate<T> {
+pub(super) enum WriteOutcome<T> {
     /// The write is pending, or its outcome is unknown.
     Unknown,
     /// The write has had no effect and never will.
-    Refused,
+    Rejected,
     /// The write took effect at this version.
     Done(Version, T),
 }
 
-impl<T> Fate<T> {
+impl<T> WriteOutcome<T> {
     /// Applies `map` to the result of a successful write.
-    pub(super) fn map<U>(self, map: impl FnOnce(T) -> U) -> Fate<U> {
+    pub(super) fn map<U>(self, map: impl FnOnce(T) -> U) -> WriteOutcome<U> {
         match self {
-            Self::Unknown => Fate::Unknown,
-            Self::Refused => Fate::Refused,
-            Self::Done(version, what) => Fate::Done(version, map(what)),
+            Self::Unknown => WriteOutcome::Unknown,
+            Self::Rejected => WriteOutcome::Rejected,
+            Self::Done(version, what) => WriteOutcome::Done(version, map(what)),
         }
     }
 }
 
 /// The end from which an item is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum RemovalEnd {
     First,
     Last,
     /// Any position.
@@ -42,117 +42,119 @@ pub(super) enum End {
 struct Put {
     handle: ClientId,
     /// Whether the item was appended at the back.
-    is_behind: bool,
-    fate: Fate<()>,
+    is_appended: bool,
+    outcome: WriteOutcome<()>,
 }
 
 struct Take {
-    from: End,
-    fate: Fate<Option<u64>>,
+    from: RemovalEnd,
+    outcome: WriteOutcome<Option<u64>>,
 }
 
 /// A removal that does not report which items it removed.
-struct Sweep {
+struct BulkRemoval {
     /// Whether the change feed reports the removal as a single change.
     is_one_change: bool,
     /// The outcome, with the number of removed items.
-    fate: Fate<u64>,
+    outcome: WriteOutcome<u64>,
 }
 
 /// A swap of the items at two positions.
 struct Swap {
-    places: [u64; 2],
-    fate: Fate<()>,
+    positions: [u64; 2],
+    outcome: WriteOutcome<()>,
 }
 
 /// The insertion and removal of an item, as observed in change feeds.
 #[derive(Clone, Copy, Default)]
-struct Sighting {
-    came: Option<Index>,
-    went: Option<Went>,
+struct ItemObservation {
+    inserted_at: Option<Index>,
+    removal: Option<ObservedRemoval>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Went {
+struct ObservedRemoval {
     at: Index,
     is_first: bool,
     is_last: bool,
     /// Whether the item was part of a bulk removal that was reported as a single change.
-    is_swept: bool,
+    is_bulk: bool,
 }
 
 /// The history of all insertions into and removals from one collection. Items are numbered in the
 /// order in which their insertions start.
 #[derive(Default)]
-pub(super) struct Items {
+pub(super) struct ItemHistory {
     puts: BTreeMap<u64, Put>,
     takes: Vec<Take>,
-    sweeps: Vec<Sweep>,
+    bulk_removals: Vec<BulkRemoval>,
     swaps: Vec<Swap>,
-    sightings: BTreeMap<(Generation, u64), Sighting>,
+    observations: BTreeMap<(Generation, u64), ItemObservation>,
     /// The swaps that were observed in change feeds.
     swapped: BTreeSet<(Generation, Index, [u64; 2])>,
 }
 
-impl Items {
-    pub(super) fn putting(&mut self, item: u64, handle: ClientId, is_behind: bool) {
+impl ItemHistory {
+    pub(super) fn begin_put(&mut self, item: u64, handle: ClientId, is_appended: bool) {
         let put = Put {
             handle,
-            is_behind,
-            fate: Fate::Unknown,
+            is_appended,
+            outcome: WriteOutcome::Unknown,
         };
         self.puts.insert(item, put);
     }
 
-    pub(super) fn put(&mut self, item: u64, fate: Fate<()>) {
+    pub(super) fn put(&mut self, item: u64, outcome: WriteOutcome<()>) {
         if let Some(put) = self.puts.get_mut(&item) {
-            put.fate = fate;
+            put.outcome = outcome;
         }
     }
 
     /// Records the start of a removal, and returns its index.
-    pub(super) fn taking(&mut self, from: End) -> usize {
+    pub(super) fn begin_take(&mut self, from: RemovalEnd) -> usize {
         self.takes.push(Take {
             from,
-            fate: Fate::Unknown,
+            outcome: WriteOutcome::Unknown,
         });
         self.takes.len() - 1
     }
 
-    pub(super) fn taken(&mut self, place: usize, fate: Fate<Option<u64>>) {
-        self.takes[place].fate = fate;
+    pub(super) fn taken(&mut self, index: usize, outcome: WriteOutcome<Option<u64>>) {
+        self.takes[index].outcome = outcome;
     }
 
     /// Records the start of a bulk removal, and returns its index.
-    pub(super) fn sweeping(&mut self, is_one_change: bool) -> usize {
-        self.sweeps.push(Sweep {
+    pub(super) fn begin_bulk_remove(&mut self, is_one_change: bool) -> usize {
+        self.bulk_removals.push(BulkRemoval {
             is_one_change,
-            fate: Fate::Unknown,
+            outcome: WriteOutcome::Unknown,
         });
-        self.sweeps.len() - 1
+        self.bulk_removals.len() - 1
     }
 
-    pub(super) fn swept(&mut self, place: usize, fate: Fate<u64>) {
-        self.sweeps[place].fate = fate;
+    pub(super) fn swept(&mut self, index: usize, outcome: WriteOutcome<u64>) {
+        self.bulk_removals[index].outcome = outcome;
     }
 
     /// Records the start of a swap, and returns its index.
-    pub(super) fn swapping(&mut self, places: [u64; 2]) -> usize {
+    pub(super) fn begin_swap(&mut self, positions: [u64; 2]) -> usize {
         self.swaps.push(Swap {
-            places,
-            fate: Fate::Unknown,
+            positions,
+            outcome: WriteOutcome::Unknown,
         });
         self.swaps.len() - 1
     }
 
-    pub(super) fn swapped(&mut self, place: usize, fate: Fate<()>) {
-        self.swaps[place].fate = fate;
+    pub(super) fn swapped(&mut self, index: usize, outcome: WriteOutcome<()>) {
+        self.swaps[index].outcome = outcome;
     }
 
     /// Returns the number of removals with an unknown outcome.
     pub(super) fn unknown_takes(&self) -> usize {
         let takes = self.takes.iter();
-        takes.filter(|take| take.fate == Fate::Unknown).count()
+        takes
+            .filter(|take| take.outcome == WriteOutcome::Unknown)
+            .count()
     }
 
     /// Records a change that a feed reported at `version`.
@@ -160,38 +162,40 @@ impl Items {
     /// # Errors
     ///
     /// Fails if an item is inserted or removed twice.
-    pub(super) fn moved(&mut self, version: Version, moved: &Moved) -> Result<(), String> {
+    pub(super) fn moved(&mut self, version: Version, moved: &ItemEffect) -> Result<(), String> {
         let at = version.index;
         let is_same = match moved {
-            Moved::Nothing => true,
-            Moved::Came(item) => {
-                let sighting = self.sighting(version, *item);
-                *sighting.came.get_or_insert(at) == at
+            ItemEffect::Nothing => true,
+            ItemEffect::Added(item) => {
+                let observation = self.observation(version, *item);
+                *observation.inserted_at.get_or_insert(at) == at
             }
-            Moved::Went {
+            ItemEffect::Removed {
                 item,
                 is_first,
                 is_last,
             } => {
-                let went = Went {
+                let removal = ObservedRemoval {
                     at,
                     is_first: *is_first,
                     is_last: *is_last,
-                    is_swept: false,
+                    is_bulk: false,
                 };
-                self.goes(version, *item, went)
+                self.record_removal(version, *item, removal)
             }
-            Moved::Swept(items) => {
-                let went = Went {
+            ItemEffect::BulkRemoved(items) => {
+                let removal = ObservedRemoval {
                     at,
                     is_first: false,
                     is_last: false,
-                    is_swept: true,
+                    is_bulk: true,
                 };
-                items.iter().all(|item| self.goes(version, *item, went))
+                items
+                    .iter()
+                    .all(|item| self.record_removal(version, *item, removal))
             }
-            Moved::Swapped(places) => {
-                self.swapped.insert((version.generation, at, *places));
+            ItemEffect::Swapped(positions) => {
+                self.swapped.insert((version.generation, at, *positions));
                 true
             }
         };
@@ -205,13 +209,17 @@ impl Items {
 
     /// Records the observed removal of an item. Returns `false` if it contradicts an earlier
     /// observation.
-    fn goes(&mut self, version: Version, item: u64, went: Went) -> bool {
-        *self.sighting(version, item).went.get_or_insert(went) == went
+    fn record_removal(&mut self, version: Version, item: u64, removal: ObservedRemoval) -> bool {
+        *self
+            .observation(version, item)
+            .removal
+            .get_or_insert(removal)
+            == removal
     }
 
-    fn sighting(&mut self, version: Version, item: u64) -> &mut Sighting {
-        let place = (version.generation, item);
-        self.sightings.entry(place).or_default()
+    fn observation(&mut self, version: Version, item: u64) -> &mut ItemObservation {
+        let index = (version.generation, item);
+        self.observations.entry(index).or_default()
     }
 
     /// Checks that all operations and observed changes are consistent with the final `contents`.
@@ -219,24 +227,24 @@ impl Items {
     /// # Errors
     ///
     /// Returns a description of the first inconsistency.
-    pub(super) fn fit(&self, version: Version, contents: &[u64]) -> Result<(), String> {
-        self.are_there(version, contents)?;
-        self.are_in_order(version, contents)?;
-        let generations = self.sightings.keys().map(|(generation, _)| *generation);
-        let taken_in = self.takes.iter().filter_map(|take| match take.fate {
-            Fate::Done(version, _) => Some(version.generation),
-            Fate::Unknown | Fate::Refused => None,
+    pub(super) fn validate(&self, version: Version, contents: &[u64]) -> Result<(), String> {
+        self.check_presence(version, contents)?;
+        self.check_order(version, contents)?;
+        let generations = self.observations.keys().map(|(generation, _)| *generation);
+        let taken_in = self.takes.iter().filter_map(|take| match take.outcome {
+            WriteOutcome::Done(version, _) => Some(version.generation),
+            WriteOutcome::Unknown | WriteOutcome::Rejected => None,
         });
         for generation in generations.chain(taken_in).collect::<BTreeSet<_>>() {
-            self.were_taken_once(generation)?;
-            self.were_seen_so(generation)?;
-            self.were_swept_so(generation)?;
+            self.check_removed_once(generation)?;
+            self.check_observations(generation)?;
+            self.check_bulk_removals(generation)?;
         }
-        self.were_swapped_so()
+        self.check_swaps()
     }
 
     /// Checks that each inserted item is either present or was removed.
-    fn are_there(&self, version: Version, contents: &[u64]) -> Result<(), String> {
+    fn check_presence(&self, version: Version, contents: &[u64]) -> Result<(), String> {
         let generation = version.generation;
         let present: BTreeSet<u64> = contents.iter().copied().collect();
         if present.len() < contents.len() {
@@ -246,58 +254,58 @@ impl Items {
             let put = self.puts.get(item);
             let put =
                 put.ok_or_else(|| format!("item {item} is present but was never inserted"))?;
-            match put.fate {
-                Fate::Refused => {
+            match put.outcome {
+                WriteOutcome::Rejected => {
                     return Err(format!(
                         "item {item} is present but its insertion was rejected"
                     ));
                 }
-                Fate::Done(at, ()) if at.generation != generation => {
+                WriteOutcome::Done(at, ()) if at.generation != generation => {
                     return Err(format!(
                         "item {item} is present but was inserted in a discarded generation"
                     ));
                 }
-                Fate::Unknown | Fate::Done(..) => {}
+                WriteOutcome::Unknown | WriteOutcome::Done(..) => {}
             }
         }
         let taken: BTreeSet<u64> = self.taken_in(generation).map(|(_, item, _)| item).collect();
         if let Some(item) = taken.intersection(&present).next() {
             return Err(format!("item {item} is present but was removed"));
         }
-        let seen_to_go = self
-            .sightings
+        let observed_removals = self
+            .observations
             .iter()
-            .filter(|((of, _), sighting)| *of == generation && sighting.went.is_some());
-        let mut gone: BTreeSet<u64> = seen_to_go.map(|((_, item), _)| *item).collect();
+            .filter(|((of, _), observation)| *of == generation && observation.removal.is_some());
+        let mut missing: BTreeSet<u64> = observed_removals.map(|((_, item), _)| *item).collect();
         for (item, put) in &self.puts {
-            if let Fate::Done(at, ()) = put.fate
+            if let WriteOutcome::Done(at, ()) = put.outcome
                 && at.generation == generation
                 && at.index <= version.index
                 && !present.contains(item)
             {
-                gone.insert(*item);
+                missing.insert(*item);
             }
         }
-        self.are_accounted_for(
+        self.check_missing(
             generation,
-            &gone.difference(&taken).copied().collect::<Vec<_>>(),
+            &missing.difference(&taken).copied().collect::<Vec<_>>(),
         )
     }
 
     /// Checks that every missing item without a known removal is explained by a bulk removal or by
     /// an operation with an unknown outcome. An unknown single removal explains at most one item.
     /// An unknown bulk removal explains any number of items at one log index.
-    fn are_accounted_for(&self, generation: Generation, gone: &[u64]) -> Result<(), String> {
+    fn check_missing(&self, generation: Generation, missing: &[u64]) -> Result<(), String> {
         let mut swept: BTreeMap<Index, u64> = BTreeMap::new();
-        for (_, count, at) in self.swept_in(generation) {
+        for (_, count, at) in self.bulk_removals_in(generation) {
             *swept.entry(at).or_default() += count;
         }
         let mut seen: BTreeMap<Index, u64> = BTreeMap::new();
         let mut unseen: u64 = 0;
-        for item in gone {
-            let sighting = self.sightings.get(&(generation, *item));
-            match sighting.and_then(|sighting| sighting.went) {
-                Some(went) => *seen.entry(went.at).or_default() += 1,
+        for item in missing {
+            let observation = self.observations.get(&(generation, *item));
+            match observation.and_then(|observation| observation.removal) {
+                Some(removal) => *seen.entry(removal.at).or_default() += 1,
                 None => unseen += 1,
             }
         }
@@ -309,17 +317,20 @@ impl Items {
             left_at.extend(Some(count - explained).filter(|left| *left > 0));
         }
         left_at.sort_unstable_by(|one, other| other.cmp(one));
-        let unknown = self.sweeps.iter().filter(|it| it.fate == Fate::Unknown);
-        let unknown_sweeps = unknown.count();
-        let mut unexplained: u64 = left_at.iter().skip(unknown_sweeps).sum();
-        if left_at.len() >= unknown_sweeps {
+        let unknown = self
+            .bulk_removals
+            .iter()
+            .filter(|it| it.outcome == WriteOutcome::Unknown);
+        let unknown_bulk_removals = unknown.count();
+        let mut unexplained: u64 = left_at.iter().skip(unknown_bulk_removals).sum();
+        if left_at.len() >= unknown_bulk_removals {
             unexplained += unseen.saturating_sub(swept.values().sum());
         }
         if unexplained <= self.unknown_takes() as u64 {
             return Ok(());
         }
         Err(format!(
-            "items {gone:?} are missing, {unexplained} of them without a known removal, but only \
+            "items {missing:?} are missing, {unexplained} of them without a known removal, but only \
              {} removals have an unknown outcome",
             self.unknown_takes()
         ))
@@ -327,11 +338,14 @@ impl Items {
 
     /// Checks that the items that one client appended are in insertion order, unless items were
     /// swapped. Also checks that each client's insertions were acknowledged in order.
-    fn are_in_order(&self, version: Version, contents: &[u64]) -> Result<(), String> {
+    fn check_order(&self, version: Version, contents: &[u64]) -> Result<(), String> {
         let mut last_of: BTreeMap<ClientId, u64> = BTreeMap::new();
-        let is_exchanged = self.swaps.iter().any(|swap| swap.fate != Fate::Refused);
+        let is_exchanged = self
+            .swaps
+            .iter()
+            .any(|swap| swap.outcome != WriteOutcome::Rejected);
         for item in contents.iter().filter(|_| !is_exchanged) {
-            let Some(put) = self.puts.get(item).filter(|put| put.is_behind) else {
+            let Some(put) = self.puts.get(item).filter(|put| put.is_appended) else {
                 continue;
             };
             if let Some(last) = last_of.insert(put.handle, *item)
@@ -345,7 +359,7 @@ impl Items {
         }
         let mut last_of: BTreeMap<ClientId, Index> = BTreeMap::new();
         for (item, put) in &self.puts {
-            if let Fate::Done(at, ()) = put.fate
+            if let WriteOutcome::Done(at, ()) = put.outcome
                 && at.generation == version.generation
                 && let Some(last) = last_of.insert(put.handle, at.index)
                 && last > at.index
@@ -362,37 +376,42 @@ impl Items {
 
     /// Returns the successful removals in a generation, each with its item and log index.
     fn taken_in(&self, generation: Generation) -> impl Iterator<Item = (&Take, u64, Index)> {
-        self.takes.iter().filter_map(move |take| match take.fate {
-            Fate::Done(version, Some(item)) if version.generation == generation => {
-                Some((take, item, version.index))
-            }
-            _ => None,
-        })
+        self.takes
+            .iter()
+            .filter_map(move |take| match take.outcome {
+                WriteOutcome::Done(version, Some(item)) if version.generation == generation => {
+                    Some((take, item, version.index))
+                }
+                _ => None,
+            })
     }
 
     /// Returns the successful bulk removals in a generation, each with its item count and log
     /// index.
-    fn swept_in(&self, generation: Generation) -> impl Iterator<Item = (&Sweep, u64, Index)> {
-        let sweeps = self.sweeps.iter();
-        sweeps.filter_map(move |sweep| match sweep.fate {
-            Fate::Done(version, count) if version.generation == generation => {
-                Some((sweep, count, version.index))
+    fn bulk_removals_in(
+        &self,
+        generation: Generation,
+    ) -> impl Iterator<Item = (&BulkRemoval, u64, Index)> {
+        let bulk_removals = self.bulk_removals.iter();
+        bulk_removals.filter_map(move |bulk_removal| match bulk_removal.outcome {
+            WriteOutcome::Done(version, count) if version.generation == generation => {
+                Some((bulk_removal, count, version.index))
             }
             _ => None,
         })
     }
 
     /// Checks that no item is removed twice or before its insertion.
-    fn were_taken_once(&self, generation: Generation) -> Result<(), String> {
+    fn check_removed_once(&self, generation: Generation) -> Result<(), String> {
         let mut taken = BTreeSet::new();
         for (_, item, at) in self.taken_in(generation) {
             if !taken.insert(item) {
                 return Err(format!("item {item} was removed twice"));
             }
-            let put_before = match self.puts.get(&item).map(|put| put.fate) {
-                None | Some(Fate::Refused) => false,
-                Some(Fate::Unknown) => true,
-                Some(Fate::Done(version, ())) => {
+            let put_before = match self.puts.get(&item).map(|put| put.outcome) {
+                None | Some(WriteOutcome::Rejected) => false,
+                Some(WriteOutcome::Unknown) => true,
+                Some(WriteOutcome::Done(version, ())) => {
                     version.generation == generation && version.index <= at
                 }
             };
@@ -407,41 +426,44 @@ impl Items {
 
     /// Checks that change feeds report each acknowledged write at its version, and that items are
     /// removed from the requested end.
-    fn were_seen_so(&self, generation: Generation) -> Result<(), String> {
-        let sighting = |item: u64| self.sightings.get(&(generation, item));
+    fn check_observations(&self, generation: Generation) -> Result<(), String> {
+        let observation = |item: u64| self.observations.get(&(generation, item));
         for (item, put) in &self.puts {
-            let Some(came) = sighting(*item).and_then(|sighting| sighting.came) else {
+            let Some(inserted_at) =
+                observation(*item).and_then(|observation| observation.inserted_at)
+            else {
                 continue;
             };
-            let is_right = match put.fate {
-                Fate::Unknown => true,
-                Fate::Refused => false,
-                Fate::Done(version, ()) => {
-                    version.generation == generation && version.index == came
+            let is_valid = match put.outcome {
+                WriteOutcome::Unknown => true,
+                WriteOutcome::Rejected => false,
+                WriteOutcome::Done(version, ()) => {
+                    version.generation == generation && version.index == inserted_at
                 }
             };
-            if !is_right {
+            if !is_valid {
                 return Err(format!(
-                    "a feed reported the insertion of item {item} at {came}, but its outcome is \
+                    "a feed reported the insertion of item {item} at {inserted_at}, but its outcome is \
                      {:?}",
-                    put.fate
+                    put.outcome
                 ));
             }
         }
         for (take, item, at) in self.taken_in(generation) {
-            let Some(went) = sighting(item).and_then(|sighting| sighting.went) else {
+            let Some(removal) = observation(item).and_then(|observation| observation.removal)
+            else {
                 continue;
             };
             let is_from_there = match take.from {
-                End::First => went.is_first,
-                End::Last => went.is_last,
-                End::Any => true,
+                RemovalEnd::First => removal.is_first,
+                RemovalEnd::Last => removal.is_last,
+                RemovalEnd::Any => true,
             };
-            if went.at != at || !is_from_there {
+            if removal.at != at || !is_from_there {
                 return Err(format!(
                     "item {item} was removed at {at} from {:?}, but a feed reported its removal \
                      at {} (first: {}, last: {})",
-                    take.from, went.at, went.is_first, went.is_last
+                    take.from, removal.at, removal.is_first, removal.is_last
                 ));
             }
         }
@@ -449,30 +471,34 @@ impl Items {
     }
 
     /// Checks that a bulk removal returns the number of items that change feeds report as removed.
-    fn were_swept_so(&self, generation: Generation) -> Result<(), String> {
+    fn check_bulk_removals(&self, generation: Generation) -> Result<(), String> {
         // Operations at the same log index cannot be distinguished.
-        if self.sweeps.iter().any(|it| it.fate == Fate::Unknown) {
+        if self
+            .bulk_removals
+            .iter()
+            .any(|it| it.outcome == WriteOutcome::Unknown)
+        {
             return Ok(());
         }
-        let mut told: BTreeMap<Index, Option<u64>> = BTreeMap::new();
-        for (sweep, count, at) in self.swept_in(generation) {
-            let is_alone = sweep.is_one_change && !told.contains_key(&at);
-            told.insert(at, is_alone.then_some(count));
+        let mut reported: BTreeMap<Index, Option<u64>> = BTreeMap::new();
+        for (bulk_removal, count, at) in self.bulk_removals_in(generation) {
+            let is_alone = bulk_removal.is_one_change && !reported.contains_key(&at);
+            reported.insert(at, is_alone.then_some(count));
         }
         let mut seen: BTreeMap<Index, u64> = BTreeMap::new();
-        for ((of, _), sighting) in &self.sightings {
-            if let Some(went) = sighting
-                .went
-                .filter(|went| *of == generation && went.is_swept)
+        for ((of, _), observation) in &self.observations {
+            if let Some(removal) = observation
+                .removal
+                .filter(|removal| *of == generation && removal.is_bulk)
             {
-                *seen.entry(went.at).or_default() += 1;
+                *seen.entry(removal.at).or_default() += 1;
             }
         }
         for (at, seen) in seen {
-            match told.get(&at) {
-                Some(Some(told)) if *told != seen => {
+            match reported.get(&at) {
+                Some(Some(reported)) if *reported != seen => {
                     return Err(format!(
-                        "{told} items were removed at {at}, but a feed reported {seen}"
+                        "{reported} items were removed at {at}, but a feed reported {seen}"
                     ));
                 }
                 Some(_) => {}
@@ -488,43 +514,43 @@ impl Items {
     }
 
     /// Checks that every swap in a change feed was requested.
-    fn were_swapped_so(&self) -> Result<(), String> {
-        let mut by_nobody = self.swapped.clone();
+    fn check_swaps(&self) -> Result<(), String> {
+        let mut unrequested = self.swapped.clone();
         let mut unknown = 0;
-        for Swap { places, fate } in &self.swaps {
-            match fate {
-                Fate::Unknown => unknown += 1,
-                Fate::Refused => {}
-                Fate::Done(at, ()) => {
-                    by_nobody.remove(&(at.generation, at.index, *places));
+        for Swap { positions, outcome } in &self.swaps {
+            match outcome {
+                WriteOutcome::Unknown => unknown += 1,
+                WriteOutcome::Rejected => {}
+                WriteOutcome::Done(at, ()) => {
+                    unrequested.remove(&(at.generation, at.index, *positions));
                 }
             }
         }
-        if by_nobody.len() <= unknown {
+        if unrequested.len() <= unknown {
             return Ok(());
         }
         Err(format!(
-            "no client requested the reported swaps {by_nobody:?}, and only {unknown} swaps have \
+            "no client requested the reported swaps {unrequested:?}, and only {unknown} swaps have \
              an unknown outcome"
         ))
     }
 
     /// Returns the number of items that change feeds reported in bulk removals.
-    pub(super) fn seen_to_be_swept(&self) -> usize {
-        let swept = |it: &&Sighting| it.went.is_some_and(|went| went.is_swept);
-        self.sightings.values().filter(swept).count()
+    pub(super) fn observed_bulk_removals(&self) -> usize {
+        let swept = |it: &&ItemObservation| it.removal.is_some_and(|removal| removal.is_bulk);
+        self.observations.values().filter(swept).count()
     }
 
     /// Returns the number of swaps that change feeds reported.
-    pub(super) fn seen_to_be_swapped(&self) -> usize {
+    pub(super) fn observed_swaps(&self) -> usize {
         self.swapped.len()
     }
 
     /// Returns the number of items whose removal a change feed reported, which allows checking the
     /// end from which they were removed.
-    pub(super) fn seen_to_go(&self) -> usize {
-        let went = |sighting: &&Sighting| sighting.went.is_some();
-        self.sightings.values().filter(went).count()
+    pub(super) fn observed_removals(&self) -> usize {
+        let removal = |observation: &&ItemObservation| observation.removal.is_some();
+        self.observations.values().filter(removal).count()
     }
 }
 
@@ -533,28 +559,28 @@ mod tests {
     use super::*;
     use crate::collections::record::version;
 
-    fn done<T>(index: u64, what: T) -> Fate<T> {
-        Fate::Done(version(1, index), what)
+    fn done<T>(index: u64, what: T) -> WriteOutcome<T> {
+        WriteOutcome::Done(version(1, index), what)
     }
 
     /// Returns a history in which one client has appended the items 1 to 3 at the log indices 1 to
     /// 3.
-    fn three() -> Items {
-        let mut items = Items::default();
+    fn three() -> ItemHistory {
+        let mut items = ItemHistory::default();
         for item in 1..=3 {
-            items.putting(item, ClientId(1), true);
+            items.begin_put(item, ClientId(1), true);
             items.put(item, done(item, ()));
         }
         items
     }
 
-    fn take(items: &mut Items, from: End, fate: Fate<Option<u64>>) {
-        let place = items.taking(from);
-        items.taken(place, fate);
+    fn take(items: &mut ItemHistory, from: RemovalEnd, outcome: WriteOutcome<Option<u64>>) {
+        let index = items.begin_take(from);
+        items.taken(index, outcome);
     }
 
-    fn went(item: u64, is_first: bool, is_last: bool) -> Moved {
-        Moved::Went {
+    fn removal(item: u64, is_first: bool, is_last: bool) -> ItemEffect {
+        ItemEffect::Removed {
             item,
             is_first,
             is_last,
@@ -564,43 +590,43 @@ mod tests {
     #[test]
     fn inserted_items_must_be_present_or_removed() {
         let mut items = three();
-        items.fit(version(1, 9), &[1, 2, 3]).unwrap();
-        items.fit(version(1, 2), &[1, 2]).unwrap();
-        items.fit(version(1, 9), &[1, 3]).unwrap_err();
-        take(&mut items, End::Any, Fate::Refused);
-        items.fit(version(1, 9), &[1, 3]).unwrap_err();
-        take(&mut items, End::Any, Fate::Unknown);
-        items.fit(version(1, 9), &[1, 3]).unwrap();
-        items.fit(version(1, 9), &[1]).unwrap_err();
-        take(&mut items, End::Any, done(4, Some(3)));
-        items.fit(version(1, 9), &[1]).unwrap();
-        items.fit(version(1, 9), &[1, 2, 3]).unwrap_err();
-        take(&mut items, End::Any, done(5, None));
-        items.fit(version(1, 9), &[1]).unwrap();
+        items.validate(version(1, 9), &[1, 2, 3]).unwrap();
+        items.validate(version(1, 2), &[1, 2]).unwrap();
+        items.validate(version(1, 9), &[1, 3]).unwrap_err();
+        take(&mut items, RemovalEnd::Any, WriteOutcome::Rejected);
+        items.validate(version(1, 9), &[1, 3]).unwrap_err();
+        take(&mut items, RemovalEnd::Any, WriteOutcome::Unknown);
+        items.validate(version(1, 9), &[1, 3]).unwrap();
+        items.validate(version(1, 9), &[1]).unwrap_err();
+        take(&mut items, RemovalEnd::Any, done(4, Some(3)));
+        items.validate(version(1, 9), &[1]).unwrap();
+        items.validate(version(1, 9), &[1, 2, 3]).unwrap_err();
+        take(&mut items, RemovalEnd::Any, done(5, None));
+        items.validate(version(1, 9), &[1]).unwrap();
     }
 
     #[test]
     fn duplicate_invented_and_rejected_items_are_detected() {
         let mut items = three();
-        items.fit(version(1, 9), &[1, 2, 3, 3]).unwrap_err();
-        items.fit(version(1, 9), &[1, 2, 3, 4]).unwrap_err();
-        items.putting(4, ClientId(2), true);
-        items.fit(version(1, 9), &[1, 4, 2, 3]).unwrap();
-        items.put(4, Fate::Refused);
-        items.fit(version(1, 9), &[1, 4, 2, 3]).unwrap_err();
-        items.put(4, Fate::Done(version(2, 1), ()));
-        items.fit(version(1, 9), &[1, 4, 2, 3]).unwrap_err();
-        items.fit(version(1, 9), &[1, 2, 3]).unwrap();
+        items.validate(version(1, 9), &[1, 2, 3, 3]).unwrap_err();
+        items.validate(version(1, 9), &[1, 2, 3, 4]).unwrap_err();
+        items.begin_put(4, ClientId(2), true);
+        items.validate(version(1, 9), &[1, 4, 2, 3]).unwrap();
+        items.put(4, WriteOutcome::Rejected);
+        items.validate(version(1, 9), &[1, 4, 2, 3]).unwrap_err();
+        items.put(4, WriteOutcome::Done(version(2, 1), ()));
+        items.validate(version(1, 9), &[1, 4, 2, 3]).unwrap_err();
+        items.validate(version(1, 9), &[1, 2, 3]).unwrap();
     }
 
     #[test]
     fn items_appended_by_one_client_must_be_in_order() {
         let mut items = three();
-        items.fit(version(1, 9), &[2, 1, 3]).unwrap_err();
-        items.putting(4, ClientId(1), false);
-        items.fit(version(1, 9), &[4, 1, 2, 3]).unwrap();
+        items.validate(version(1, 9), &[2, 1, 3]).unwrap_err();
+        items.begin_put(4, ClientId(1), false);
+        items.validate(version(1, 9), &[4, 1, 2, 3]).unwrap();
         items.put(2, done(4, ()));
-        items.fit(version(1, 9), &[1, 2, 3]).unwrap_err();
+        items.validate(version(1, 9), &[1, 2, 3]).unwrap_err();
     }
 
     #[test]
@@ -608,12 +634,12 @@ mod tests {
         for bad in [[(4, 2), (5, 2)], [(1, 2), (5, 3)], [(4, 2), (5, 7)]] {
             let mut items = three();
             for (at, item) in bad {
-                take(&mut items, End::Any, done(at, Some(item)));
+                take(&mut items, RemovalEnd::Any, done(at, Some(item)));
             }
             let left: Vec<u64> = (1..=3)
                 .filter(|item| bad.iter().all(|(_, taken)| taken != item))
                 .collect();
-            items.fit(version(1, 9), &left).unwrap_err();
+            items.validate(version(1, 9), &left).unwrap_err();
         }
     }
 
@@ -621,57 +647,66 @@ mod tests {
     fn feed_reports_each_insertion_and_removal_once() {
         let mut items = three();
         for _ in 0..2 {
-            items.moved(version(1, 2), &Moved::Came(2)).unwrap();
-            items.moved(version(1, 4), &went(2, false, false)).unwrap();
+            items.moved(version(1, 2), &ItemEffect::Added(2)).unwrap();
+            items
+                .moved(version(1, 4), &removal(2, false, false))
+                .unwrap();
         }
-        items.moved(version(2, 3), &Moved::Came(2)).unwrap();
-        items.moved(version(1, 5), &Moved::Came(2)).unwrap_err();
+        items.moved(version(2, 3), &ItemEffect::Added(2)).unwrap();
         items
-            .moved(version(1, 5), &went(2, false, false))
+            .moved(version(1, 5), &ItemEffect::Added(2))
             .unwrap_err();
         items
-            .moved(version(1, 4), &went(2, true, false))
+            .moved(version(1, 5), &removal(2, false, false))
             .unwrap_err();
-        assert_eq!(items.seen_to_go(), 1);
+        items
+            .moved(version(1, 4), &removal(2, true, false))
+            .unwrap_err();
+        assert_eq!(items.observed_removals(), 1);
     }
 
     #[test]
     fn feed_must_match_acknowledged_writes() {
         let mut items = three();
-        items.moved(version(1, 3), &Moved::Came(2)).unwrap();
-        items.fit(version(1, 9), &[1, 2, 3]).unwrap_err();
-        for (from, at, moved, is_right) in [
-            (End::First, 4, went(1, true, false), true),
-            (End::First, 4, went(1, false, true), false),
-            (End::Last, 4, went(1, true, false), false),
-            (End::First, 5, went(1, true, false), false),
-            (End::Any, 4, went(1, false, false), true),
+        items.moved(version(1, 3), &ItemEffect::Added(2)).unwrap();
+        items.validate(version(1, 9), &[1, 2, 3]).unwrap_err();
+        for (from, at, moved, is_valid) in [
+            (RemovalEnd::First, 4, removal(1, true, false), true),
+            (RemovalEnd::First, 4, removal(1, false, true), false),
+            (RemovalEnd::Last, 4, removal(1, true, false), false),
+            (RemovalEnd::First, 5, removal(1, true, false), false),
+            (RemovalEnd::Any, 4, removal(1, false, false), true),
         ] {
             let mut items = three();
             take(&mut items, from, done(at, Some(1)));
             items.moved(version(1, 4), &moved).unwrap();
-            let fits = items.fit(version(1, 9), &[2, 3]);
-            assert_eq!(fits.is_ok(), is_right, "{from:?} {at} {moved:?}");
+            let result = items.validate(version(1, 9), &[2, 3]);
+            assert_eq!(result.is_ok(), is_valid, "{from:?} {at} {moved:?}");
         }
         // A feed reported a removal that no client performed.
         let mut items = three();
-        items.moved(version(1, 4), &went(1, true, false)).unwrap();
-        items.fit(version(1, 9), &[2, 3]).unwrap_err();
+        items
+            .moved(version(1, 4), &removal(1, true, false))
+            .unwrap();
+        items.validate(version(1, 9), &[2, 3]).unwrap_err();
     }
 
-    fn sweep(items: &mut Items, fate: Fate<u64>) {
-        let place = items.sweeping(true);
-        items.swept(place, fate);
+    fn bulk_removal(items: &mut ItemHistory, outcome: WriteOutcome<u64>) {
+        let index = items.begin_bulk_remove(true);
+        items.swept(index, outcome);
     }
 
-    fn sweeps() -> [Moved; 2] {
-        [Moved::Swept(vec![2, 3]), Moved::Swept(vec![2])]
+    fn bulk_removals() -> [ItemEffect; 2] {
+        [
+            ItemEffect::BulkRemoved(vec![2, 3]),
+            ItemEffect::BulkRemoved(vec![2]),
+        ]
     }
 
     #[test]
     fn bulk_removal_count_must_match_removed_items() {
-        let [both, one] = sweeps();
-        for (told, moved, left, is_right) in [
+        let [both, one] = bulk_removals();
+        for (reported, moved, left, is_valid) in [
             (2, Some(&both), vec![1], true),
             (1, Some(&both), vec![1], false),
             (2, Some(&one), vec![1, 3], false),
@@ -679,51 +714,51 @@ mod tests {
             (1, None, vec![1], false),
         ] {
             let mut items = three();
-            sweep(&mut items, done(4, told));
+            bulk_removal(&mut items, done(4, reported));
             if let Some(moved) = moved {
                 items.moved(version(1, 4), moved).unwrap();
             }
-            let fits = items.fit(version(1, 9), &left);
-            assert_eq!(fits.is_ok(), is_right, "{told} {moved:?} {left:?}");
+            let result = items.validate(version(1, 9), &left);
+            assert_eq!(result.is_ok(), is_valid, "{reported} {moved:?} {left:?}");
         }
     }
 
     #[test]
     fn unrequested_bulk_removals_are_detected() {
-        let [both, one] = sweeps();
+        let [both, one] = bulk_removals();
         let mut items = three();
         items.moved(version(1, 4), &both).unwrap();
         items.moved(version(1, 5), &one).unwrap_err();
-        items.fit(version(1, 9), &[1]).unwrap_err();
-        take(&mut items, End::Any, Fate::Unknown);
-        items.fit(version(1, 9), &[1]).unwrap_err();
-        sweep(&mut items, Fate::Refused);
-        items.fit(version(1, 9), &[1]).unwrap_err();
-        sweep(&mut items, Fate::Unknown);
-        items.fit(version(1, 9), &[1]).unwrap();
+        items.validate(version(1, 9), &[1]).unwrap_err();
+        take(&mut items, RemovalEnd::Any, WriteOutcome::Unknown);
+        items.validate(version(1, 9), &[1]).unwrap_err();
+        bulk_removal(&mut items, WriteOutcome::Rejected);
+        items.validate(version(1, 9), &[1]).unwrap_err();
+        bulk_removal(&mut items, WriteOutcome::Unknown);
+        items.validate(version(1, 9), &[1]).unwrap();
         // The unknown single removal explains one more missing item, but not two.
-        items.moved(version(1, 5), &went(1, true, true)).unwrap();
-        items.fit(version(1, 9), &[]).unwrap();
-        items.putting(4, ClientId(1), true);
+        items.moved(version(1, 5), &removal(1, true, true)).unwrap();
+        items.validate(version(1, 9), &[]).unwrap();
+        items.begin_put(4, ClientId(1), true);
         items.put(4, done(4, ()));
-        items.fit(version(1, 9), &[]).unwrap_err();
+        items.validate(version(1, 9), &[]).unwrap_err();
     }
 
     #[test]
     fn reported_swaps_must_have_been_requested() {
         let mut items = three();
-        let seen = Moved::Swapped([0, 2]);
+        let seen = ItemEffect::Swapped([0, 2]);
         items.moved(version(1, 4), &seen).unwrap();
-        items.fit(version(1, 9), &[3, 2, 1]).unwrap_err();
-        for (places, fate, is_right) in [
-            ([0, 2], Fate::Refused, false),
-            ([0, 2], Fate::Unknown, true),
+        items.validate(version(1, 9), &[3, 2, 1]).unwrap_err();
+        for (positions, outcome, is_valid) in [
+            ([0, 2], WriteOutcome::Rejected, false),
+            ([0, 2], WriteOutcome::Unknown, true),
             ([0, 1], done(4, ()), false),
             ([0, 2], done(4, ()), true),
         ] {
-            let place = items.swapping(places);
-            items.swapped(place, fate);
-            assert_eq!(items.fit(version(1, 9), &[3, 2, 1]).is_ok(), is_right);
+            let index = items.begin_swap(positions);
+            items.swapped(index, outcome);
+            assert_eq!(items.validate(version(1, 9), &[3, 2, 1]).is_ok(), is_valid);
             items.swaps.clear();
         }
     }

@@ -10,10 +10,10 @@ use smalti_core::collections::{
 use smalti_core::groups::Version;
 use smalti_sim::rng::{below, chance};
 
-use super::contents::{Contents, Decision, List, Members, Numbers, Queue, TWINS, Value};
-use super::handle::Handle;
-use super::items::End;
-use super::slots::{Act, Seen, Slot, Slots};
+use super::contents::{Decision, List, Modelled, NumberSet, Numbers, PAIRED_KEYS, Queue, Value};
+use super::handle::CollectionClient;
+use super::items::RemovalEnd;
+use super::slots::{Slot, SlotHistory, SlotOp, SlotResult};
 use super::world::{EVICTED, LOST_RACE};
 
 /// The number of map keys, and of set items, that are written individually.
@@ -21,7 +21,7 @@ const KEYS: u64 = 3;
 /// The length above which writes only remove items.
 const ITEMS: u64 = 20;
 /// The maximum number of items that a truncation removes.
-const SWEPT: u64 = 3;
+const TRUNCATED_MAX: u64 = 3;
 /// The capacity of a bounded queue.
 const CAPACITY: u64 = 8;
 /// The number of distinct priorities.
@@ -29,7 +29,7 @@ const PRIORITIES: u64 = 5;
 
 /// Converts the result of a conditional write into a write result whose output indicates whether
 /// the condition held.
-fn given<C, R, F>(exchanged: Exchanged<C, R, F>) -> Written<C, Result<R, F>> {
+fn flatten_exchange<C, R, F>(exchanged: Exchanged<C, R, F>) -> Written<C, Result<R, F>> {
     let (version, output) = match exchanged? {
         Ok(Executed { version, output }) => (version, Ok(output)),
         Err(Executed { version, output }) => (version, Err(output)),
@@ -38,7 +38,7 @@ fn given<C, R, F>(exchanged: Exchanged<C, R, F>) -> Written<C, Result<R, F>> {
 }
 
 /// A kind of collection, with its workload.
-pub(super) trait Kind: Contents {
+pub(super) trait Kind: Modelled {
     const NAME: &'static str;
 
     async fn open_writer(
@@ -53,7 +53,7 @@ pub(super) trait Kind: Contents {
 
     /// Performs and records a random write. Returns its version if it was acknowledged.
     async fn write(
-        handle: &Handle<Self>,
+        handle: &CollectionClient<Self>,
         writer: &Writer<Self>,
         rng: &mut ChaCha8Rng,
     ) -> Option<Version>;
@@ -74,8 +74,8 @@ pub(super) trait Kind: Contents {
     /// # Errors
     ///
     /// Returns a description of the first violation.
-    fn judge(slots: &Slots) -> Result<(), String> {
-        slots.are_linearizable()
+    fn validate(slots: &SlotHistory) -> Result<(), String> {
+        slots.check_linearizable()
     }
 }
 
@@ -107,33 +107,36 @@ macro_rules! named {
 }
 
 /// Returns a random value or `None`.
-fn draw_value(rng: &mut ChaCha8Rng) -> Option<u64> {
+fn random_value(rng: &mut ChaCha8Rng) -> Option<u64> {
     below(rng, 4).checked_sub(1)
 }
 
 /// Returns at least two distinct keys among those that are written individually.
-fn draw_keys(rng: &mut ChaCha8Rng) -> impl Iterator<Item = u64> + use<> {
+fn random_keys(rng: &mut ChaCha8Rng) -> impl Iterator<Item = u64> + use<> {
     let without = below(rng, KEYS + 1);
     (0..KEYS).filter(move |key| *key != without)
 }
 
 /// Returns the result of one operation of a batch.
-fn of_ticket<R: serde::de::DeserializeOwned>(results: &Results, ticket: &ResultIndex<R>) -> R {
-    let result = results.get(ticket);
+fn batch_result<R: serde::de::DeserializeOwned>(
+    results: &Results,
+    result_index: &ResultIndex<R>,
+) -> R {
+    let result = results.get(result_index);
     result.expect("the index belongs to this batch")
 }
 
 /// Extracts the observation of one operation from the results of a batch.
-type Sees = Box<dyn Fn(&Results) -> Seen>;
+type ObservationFn = Box<dyn Fn(&Results) -> SlotResult>;
 
 /// A batch of operations on slots, with a way to extract the observation of each.
-struct Together<C: Contents> {
+struct RecordedBatch<C: Modelled> {
     batch: Batch<C>,
-    acts: Vec<(Slot, Act)>,
-    seen: Vec<Sees>,
+    acts: Vec<(Slot, SlotOp)>,
+    seen: Vec<ObservationFn>,
 }
 
-impl<C: Kind> Together<C> {
+impl<C: Kind> RecordedBatch<C> {
     fn new(batch: Batch<C>) -> Self {
         Self {
             batch,
@@ -144,36 +147,36 @@ impl<C: Kind> Together<C> {
 
     fn add<R: serde::de::DeserializeOwned + 'static>(
         &mut self,
-        access: (Slot, Act),
-        ticket: ResultIndex<R>,
-        seen: impl Fn(R) -> Seen + 'static,
+        access: (Slot, SlotOp),
+        result_index: ResultIndex<R>,
+        seen: impl Fn(R) -> SlotResult + 'static,
     ) {
         self.acts.push(access);
-        let seen = move |results: &Results| seen(of_ticket(results, &ticket));
+        let seen = move |results: &Results| seen(batch_result(results, &result_index));
         self.seen.push(Box::new(seen));
     }
 
-    async fn commit(self, handle: &Handle<C>, writer: &Writer<C>) -> Option<Version> {
-        let places = handle.begin(&self.acts);
+    async fn commit(self, handle: &CollectionClient<C>, writer: &Writer<C>) -> Option<Version> {
+        let indices = handle.begin(&self.acts);
         let result = writer.commit(self.batch).await;
-        handle.end(&places, &result, |results| {
+        handle.end(&indices, &result, |results| {
             self.seen.iter().map(|seen| seen(results)).collect()
         })
     }
 }
 
 /// Records the outcome of an operation that only reports how many slots it changed.
-fn end_blindly<C: Kind>(
-    handle: &Handle<C>,
-    places: &[usize],
+fn end_blind_write<C: Kind>(
+    handle: &CollectionClient<C>,
+    indices: &[usize],
     result: &Written<C, u64>,
 ) -> Option<Version> {
-    handle.end(places, result, |count| {
-        if *count > places.len() as u64 {
-            let cause = format!("an operation on {} slots changed {count}", places.len());
+    handle.end(indices, result, |count| {
+        if *count > indices.len() as u64 {
+            let cause = format!("an operation on {} slots changed {count}", indices.len());
             handle.world().fail(cause);
         }
-        vec![Seen::BLIND; places.len()]
+        vec![SlotResult::BLIND; indices.len()]
     })
 }
 
@@ -181,7 +184,7 @@ impl Kind for Numbers {
     named!("map");
 
     fn slots() -> &'static [Slot] {
-        const { &[0, 1, 2, TWINS[0], TWINS[1]] }
+        const { &[0, 1, 2, PAIRED_KEYS[0], PAIRED_KEYS[1]] }
     }
 
     fn held(&self, slot: Slot) -> Option<u64> {
@@ -189,7 +192,7 @@ impl Kind for Numbers {
     }
 
     async fn write(
-        handle: &Handle<Self>,
+        handle: &CollectionClient<Self>,
         writer: &Writer<Self>,
         rng: &mut ChaCha8Rng,
     ) -> Option<Version> {
@@ -197,83 +200,100 @@ impl Kind for Numbers {
         match below(rng, 9) {
             0 => {
                 let value = below(rng, 4);
-                let places = handle.begin(&[(key, Act::Write(Some(value)))]);
+                let indices = handle.begin(&[(key, SlotOp::Write(Some(value)))]);
                 let result = writer.insert(key, value).await;
-                handle.end(&places, &result, |former| vec![Seen::held(*former)])
+                handle.end(&indices, &result, |previous| {
+                    vec![SlotResult::held(*previous)]
+                })
             }
             1 => {
-                let places = handle.begin(&[(key, Act::Write(None))]);
+                let indices = handle.begin(&[(key, SlotOp::Write(None))]);
                 let result = writer.remove(key).await;
-                handle.end(&places, &result, |former| vec![Seen::held(*former)])
+                handle.end(&indices, &result, |previous| {
+                    vec![SlotResult::held(*previous)]
+                })
             }
             2 | 3 => {
-                let (expected, new) = (draw_value(rng), draw_value(rng));
-                let places = handle.begin(&[(key, Act::Exchange(expected, new))]);
-                let result = given(writer.compare_exchange(key, expected, new).await);
-                handle.end(&places, &result, |result| vec![Seen::exchanged(*result)])
+                let (expected, new) = (random_value(rng), random_value(rng));
+                let indices = handle.begin(&[(key, SlotOp::Exchange(expected, new))]);
+                let result = flatten_exchange(writer.compare_exchange(key, expected, new).await);
+                handle.end(&indices, &result, |result| {
+                    vec![SlotResult::exchanged(*result)]
+                })
             }
             4 => {
-                let acts = Self::slots().iter().map(|key| (*key, Act::Put(None)));
-                let places = handle.begin(&acts.collect::<Vec<_>>());
+                let acts = Self::slots().iter().map(|key| (*key, SlotOp::Put(None)));
+                let indices = handle.begin(&acts.collect::<Vec<_>>());
                 let result = writer.clear().await;
-                end_blindly(handle, &places, &result)
+                end_blind_write(handle, &indices, &result)
             }
             5 => {
-                let entries: Vec<_> = draw_keys(rng).map(|key| (key, below(rng, 4))).collect();
-                let acts = entries.iter().map(|(key, it)| (*key, Act::Put(Some(*it))));
-                let places = handle.begin(&acts.collect::<Vec<_>>());
+                let entries: Vec<_> = random_keys(rng).map(|key| (key, below(rng, 4))).collect();
+                let acts = entries
+                    .iter()
+                    .map(|(key, it)| (*key, SlotOp::Put(Some(*it))));
+                let indices = handle.begin(&acts.collect::<Vec<_>>());
                 let result = writer.extend(entries).await;
-                end_blindly(handle, &places, &result)
+                end_blind_write(handle, &indices, &result)
             }
             6 => {
-                let keys: Vec<_> = draw_keys(rng).collect();
-                let acts = keys.iter().map(|key| (*key, Act::Put(None)));
-                let places = handle.begin(&acts.collect::<Vec<_>>());
+                let keys: Vec<_> = random_keys(rng).collect();
+                let acts = keys.iter().map(|key| (*key, SlotOp::Put(None)));
+                let indices = handle.begin(&acts.collect::<Vec<_>>());
                 let result = writer.remove_many(keys).await;
-                end_blindly(handle, &places, &result)
+                end_blind_write(handle, &indices, &result)
             }
             7 => {
                 let value = handle.world().number();
-                let mut together = Together::new(writer.batch());
-                for key in TWINS {
-                    let ticket = together.batch.insert(key, value);
-                    together.add((key, Act::Write(Some(value))), ticket, Seen::held);
+                let mut recorded = RecordedBatch::new(writer.batch());
+                for key in PAIRED_KEYS {
+                    let result_index = recorded.batch.insert(key, value);
+                    recorded.add(
+                        (key, SlotOp::Write(Some(value))),
+                        result_index,
+                        SlotResult::held,
+                    );
                 }
-                together.commit(handle, writer).await
+                recorded.commit(handle, writer).await
             }
             _ => {
-                let mut together = Together::new(writer.batch());
+                let mut recorded = RecordedBatch::new(writer.batch());
                 for _ in 0..2 + below(rng, 3) {
-                    let (key, expected, new) = (below(rng, KEYS), draw_value(rng), draw_value(rng));
-                    let batch = &mut together.batch;
+                    let (key, expected, new) =
+                        (below(rng, KEYS), random_value(rng), random_value(rng));
+                    let batch = &mut recorded.batch;
                     match (chance(rng, 500_000), new) {
                         (true, _) => {
-                            let ticket = batch.compare_exchange(key, expected, new);
-                            let act = Act::Exchange(expected, new);
-                            together.add((key, act), ticket, Seen::exchanged);
+                            let result_index = batch.compare_exchange(key, expected, new);
+                            let act = SlotOp::Exchange(expected, new);
+                            recorded.add((key, act), result_index, SlotResult::exchanged);
                         }
                         (false, Some(value)) => {
-                            let ticket = batch.insert(key, value);
-                            together.add((key, Act::Write(new)), ticket, Seen::held);
+                            let result_index = batch.insert(key, value);
+                            recorded.add((key, SlotOp::Write(new)), result_index, SlotResult::held);
                         }
                         (false, None) => {
-                            let ticket = batch.remove(key);
-                            together.add((key, Act::Write(None)), ticket, Seen::held);
+                            let result_index = batch.remove(key);
+                            recorded.add(
+                                (key, SlotOp::Write(None)),
+                                result_index,
+                                SlotResult::held,
+                            );
                         }
                     }
                 }
-                together.commit(handle, writer).await
+                recorded.commit(handle, writer).await
             }
         }
     }
 }
 
 /// Converts the presence of a set item into an observation.
-const fn was_there(was_there: bool) -> Seen {
-    Seen::held(if was_there { Some(0) } else { None })
+const fn was_present(was_present: bool) -> SlotResult {
+    SlotResult::held(if was_present { Some(0) } else { None })
 }
 
-impl Kind for Members {
+impl Kind for NumberSet {
     named!("set");
 
     fn slots() -> &'static [Slot] {
@@ -285,54 +305,56 @@ impl Kind for Members {
     }
 
     async fn write(
-        handle: &Handle<Self>,
+        handle: &CollectionClient<Self>,
         writer: &Writer<Self>,
         rng: &mut ChaCha8Rng,
     ) -> Option<Version> {
-        let (put, removed) = (Act::Write(Some(0)), Act::Write(None));
+        let (put, removed) = (SlotOp::Write(Some(0)), SlotOp::Write(None));
         let item = below(rng, KEYS);
         match below(rng, 6) {
             0 => {
-                let places = handle.begin(&[(item, put)]);
+                let indices = handle.begin(&[(item, put)]);
                 let result = writer.insert(item).await;
-                handle.end(&places, &result, |is_new| vec![was_there(!is_new)])
+                handle.end(&indices, &result, |is_new| vec![was_present(!is_new)])
             }
             1 => {
-                let places = handle.begin(&[(item, removed)]);
+                let indices = handle.begin(&[(item, removed)]);
                 let result = writer.remove(item).await;
-                handle.end(&places, &result, |was| vec![was_there(*was)])
+                handle.end(&indices, &result, |was| vec![was_present(*was)])
             }
             2 => {
-                let places = handle.begin(&[0, 1, 2].map(|item| (item, Act::Put(None))));
+                let indices = handle.begin(&[0, 1, 2].map(|item| (item, SlotOp::Put(None))));
                 let result = writer.clear().await;
-                end_blindly(handle, &places, &result)
+                end_blind_write(handle, &indices, &result)
             }
             3 => {
-                let items: Vec<_> = draw_keys(rng).collect();
-                let acts = items.iter().map(|item| (*item, Act::Put(Some(0))));
-                let places = handle.begin(&acts.collect::<Vec<_>>());
+                let items: Vec<_> = random_keys(rng).collect();
+                let acts = items.iter().map(|item| (*item, SlotOp::Put(Some(0))));
+                let indices = handle.begin(&acts.collect::<Vec<_>>());
                 let result = writer.extend(items).await;
-                end_blindly(handle, &places, &result)
+                end_blind_write(handle, &indices, &result)
             }
             4 => {
-                let items: Vec<_> = draw_keys(rng).collect();
-                let acts = items.iter().map(|item| (*item, Act::Put(None)));
-                let places = handle.begin(&acts.collect::<Vec<_>>());
+                let items: Vec<_> = random_keys(rng).collect();
+                let acts = items.iter().map(|item| (*item, SlotOp::Put(None)));
+                let indices = handle.begin(&acts.collect::<Vec<_>>());
                 let result = writer.remove_many(items).await;
-                end_blindly(handle, &places, &result)
+                end_blind_write(handle, &indices, &result)
             }
             _ => {
-                let mut together = Together::new(writer.batch());
+                let mut recorded = RecordedBatch::new(writer.batch());
                 for item in 0..KEYS {
                     if chance(rng, 500_000) {
-                        let ticket = together.batch.insert(item);
-                        together.add((item, put), ticket, |is_new: bool| was_there(!is_new));
+                        let result_index = recorded.batch.insert(item);
+                        recorded.add((item, put), result_index, |is_new: bool| {
+                            was_present(!is_new)
+                        });
                     } else {
-                        let ticket = together.batch.remove(item);
-                        together.add((item, removed), ticket, was_there);
+                        let result_index = recorded.batch.remove(item);
+                        recorded.add((item, removed), result_index, was_present);
                     }
                 }
-                together.commit(handle, writer).await
+                recorded.commit(handle, writer).await
             }
         }
     }
@@ -350,26 +372,32 @@ impl Kind for Value {
     }
 
     async fn write(
-        handle: &Handle<Self>,
+        handle: &CollectionClient<Self>,
         writer: &Writer<Self>,
         rng: &mut ChaCha8Rng,
     ) -> Option<Version> {
-        match (below(rng, 2), draw_value(rng)) {
+        match (below(rng, 2), random_value(rng)) {
             (0, Some(value)) => {
-                let places = handle.begin(&[(0, Act::Write(Some(value)))]);
+                let indices = handle.begin(&[(0, SlotOp::Write(Some(value)))]);
                 let result = writer.write(value).await;
-                handle.end(&places, &result, |former| vec![Seen::held(*former)])
+                handle.end(&indices, &result, |previous| {
+                    vec![SlotResult::held(*previous)]
+                })
             }
             (0, None) => {
-                let places = handle.begin(&[(0, Act::Write(None))]);
+                let indices = handle.begin(&[(0, SlotOp::Write(None))]);
                 let result = writer.clear().await;
-                handle.end(&places, &result, |former| vec![Seen::held(*former)])
+                handle.end(&indices, &result, |previous| {
+                    vec![SlotResult::held(*previous)]
+                })
             }
             (_, new) => {
-                let expected = draw_value(rng);
-                let places = handle.begin(&[(0, Act::Exchange(expected, new))]);
-                let result = given(writer.compare_exchange(expected, new).await);
-                handle.end(&places, &result, |result| vec![Seen::exchanged(*result)])
+                let expected = random_value(rng);
+                let indices = handle.begin(&[(0, SlotOp::Exchange(expected, new))]);
+                let result = flatten_exchange(writer.compare_exchange(expected, new).await);
+                handle.end(&indices, &result, |result| {
+                    vec![SlotResult::exchanged(*result)]
+                })
             }
         }
     }
@@ -387,28 +415,28 @@ impl Kind for Decision {
     }
 
     async fn write(
-        handle: &Handle<Self>,
+        handle: &CollectionClient<Self>,
         writer: &Writer<Self>,
         _rng: &mut ChaCha8Rng,
     ) -> Option<Version> {
         let value = handle.world().number();
-        let places = handle.begin(&[(0, Act::Exchange(None, Some(value)))]);
-        let result = given(writer.write(value).await);
-        handle.end(&places, &result, |result| {
+        let indices = handle.begin(&[(0, SlotOp::Exchange(None, Some(value)))]);
+        let result = flatten_exchange(writer.write(value).await);
+        handle.end(&indices, &result, |result| {
             let seen = match *result {
-                Ok(()) => Seen::held(None),
+                Ok(()) => SlotResult::held(None),
                 Err(winner) => {
                     handle.world().reach(LOST_RACE);
-                    Seen::exchanged(Err(Some(winner)))
+                    SlotResult::exchanged(Err(Some(winner)))
                 }
             };
             vec![seen]
         })
     }
 
-    fn judge(slots: &Slots) -> Result<(), String> {
-        slots.are_decided_once()?;
-        slots.are_linearizable()
+    fn validate(slots: &SlotHistory) -> Result<(), String> {
+        slots.check_written_once()?;
+        slots.check_linearizable()
     }
 }
 
@@ -416,7 +444,7 @@ impl Kind for List {
     named!("vec");
 
     async fn write(
-        handle: &Handle<Self>,
+        handle: &CollectionClient<Self>,
         writer: &Writer<Self>,
         rng: &mut ChaCha8Rng,
     ) -> Option<Version> {
@@ -424,66 +452,66 @@ impl Kind for List {
         if len > ITEMS || chance(rng, 400_000) {
             return match below(rng, 8) {
                 0 => {
-                    let place = handle.sweeping(true);
+                    let index = handle.begin_bulk_remove(true);
                     let result = writer.clear().await;
-                    handle.swept(place, &result)
+                    handle.end_bulk_remove(index, &result)
                 }
                 1 => {
-                    let place = handle.sweeping(true);
-                    let left = len.saturating_sub(1 + below(rng, SWEPT));
+                    let index = handle.begin_bulk_remove(true);
+                    let left = len.saturating_sub(1 + below(rng, TRUNCATED_MAX));
                     let result = writer.truncate(left as usize).await;
-                    handle.swept(place, &result)
+                    handle.end_bulk_remove(index, &result)
                 }
                 2 | 3 => {
-                    let place = handle.taking(End::First);
+                    let index = handle.begin_take(RemovalEnd::First);
                     let result = writer.pop_front().await;
-                    handle.taken(place, &result, |item| *item)
+                    handle.end_take(index, &result, |item| *item)
                 }
                 4 | 5 => {
-                    let place = handle.taking(End::Last);
+                    let index = handle.begin_take(RemovalEnd::Last);
                     let result = writer.pop_back().await;
-                    handle.taken(place, &result, |item| *item)
+                    handle.end_take(index, &result, |item| *item)
                 }
                 _ => {
-                    let place = handle.taking(End::Any);
+                    let index = handle.begin_take(RemovalEnd::Any);
                     let result = writer.remove(below(rng, len + 1) as usize).await;
-                    handle.taken(place, &result, |item| Some(*item))
+                    handle.end_take(index, &result, |item| Some(*item))
                 }
             };
         }
         if handle.world().setting().swaps && chance(rng, 200_000) {
-            let places = [(); 2].map(|()| below(rng, len + 1));
-            let place = handle.swapping(places);
-            let result = writer.swap(places[0] as usize, places[1] as usize).await;
-            return handle.swapped(place, &result);
+            let indices = [(); 2].map(|()| below(rng, len + 1));
+            let index = handle.begin_swap(indices);
+            let result = writer.swap(indices[0] as usize, indices[1] as usize).await;
+            return handle.end_swap(index, &result);
         }
         match below(rng, 5) {
             0 => {
-                let item = handle.putting(false);
+                let item = handle.begin_put(false);
                 let result = writer.push_front(item).await;
                 handle.put(&[item], &result)
             }
             1 => {
-                let item = handle.putting(false);
+                let item = handle.begin_put(false);
                 let result = writer.insert(below(rng, len + 2) as usize, item).await;
                 handle.put(&[item], &result)
             }
             2 => {
-                let items = [true; 3].map(|is_behind| handle.putting(is_behind));
+                let items = [true; 3].map(|is_behind| handle.begin_put(is_behind));
                 let result = writer.extend(items).await;
                 handle.put(&items, &result)
             }
             3 => {
                 // Concurrent pushes are applied in the order in which they were called.
                 let pushes = (0..3).map(|_| async {
-                    let item = handle.putting(true);
+                    let item = handle.begin_put(true);
                     let result = writer.push_back(item).await;
                     handle.put(&[item], &result)
                 });
                 join_all(pushes).await.into_iter().flatten().last()
             }
             _ => {
-                let item = handle.putting(true);
+                let item = handle.begin_put(true);
                 let result = writer.push_back(item).await;
                 handle.put(&[item], &result)
             }
@@ -495,7 +523,7 @@ impl Kind for Queue {
     named!("priority queue");
 
     async fn write(
-        handle: &Handle<Self>,
+        handle: &CollectionClient<Self>,
         writer: &Writer<Self>,
         rng: &mut ChaCha8Rng,
     ) -> Option<Version> {
@@ -514,27 +542,27 @@ impl Kind for Queue {
                 handle.put(&[], &result)
             }
             (2, _) => {
-                let keys = [false; 3].map(|is_behind| handle.putting(is_behind));
-                let given_up = is_limited.then(|| handle.sweeping(false));
+                let keys = [false; 3].map(|is_behind| handle.begin_put(is_behind));
+                let eviction = is_limited.then(|| handle.begin_bulk_remove(false));
                 let result = writer.extend(keys.map(|key| (priority, key, 0))).await;
                 handle.note(&result, |items, fate| {
                     keys.iter()
                         .for_each(|key| items.put(*key, fate.map(|_| ())));
-                    if let Some(place) = given_up {
-                        items.swept(place, fate.map(|count| *count));
+                    if let Some(index) = eviction {
+                        items.swept(index, fate.map(|count| *count));
                     }
                 })
             }
             (3, _) if is_limited => {
                 let capacity = chance(rng, 500_000).then_some(CAPACITY);
-                let given_up = handle.sweeping(false);
+                let eviction = handle.begin_bulk_remove(false);
                 let result = writer.set_capacity(capacity).await;
-                handle.swept(given_up, &result)
+                handle.end_bulk_remove(eviction, &result)
             }
             _ => {
                 // A full queue evicts its first entry, which may be the new one.
-                let key = handle.putting(false);
-                let given_up = is_limited.then(|| handle.taking(End::First));
+                let key = handle.begin_put(false);
+                let eviction = is_limited.then(|| handle.begin_take(RemovalEnd::First));
                 let result = writer.insert(priority, key, 0).await;
                 handle.note(&result, |items, fate| {
                     items.put(key, fate.map(|_| ()));
@@ -543,8 +571,8 @@ impl Kind for Queue {
                         handle.world().reach(EVICTED);
                         Some(key)
                     };
-                    if let Some(place) = given_up {
-                        items.taken(place, fate.map(evicted));
+                    if let Some(index) = eviction {
+                        items.taken(index, fate.map(evicted));
                     }
                 })
             }
@@ -553,47 +581,47 @@ impl Kind for Queue {
 }
 
 async fn take_from_queue(
-    handle: &Handle<Queue>,
+    handle: &CollectionClient<Queue>,
     writer: &Writer<Queue>,
     rng: &mut ChaCha8Rng,
 ) -> Option<Version> {
     let view = handle.view();
     match (below(rng, 10), view.get_min()) {
         (0, Some((_, key, _))) => {
-            let place = handle.taking(End::Any);
+            let index = handle.begin_take(RemovalEnd::Any);
             let result = writer.remove(*key).await;
-            handle.taken(place, &result, |entry| entry.map(|_| *key))
+            handle.end_take(index, &result, |entry| entry.map(|_| *key))
         }
         (1, Some((_, key, value))) => {
-            let place = handle.taking(End::Any);
-            let result = given(writer.compare_exchange_value(*key, *value, None).await);
-            handle.taken(place, &result, |result| result.is_ok().then_some(*key))
+            let index = handle.begin_take(RemovalEnd::Any);
+            let result = flatten_exchange(writer.compare_exchange_value(*key, *value, None).await);
+            handle.end_take(index, &result, |result| result.is_ok().then_some(*key))
         }
         (2, Some(_)) => {
-            let place = handle.sweeping(false);
+            let index = handle.begin_bulk_remove(false);
             let keys: Vec<u64> = view.iter_desc().map(|(_, key, _)| *key).take(2).collect();
             let result = writer.remove_keys(keys).await;
-            handle.swept(place, &result)
+            handle.end_bulk_remove(index, &result)
         }
         (3, _) => {
-            let place = handle.sweeping(false);
+            let index = handle.begin_bulk_remove(false);
             let result = writer.remove_range(..=below(rng, PRIORITIES / 2)).await;
-            handle.swept(place, &result)
+            handle.end_bulk_remove(index, &result)
         }
         (4, _) if chance(rng, 500_000) => {
-            let place = handle.sweeping(true);
+            let index = handle.begin_bulk_remove(true);
             let result = writer.clear().await;
-            handle.swept(place, &result)
+            handle.end_bulk_remove(index, &result)
         }
         (5 | 6, _) => {
-            let place = handle.taking(End::Last);
+            let index = handle.begin_take(RemovalEnd::Last);
             let result = writer.pop_max().await;
-            handle.taken(place, &result, |entry| entry.map(|(_, key, _)| key))
+            handle.end_take(index, &result, |entry| entry.map(|(_, key, _)| key))
         }
         _ => {
-            let place = handle.taking(End::First);
+            let index = handle.begin_take(RemovalEnd::First);
             let result = writer.pop_min().await;
-            handle.taken(place, &result, |entry| entry.map(|(_, key, _)| key))
+            handle.end_take(index, &result, |entry| entry.map(|(_, key, _)| key))
         }
     }
 }

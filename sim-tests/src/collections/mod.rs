@@ -24,4 +24,4 @@ mod slots;
 mod views;
 mod world;
 
-pub use chaos::Chaos;
+pub use chaos::CollectionsChaos;

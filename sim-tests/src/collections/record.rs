@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use smalti_core::collections::View;
 use smalti_core::groups::{Generation, Index, Version};
 
-use super::contents::Contents;
-use super::items::Items;
-use super::slots::Slots;
+use super::contents::Modelled;
+use super::items::ItemHistory;
+use super::slots::SlotHistory;
 use super::views::Views;
-use super::world::reaches;
+use super::world::includes;
 
 /// The highest acknowledged index in each generation of a collection.
 pub(super) type Acknowledged = BTreeMap<Generation, Index>;
 
 /// The history of one collection.
-pub(super) struct Record<C: Contents> {
+pub(super) struct CollectionHistory<C: Modelled> {
     pub(super) views: Views<C::Plain>,
-    pub(super) slots: Slots,
-    pub(super) items: Items,
+    pub(super) slots: SlotHistory,
+    pub(super) items: ItemHistory,
     pub(super) acknowledged: Acknowledged,
     /// The value of `acknowledged` at the end of the previous step. Within a step, hosts run
     /// sequentially although their clocks show the same time.
@@ -26,24 +26,24 @@ pub(super) struct Record<C: Contents> {
     /// The version of each host's final strong read.
     pub(super) settled: BTreeMap<usize, Version>,
     /// The final contents that each host has reported.
-    pub(super) shown: BTreeMap<usize, (Version, C::Plain)>,
+    pub(super) final_states: BTreeMap<usize, (Version, C::Plain)>,
 }
 
-impl<C: Contents> Default for Record<C> {
+impl<C: Modelled> Default for CollectionHistory<C> {
     fn default() -> Self {
         Self {
             views: Views::default(),
-            slots: Slots::default(),
-            items: Items::default(),
+            slots: SlotHistory::default(),
+            items: ItemHistory::default(),
             acknowledged: Acknowledged::new(),
             acknowledged_before: Acknowledged::new(),
             settled: BTreeMap::new(),
-            shown: BTreeMap::new(),
+            final_states: BTreeMap::new(),
         }
     }
 }
 
-impl<C: Contents> Record<C> {
+impl<C: Modelled> CollectionHistory<C> {
     /// Marks the end of a simulation step.
     pub(super) fn tick(&mut self) {
         self.acknowledged_before.clone_from(&self.acknowledged);
@@ -55,23 +55,23 @@ impl<C: Contents> Record<C> {
     }
 
     /// Checks and records the contents of a view.
-    pub(super) fn look(&mut self, view: &View<C>) -> Result<(), String> {
-        view.look()?;
+    pub(super) fn record_view(&mut self, view: &View<C>) -> Result<(), String> {
+        view.check_invariants()?;
         match view.version() {
-            Some(version) => self.views.note(version, &view.plain()),
+            Some(version) => self.views.record(version, &view.plain()),
             None => Ok(()),
         }
     }
 }
 
 /// Checks that `version` includes every write that was acknowledged in its generation.
-pub(super) fn is_fresh(version: Version, acknowledged: &Acknowledged) -> Result<(), String> {
+pub(super) fn check_fresh(version: Version, acknowledged: &Acknowledged) -> Result<(), String> {
     let behind = acknowledged.iter().find(|(generation, index)| {
         let acknowledged = Version {
             generation: **generation,
             index: **index,
         };
-        !reaches(version, acknowledged)
+        !includes(version, acknowledged)
     });
     match behind {
         None => Ok(()),
@@ -98,7 +98,7 @@ mod tests {
     fn version_behind_an_acknowledged_write_is_stale() {
         let acknowledged = [version(1, 5), version(2, 9)].map(|it| (it.generation, it.index));
         let acknowledged = Acknowledged::from(acknowledged);
-        is_fresh(version(1, 5), &acknowledged).unwrap();
-        is_fresh(version(1, 4), &acknowledged).unwrap_err();
+        check_fresh(version(1, 5), &acknowledged).unwrap();
+        check_fresh(version(1, 4), &acknowledged).unwrap_err();
     }
 }

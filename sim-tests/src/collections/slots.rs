@@ -13,7 +13,7 @@ pub(super) type Slot = u64;
 
 /// An operation on a slot, which is initially empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Act {
+pub(super) enum SlotOp {
     Read,
     /// Sets or clears the value, and returns the previous value.
     Write(Option<u64>),
@@ -25,14 +25,14 @@ pub(super) enum Act {
 
 /// The result of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct SlotResult {
     /// The previous value of the slot.
     pub(super) held: Option<u64>,
     /// Whether the operation took effect. Only an exchange can fail.
     pub(super) done: bool,
 }
 
-impl Seen {
+impl SlotResult {
     /// The result of a blind write, which reveals nothing about the previous value.
     pub(super) const BLIND: Self = Self::held(None);
 
@@ -50,20 +50,20 @@ impl Seen {
     }
 }
 
-impl Act {
+impl SlotOp {
     /// Returns the result of the operation and the new value of the slot.
-    fn on(self, held: Option<u64>) -> (Seen, Option<u64>) {
+    fn apply(self, held: Option<u64>) -> (SlotResult, Option<u64>) {
         match self {
-            Self::Read => (Seen::held(held), held),
-            Self::Write(new) => (Seen::held(held), new),
-            Self::Put(new) => (Seen::BLIND, new),
-            Self::Exchange(expected, new) if expected == held => (Seen::held(held), new),
-            Self::Exchange(..) => (Seen { held, done: false }, held),
+            Self::Read => (SlotResult::held(held), held),
+            Self::Write(new) => (SlotResult::held(held), new),
+            Self::Put(new) => (SlotResult::BLIND, new),
+            Self::Exchange(expected, new) if expected == held => (SlotResult::held(held), new),
+            Self::Exchange(..) => (SlotResult { held, done: false }, held),
         }
     }
 
     /// Returns the value that the operation may write, or `None` for a read.
-    const fn puts(self) -> Option<Option<u64>> {
+    const fn written_value(self) -> Option<Option<u64>> {
         match self {
             Self::Read => None,
             Self::Write(new) | Self::Put(new) | Self::Exchange(_, new) => Some(new),
@@ -73,15 +73,15 @@ impl Act {
 
 /// The sequential model of a slot for the linearizability checker.
 #[derive(Clone, Copy, Debug)]
-struct Sequential;
+struct SlotSpec;
 
-impl Model for Sequential {
-    type Op = (Slot, Act);
-    type Output = Seen;
+impl Model for SlotSpec {
+    type Op = (Slot, SlotOp);
+    type Output = SlotResult;
     type State = Option<u64>;
     type Key = Slot;
 
-    fn key(&self, (slot, _): &(Slot, Act)) -> Slot {
+    fn key(&self, (slot, _): &(Slot, SlotOp)) -> Slot {
         *slot
     }
 
@@ -92,55 +92,55 @@ impl Model for Sequential {
     fn step(
         &self,
         held: &Option<u64>,
-        (_, act): &(Slot, Act),
-        output: Option<&Seen>,
+        (_, op): &(Slot, SlotOp),
+        output: Option<&SlotResult>,
     ) -> Option<Option<u64>> {
-        let (seen, next) = act.on(*held);
+        let (seen, next) = op.apply(*held);
         output.is_none_or(|output| *output == seen).then_some(next)
     }
 
-    fn is_read(&self, (_, act): &(Slot, Act), output: Option<&Seen>) -> bool {
-        *act == Act::Read || output.is_some_and(|seen| !seen.done)
+    fn is_read(&self, (_, op): &(Slot, SlotOp), output: Option<&SlotResult>) -> bool {
+        *op == SlotOp::Read || output.is_some_and(|seen| !seen.done)
     }
 
     /// A result reveals the immediately preceding value, so an operation that writes a different
     /// value cannot have enabled it.
-    fn can_matter(
+    fn can_affect(
         &self,
-        (_, unknown): &(Slot, Act),
-        (_, next): &(Slot, Act),
-        output: Option<&Seen>,
+        (_, unknown): &(Slot, SlotOp),
+        (_, next): &(Slot, SlotOp),
+        output: Option<&SlotResult>,
     ) -> bool {
         match (next, output) {
-            (Act::Put(_), _) => false,
-            (_, Some(seen)) => unknown.puts() == Some(seen.held),
-            (_, None) => matches!(next, Act::Exchange(..)),
+            (SlotOp::Put(_), _) => false,
+            (_, Some(seen)) => unknown.written_value() == Some(seen.held),
+            (_, None) => matches!(next, SlotOp::Exchange(..)),
         }
     }
 }
 
 /// The history of all operations on the slots of one collection.
 #[derive(Default)]
-pub(super) struct Slots {
-    operations: Vec<Operation>,
+pub(super) struct SlotHistory {
+    operations: Vec<SlotOperation>,
     /// The parent of each recovered generation.
     parents: BTreeMap<Generation, Generation>,
 }
 
-struct Operation {
+struct SlotOperation {
     client: ClientId,
-    access: (Slot, Act),
+    access: (Slot, SlotOp),
     called: SimTime,
-    end: End,
+    end: SlotOperationEnd,
 }
 
 #[derive(Clone, Copy)]
-enum End {
+enum SlotOperationEnd {
     /// The operation is pending, or its outcome is unknown.
     Unknown,
     /// The operation took effect in `generation`.
     Returned {
-        seen: Seen,
+        seen: SlotResult,
         at: SimTime,
         generation: Generation,
     },
@@ -148,34 +148,39 @@ enum End {
     Failed,
 }
 
-impl Slots {
+impl SlotHistory {
     /// Records the start of an operation, and returns its index.
-    pub(super) fn called(&mut self, client: ClientId, access: (Slot, Act), now: SimTime) -> usize {
-        self.operations.push(Operation {
+    pub(super) fn called(
+        &mut self,
+        client: ClientId,
+        access: (Slot, SlotOp),
+        now: SimTime,
+    ) -> usize {
+        self.operations.push(SlotOperation {
             client,
             access,
             called: now,
-            end: End::Unknown,
+            end: SlotOperationEnd::Unknown,
         });
         self.operations.len() - 1
     }
 
     pub(super) fn returned(
         &mut self,
-        place: usize,
-        seen: Seen,
+        index: usize,
+        seen: SlotResult,
         generation: Generation,
         at: SimTime,
     ) {
-        self.operations[place].end = End::Returned {
+        self.operations[index].end = SlotOperationEnd::Returned {
             seen,
             at,
             generation,
         };
     }
 
-    pub(super) fn failed(&mut self, place: usize) {
-        self.operations[place].end = End::Failed;
+    pub(super) fn failed(&mut self, index: usize) {
+        self.operations[index].end = SlotOperationEnd::Failed;
     }
 
     /// Records that `generation` was recovered from `parent`.
@@ -197,34 +202,34 @@ impl Slots {
     /// # Errors
     ///
     /// Returns a description of the first violation.
-    pub(super) fn are_linearizable(&self) -> Result<(), String> {
+    pub(super) fn check_linearizable(&self) -> Result<(), String> {
         for generation in self.generations() {
             let mut history = History::new();
             for operation in &self.operations {
-                let (slot, act) = operation.access;
-                let (act, returned) = match operation.end {
-                    End::Failed => continue,
-                    End::Returned {
+                let (slot, op) = operation.access;
+                let (op, returned) = match operation.end {
+                    SlotOperationEnd::Failed => continue,
+                    SlotOperationEnd::Returned {
                         generation: of,
                         seen,
                         ..
-                    } if of != generation => match act.puts() {
+                    } if of != generation => match op.written_value() {
                         Some(value) if seen.done && self.descends(generation, of) => {
-                            (Act::Put(value), None)
+                            (SlotOp::Put(value), None)
                         }
                         _ => continue,
                     },
-                    End::Returned { seen, at, .. } => (act, Some((seen, at))),
-                    End::Unknown => (act, None),
+                    SlotOperationEnd::Returned { seen, at, .. } => (op, Some((seen, at))),
+                    SlotOperationEnd::Unknown => (op, None),
                 };
-                let id = history.call(operation.client, (slot, act), operation.called);
+                let id = history.call(operation.client, (slot, op), operation.called);
                 if let Some((seen, at)) = returned {
                     history.returned(id, seen, at);
                 }
             }
-            match Checker::new(Sequential).check(&history) {
+            match Checker::new(SlotSpec).check(&history) {
                 CheckResult::Linearizable => {}
-                verdict => return Err(format!("in generation {generation}: {verdict}")),
+                violation => return Err(format!("in generation {generation}: {violation}")),
             }
         }
         Ok(())
@@ -236,12 +241,12 @@ impl Slots {
     /// # Errors
     ///
     /// Returns a description of the first violation.
-    pub(super) fn are_decided_once(&self) -> Result<(), String> {
+    pub(super) fn check_written_once(&self) -> Result<(), String> {
         for generation in self.generations() {
             let mut decided: Option<u64> = None;
             let mut winners = 0;
             for operation in &self.operations {
-                let End::Returned {
+                let SlotOperationEnd::Returned {
                     seen,
                     generation: of,
                     ..
@@ -249,23 +254,23 @@ impl Slots {
                 else {
                     continue;
                 };
-                let Act::Exchange(None, Some(written)) = operation.access.1 else {
+                let SlotOp::Exchange(None, Some(written)) = operation.access.1 else {
                     continue;
                 };
                 if of != generation {
                     continue;
                 }
                 winners += u32::from(seen.done);
-                let told = if seen.done { Some(written) } else { seen.held };
-                let Some(told) = told else {
+                let observed = if seen.done { Some(written) } else { seen.held };
+                let Some(observed) = observed else {
                     return Err(format!(
                         "the write of {written} failed although the value was not set"
                     ));
                 };
-                let first = *decided.get_or_insert(told);
-                if first != told || winners > 1 {
+                let first = *decided.get_or_insert(observed);
+                if first != observed || winners > 1 {
                     return Err(format!(
-                        "in generation {generation} both {first} and {told} were decided, by {winners} winners"
+                        "in generation {generation} both {first} and {observed} were decided, by {winners} winners"
                     ));
                 }
             }
@@ -275,8 +280,8 @@ impl Slots {
 
     fn generations(&self) -> BTreeSet<Generation> {
         let generations = self.operations.iter().filter_map(|it| match it.end {
-            End::Returned { generation, .. } => Some(generation),
-            End::Unknown | End::Failed => None,
+            SlotOperationEnd::Returned { generation, .. } => Some(generation),
+            SlotOperationEnd::Unknown | SlotOperationEnd::Failed => None,
         });
         generations.collect()
     }
@@ -294,70 +299,73 @@ mod tests {
 
     /// Returns a history of sequential operations, each by a different client. `None` stands for an
     /// unknown outcome.
-    fn slots(operations: &[(Act, Option<Seen>)]) -> Slots {
-        let mut slots = Slots::default();
-        for (number, (act, seen)) in (0_u32..).zip(operations) {
+    fn slots(operations: &[(SlotOp, Option<SlotResult>)]) -> SlotHistory {
+        let mut slots = SlotHistory::default();
+        for (number, (op, seen)) in (0_u32..).zip(operations) {
             let at = |part| SimTime::from_nanos(u64::from(number) * 10 + part);
-            let place = slots.called(ClientId(number), (0, *act), at(0));
+            let index = slots.called(ClientId(number), (0, *op), at(0));
             if let Some(seen) = seen {
-                slots.returned(place, *seen, generation(1), at(5));
+                slots.returned(index, *seen, generation(1), at(5));
             }
         }
         slots
     }
 
-    const LOST: Seen = Seen {
+    const LOST: SlotResult = SlotResult {
         held: Some(1),
         done: false,
     };
 
     #[test]
     fn linearizable_histories_pass() {
-        let none = Some(Seen::held(None));
+        let none = Some(SlotResult::held(None));
         let good = slots(&[
-            (Act::Write(Some(1)), none),
-            (Act::Exchange(None, Some(3)), Some(LOST)),
-            (Act::Exchange(Some(1), None), Some(Seen::held(Some(1)))),
-            (Act::Write(Some(4)), None),
-            (Act::Read, Some(Seen::held(Some(4)))),
-            (Act::Put(Some(5)), Some(Seen::BLIND)),
-            (Act::Write(Some(6)), Some(Seen::held(Some(5)))),
-            (Act::Put(None), Some(Seen::BLIND)),
-            (Act::Read, none),
+            (SlotOp::Write(Some(1)), none),
+            (SlotOp::Exchange(None, Some(3)), Some(LOST)),
+            (
+                SlotOp::Exchange(Some(1), None),
+                Some(SlotResult::held(Some(1))),
+            ),
+            (SlotOp::Write(Some(4)), None),
+            (SlotOp::Read, Some(SlotResult::held(Some(4)))),
+            (SlotOp::Put(Some(5)), Some(SlotResult::BLIND)),
+            (SlotOp::Write(Some(6)), Some(SlotResult::held(Some(5)))),
+            (SlotOp::Put(None), Some(SlotResult::BLIND)),
+            (SlotOp::Read, none),
         ]);
-        good.are_linearizable().unwrap();
+        good.check_linearizable().unwrap();
     }
 
     #[test]
     fn only_a_recovered_generation_inherits_writes() {
-        let mut slots = slots(&[(Act::Write(Some(1)), Some(Seen::held(None)))]);
-        let place = slots.called(ClientId(1), (0, Act::Read), SimTime::from_nanos(10));
+        let mut slots = slots(&[(SlotOp::Write(Some(1)), Some(SlotResult::held(None)))]);
+        let index = slots.called(ClientId(1), (0, SlotOp::Read), SimTime::from_nanos(10));
         slots.returned(
-            place,
-            Seen::held(Some(1)),
+            index,
+            SlotResult::held(Some(1)),
             generation(3),
             SimTime::from_nanos(15),
         );
         slots.recovered(generation(3), generation(2));
-        slots.are_linearizable().unwrap_err();
+        slots.check_linearizable().unwrap_err();
         slots.recovered(generation(2), generation(1));
-        slots.are_linearizable().unwrap();
+        slots.check_linearizable().unwrap();
     }
 
     #[test]
     fn non_linearizable_histories_are_detected() {
-        let none = Some(Seen::held(None));
-        let lost_write = [(Act::Write(Some(1)), none), (Act::Read, none)];
+        let none = Some(SlotResult::held(None));
+        let lost_write = [(SlotOp::Write(Some(1)), none), (SlotOp::Read, none)];
         let exchanged_twice = [
-            (Act::Exchange(None, Some(1)), none),
-            (Act::Exchange(None, Some(2)), none),
+            (SlotOp::Exchange(None, Some(1)), none),
+            (SlotOp::Exchange(None, Some(2)), none),
         ];
-        let refused_for_nothing = [(Act::Exchange(None, Some(2)), Some(LOST))];
+        let refused_for_nothing = [(SlotOp::Exchange(None, Some(2)), Some(LOST))];
         let out_of_nowhere = [
-            (Act::Write(None), None),
-            (Act::Read, Some(Seen::held(Some(1)))),
+            (SlotOp::Write(None), None),
+            (SlotOp::Read, Some(SlotResult::held(Some(1)))),
         ];
-        let lost_put = [(Act::Put(Some(1)), none), (Act::Read, none)];
+        let lost_put = [(SlotOp::Put(Some(1)), none), (SlotOp::Read, none)];
         for bad in [
             &lost_write[..],
             &lost_put,
@@ -365,52 +373,52 @@ mod tests {
             &refused_for_nothing,
             &out_of_nowhere,
         ] {
-            assert!(slots(bad).are_linearizable().is_err(), "{bad:?}");
+            assert!(slots(bad).check_linearizable().is_err(), "{bad:?}");
         }
     }
 
     #[test]
     fn failed_write_must_not_take_effect() {
         let mut bad = slots(&[
-            (Act::Write(Some(1)), None),
-            (Act::Read, Some(Seen::held(Some(1)))),
+            (SlotOp::Write(Some(1)), None),
+            (SlotOp::Read, Some(SlotResult::held(Some(1)))),
         ]);
-        bad.are_linearizable().unwrap();
+        bad.check_linearizable().unwrap();
         bad.failed(0);
-        assert!(bad.are_linearizable().is_err());
+        assert!(bad.check_linearizable().is_err());
     }
 
     #[test]
     fn generations_are_checked_separately() {
-        let write = Act::Exchange(None, Some(1));
-        let mut two = slots(&[(write, Some(Seen::held(None)))]);
-        let place = two.called(
+        let write = SlotOp::Exchange(None, Some(1));
+        let mut two = slots(&[(write, Some(SlotResult::held(None)))]);
+        let index = two.called(
             ClientId(9),
-            (0, Act::Exchange(None, Some(2))),
+            (0, SlotOp::Exchange(None, Some(2))),
             SimTime::ZERO,
         );
         two.returned(
-            place,
-            Seen::held(None),
+            index,
+            SlotResult::held(None),
             generation(2),
             SimTime::from_nanos(1),
         );
-        two.are_linearizable().unwrap();
-        two.are_decided_once().unwrap();
+        two.check_linearizable().unwrap();
+        two.check_written_once().unwrap();
     }
 
     #[test]
     fn two_winners_or_two_values_of_a_write_once_slot_are_detected() {
-        let write = |value| Act::Exchange(None, Some(value));
-        let won = Some(Seen::held(None));
+        let write = |value| SlotOp::Exchange(None, Some(value));
+        let won = Some(SlotResult::held(None));
         slots(&[(write(1), won), (write(2), Some(LOST))])
-            .are_decided_once()
+            .check_written_once()
             .unwrap();
-        let other = Seen {
+        let other = SlotResult {
             held: Some(7),
             done: false,
         };
-        let nobody = Seen {
+        let no_winner = SlotResult {
             held: None,
             done: false,
         };
@@ -419,9 +427,9 @@ mod tests {
             [(write(1), won), (write(1), won)],
             [(write(1), won), (write(2), Some(other))],
             [(write(2), Some(LOST)), (write(3), Some(other))],
-            [(write(2), Some(LOST)), (write(3), Some(nobody))],
+            [(write(2), Some(LOST)), (write(3), Some(no_winner))],
         ] {
-            assert!(slots(&bad).are_decided_once().is_err(), "{bad:?}");
+            assert!(slots(&bad).check_written_once().is_err(), "{bad:?}");
         }
     }
 }

@@ -20,9 +20,9 @@ impl<T: Clone + PartialEq + Debug> Views<T> {
     /// # Errors
     ///
     /// Fails if different contents have been observed at that version.
-    pub(super) fn note(&mut self, version: Version, contents: &T) -> Result<(), String> {
-        let place = (version.generation, version.index);
-        let first = self.0.entry(place).or_insert_with(|| contents.clone());
+    pub(super) fn record(&mut self, version: Version, contents: &T) -> Result<(), String> {
+        let key = (version.generation, version.index);
+        let first = self.0.entry(key).or_insert_with(|| contents.clone());
         if first == contents {
             return Ok(());
         }
@@ -50,12 +50,12 @@ mod tests {
             index: Index(index),
         };
         let mut views = Views::default();
-        views.note(version(1, 5), &"a").unwrap();
-        views.note(version(1, 5), &"a").unwrap();
-        views.note(version(1, 6), &"b").unwrap();
-        views.note(version(2, 5), &"c").unwrap();
+        views.record(version(1, 5), &"a").unwrap();
+        views.record(version(1, 5), &"a").unwrap();
+        views.record(version(1, 6), &"b").unwrap();
+        views.record(version(2, 5), &"c").unwrap();
         assert_eq!(views.len(), 3);
-        let error = views.note(version(1, 5), &"b").unwrap_err();
+        let error = views.record(version(1, 5), &"b").unwrap_err();
         assert!(
             error.contains("\"a\"") && error.contains("\"b\""),
             "{error}"

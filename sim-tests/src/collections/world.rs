@@ -11,7 +11,7 @@ use smalti_sim::history::ClientId;
 use smalti_sim::rng::Streams;
 use smalti_sim::time::SimTime;
 
-use super::items::Fate;
+use super::items::WriteOutcome;
 use crate::cluster::Findings;
 
 pub(super) const DURABLE: &str = "the collections were durable";
@@ -25,13 +25,13 @@ pub(super) const SNAPSHOT: &str = "a replica was restored from a snapshot";
 pub(super) const LAGGED: &str = "a change feed lagged";
 pub(super) const LAGGED_LIVE: &str = "a change feed lagged after it had caught up";
 pub(super) const LOST_RACE: &str = "a writer lost the race for a write-once value";
-pub(super) const TOOK_UNTOLD: &str = "a removal had an unknown outcome";
-pub(super) const SEEN_TO_GO: &str = "a change feed reported a removal";
-pub(super) const SWEPT: &str = "a change feed reported a bulk removal";
+pub(super) const REMOVAL_UNKNOWN: &str = "a removal had an unknown outcome";
+pub(super) const REMOVAL_OBSERVED: &str = "a change feed reported a removal";
+pub(super) const BULK_REMOVAL_OBSERVED: &str = "a change feed reported a bulk removal";
 pub(super) const SWAPPED: &str = "a change feed reported a swap";
 pub(super) const EVICTED: &str = "a full queue evicted an entry";
 
-pub(super) const RARE_STATES: &[&str] = &[
+pub(super) const COVERAGE_POINTS: &[&str] = &[
     DURABLE,
     VOLATILE,
     GUARDED,
@@ -42,16 +42,16 @@ pub(super) const RARE_STATES: &[&str] = &[
     LAGGED,
     LAGGED_LIVE,
     LOST_RACE,
-    TOOK_UNTOLD,
-    SEEN_TO_GO,
-    SWEPT,
+    REMOVAL_UNKNOWN,
+    REMOVAL_OBSERVED,
+    BULK_REMOVAL_OBSERVED,
     SWAPPED,
     EVICTED,
 ];
 
 /// The collection and workload settings of a run.
 #[derive(Clone, Debug)]
-pub(super) struct Setting {
+pub(super) struct CollectionSetting {
     pub(super) config: ConsensusConfig,
     pub(super) storage: Storage,
     /// The number of writing hosts, which have the lowest indices. The other hosts only read.
@@ -67,7 +67,7 @@ pub(super) struct Setting {
     pub(super) capacities: bool,
 }
 
-impl Setting {
+impl CollectionSetting {
     pub(super) fn collection_config(&self, writes: bool) -> CollectionConfig {
         let config = CollectionConfig::default()
             .with_consensus_config(self.config.clone())
@@ -83,7 +83,7 @@ impl Setting {
 
 /// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum WorkloadPhase {
     /// Applications perform random operations.
     Work,
     /// Each application must complete one write and one strong read, and then reports its contents.
@@ -94,43 +94,43 @@ pub(super) enum Phase {
 #[derive(Default)]
 struct Tally {
     acknowledged: u64,
-    refused: u64,
+    rejected: u64,
     unknown: u64,
     reads: u64,
 }
 
 /// The shared state of a run. Clones refer to the same state.
 #[derive(Clone)]
-pub(super) struct World(Rc<Inner>);
+pub(super) struct RunContext(Rc<RunState>);
 
-struct Inner {
-    setting: Setting,
+struct RunState {
+    setting: CollectionSetting,
     streams: Streams,
     findings: Findings,
-    phase: watch::Sender<Phase>,
+    phase: watch::Sender<WorkloadPhase>,
     now: Cell<SimTime>,
-    lives: Cell<u32>,
+    boots: Cell<u32>,
     numbers: Cell<u64>,
     tally: RefCell<Tally>,
     failure: RefCell<Option<String>>,
 }
 
-impl World {
-    pub(super) fn new(seed: u64, setting: Setting, findings: Findings) -> Self {
-        Self(Rc::new(Inner {
+impl RunContext {
+    pub(super) fn new(seed: u64, setting: CollectionSetting, findings: Findings) -> Self {
+        Self(Rc::new(RunState {
             setting,
             streams: Streams::new(seed).branch("applications"),
             findings,
-            phase: watch::Sender::new(Phase::Work),
+            phase: watch::Sender::new(WorkloadPhase::Work),
             now: Cell::new(SimTime::ZERO),
-            lives: Cell::new(0),
+            boots: Cell::new(0),
             numbers: Cell::new(0),
             tally: RefCell::default(),
             failure: RefCell::default(),
         }))
     }
 
-    pub(super) fn setting(&self) -> &Setting {
+    pub(super) fn setting(&self) -> &CollectionSetting {
         &self.0.setting
     }
 
@@ -148,19 +148,19 @@ impl World {
         self.0.now.get()
     }
 
-    pub(super) fn phase(&self) -> watch::Receiver<Phase> {
+    pub(super) fn phase(&self) -> watch::Receiver<WorkloadPhase> {
         self.0.phase.subscribe()
     }
 
     pub(super) fn settle(&self) {
-        self.0.phase.send_replace(Phase::Settle);
+        self.0.phase.send_replace(WorkloadPhase::Settle);
     }
 
     /// Returns the client id for a new boot of a host.
-    pub(super) fn begin_life(&self) -> ClientId {
-        let life = self.0.lives.get() + 1;
-        self.0.lives.set(life);
-        ClientId(life)
+    pub(super) fn begin_boot(&self) -> ClientId {
+        let boot = self.0.boots.get() + 1;
+        self.0.boots.set(boot);
+        ClientId(boot)
     }
 
     /// Returns a unique number that is greater than all previous ones.
@@ -184,21 +184,24 @@ impl World {
     }
 
     /// Classifies and counts the result of a write.
-    pub(super) fn fate<C, T>(&self, result: &Result<Executed<T>, WriteError<C>>) -> Fate<()> {
+    pub(super) fn classify<C, T>(
+        &self,
+        result: &Result<Executed<T>, WriteError<C>>,
+    ) -> WriteOutcome<()> {
         let mut tally = self.0.tally.borrow_mut();
         match result {
             Ok(executed) => {
                 tally.acknowledged += 1;
-                Fate::Done(executed.version, ())
+                WriteOutcome::Done(executed.version, ())
             }
             Err(error) => {
                 if self.check(error) {
-                    tally.refused += 1;
-                    Fate::Refused
+                    tally.rejected += 1;
+                    WriteOutcome::Rejected
                 } else {
                     tally.unknown += 1;
                     self.reach(UNKNOWN);
-                    Fate::Unknown
+                    WriteOutcome::Unknown
                 }
             }
         }
@@ -217,7 +220,7 @@ impl World {
                 | CommandError::Undecodable(_)
                 | CommandError::Unencodable { .. }
                 | CommandError::TooLong { .. } => {
-                    self.fail(format!("a write failed unexpectedly: {error}"))
+                    self.fail(format!("a write failed unexpectedly: {error}"));
                 }
                 _ => {}
             },
@@ -226,7 +229,7 @@ impl World {
         error.is_rejected()
     }
 
-    pub(super) fn has_read(&self) {
+    pub(super) fn count_read(&self) {
         self.0.tally.borrow_mut().reads += 1;
     }
 
@@ -235,16 +238,16 @@ impl World {
         format!(
             "{} writes acknowledged, {} rejected, {} unknown, {} strong reads, {} host boots",
             tally.acknowledged,
-            tally.refused,
+            tally.rejected,
             tally.unknown,
             tally.reads,
-            self.0.lives.get(),
+            self.0.boots.get(),
         )
     }
 }
 
 /// Returns whether `now` includes `version`. Versions of different generations cannot be compared,
 /// so the result is then `true`.
-pub(super) fn reaches(now: Version, version: Version) -> bool {
+pub(super) fn includes(now: Version, version: Version) -> bool {
     now.generation != version.generation || now.index >= version.index
 }

@@ -34,7 +34,7 @@ struct Request {
 }
 
 #[derive(Default)]
-struct Ledger {
+struct RequestLedger {
     requests: Vec<Request>,
     /// The requests that have not ended at their client.
     open: BTreeSet<usize>,
@@ -46,19 +46,19 @@ struct Ledger {
 }
 
 #[derive(Clone, Default)]
-struct Run {
+struct CallsRun {
     is_idempotent: bool,
     slots: usize,
     lifecycle: Shared<Lifecycle>,
-    ledger: Shared<Ledger>,
+    ledger: Shared<RequestLedger>,
 }
 
 pub(super) fn simulation(seed: u64) -> Simulation {
     let mut rng = Streams::new(seed).stream("load");
-    let run = Run {
+    let run = CallsRun {
         is_idempotent: below(&mut rng, 2) == 0,
         slots: 1 + below(&mut rng, 2) as usize,
-        ..Run::default()
+        ..CallsRun::default()
     };
     let mut simulation = Simulation::new(seed)
         .without_tokio_timers()
@@ -71,15 +71,15 @@ pub(super) fn simulation(seed: u64) -> Simulation {
 }
 
 /// A running job, which ends when it is dropped.
-struct Slot(Shared<Ledger>, usize);
+struct JobSlot(Shared<RequestLedger>, usize);
 
-impl Drop for Slot {
+impl Drop for JobSlot {
     fn drop(&mut self) {
         self.0.lock().running[self.1] -= 1;
     }
 }
 
-impl Run {
+impl CallsRun {
     async fn node(self, network: Network, host: usize) -> AppResult {
         let functions = if WORKERS.contains(&host) {
             &[CALL, JOB][..]
@@ -128,7 +128,7 @@ impl Run {
     }
 
     /// Checks that the request may run, and returns its slot if it is a job.
-    fn start(&self, id: usize, host: usize) -> Option<Slot> {
+    fn start(&self, id: usize, host: usize) -> Option<JobSlot> {
         let ledger = &mut *self.ledger.lock();
         let request = &mut ledger.requests[id];
         request.runs += 1;
@@ -145,7 +145,7 @@ impl Run {
         }
         ledger.started[usize::from(request.is_job)][host][request.client] += 1;
         ledger.running[host] += usize::from(request.is_job);
-        request.is_job.then(|| Slot(self.ledger.clone(), host))
+        request.is_job.then(|| JobSlot(self.ledger.clone(), host))
     }
 
     fn caller(&self, network: &Network, function: &str) -> CallerBuilder<usize, usize, String> {

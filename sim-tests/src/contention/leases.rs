@@ -18,7 +18,7 @@ const LOST: &str = "a running holder lost its lease";
 const ABANDONED: &str = "a waiter left the queue";
 
 #[derive(Default)]
-struct Ledger {
+struct LeaseLedger {
     /// The host and the lease of each holder that has not dropped the lock.
     holders: Vec<(usize, Weak<Lease<u64>>)>,
     last_token: u64,
@@ -32,16 +32,16 @@ struct Ledger {
 }
 
 #[derive(Clone, Default)]
-struct Run {
+struct LeasesRun {
     seed: u64,
     lifecycle: Shared<Lifecycle>,
-    ledger: Shared<Ledger>,
+    ledger: Shared<LeaseLedger>,
 }
 
 pub(super) fn simulation(seed: u64) -> Simulation {
-    let run = Run {
+    let run = LeasesRun {
         seed,
-        ..Run::default()
+        ..LeasesRun::default()
     };
     let mut simulation = Simulation::new(seed)
         .without_tokio_timers()
@@ -57,7 +57,7 @@ pub(super) fn simulation(seed: u64) -> Simulation {
     simulation.script(move |control| run.clone().script(control))
 }
 
-impl Run {
+impl LeasesRun {
     async fn node(self, network: Network, host: usize) -> AppResult {
         let storage = [Storage::InMemory, Storage::Durable][self.seed as usize % 2];
         let config = CollectionConfig::default().with_storage(storage);

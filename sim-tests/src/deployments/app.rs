@@ -14,7 +14,7 @@ use smalti_sim::{AppResult, Replica, sleep};
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
-use super::setup::Setup;
+use super::setup::DeploymentSetup;
 
 pub(super) type Keys = Writer<Map<u64, ()>>;
 
@@ -23,12 +23,12 @@ pub(super) type Job = Pin<Box<dyn Future<Output = ()>>>;
 
 /// The state that the replicas share with the script.
 #[derive(Clone)]
-pub(super) struct Board(Rc<RefCell<Shared>>);
+pub(super) struct DeploymentBoard(Rc<RefCell<BoardState>>);
 
-pub(super) struct Shared {
+pub(super) struct BoardState {
     /// The running processes, by host name.
-    pub(super) processes: BTreeMap<String, Process>,
-    pub(super) groups: Vec<Writes>,
+    pub(super) processes: BTreeMap<String, ReplicaProcess>,
+    pub(super) groups: Vec<GroupWrites>,
     /// Returns the time of the run.
     pub(super) clock: Box<dyn Fn() -> Duration>,
     /// The key of the next write. Keys increase in the order in which writes begin.
@@ -39,7 +39,7 @@ pub(super) struct Shared {
     pub(super) winners: Option<(Duration, Vec<Option<Generation>>)>,
 }
 
-pub(super) struct Process {
+pub(super) struct ReplicaProcess {
     pub(super) network: Network,
     pub(super) maps: Vec<Keys>,
     /// The key of this process's latest acknowledged write to each group.
@@ -49,7 +49,7 @@ pub(super) struct Process {
 
 /// The acknowledged writes to one group.
 #[derive(Default)]
-pub(super) struct Writes {
+pub(super) struct GroupWrites {
     /// The writes that have not been found to be lost, by key.
     pub(super) acknowledged: BTreeMap<u64, Write>,
     /// The time of each acknowledgement, in order.
@@ -68,11 +68,11 @@ pub(super) struct Write {
     pub(super) may_be_lost: bool,
 }
 
-impl Board {
+impl DeploymentBoard {
     pub(super) fn new(groups: usize) -> Self {
-        Self(Rc::new(RefCell::new(Shared {
+        Self(Rc::new(RefCell::new(BoardState {
             processes: BTreeMap::new(),
-            groups: (0..groups).map(|_| Writes::default()).collect(),
+            groups: (0..groups).map(|_| GroupWrites::default()).collect(),
             clock: Box::new(Duration::default),
             next_key: 0,
             lost_disks_at: None,
@@ -80,7 +80,7 @@ impl Board {
         })))
     }
 
-    pub(super) fn get(&self) -> RefMut<'_, Shared> {
+    pub(super) fn get(&self) -> RefMut<'_, BoardState> {
         self.0.borrow_mut()
     }
 }
@@ -90,7 +90,7 @@ pub(super) fn group_name(group: usize) -> String {
 }
 
 /// Removes a process from the board when it exits or is killed.
-struct Registration(Board, Replica);
+struct Registration(DeploymentBoard, Replica);
 
 impl Drop for Registration {
     fn drop(&mut self) {
@@ -102,8 +102,8 @@ impl Drop for Registration {
 pub(super) async fn run(
     network: Network,
     replica: Replica,
-    setup: Setup,
-    board: Board,
+    setup: DeploymentSetup,
+    board: DeploymentBoard,
 ) -> AppResult {
     replica.set_ready(false);
     let mut maps = Vec::new();
@@ -126,7 +126,7 @@ pub(super) async fn run(
     replica.set_ready(true);
 
     let (jobs, mut queue) = mpsc::unbounded_channel();
-    let process = Process {
+    let process = ReplicaProcess {
         network: network.clone(),
         latest: vec![None; maps.len()],
         maps: maps.clone(),
@@ -156,7 +156,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-async fn write(map: Keys, group: usize, host: String, interval: Duration, board: Board) {
+async fn write(map: Keys, group: usize, host: String, interval: Duration, board: DeploymentBoard) {
     // An application does not receive requests before its group is online.
     let _ = map.online().await;
     loop {

@@ -9,21 +9,21 @@ use smalti_core::Network;
 use smalti_core::groups::{GroupStatus, Storage};
 use smalti_sim::{Control, Orchestrator};
 
-use super::app::{Board, Keys};
+use super::app::{DeploymentBoard, Keys};
 use super::operator::Remedy;
-use super::setup::{APP, Setup};
+use super::setup::{APP, DeploymentSetup};
 
 /// The interval at which the checker polls the replicas while it waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A deployment under test, as the script sees it.
-pub struct Cluster {
+pub struct DeploymentChecker {
     /// The control of the simulation.
     pub control: Control,
     /// The orchestrator of the application.
     pub shop: Orchestrator,
-    pub(super) board: Board,
-    setup: Setup,
+    pub(super) board: DeploymentBoard,
+    setup: DeploymentSetup,
 }
 
 /// The outage that an operation may cause for a group.
@@ -66,8 +66,8 @@ pub struct Measurement {
     pub remedy: Option<Remedy>,
 }
 
-impl Cluster {
-    pub(super) fn new(control: Control, setup: Setup, board: &Board) -> Self {
+impl DeploymentChecker {
+    pub(super) fn new(control: Control, setup: DeploymentSetup, board: &DeploymentBoard) -> Self {
         let clock = control.clone();
         board.get().clock = Box::new(move || clock.elapsed());
         Self {
@@ -80,7 +80,7 @@ impl Cluster {
 
     /// Returns the configuration.
     #[must_use]
-    pub const fn setup(&self) -> &Setup {
+    pub const fn setup(&self) -> &DeploymentSetup {
         &self.setup
     }
 

@@ -1,7 +1,7 @@
 //! `deployments`: random sequences of deployment operations under write load.
 //!
 //! Each [`Operation`] states which writes it may lose, how long it may pause writes, and whether it
-//! may require an operator. The [`Cluster`] checks these limits and acts as the operator. The tests
+//! may require an operator. The [`DeploymentChecker`] checks these limits and acts as the operator. The tests
 //! in `tests/lifecycle` use the same parts for fixed sequences.
 
 mod app;
@@ -15,10 +15,10 @@ use std::time::Duration;
 use smalti_sim::operation_enabled;
 use smalti_sim::rng::{Streams, below, between, chance};
 
-pub use self::cluster::{Cluster, Limit, Limits, Measurement};
+pub use self::cluster::{DeploymentChecker, Limit, Limits, Measurement};
 pub use self::operations::Operation;
 pub use self::operator::Remedy;
-pub use self::setup::{Layout, Setup};
+pub use self::setup::{DeploymentSetup, Layout};
 use crate::cluster::{Findings, observe};
 use crate::{Nodes, Options, Outcome, Scenario};
 
@@ -57,7 +57,7 @@ impl Scenario for Deployments {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
-        let mut setup = Setup::random(&mut streams.stream("setup"));
+        let mut setup = DeploymentSetup::random(&mut streams.stream("setup"));
         setup.replicas = options.nodes(self.nodes()) as usize;
         setup.mutant = options.mutant;
         let findings = Findings::default();
@@ -70,7 +70,11 @@ impl Scenario for Deployments {
     }
 }
 
-async fn operate(cluster: &Cluster, streams: &Streams, findings: &Findings) -> Result<(), String> {
+async fn operate(
+    cluster: &DeploymentChecker,
+    streams: &Streams,
+    findings: &Findings,
+) -> Result<(), String> {
     let perform = async |operation: Operation| {
         let measured = cluster.perform(&operation).await;
         let measured = measured.map_err(|error| format!("{operation:?}: {error}"))?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use smalti_sim::rng::{below, between, chance};
 
-use super::cluster::{Cluster, Limit, Limits, Measurement};
+use super::cluster::{DeploymentChecker, Limit, Limits, Measurement};
 use super::operator::Remedy;
 use super::setup::{Layout, SEEDS, START_DELAY, pick};
 
@@ -72,7 +72,7 @@ pub enum Operation {
 
 impl Operation {
     /// Picks an operation that applies to the current state of `cluster`.
-    pub(super) fn random(rng: &mut ChaCha8Rng, cluster: &Cluster) -> Self {
+    pub(super) fn random(rng: &mut ChaCha8Rng, cluster: &DeploymentChecker) -> Self {
         let (setup, replicas) = (cluster.setup(), cluster.shop.replicas());
         if replicas.len() == 1 {
             return Self::Scale(pick(rng, &[3, 3, 5, 7]));
@@ -125,7 +125,7 @@ impl Operation {
     }
 }
 
-impl Cluster {
+impl DeploymentChecker {
     /// Performs `operation` and [checks](Self::check) its limits.
     ///
     /// # Errors

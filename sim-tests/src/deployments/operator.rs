@@ -7,7 +7,7 @@ use smalti_core::Network;
 use smalti_core::groups::GroupStatus;
 
 use super::app::group_name;
-use super::cluster::Cluster;
+use super::cluster::DeploymentChecker;
 
 /// An operator command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,13 +16,13 @@ pub enum Remedy {
     Recover,
     /// Creates an empty group.
     Create,
-    /// Creates the group from the [backup](Cluster::back_up).
+    /// Creates the group from the [backup](DeploymentChecker::back_up).
     Restore,
     /// Resolves a conflict in favour of the active generation.
     Resolve,
 }
 
-impl Cluster {
+impl DeploymentChecker {
     /// Takes a backup of `group`.
     ///
     /// # Errors

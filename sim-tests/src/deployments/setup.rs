@@ -8,8 +8,8 @@ use smalti_core::groups::Storage;
 use smalti_sim::rng::{below, chance};
 use smalti_sim::{Deployment, Simulation};
 
-use super::app::{self, Board};
-use super::cluster::Cluster;
+use super::app::{self, DeploymentBoard};
+use super::cluster::DeploymentChecker;
 
 /// The deployment that runs the application.
 pub(super) const APP: &str = "shop";
@@ -38,7 +38,7 @@ pub enum Layout {
 
 /// The configuration of a deployment under test.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct DeploymentSetup {
     /// The way in which the nodes discover each other.
     pub layout: Layout,
     /// The number of replicas of the first start.
@@ -69,7 +69,7 @@ pub struct Setup {
     pub mutant: Option<Mutant>,
 }
 
-impl Setup {
+impl DeploymentSetup {
     /// Returns the recommended settings for three replicas with one group, and frequent writes.
     #[must_use]
     pub fn recommended(storage: Storage) -> Self {
@@ -138,11 +138,15 @@ impl Setup {
     }
 
     /// Returns a simulation that runs `script`. No replica runs until the script starts it.
-    pub fn simulation<F>(&self, seed: u64, script: impl Fn(Cluster) -> F + 'static) -> Simulation
+    pub fn simulation<F>(
+        &self,
+        seed: u64,
+        script: impl Fn(DeploymentChecker) -> F + 'static,
+    ) -> Simulation
     where
         F: Future<Output = ()> + 'static,
     {
-        let board = Board::new(self.groups.len());
+        let board = DeploymentBoard::new(self.groups.len());
         let (setup, shared) = (self.clone(), board.clone());
         let app = Deployment::new(APP, move |network, replica| {
             app::run(network, replica, setup.clone(), shared.clone())
@@ -163,7 +167,8 @@ impl Setup {
             simulation = simulation.deployment(self.apply(seeds, has_disks));
         }
         let setup = self.clone();
-        simulation.script(move |control| script(Cluster::new(control, setup.clone(), &board)))
+        simulation
+            .script(move |control| script(DeploymentChecker::new(control, setup.clone(), &board)))
     }
 
     /// Returns the number of dedicated bootstrap peers.

@@ -16,15 +16,15 @@ use smalti_core::groups::{ConsensusConfig, Storage};
 use smalti_sim::faults::{Churn, FaultPlan};
 use smalti_sim::rng::{Streams, below, between, chance};
 
-use super::clients::Setting;
-use super::rare;
-use super::script::troubled;
-use crate::cluster::{Findings, draw_faults, observe};
-use crate::raft::hasten_catching_up;
+use super::clients::GroupSetting;
+use super::coverage_points;
+use super::script::workload_simulation;
+use crate::cluster::{Findings, observe, random_faults};
+use crate::raft::shorten_catch_up_timeouts;
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `groups-chaos`.
-pub struct Chaos;
+pub struct GroupsChaos;
 
 const HOSTS: Nodes = Nodes {
     default: 5,
@@ -33,9 +33,9 @@ const HOSTS: Nodes = Nodes {
 };
 
 /// The duration of the fault phase.
-const TROUBLE: Duration = Duration::from_secs(40);
+const FAULT_PHASE: Duration = Duration::from_secs(40);
 
-impl Scenario for Chaos {
+impl Scenario for GroupsChaos {
     fn name(&self) -> &'static str {
         "groups-chaos"
     }
@@ -49,11 +49,11 @@ impl Scenario for Chaos {
     }
 
     fn coverage_points(&self) -> &'static [&'static str] {
-        rare::ALL
+        coverage_points::ALL
     }
 
-    fn excuses(&self) -> &'static [(&'static str, u32)] {
-        rare::EXCUSES
+    fn exemptions(&self) -> &'static [(&'static str, u32)] {
+        coverage_points::EXCUSES
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
@@ -64,33 +64,34 @@ impl Scenario for Chaos {
         } else {
             3 + below(&mut streams.stream("hosts"), 3) as u32
         };
-        let setting = draw_setting(&streams);
+        let setting = random_setting(&streams);
         let setting = setting.with_mutant(options.mutant);
-        let plan = draw_plan(&streams, setting.storage);
+        let plan = random_fault_plan(&streams, setting.storage);
         let has_real_stores =
             setting.storage == Storage::Durable && chance(&mut streams.stream("stores"), 250_000);
-        let drawn = vec![
+        let generated = vec![
             format!("{hosts} hosts, real stores {has_real_stores}"),
             format!("{plan:?}"),
             format!("{setting:?}"),
         ];
         let findings = Findings::default();
         findings.reach(match setting.storage {
-            Storage::Durable if has_real_stores => rare::REAL_STORES,
-            Storage::Durable => rare::DURABLE,
-            Storage::InMemory => rare::VOLATILE,
+            Storage::Durable if has_real_stores => coverage_points::REAL_STORES,
+            Storage::Durable => coverage_points::DURABLE,
+            Storage::InMemory => coverage_points::VOLATILE,
             _ => unreachable!("the test must handle the new variant"),
         });
         if plan.slow_disks.is_some() {
-            findings.reach(rare::SLOW_DISK);
+            findings.reach(coverage_points::SLOW_DISK);
         }
         if plan.slow_nodes.is_some() {
-            findings.reach(rare::SLOW_NODE);
+            findings.reach(coverage_points::SLOW_NODE);
         }
         // Some generated settings permit losing writes, so each generation is checked separately.
-        let mut simulation = troubled(seed, hosts, setting, TROUBLE, |_| Ok(()), &findings)
-            .faults(plan)
-            .faults_until(TROUBLE);
+        let mut simulation =
+            workload_simulation(seed, hosts, setting, FAULT_PHASE, |_| Ok(()), &findings)
+                .faults(plan)
+                .faults_until(FAULT_PHASE);
         // Without a bootstrap list, a partition can create a second generation.
         if chance(&mut streams.stream("bootstrap"), 250_000) {
             simulation = simulation.without_bootstrap();
@@ -98,18 +99,18 @@ impl Scenario for Chaos {
         if has_real_stores {
             simulation = simulation.with_real_stores();
         }
-        observe(simulation, drawn, &findings, options)
+        observe(simulation, generated, &findings, options)
     }
 }
 
 /// Randomizes the catch-up settings.
-pub(crate) fn draw_sync(config: &mut ConsensusConfig, streams: &Streams) {
+pub(crate) fn randomize_catch_up(config: &mut ConsensusConfig, streams: &Streams) {
     let rng = &mut streams.stream("catching up");
     config.fetch_batch_size = [3, 64, 512, 2_000][below(rng, 4) as usize];
-    hasten_catching_up(config);
+    shorten_catch_up_timeouts(config);
 }
 
-fn draw_setting(streams: &Streams) -> Setting {
+fn random_setting(streams: &Streams) -> GroupSetting {
     let rng = &mut streams.stream("group");
     let mut config = ConsensusConfig::default()
         .with_snapshot_interval([8, 64, 16_384][below(rng, 3) as usize])
@@ -123,12 +124,12 @@ fn draw_setting(streams: &Streams) -> Setting {
         config.forward_timeout /= 2;
         config.query_timeout /= 2;
     }
-    draw_sync(&mut config, streams);
+    randomize_catch_up(&mut config, streams);
     if chance(rng, 200_000) {
         let unit = config.election_timeout;
         config.recover_after = Some(between(rng, unit, unit * 10));
     }
-    Setting {
+    GroupSetting {
         config,
         storage: if chance(rng, 550_000) {
             Storage::Durable
@@ -139,19 +140,19 @@ fn draw_setting(streams: &Streams) -> Setting {
         command_timeout: between(rng, Duration::from_secs(1), Duration::from_secs(10)),
         operators: chance(rng, 300_000)
             .then(|| between(rng, Duration::from_millis(1), Duration::from_secs(10))),
-        tickets: draw_tickets(streams),
+        tickets: random_ticket_lifetime(streams),
     }
 }
 
 /// Returns the ticket lifetime if members require tickets. The shortest lifetimes are comparable to
 /// the clock skew.
-fn draw_tickets(streams: &Streams) -> Option<Duration> {
+fn random_ticket_lifetime(streams: &Streams) -> Option<Duration> {
     let rng = &mut streams.stream("tickets");
     chance(rng, 250_000).then(|| between(rng, Duration::from_secs(6), Duration::from_secs(60)))
 }
 
-fn draw_plan(streams: &Streams, storage: Storage) -> FaultPlan {
-    let mut plan = draw_faults(streams);
+fn random_fault_plan(streams: &Streams, storage: Storage) -> FaultPlan {
+    let mut plan = random_faults(streams);
     let rng = &mut streams.stream("blackouts");
     if chance(rng, 400_000) {
         plan.blackouts = Some(Churn {

@@ -23,21 +23,21 @@ use smalti_sim::time::SimTime;
 use smalti_sim::{AppResult, operation_enabled, sleep, timeout};
 use tokio::time::Instant;
 
-use super::generations::Parting;
-use super::rare;
-use super::record::{Counts, Record};
-use super::registers::{Answer, Change, Contents, Registers};
+use super::coverage_points;
+use super::generations::GenerationSwitch;
+use super::record::{GroupHistory, RunStats};
+use super::registers::{Answer, Change, Contents, RegisterMachine};
 use crate::cluster::Findings;
 
 /// The number of registers.
 const KEYS: u64 = 3;
 
 /// The interval at which a host reports its status and, after the workload, its state.
-const SHOWS_EVERY: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The group and workload settings of a run.
 #[derive(Clone, Debug)]
-pub(super) struct Setting {
+pub(super) struct GroupSetting {
     pub(super) config: ConsensusConfig,
     pub(super) storage: Storage,
     /// The mean time between two operations of a host.
@@ -50,7 +50,7 @@ pub(super) struct Setting {
     pub(super) tickets: Option<Duration>,
 }
 
-impl Setting {
+impl GroupSetting {
     /// Sets the deliberate bug that all members have.
     pub(super) fn with_mutant(mut self, mutant: Option<smalti_base::Mutant>) -> Self {
         self.config.mutant = mutant;
@@ -60,7 +60,7 @@ impl Setting {
 
 /// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Phase {
+pub(super) enum ClientPhase {
     /// Clients perform random operations.
     Work,
     /// Each host must complete one write and one strong read, and then reports its state.
@@ -69,30 +69,30 @@ pub(super) enum Phase {
 
 /// All clients of a run and their observations. Clones share their state.
 #[derive(Clone)]
-pub(super) struct Clients {
-    record: Rc<RefCell<Record>>,
+pub(super) struct GroupClients {
+    record: Rc<RefCell<GroupHistory>>,
     /// The reason why the group has stopped on each host since the host's last boot.
     stopped: Rc<RefCell<BTreeMap<usize, String>>>,
     /// The most recently reported status of each host.
     statuses: Rc<RefCell<BTreeMap<usize, GroupStatus>>>,
     /// Instructs every host to force a recovery.
-    orders: watch::Sender<()>,
-    lives: Rc<RefCell<u32>>,
-    phase: watch::Sender<Phase>,
-    setting: Rc<Setting>,
+    recovery_requests: watch::Sender<()>,
+    boots: Rc<RefCell<u32>>,
+    phase: watch::Sender<ClientPhase>,
+    setting: Rc<GroupSetting>,
     findings: Findings,
     seed: u64,
 }
 
-impl Clients {
-    pub(super) fn new(seed: u64, setting: Setting, findings: Findings) -> Self {
+impl GroupClients {
+    pub(super) fn new(seed: u64, setting: GroupSetting, findings: Findings) -> Self {
         Self {
             record: Rc::default(),
             stopped: Rc::default(),
             statuses: Rc::default(),
-            orders: watch::Sender::new(()),
-            lives: Rc::default(),
-            phase: watch::Sender::new(Phase::Work),
+            recovery_requests: watch::Sender::new(()),
+            boots: Rc::default(),
+            phase: watch::Sender::new(ClientPhase::Work),
             setting: Rc::new(setting),
             findings,
             seed,
@@ -106,7 +106,7 @@ impl Clients {
     }
 
     pub(super) fn settle(&self) {
-        self.phase.send_replace(Phase::Settle);
+        self.phase.send_replace(ClientPhase::Settle);
     }
 
     /// Returns the reason why the group has stopped on `host`, if it has.
@@ -115,13 +115,13 @@ impl Clients {
     }
 
     /// Forces a recovery on all hosts.
-    pub(super) fn order(&self) {
-        self.orders.send_replace(());
+    pub(super) fn force_recovery(&self) {
+        self.recovery_requests.send_replace(());
     }
 
     /// Returns whether a generation has lost its quorum and none of the `hosts` hosts has a log.
     /// The members then cannot know that no other node has a log either.
-    pub(super) fn has_nothing_left(&self, hosts: usize) -> bool {
+    pub(super) fn has_no_surviving_log(&self, hosts: usize) -> bool {
         let statuses = self.statuses.borrow();
         let mut all = statuses.values();
         statuses.len() == hosts
@@ -131,7 +131,7 @@ impl Clients {
 
     /// Returns whether one host can crash without data loss, because another host is online or no
     /// write has been acknowledged.
-    pub(super) fn is_shared(&self) -> bool {
+    pub(super) fn is_replicated(&self) -> bool {
         let statuses = self.statuses.borrow();
         let online = statuses.values().filter(|status| status.is_online);
         online.count() > 1 || !self.record().has_acknowledged()
@@ -142,10 +142,10 @@ impl Clients {
         let statuses = self.statuses.borrow();
         let statuses = statuses.iter().map(|(host, status)| {
             let generation = status.generation.map(|it| it.to_string());
-            let stalled = status.quorum_lost.as_ref().map(|missing| missing.len());
+            let unreachable_voters = status.quorum_lost.as_ref().map(|missing| missing.len());
             format!(
                 "host {host} {:?} of {} in {}, last {}, commit {}, applied {}, {} voters, leader \
-                 {}, unreachable voters {stalled:?}",
+                 {}, unreachable voters {unreachable_voters:?}",
                 status.role,
                 generation.unwrap_or_default(),
                 status.term,
@@ -165,8 +165,8 @@ impl Clients {
     }
 
     /// Returns the reason why the `hosts` hosts have not converged, or `None` if they have.
-    pub(super) fn differs(&self, hosts: usize) -> Option<String> {
-        self.record().differs(hosts)
+    pub(super) fn divergence(&self, hosts: usize) -> Option<String> {
+        self.record().divergence(hosts)
     }
 
     /// Returns the first failure that has been recorded.
@@ -179,30 +179,30 @@ impl Clients {
     /// # Errors
     ///
     /// Returns a description of the first violation.
-    pub(super) fn judge(&self) -> Result<Counts, String> {
-        self.record().judge()
+    pub(super) fn validate(&self) -> Result<RunStats, String> {
+        self.record().validate()
     }
 
     pub(super) fn totals(&self) -> String {
-        let lives = self.lives.borrow();
-        format!("{}, {lives} host boots", self.record().totals())
+        let boots = self.boots.borrow();
+        format!("{}, {boots} host boots", self.record().totals())
     }
 
-    fn record(&self) -> RefMut<'_, Record> {
+    fn record(&self) -> RefMut<'_, GroupHistory> {
         self.record.borrow_mut()
     }
 
     /// Runs the application of a host.
-    pub(super) async fn live(
+    pub(super) async fn run_host(
         self,
         host: usize,
         network: Result<Network, NetworkError>,
     ) -> AppResult {
-        self.record().shown.remove(&host);
+        self.record().final_states.remove(&host);
         self.stopped.borrow_mut().remove(&host);
         self.statuses.borrow_mut().remove(&host);
-        *self.lives.borrow_mut() += 1;
-        let life = *self.lives.borrow();
+        *self.boots.borrow_mut() += 1;
+        let boot = *self.boots.borrow();
         let network = match network {
             Ok(network) => network,
             Err(NetworkError::Storage(error)) => return self.stop(host, error.to_string()).await,
@@ -210,7 +210,7 @@ impl Clients {
         };
         if let Some(lifetime) = self.setting.tickets {
             renew_ticket(&network, lifetime).await?;
-            self.findings.reach(rare::TICKETS);
+            self.findings.reach(coverage_points::TICKETS);
         }
         let group = match self.join(&network).await {
             Ok(group) => group,
@@ -220,18 +220,18 @@ impl Clients {
             Err(error) => return Err(error.into()),
         };
         let events = group.events();
-        let client = Client {
-            rng: Streams::new(self.seed).stream(&format!("client {life}")),
+        let client = GroupClient {
+            rng: Streams::new(self.seed).stream(&format!("client {boot}")),
             clients: self.clone(),
             group,
             host,
-            id: ClientId(life),
+            id: ClientId(boot),
         };
         let listener = Listener {
             clients: self.clone(),
             group: client.group.clone(),
             host,
-            rng: Streams::new(self.seed).stream(&format!("operator {life}")),
+            rng: Streams::new(self.seed).stream(&format!("operator {boot}")),
             generation_changes: 0,
         };
         // The listener is polled first, so that events are recorded before the client continues.
@@ -242,18 +242,18 @@ impl Clients {
         let Stopped::Storage(error) = &why else {
             return Err(format!("the group has stopped on host {host}: {why}").into());
         };
-        self.findings.reach(rare::stopped_by(error));
+        self.findings.reach(coverage_points::stopped_by(error));
         self.join_again(host, &network).await;
         self.stop(host, why.to_string()).await
     }
 
-    async fn join(&self, network: &Network) -> Result<Group<Registers>, JoinError> {
+    async fn join(&self, network: &Network) -> Result<Group<RegisterMachine>, JoinError> {
         let mut builder = network.groups().with_key(GroupKey::from_bytes([5; 32]));
         if self.setting.tickets.is_some() {
             builder = builder.require_ticket(Jwt::with_key(ticket_key().verifying_key()));
         }
         builder
-            .with_state_machine(Registers::default())
+            .with_state_machine(RegisterMachine::default())
             .with_storage(self.setting.storage)
             .with_consensus_config(self.setting.config.clone())
             .with_command_timeout(self.setting.command_timeout)
@@ -265,7 +265,7 @@ impl Clients {
     /// disk are unknown.
     async fn join_again(&self, host: usize, network: &Network) {
         match self.join(network).await {
-            Err(JoinError::Storage { .. }) => self.findings.reach(rare::REFUSED),
+            Err(JoinError::Storage { .. }) => self.findings.reach(coverage_points::REFUSED),
             other => {
                 let cause = format!("host {host} joined again on a failed disk: {other:?}");
                 self.record().fail(cause);
@@ -298,8 +298,8 @@ async fn renew_ticket(network: &Network, lifetime: Duration) -> Result<(), Renew
 
 /// Records the group events of a host.
 struct Listener {
-    clients: Clients,
-    group: Group<Registers>,
+    clients: GroupClients,
+    group: Group<RegisterMachine>,
     host: usize,
     rng: ChaCha8Rng,
     /// The number of generation changes that have been processed.
@@ -331,23 +331,23 @@ impl Listener {
 
     /// Processes events until the group stops, and returns the reason.
     async fn listen(mut self, mut events: Events<GroupEvent>) -> Stopped {
-        let mut order_at: Option<Instant> = None;
-        let mut orders = self.clients.orders.subscribe();
+        let mut recover_at: Option<Instant> = None;
+        let mut recovery_requests = self.clients.recovery_requests.subscribe();
         loop {
             let event = smalti_core::select! {
                 event = events.recv() => event,
-                () = due(order_at) => {
-                    order_at = None;
+                () = due(recover_at) => {
+                    recover_at = None;
                     self.recover();
-                    self.clients.findings.reach(rare::ORDERED);
+                    self.clients.findings.reach(coverage_points::RECOVERY_FORCED);
                     continue;
                 },
                 // `self` also holds the sender, so waiting cannot fail.
-                _ = orders.changed() => {
+                _ = recovery_requests.changed() => {
                     self.recover();
                     continue;
                 },
-                () = sleep(SHOWS_EVERY) => {
+                () = sleep(REPORT_INTERVAL) => {
                     let status = self.group.status();
                     self.resolve_conflict(&status);
                     self.clients.statuses.borrow_mut().insert(self.host, status);
@@ -359,13 +359,13 @@ impl Listener {
                     self.take_generation_changes().await;
                 }
                 Some(Ok(GroupEvent::QuorumLost { .. })) => {
-                    self.clients.findings.reach(rare::STALLED);
+                    self.clients.findings.reach(coverage_points::QUORUM_LOST);
                     if let Some(patience) = self.clients.setting.operators {
                         let after = between(&mut self.rng, Duration::ZERO, patience);
-                        order_at = Some(Instant::now() + after);
+                        recover_at = Some(Instant::now() + after);
                     }
                 }
-                Some(Ok(GroupEvent::Leader(Some(_)))) => order_at = None,
+                Some(Ok(GroupEvent::Leader(Some(_)))) => recover_at = None,
                 Some(Ok(GroupEvent::Stopped(why))) => return why,
                 Some(Ok(_)) => {}
                 None => return Stopped::ShutDown,
@@ -410,59 +410,69 @@ impl Listener {
     }
 
     fn discarded(&self, discarded: &Discarded) {
-        self.clients.findings.reach(rare::DISCARDED);
+        self.clients.findings.reach(coverage_points::DISCARDED);
         if discarded.commands > 0 {
-            self.clients.findings.reach(rare::DISCARDED_WITH_DATA);
+            self.clients
+                .findings
+                .reach(coverage_points::DISCARDED_WITH_DATA);
         }
-        let state = discarded.state::<<Registers as smalti_core::groups::StateMachine>::Snapshot>();
-        let parting = state
+        let state =
+            discarded.state::<<RegisterMachine as smalti_core::groups::StateMachine>::Snapshot>();
+        let switch = state
             .map_err(|error| error.to_string())
-            .map(|state| Parting {
+            .map(|state| GenerationSwitch {
                 host: self.host,
                 from: discarded.version,
                 into: discarded.into,
-                kept: Some(state.0),
+                previous_state: Some(state.0),
                 at: None,
                 is_proved: true,
             });
-        self.part(parting);
+        self.record_switch(switch);
     }
 
     async fn recovered(&self, recovered: &Recovery) {
         let findings = &self.clients.findings;
-        let by_patience = self.clients.setting.config.recover_after.is_some();
+        let is_automatic = self.clients.setting.config.recover_after.is_some();
         findings.reach(match recovered.is_proved {
-            true => rare::RECOVERED,
-            false if by_patience => rare::RECOVERED_BY_PATIENCE,
-            false => rare::RECOVERED_BY_ORDER,
+            true => coverage_points::RECOVERED,
+            false if is_automatic => coverage_points::RECOVERED_AFTER_TIMEOUT,
+            false => coverage_points::RECOVERED_BY_OPERATOR,
         });
-        let state = recovered.state::<<Registers as smalti_core::groups::StateMachine>::Snapshot>();
-        let parting = state
+        let state =
+            recovered.state::<<RegisterMachine as smalti_core::groups::StateMachine>::Snapshot>();
+        let switch = state
             .map_err(|error| error.to_string())
-            .map(|state| Parting {
+            .map(|state| GenerationSwitch {
                 host: self.host,
                 from: recovered.parent,
                 into: recovered.generation,
-                kept: state.map(|state| state.0),
+                previous_state: state.map(|state| state.0),
                 at: Some(recovered.at.index.0),
                 is_proved: recovered.is_proved,
             });
-        if matches!(&parting, Ok(Parting { kept: Some(_), .. })) {
-            findings.reach(rare::FOLLOWED_LATE);
+        if matches!(
+            &switch,
+            Ok(GenerationSwitch {
+                previous_state: Some(_),
+                ..
+            })
+        ) {
+            findings.reach(coverage_points::SWITCHED_LATE);
         }
-        self.part(parting);
+        self.record_switch(switch);
         // Record the initial state now, since the generation may end before any host reports its
         // final state.
-        if let Some((version, contents)) = show(&self.group).await {
+        if let Some((version, contents)) = local_state(&self.group).await {
             let mut record = self.clients.record();
-            let result = record.generations.see(version, &contents);
+            let result = record.generations.record_state(version, &contents);
             record.expect(result);
         }
     }
 
-    fn part(&self, parting: Result<Parting, String>) {
+    fn record_switch(&self, switch: Result<GenerationSwitch, String>) {
         let mut record = self.clients.record();
-        let result = parting.and_then(|parting| record.generations.part(parting));
+        let result = switch.and_then(|switch| record.generations.record_switch(switch));
         record.expect(result);
     }
 }
@@ -476,9 +486,9 @@ async fn due(at: Option<Instant>) {
 
 /// Returns the complete local state, or `None` if the host is not in a generation or the group has
 /// stopped.
-async fn show(group: &Group<Registers>) -> Option<(Version, Contents)> {
-    let shown: Result<_, QueryError> = group.query(None, Weak).await;
-    match shown {
+async fn local_state(group: &Group<RegisterMachine>) -> Option<(Version, Contents)> {
+    let state_report: Result<_, QueryError> = group.query(None, Weak).await;
+    match state_report {
         Ok(Queried {
             version: Some(version),
             result: Answer::All(contents),
@@ -488,19 +498,19 @@ async fn show(group: &Group<Registers>) -> Option<(Version, Contents)> {
 }
 
 /// The client of one boot of a host.
-struct Client {
-    clients: Clients,
-    group: Group<Registers>,
+struct GroupClient {
+    clients: GroupClients,
+    group: Group<RegisterMachine>,
     host: usize,
     id: ClientId,
     rng: ChaCha8Rng,
 }
 
-impl Client {
+impl GroupClient {
     /// Runs the workload until the group stops.
     async fn run(mut self) {
         let mut phase = self.clients.phase.subscribe();
-        while !self.is_over() && *phase.borrow_and_update() == Phase::Work {
+        while !self.has_stopped() && *phase.borrow_and_update() == ClientPhase::Work {
             let pause = between(&mut self.rng, Duration::ZERO, self.clients.setting.pace * 2);
             // The loop condition detects a phase change.
             let _ = timeout(pause, phase.changed()).await;
@@ -512,20 +522,25 @@ impl Client {
             }
         }
         // Retry until one write and one read have succeeded.
-        while !self.is_over() && self.change(0, Change::Add(1)).await.is_none() {}
-        while !self.is_over() && self.read(0).await.is_none() {}
-        while !self.is_over() {
-            match show(&self.group).await {
-                Some(shown) => drop(self.clients.record().shown.insert(self.host, shown)),
-                None => drop(self.clients.record().shown.remove(&self.host)),
+        while !self.has_stopped() && self.change(0, Change::Add(1)).await.is_none() {}
+        while !self.has_stopped() && self.read(0).await.is_none() {}
+        while !self.has_stopped() {
+            match local_state(&self.group).await {
+                Some(state_report) => drop(
+                    self.clients
+                        .record()
+                        .final_states
+                        .insert(self.host, state_report),
+                ),
+                None => drop(self.clients.record().final_states.remove(&self.host)),
             }
-            sleep(SHOWS_EVERY).await;
+            sleep(REPORT_INTERVAL).await;
         }
         // The listener receives the reason for the stop.
         std::future::pending::<()>().await;
     }
 
-    fn is_over(&self) -> bool {
+    fn has_stopped(&self) -> bool {
         self.group.status().stopped.is_some()
     }
 
@@ -595,7 +610,7 @@ impl Client {
             }
             Err(_) => None,
         };
-        record.was_read(operation, read);
+        record.read_ended(operation, read);
         read.map(|(_, version)| version)
     }
 }

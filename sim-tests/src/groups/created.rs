@@ -11,9 +11,9 @@ use smalti_core::groups::{ConsensusConfig, Storage};
 use smalti_sim::faults::FaultPlan;
 use smalti_sim::rng::{Streams, below, between, chance};
 
-use super::clients::{Clients, Setting};
-use super::rare;
-use super::script::{SETTLES_MAX, Script, members};
+use super::clients::{GroupClients, GroupSetting};
+use super::coverage_points;
+use super::script::{CONVERGENCE_MAX, Script, members};
 use crate::cluster::{Findings, name, observe};
 use crate::{Nodes, Options, Outcome, Scenario};
 
@@ -28,18 +28,18 @@ const HOSTS: Nodes = Nodes {
 
 const LATE: &str = "the bootstrap peer started last";
 const PAUSED: &str = "the bootstrap peer was paused";
-const DEAF: &str = "the bootstrap peer could not receive from other hosts";
-const MUTE: &str = "the bootstrap peer could not send to other hosts";
+const INBOUND_BLOCKED: &str = "the bootstrap peer could not receive from other hosts";
+const OUTBOUND_BLOCKED: &str = "the bootstrap peer could not send to other hosts";
 const RESTARTED: &str = "the bootstrap peer restarted";
 const OTHER_RESTARTED: &str = "another host restarted";
 
 /// The time in which members reconnect to a restarted bootstrap peer, which waits for them.
-const REACHED_WITHIN: Duration = Duration::from_secs(20);
+const RECONNECT_TIME: Duration = Duration::from_secs(20);
 /// The time in which a host catches up after a pause or a partition.
-const CATCHES_UP_WITHIN: Duration = Duration::from_secs(5);
+const CATCH_UP_TIME: Duration = Duration::from_secs(5);
 /// The maximum duration of a disruption.
-const LASTS_MAX: Duration = Duration::from_secs(15);
-const TROUBLES: u64 = 4;
+const DURATION_MAX: Duration = Duration::from_secs(15);
+const DISRUPTIONS_MAX: u64 = 4;
 
 impl Scenario for Created {
     fn name(&self) -> &'static str {
@@ -58,12 +58,12 @@ impl Scenario for Created {
         &[
             LATE,
             PAUSED,
-            DEAF,
-            MUTE,
+            INBOUND_BLOCKED,
+            OUTBOUND_BLOCKED,
             RESTARTED,
             OTHER_RESTARTED,
-            rare::DURABLE,
-            rare::VOLATILE,
+            coverage_points::DURABLE,
+            coverage_points::VOLATILE,
         ]
     }
 
@@ -79,7 +79,7 @@ impl Scenario for Created {
         } else {
             Storage::InMemory
         };
-        let setting = Setting {
+        let setting = GroupSetting {
             config: ConsensusConfig::default(),
             storage,
             pace: between(rng, Duration::from_millis(50), Duration::from_millis(500)),
@@ -90,127 +90,141 @@ impl Scenario for Created {
         let setting = setting.with_mutant(options.mutant);
         let findings = Findings::default();
         findings.reach(match storage {
-            Storage::Durable => rare::DURABLE,
-            Storage::InMemory => rare::VOLATILE,
+            Storage::Durable => coverage_points::DURABLE,
+            Storage::InMemory => coverage_points::VOLATILE,
             _ => unreachable!("the test must handle the new variant"),
         });
-        let troubles = draw_troubles(&streams, hosts as usize);
-        let drawn = vec![format!("{hosts} hosts, {storage:?}, {troubles:?}")];
-        let lasts = (LASTS_MAX + CATCHES_UP_WITHIN + REACHED_WITHIN * 2) * troubles.len() as u32;
-        let clients = Clients::new(seed, setting, findings.clone());
+        let disruptions = random_disruptions(&streams, hosts as usize);
+        let generated = vec![format!("{hosts} hosts, {storage:?}, {disruptions:?}")];
+        let duration =
+            (DURATION_MAX + CATCH_UP_TIME + RECONNECT_TIME * 2) * disruptions.len() as u32;
+        let clients = GroupClients::new(seed, setting, findings.clone());
         let simulation = members(seed, hosts, storage, &clients)
             .faults(FaultPlan::default())
-            .duration(lasts + SETTLES_MAX);
-        let (noted, working) = (findings.clone(), clients.clone());
+            .duration(duration + CONVERGENCE_MAX);
+        let (script_findings, script_clients) = (findings.clone(), clients.clone());
         let simulation = simulation.script(move |control| {
-            let script = Script::new(hosts as usize, seed, control, &working, &noted);
-            let (findings, troubles) = (noted.clone(), troubles.clone());
+            let script = Script::new(
+                hosts as usize,
+                seed,
+                control,
+                &script_clients,
+                &script_findings,
+            );
+            let (findings, disruptions) = (script_findings.clone(), disruptions.clone());
             async move {
-                let result = run(script, hosts as usize, &troubles, &findings).await;
+                let result = run(script, hosts as usize, &disruptions, &findings).await;
                 findings.conclude(result);
             }
         });
-        observe(simulation, drawn, &findings, options)
+        observe(simulation, generated, &findings, options)
     }
 }
 
 /// A fault that affects the bootstrap peer or another host.
 #[derive(Clone, Copy, Debug)]
-enum Trouble {
+enum Disruption {
     /// The bootstrap peer starts this much later than the other hosts.
     Late(Duration),
     Paused(Duration),
     /// The bootstrap peer cannot receive from the hosts with this index or higher.
-    Deaf(usize, Duration),
+    InboundBlocked(usize, Duration),
     /// The bootstrap peer cannot send to the hosts with this index or higher.
-    Mute(usize, Duration),
+    OutboundBlocked(usize, Duration),
     Restarted(Duration),
     OtherRestarted(usize, Duration),
 }
 
-fn draw_troubles(streams: &Streams, hosts: usize) -> Vec<Trouble> {
+fn random_disruptions(streams: &Streams, hosts: usize) -> Vec<Disruption> {
     let rng = &mut streams.stream("troubles");
-    let mut troubles = Vec::new();
-    for number in 0..=below(rng, TROUBLES) {
-        let lasts = between(rng, Duration::from_millis(10), LASTS_MAX);
+    let mut disruptions = Vec::new();
+    for number in 0..=below(rng, DISRUPTIONS_MAX) {
+        let duration = between(rng, Duration::from_millis(10), DURATION_MAX);
         let other = 1 + below(rng, hosts as u64 - 1) as usize;
-        troubles.push(match below(rng, 6) {
-            0 if number == 0 => Trouble::Late(lasts),
-            0 | 1 => Trouble::Paused(lasts),
-            2 => Trouble::Deaf(other, lasts),
-            3 => Trouble::Mute(other, lasts),
-            4 => Trouble::Restarted(lasts),
-            _ => Trouble::OtherRestarted(other, lasts),
+        disruptions.push(match below(rng, 6) {
+            0 if number == 0 => Disruption::Late(duration),
+            0 | 1 => Disruption::Paused(duration),
+            2 => Disruption::InboundBlocked(other, duration),
+            3 => Disruption::OutboundBlocked(other, duration),
+            4 => Disruption::Restarted(duration),
+            _ => Disruption::OtherRestarted(other, duration),
         });
     }
-    troubles
+    disruptions
 }
 
 async fn run(
     mut script: Script,
     hosts: usize,
-    troubles: &[Trouble],
+    disruptions: &[Disruption],
     findings: &Findings,
 ) -> Result<(), String> {
     let first = name(0);
     let control = script.control.clone();
-    for trouble in troubles {
+    for disruption in disruptions {
         let is_crash = matches!(
-            trouble,
-            Trouble::Late(_) | Trouble::Restarted(_) | Trouble::OtherRestarted(..)
+            disruption,
+            Disruption::Late(_) | Disruption::Restarted(_) | Disruption::OtherRestarted(..)
         );
         if is_crash {
             // A crash loses data that only this host has in memory, and another host may still be
             // catching up after a pause.
-            script.passes(CATCHES_UP_WITHIN).await?;
-            script.wait(REACHED_WITHIN, Clients::is_shared).await?;
-            if !script.clients.is_shared() {
+            script.advance(CATCH_UP_TIME).await?;
+            script
+                .wait(RECONNECT_TIME, GroupClients::is_replicated)
+                .await?;
+            if !script.clients.is_replicated() {
                 continue;
             }
         }
-        let pause = match *trouble {
-            Trouble::Late(lasts) | Trouble::Restarted(lasts) => {
-                findings.reach(if matches!(trouble, Trouble::Late(_)) {
+        let pause = match *disruption {
+            Disruption::Late(duration) | Disruption::Restarted(duration) => {
+                findings.reach(if matches!(disruption, Disruption::Late(_)) {
                     LATE
                 } else {
                     RESTARTED
                 });
                 control.crash(&*first);
-                script.passes(lasts).await?;
+                script.advance(duration).await?;
                 control.restart(&*first);
-                REACHED_WITHIN
+                RECONNECT_TIME
             }
-            Trouble::OtherRestarted(host, lasts) => {
+            Disruption::OtherRestarted(host, duration) => {
                 findings.reach(OTHER_RESTARTED);
                 control.crash(&*name(host));
-                script.passes(lasts).await?;
+                script.advance(duration).await?;
                 control.restart(&*name(host));
-                REACHED_WITHIN
+                RECONNECT_TIME
             }
-            Trouble::Paused(lasts) => {
+            Disruption::Paused(duration) => {
                 findings.reach(PAUSED);
                 control.pause(&*first);
-                script.passes(lasts).await?;
+                script.advance(duration).await?;
                 control.resume(&*first);
                 Duration::ZERO
             }
-            Trouble::Deaf(from, lasts) | Trouble::Mute(from, lasts) => {
-                let is_deaf = matches!(trouble, Trouble::Deaf(..));
-                findings.reach(if is_deaf { DEAF } else { MUTE });
+            Disruption::InboundBlocked(from, duration)
+            | Disruption::OutboundBlocked(from, duration) => {
+                let is_inbound = matches!(disruption, Disruption::InboundBlocked(..));
+                findings.reach(if is_inbound {
+                    INBOUND_BLOCKED
+                } else {
+                    OUTBOUND_BLOCKED
+                });
                 for other in from..hosts {
-                    let (from, to) = if is_deaf {
+                    let (from, to) = if is_inbound {
                         (name(other), first.clone())
                     } else {
                         (first.clone(), name(other))
                     };
                     control.partition_oneway(&*from, &*to);
                 }
-                script.passes(lasts).await?;
+                script.advance(duration).await?;
                 control.repair_all();
                 Duration::ZERO
             }
         };
-        script.passes(pause).await?;
+        script.advance(pause).await?;
     }
-    script.settles().await?.check_that_all_is_kept()
+    script.converge().await?.check_no_loss()
 }

@@ -25,14 +25,14 @@ type Applied = [(u64, u64)];
 
 /// A host's switch from one generation to another.
 #[derive(Debug)]
-pub(super) struct Parting {
+pub(super) struct GenerationSwitch {
     pub(super) host: usize,
     /// The version that the host had applied in the old generation.
     pub(super) from: Version,
     pub(super) into: Generation,
     /// The previous state that the host received, or `None` if the new generation contains
     /// everything that the host knew to be committed.
-    pub(super) kept: Option<Contents>,
+    pub(super) previous_state: Option<Contents>,
     /// The index at which the old generation's log ended, if the new generation was recovered from
     /// it.
     pub(super) at: Option<u64>,
@@ -42,7 +42,7 @@ pub(super) struct Parting {
 
 /// The observations of one generation.
 #[derive(Debug, Default)]
-struct Known {
+struct GenerationInfo {
     /// The generations from which this one was recovered, with the index at which each log ended.
     /// There can be several, because a late member can skip intermediate generations.
     origins: BTreeMap<Generation, u64>,
@@ -56,8 +56,8 @@ struct Known {
 /// All generations of the group.
 #[derive(Debug, Default)]
 pub(super) struct Generations {
-    known: BTreeMap<Generation, Known>,
-    partings: Vec<Parting>,
+    known: BTreeMap<Generation, GenerationInfo>,
+    switches: Vec<GenerationSwitch>,
 }
 
 impl Generations {
@@ -66,7 +66,7 @@ impl Generations {
     }
 
     /// Records that a generation exists.
-    pub(super) fn note(&mut self, generation: Generation) {
+    pub(super) fn record_generation(&mut self, generation: Generation) {
         self.known.entry(generation).or_default();
     }
 
@@ -75,7 +75,7 @@ impl Generations {
     /// # Errors
     ///
     /// Fails if the state contradicts another state of the same generation.
-    pub(super) fn see(&mut self, at: Version, contents: &Contents) -> Result<(), String> {
+    pub(super) fn record_state(&mut self, at: Version, contents: &Contents) -> Result<(), String> {
         let known = self.known.entry(at.generation).or_default();
         let Some((through, seen)) = &known.seen else {
             known.seen = Some((at.index.0, contents.clone()));
@@ -105,27 +105,27 @@ impl Generations {
     /// # Errors
     ///
     /// Fails if the switch contradicts the observations of other hosts.
-    pub(super) fn part(&mut self, parting: Parting) -> Result<(), String> {
-        let parent = parting.from.generation;
-        self.note(parent);
-        if let Some(state) = &parting.kept {
-            self.see(parting.from, state)?;
+    pub(super) fn record_switch(&mut self, switch: GenerationSwitch) -> Result<(), String> {
+        let parent = switch.from.generation;
+        self.record_generation(parent);
+        if let Some(state) = &switch.previous_state {
+            self.record_state(switch.from, state)?;
         }
-        let known = self.known.entry(parting.into).or_default();
-        if let Some(at) = parting.at {
+        let known = self.known.entry(switch.into).or_default();
+        if let Some(at) = switch.at {
             let before = *known.origins.entry(parent).or_insert(at);
             if before != at {
                 return Err(format!(
                     "{} continues from index {before} of {parent} for one member and from index \
                      {at} for another",
-                    parting.into
+                    switch.into
                 ));
             }
-            if !parting.is_proved {
+            if !switch.is_proved {
                 known.forked_at = known.forked_at.max(at);
             }
         }
-        self.partings.push(parting);
+        self.switches.push(switch);
         Ok(())
     }
 
@@ -162,17 +162,17 @@ impl Generations {
     /// Returns whether `generation` or one of its ancestors inherited the entry at `index` in a
     /// recovery without proof. The generation may then contain an entry that the original
     /// generation later discarded.
-    pub(super) fn is_of_fork(&self, generation: &Generation, index: u64) -> bool {
-        self.is_of_fork_within(generation, index, DEPTH_MAX)
+    pub(super) fn is_forked(&self, generation: &Generation, index: u64) -> bool {
+        self.is_forked_within(generation, index, DEPTH_MAX)
     }
 
-    fn is_of_fork_within(&self, generation: &Generation, index: u64, depth: usize) -> bool {
+    fn is_forked_within(&self, generation: &Generation, index: u64, depth: usize) -> bool {
         let Some(known) = self.known.get(generation).filter(|_| depth > 0) else {
             return false;
         };
         let mut origins = known.origins.iter().filter(|(_, at)| index <= **at);
         index <= known.forked_at
-            || origins.any(|(parent, _)| self.is_of_fork_within(parent, index, depth - 1))
+            || origins.any(|(parent, _)| self.is_forked_within(parent, index, depth - 1))
     }
 
     /// Returns the commands that a generation inherited, which are none if it was newly created.
@@ -185,10 +185,10 @@ impl Generations {
     ) -> Option<&Applied> {
         let origins = &self.known.get(of)?.origins;
         let at = origins.values().max().copied().unwrap_or(0);
-        let shows = |(generation, through, _): &(Generation, u64, &Applied)| {
+        let reveals = |(generation, through, _): &(Generation, u64, &Applied)| {
             self.shares(generation, of, DEPTH_MAX).min(*through) >= at
         };
-        let inherited = match self.seen().find(shows) {
+        let inherited = match self.seen().find(reveals) {
             Some((.., applied)) => upto(applied, at),
             None if at > 0 => return None,
             None => &[],
@@ -208,19 +208,19 @@ impl Generations {
     /// # Errors
     ///
     /// Returns a description of the first missing command.
-    pub(super) fn check_partings(
+    pub(super) fn check_switches(
         &self,
         acknowledged: &BTreeMap<u64, Version>,
     ) -> Result<(), String> {
-        for parting in &self.partings {
-            let taken = match &parting.kept {
+        for switch in &self.switches {
+            let taken = match &switch.previous_state {
                 Some(state) => Some(&*state.applied),
-                None => self.inherited(&parting.into, acknowledged),
+                None => self.inherited(&switch.into, acknowledged),
             };
             let Some(taken) = taken else { continue };
             let taken: BTreeSet<u64> = taken.iter().map(|(_, id)| *id).collect();
             let known = acknowledged.iter().filter(|(_, at)| {
-                at.generation == parting.from.generation && at.index <= parting.from.index
+                at.generation == switch.from.generation && at.index <= switch.from.index
             });
             for (id, at) in known {
                 if !taken.contains(id) {
@@ -228,10 +228,10 @@ impl Generations {
                         "host {} had applied {} of {} when it switched to {}, but neither the \
                          new generation nor the previous state that it received has command \
                          {id}, acknowledged at {}",
-                        parting.host,
-                        parting.from.index,
-                        parting.from.generation,
-                        parting.into,
+                        switch.host,
+                        switch.from.index,
+                        switch.from.generation,
+                        switch.into,
                         at.index
                     ));
                 }
@@ -268,19 +268,19 @@ mod tests {
     }
 
     /// Returns a switch from `from` to the generation `into`. If that generation was recovered,
-    /// `goes_on_at` is the index from which it continues.
-    fn parting(
+    /// `recovery_index` is the index from which it continues.
+    fn switch(
         from: Version,
         into: u8,
-        goes_on_at: Option<u64>,
-        kept: Option<&Applied>,
-    ) -> Parting {
-        Parting {
+        recovery_index: Option<u64>,
+        previous_state: Option<&Applied>,
+    ) -> GenerationSwitch {
+        GenerationSwitch {
             host: 0,
             from,
             into: at(into, 0).generation,
-            kept: kept.map(contents),
-            at: goes_on_at,
+            previous_state: previous_state.map(contents),
+            at: recovery_index,
             is_proved: true,
         }
     }
@@ -298,25 +298,35 @@ mod tests {
             (Some(&[(3, 1)]), false),
             (Some(&[(3, 1), (4, 2)]), true),
         ];
-        for (kept, is_right) in cases {
+        for (previous_state, is_valid) in cases {
             let mut known = Generations::default();
-            known.part(parting(at(1, 4), 2, Some(3), kept)).unwrap();
-            known.see(at(2, 9), &contents(&[(3, 1), (8, 7)])).unwrap();
-            let result = known.check_partings(&acknowledged);
-            assert_eq!(result.is_ok(), is_right, "{kept:?}: {result:?}");
+            known
+                .record_switch(switch(at(1, 4), 2, Some(3), previous_state))
+                .unwrap();
+            known
+                .record_state(at(2, 9), &contents(&[(3, 1), (8, 7)]))
+                .unwrap();
+            let result = known.check_switches(&acknowledged);
+            assert_eq!(result.is_ok(), is_valid, "{previous_state:?}: {result:?}");
         }
     }
 
     #[test]
     fn states_of_one_generation_must_share_a_history() {
         let mut known = Generations::default();
-        known.see(at(1, 5), &contents(&[(3, 1), (5, 2)])).unwrap();
-        known.see(at(1, 4), &contents(&[(3, 1)])).unwrap();
         known
-            .see(at(1, 7), &contents(&[(3, 1), (5, 2), (7, 3)]))
+            .record_state(at(1, 5), &contents(&[(3, 1), (5, 2)]))
             .unwrap();
-        assert!(known.see(at(1, 6), &contents(&[(3, 1), (6, 2)])).is_err());
-        known.see(at(2, 6), &contents(&[(3, 9)])).unwrap();
+        known.record_state(at(1, 4), &contents(&[(3, 1)])).unwrap();
+        known
+            .record_state(at(1, 7), &contents(&[(3, 1), (5, 2), (7, 3)]))
+            .unwrap();
+        assert!(
+            known
+                .record_state(at(1, 6), &contents(&[(3, 1), (6, 2)]))
+                .is_err()
+        );
+        known.record_state(at(2, 6), &contents(&[(3, 9)])).unwrap();
     }
 
     #[test]
@@ -327,21 +337,27 @@ mod tests {
             inherited.map(|applied| applied.iter().map(|(_, id)| *id).collect::<Vec<_>>())
         };
         let mut known = Generations::default();
-        known.note(at(1, 0).generation);
+        known.record_generation(at(1, 0).generation);
         assert_eq!(
             ids(&known, 1, &none),
             Some(vec![]),
             "the generation was newly created"
         );
-        known.part(parting(at(1, 4), 2, Some(4), None)).unwrap();
+        known
+            .record_switch(switch(at(1, 4), 2, Some(4), None))
+            .unwrap();
         assert_eq!(ids(&known, 2, &none), None, "no state has been observed");
         // Generation 3 inherits nothing from 2, and 4 inherits more than the initial state of 2.
-        known.part(parting(at(2, 0), 3, Some(0), None)).unwrap();
-        known.see(at(3, 9), &contents(&[(2, 30)])).unwrap();
-        assert_eq!(ids(&known, 2, &none), None);
-        known.part(parting(at(2, 6), 4, Some(6), None)).unwrap();
         known
-            .see(at(4, 9), &contents(&[(3, 1), (6, 2), (8, 40)]))
+            .record_switch(switch(at(2, 0), 3, Some(0), None))
+            .unwrap();
+        known.record_state(at(3, 9), &contents(&[(2, 30)])).unwrap();
+        assert_eq!(ids(&known, 2, &none), None);
+        known
+            .record_switch(switch(at(2, 6), 4, Some(6), None))
+            .unwrap();
+        known
+            .record_state(at(4, 9), &contents(&[(3, 1), (6, 2), (8, 40)]))
             .unwrap();
         assert_eq!(ids(&known, 2, &none), Some(vec![1]));
         assert_eq!(ids(&known, 4, &none), Some(vec![1, 2]));
@@ -354,13 +370,15 @@ mod tests {
     #[test]
     fn entries_recovered_without_proof_belong_to_a_fork() {
         let mut known = Generations::default();
-        let fork = Parting {
+        let fork = GenerationSwitch {
             is_proved: false,
-            ..parting(at(1, 4), 2, Some(6), None)
+            ..switch(at(1, 4), 2, Some(6), None)
         };
-        known.part(fork).unwrap();
-        known.part(parting(at(2, 8), 3, Some(8), None)).unwrap();
-        for (generation, index, is_of_fork) in [
+        known.record_switch(fork).unwrap();
+        known
+            .record_switch(switch(at(2, 8), 3, Some(8), None))
+            .unwrap();
+        for (generation, index, is_forked) in [
             (1, 6, false),
             (2, 6, true),
             (2, 7, false),
@@ -369,8 +387,8 @@ mod tests {
         ] {
             let generation = at(generation, 0).generation;
             assert_eq!(
-                known.is_of_fork(&generation, index),
-                is_of_fork,
+                known.is_forked(&generation, index),
+                is_forked,
                 "{index} of {generation}"
             );
         }
@@ -379,7 +397,13 @@ mod tests {
     #[test]
     fn generation_has_one_recovery_index_per_parent() {
         let mut known = Generations::default();
-        known.part(parting(at(1, 4), 2, Some(4), None)).unwrap();
-        assert!(known.part(parting(at(1, 3), 2, Some(3), None)).is_err());
+        known
+            .record_switch(switch(at(1, 4), 2, Some(4), None))
+            .unwrap();
+        assert!(
+            known
+                .record_switch(switch(at(1, 3), 2, Some(3), None))
+                .is_err()
+        );
     }
 }

@@ -27,7 +27,7 @@ const BY_ENTRIES: &str = "the late node caught up from the log";
 const BY_SNAPSHOT: &str = "the late node caught up from a snapshot and the subsequent entries";
 
 /// The number of initial hosts. One more host joins late.
-const FIRST: usize = 3;
+const INITIAL_HOSTS: usize = 3;
 /// The number of concurrent commands per initial host.
 const WRITERS: usize = 2;
 /// A seed of at least this value is also the number of entries by which the node is behind.
@@ -35,18 +35,18 @@ const SEED_IS_ENTRIES: u64 = 1_000;
 /// The range of the number of entries for smaller seeds.
 const ENTRIES: (u64, u64) = (4_000, 20_000);
 /// The slowdown factor of the late node's disk, with which a sync takes 20 to 400 ms.
-const SLOW_TIMES: u32 = 200;
+const DISK_SLOWDOWN: u32 = 200;
 /// The size of the padding in a snapshot, in bytes.
 const PADDING: usize = 1 << 20;
 /// How long commit latency is measured before the node joins.
-const BEFORE: Duration = Duration::from_secs(3);
-/// The base time limit for catching up. `LEVEL_WITHIN_EACH` is added for each entry.
-const LEVEL_WITHIN: Duration = Duration::from_secs(60);
-const LEVEL_WITHIN_EACH: Duration = Duration::from_micros(500);
+const BASELINE_PERIOD: Duration = Duration::from_secs(3);
+/// The base time limit for catching up. `CATCH_UP_TIMEOUT_PER_ENTRY` is added for each entry.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT_PER_ENTRY: Duration = Duration::from_micros(500);
 /// The maximum latency of any commit.
 const COMMIT_MAX: Duration = Duration::from_millis(500);
 /// The maximum number of bytes that a node may queue for the late node, regardless of its lag.
-const WAITING_MAX: usize = 4 << 20;
+const QUEUED_BYTES_MAX: usize = 4 << 20;
 
 impl Scenario for Late {
     fn name(&self) -> &'static str {
@@ -59,7 +59,7 @@ impl Scenario for Late {
     }
 
     fn nodes(&self) -> Nodes {
-        let count = FIRST as u32 + 1;
+        let count = INITIAL_HOSTS as u32 + 1;
         Nodes {
             default: count,
             min: count,
@@ -90,9 +90,9 @@ impl Scenario for Late {
             config.snapshot_interval = 1_000;
             config.log_window = 500;
         }
-        let drawn = vec![format!("{entries} entries behind, {config:?}")];
-        let level_within =
-            LEVEL_WITHIN + LEVEL_WITHIN_EACH * u32::try_from(entries).unwrap_or(u32::MAX);
+        let generated = vec![format!("{entries} entries behind, {config:?}")];
+        let catch_up_timeout = CATCH_UP_TIMEOUT
+            + CATCH_UP_TIMEOUT_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX);
         let links = LinkFaults::default().with_latency(Latency {
             min: Duration::from_micros(50),
             mean: Duration::from_micros(500),
@@ -101,14 +101,14 @@ impl Scenario for Late {
         let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
             .faults(FaultPlan::default().with_links(links))
-            .duration(level_within * 40);
-        let board = Board {
-            late: simulation.peer_id(&name(FIRST)),
+            .duration(catch_up_timeout * 40);
+        let shared = LateRun {
+            late: simulation.peer_id(&name(INITIAL_HOSTS)),
             measured: Rc::default(),
             config,
         };
-        for host in 0..=FIRST {
-            let board = board.clone();
+        for host in 0..=INITIAL_HOSTS {
+            let shared = shared.clone();
             simulation = simulation.service_with(
                 &name(host),
                 |builder| {
@@ -116,24 +116,24 @@ impl Scenario for Late {
                         .with_data_dir("data")
                         .with_groups(BondsConfig::default())
                 },
-                move |network| live(host, network, board.clone()),
+                move |network| run_host(host, network, shared.clone()),
             );
         }
-        let noted = findings.clone();
+        let script_findings = findings.clone();
         let simulation = simulation.script(move |control| {
-            let (board, findings) = (board.clone(), noted.clone());
+            let (shared, findings) = (shared.clone(), script_findings.clone());
             async move {
-                let result = script(&control, &board, &findings, entries, level_within).await;
+                let result = script(&control, &shared, &findings, entries, catch_up_timeout).await;
                 findings.conclude(result);
             }
         });
-        observe(simulation, drawn, &findings, options)
+        observe(simulation, generated, &findings, options)
     }
 }
 
 /// The state that the hosts share with the script.
 #[derive(Clone)]
-struct Board {
+struct LateRun {
     late: PeerId,
     measured: Rc<RefCell<Measured>>,
     config: ConsensusConfig,
@@ -141,7 +141,7 @@ struct Board {
 
 #[derive(Default)]
 struct Measured {
-    phase: Phase,
+    phase: LatePhase,
     /// The commit index of the first host.
     committed: u64,
     /// The applied index of the late node, once it has joined the group.
@@ -155,7 +155,7 @@ struct Measured {
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Phase {
+enum LatePhase {
     /// The log is growing.
     #[default]
     Growing,
@@ -167,32 +167,32 @@ enum Phase {
 
 async fn script(
     control: &Control,
-    board: &Board,
+    shared: &LateRun,
     findings: &Findings,
     entries: u64,
-    level_within: Duration,
+    catch_up_timeout: Duration,
 ) -> Result<(), String> {
-    control.slow_disk(name(FIRST), SLOW_TIMES);
-    let phase = |phase| board.measured.borrow_mut().phase = phase;
+    control.slow_disk(name(INITIAL_HOSTS), DISK_SLOWDOWN);
+    let phase = |phase| shared.measured.borrow_mut().phase = phase;
     control
-        .wait_until(|| board.measured.borrow().committed >= entries)
+        .wait_until(|| shared.measured.borrow().committed >= entries)
         .await;
-    phase(Phase::Measuring);
-    control.sleep(BEFORE).await;
-    phase(Phase::Late);
-    let (begun, behind) = (control.elapsed(), board.measured.borrow().committed);
+    phase(LatePhase::Measuring);
+    control.sleep(BASELINE_PERIOD).await;
+    phase(LatePhase::Late);
+    let (begun, behind) = (control.elapsed(), shared.measured.borrow().committed);
     let is_over = || {
-        let measured = board.measured.borrow();
+        let measured = shared.measured.borrow();
         // The node has caught up if it trails by no more than the entries that commit during one
         // command.
-        let is_level = measured
+        let is_caught_up = measured
             .late
             .is_some_and(|late| late + 50 >= measured.committed);
-        is_level || measured.failure.is_some() || control.elapsed() > begun + level_within
+        is_caught_up || measured.failure.is_some() || control.elapsed() > begun + catch_up_timeout
     };
     control.wait_until(is_over).await;
     let took = control.elapsed() - begun;
-    let mut measured = board.measured.borrow_mut();
+    let mut measured = shared.measured.borrow_mut();
     if let Some(failure) = measured.failure.take() {
         return Err(failure);
     }
@@ -206,7 +206,7 @@ async fn script(
          before {before:?}, during {since:?}; at most {waiting} bytes queued",
         committed - behind
     ));
-    if took > level_within {
+    if took > catch_up_timeout {
         return Err(format!(
             "after {took:?} the late node has applied {late:?} of {committed}"
         ));
@@ -216,7 +216,7 @@ async fn script(
             "commit latency was {before:?} before the late node joined, and {since:?} afterwards"
         ));
     }
-    if waiting > WAITING_MAX {
+    if waiting > QUEUED_BYTES_MAX {
         return Err(format!("{waiting} bytes were queued for the late node"));
     }
     Ok(())
@@ -235,8 +235,8 @@ impl Latencies {
     fn of(all: &mut [Duration]) -> Self {
         all.sort_unstable();
         let at = |part: usize| {
-            let place = (all.len() * part / 100).min(all.len().saturating_sub(1));
-            all.get(place).copied().unwrap_or_default()
+            let index = (all.len() * part / 100).min(all.len().saturating_sub(1));
+            all.get(index).copied().unwrap_or_default()
         };
         Self {
             count: all.len(),
@@ -247,59 +247,59 @@ impl Latencies {
     }
 }
 
-async fn live(host: usize, network: Network, board: Board) -> AppResult {
-    while host == FIRST && board.measured.borrow().phase != Phase::Late {
+async fn run_host(host: usize, network: Network, shared: LateRun) -> AppResult {
+    while host == INITIAL_HOSTS && shared.measured.borrow().phase != LatePhase::Late {
         sleep(Duration::from_millis(50)).await;
     }
     let builder = network.groups().with_key(GroupKey::from_bytes([6; 32]));
     let group = builder
         .with_state_machine(Counter::default())
         .with_storage(Storage::Durable)
-        .with_consensus_config(board.config.clone())
+        .with_consensus_config(shared.config.clone())
         .join()
         .await?;
-    if host == FIRST {
+    if host == INITIAL_HOSTS {
         loop {
             let status = group.status();
             let applied = status.generation.map(|_| status.applied.0);
-            board.measured.borrow_mut().late = applied;
+            shared.measured.borrow_mut().late = applied;
             sleep(Duration::from_millis(10)).await;
         }
     }
     group.when().online().await?;
-    let writers = (0..WRITERS).map(|_| write(&group, &board));
-    let watch = watch(host, &group, &board);
+    let writers = (0..WRITERS).map(|_| write(&group, &shared));
+    let watch = watch(host, &group, &shared);
     futures_util::future::join(watch, futures_util::future::join_all(writers)).await;
     Ok(())
 }
 
 /// Executes commands sequentially and records their latencies.
-async fn write(group: &Group<Counter>, board: &Board) {
+async fn write(group: &Group<Counter>, shared: &LateRun) {
     loop {
-        let (phase, begun) = (board.measured.borrow().phase, Instant::now());
+        let (phase, begun) = (shared.measured.borrow().phase, Instant::now());
         let result = group.execute(()).await;
         let took = begun.elapsed();
-        let mut measured = board.measured.borrow_mut();
+        let mut measured = shared.measured.borrow_mut();
         match (result, phase) {
             (Err(error), _) => {
                 let failure = format!("a command failed: {error}");
                 measured.failure.get_or_insert(failure);
                 return;
             }
-            (Ok(_), Phase::Growing) => {}
-            (Ok(_), Phase::Measuring) => measured.before.push(took),
-            (Ok(_), Phase::Late) => measured.since.push(took),
+            (Ok(_), LatePhase::Growing) => {}
+            (Ok(_), LatePhase::Measuring) => measured.before.push(took),
+            (Ok(_), LatePhase::Late) => measured.since.push(took),
         }
     }
 }
 
 /// Records the commit index and the bytes that are queued for the late node.
-async fn watch(host: usize, group: &Group<Counter>, board: &Board) {
+async fn watch(host: usize, group: &Group<Counter>, shared: &LateRun) {
     loop {
         {
             let bonds = group.bonds();
-            let late = bonds.iter().find(|bond| bond.peer == board.late);
-            let mut measured = board.measured.borrow_mut();
+            let late = bonds.iter().find(|bond| bond.peer == shared.late);
+            let mut measured = shared.measured.borrow_mut();
             measured.waiting = measured.waiting.max(late.map_or(0, |bond| bond.waiting));
             if host == 0 {
                 measured.committed = group.committed().0;
@@ -356,18 +356,18 @@ struct Padded {
 mod tests {
     use super::*;
 
-    fn becomes_level(seed: u64) {
+    fn assert_catches_up(seed: u64) {
         let outcome = Late.run(seed, &Options::default());
         assert_eq!(outcome.failure, None, "{:?}", outcome.measured);
     }
 
     #[test]
     fn slow_late_node_catches_up_from_log_without_delaying_commits() {
-        becomes_level(1_000);
+        assert_catches_up(1_000);
     }
 
     #[test]
     fn slow_late_node_catches_up_from_snapshot_without_delaying_commits() {
-        becomes_level(1_001);
+        assert_catches_up(1_001);
     }
 }

@@ -3,18 +3,18 @@
 
 mod chaos;
 mod clients;
+mod coverage_points;
 mod created;
 mod generations;
 mod late;
 mod power_cut;
-mod rare;
 mod record;
 mod registers;
 mod script;
 mod supervisor;
 
-pub use chaos::Chaos;
-pub(crate) use chaos::draw_sync;
+pub use chaos::GroupsChaos;
+pub(crate) use chaos::randomize_catch_up;
 pub use created::Created;
 pub use late::Late;
 pub use power_cut::PowerCut;

@@ -12,10 +12,10 @@ use smalti_sim::faults::{Fault, FaultEvent, FaultSchedule, LinkFaults};
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::time::SimTime;
 
-use super::clients::Setting;
-use super::rare;
-use super::record::Counts;
-use super::script::troubled;
+use super::clients::GroupSetting;
+use super::coverage_points;
+use super::record::RunStats;
+use super::script::workload_simulation;
 use crate::cluster::{Findings, observe};
 use crate::{Nodes, Options, Outcome, Scenario};
 
@@ -29,10 +29,10 @@ const HOSTS: Nodes = Nodes {
 };
 
 /// The duration of the fault phase.
-const TROUBLE: Duration = Duration::from_secs(20);
+const FAULT_PHASE: Duration = Duration::from_secs(20);
 /// The range of intervals between power cuts. After the shortest interval, the group may not be
 /// available again yet.
-const CUTS_APART: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(8));
+const CUT_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(8));
 /// The maximum downtime of a host.
 const DOWN_MAX: Duration = Duration::from_secs(1);
 
@@ -51,10 +51,10 @@ impl Scenario for PowerCut {
 
     fn coverage_points(&self) -> &'static [&'static str] {
         &[
-            rare::DURABLE,
-            rare::REAL_STORES,
-            rare::MAJORITY_DOWN,
-            rare::WRITES_LOST,
+            coverage_points::DURABLE,
+            coverage_points::REAL_STORES,
+            coverage_points::MAJORITY_DOWN,
+            coverage_points::WRITES_LOST,
         ]
     }
 
@@ -65,7 +65,7 @@ impl Scenario for PowerCut {
             Some(_) => options.nodes(HOSTS),
             None => 1 + below(&mut streams.stream("hosts"), 5) as u32,
         };
-        let setting = Setting {
+        let setting = GroupSetting {
             config: ConsensusConfig::default(),
             storage: Storage::Durable,
             pace: between(rng, Duration::from_millis(50), Duration::from_millis(500)),
@@ -76,27 +76,28 @@ impl Scenario for PowerCut {
         let setting = setting.with_mutant(options.mutant);
         let has_real_stores = chance(rng, 250_000);
         let slowness = [1, 10, 100][below(rng, 3) as usize];
-        let drawn = vec![
+        let generated = vec![
             format!("{hosts} hosts, real stores {has_real_stores}, disk slowdown {slowness}"),
             format!("{setting:?}"),
         ];
         let findings = Findings::default();
-        let check = Counts::check_that_all_is_kept;
-        let mut simulation = troubled(seed, hosts, setting, TROUBLE, check, &findings)
-            .fault_schedule(draw_cuts(&streams, hosts, slowness));
+        let check = RunStats::check_no_loss;
+        let mut simulation =
+            workload_simulation(seed, hosts, setting, FAULT_PHASE, check, &findings)
+                .fault_schedule(random_cuts(&streams, hosts, slowness));
         if has_real_stores {
-            findings.reach(rare::REAL_STORES);
+            findings.reach(coverage_points::REAL_STORES);
             simulation = simulation.with_real_stores();
         } else {
-            findings.reach(rare::DURABLE);
+            findings.reach(coverage_points::DURABLE);
         }
-        observe(simulation, drawn, &findings, options)
+        observe(simulation, generated, &findings, options)
     }
 }
 
 /// Generates the power cuts. Disks are `slowness` times slower throughout the run, so that cuts
 /// interrupt writes.
-fn draw_cuts(streams: &Streams, hosts: u32, slowness: u32) -> FaultSchedule {
+fn random_cuts(streams: &Streams, hosts: u32, slowness: u32) -> FaultSchedule {
     let rng = &mut streams.stream("cuts");
     let all = || (0..hosts).map(NodeIndex);
     let event = |after, fault| FaultEvent {
@@ -105,9 +106,9 @@ fn draw_cuts(streams: &Streams, hosts: u32, slowness: u32) -> FaultSchedule {
     };
     let slow = all().map(|host| event(Duration::ZERO, Fault::SlowDisk(host, slowness)));
     let mut events: Vec<FaultEvent> = slow.collect();
-    let (least, most) = CUTS_APART;
+    let (least, most) = CUT_INTERVAL;
     let mut cut = between(rng, least, most);
-    while cut + DOWN_MAX < TROUBLE {
+    while cut + DOWN_MAX < FAULT_PHASE {
         for host in all() {
             let back = cut + between(rng, Duration::from_millis(10), DOWN_MAX);
             events.push(event(cut, Fault::Crash(host)));

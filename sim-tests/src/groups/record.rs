@@ -8,37 +8,37 @@ use smalti_sim::linearizability::{CheckResult, Checker};
 use smalti_sim::time::SimTime;
 
 use super::generations::Generations;
-use super::registers::{Access, Change, Command, Contents, Sequential};
+use super::registers::{Change, Command, Contents, RegisterAccess, RegisterSpec};
 
 /// All observations of a run.
 #[derive(Default)]
-pub(super) struct Record {
+pub(super) struct GroupHistory {
     pub(super) now: SimTime,
     pub(super) generations: Generations,
     /// The final state that each host has reported.
-    pub(super) shown: BTreeMap<usize, (Version, Contents)>,
-    operations: Vec<Operation>,
+    pub(super) final_states: BTreeMap<usize, (Version, Contents)>,
+    operations: Vec<RecordedOperation>,
     /// All commands. The id of a command is its position, starting at 1.
     commands: Vec<(u8, Change)>,
-    /// The acknowledged commands. `refused` holds the commands that were definitely not applied.
+    /// The acknowledged commands. `rejected` holds the commands that were definitely not applied.
     acknowledged: BTreeMap<u64, Version>,
-    refused: BTreeSet<u64>,
+    rejected: BTreeSet<u64>,
     unknown: u64,
     reads: u64,
     failure: Option<String>,
 }
 
 /// A client operation and its outcome.
-struct Operation {
+struct RecordedOperation {
     client: ClientId,
-    access: Access,
+    access: RegisterAccess,
     /// The id of the command, or `None` for a read.
     command: Option<u64>,
     called: SimTime,
-    end: End,
+    end: OperationEnd,
 }
 
-enum End {
+enum OperationEnd {
     /// The operation is pending, or its outcome is unknown.
     Unknown,
     /// The operation took effect in the generation of `version`.
@@ -52,22 +52,22 @@ enum End {
 }
 
 /// The statistics of a validated run.
-pub(super) struct Counts {
+pub(super) struct RunStats {
     pub(super) unknown: u64,
     /// The number of acknowledged commands that are missing from the final state.
     pub(super) lost: u64,
     /// The number of generations that could not be checked, because their initial state was never
     /// observed.
-    pub(super) unjudged: u64,
+    pub(super) unchecked: u64,
 }
 
-impl Counts {
+impl RunStats {
     /// Checks that no acknowledged write was lost.
     ///
     /// # Errors
     ///
     /// Fails with the number of lost writes.
-    pub(super) fn check_that_all_is_kept(self) -> Result<(), String> {
+    pub(super) fn check_no_loss(self) -> Result<(), String> {
         match self.lost {
             0 => Ok(()),
             lost => Err(format!("{lost} acknowledged writes were lost")),
@@ -75,7 +75,7 @@ impl Counts {
     }
 }
 
-impl Record {
+impl GroupHistory {
     /// Records a failure. Only the first failure is retained.
     pub(super) fn fail(&mut self, cause: String) {
         self.failure.get_or_insert(cause);
@@ -111,25 +111,25 @@ impl Record {
         self.call(client, (key, None), None)
     }
 
-    fn call(&mut self, client: ClientId, access: Access, command: Option<u64>) -> usize {
-        self.operations.push(Operation {
+    fn call(&mut self, client: ClientId, access: RegisterAccess, command: Option<u64>) -> usize {
+        self.operations.push(RecordedOperation {
             client,
             access,
             command,
             called: self.now,
-            end: End::Unknown,
+            end: OperationEnd::Unknown,
         });
         self.operations.len() - 1
     }
 
     /// Records the result of a read, which is `None` if the read failed.
-    pub(super) fn was_read(&mut self, operation: usize, read: Option<(u64, Version)>) {
+    pub(super) fn read_ended(&mut self, operation: usize, read: Option<(u64, Version)>) {
         match read {
             Some((value, version)) => {
                 self.returned(operation, value, version);
                 self.reads += 1;
             }
-            None => self.operations[operation].end = End::Failed,
+            None => self.operations[operation].end = OperationEnd::Failed,
         }
     }
 
@@ -147,8 +147,8 @@ impl Record {
                 Some(executed.version)
             }
             Err(error) if error.is_rejected() => {
-                self.operations[operation].end = End::Failed;
-                self.refused.insert(id);
+                self.operations[operation].end = OperationEnd::Failed;
+                self.rejected.insert(id);
                 None
             }
             Err(_) => {
@@ -159,8 +159,8 @@ impl Record {
     }
 
     fn returned(&mut self, operation: usize, output: u64, version: Version) {
-        self.generations.note(version.generation);
-        self.operations[operation].end = End::Returned {
+        self.generations.record_generation(version.generation);
+        self.operations[operation].end = OperationEnd::Returned {
             output,
             at: self.now,
             version,
@@ -168,19 +168,19 @@ impl Record {
     }
 
     /// Returns the reason why the `hosts` hosts have not converged, or `None` if they have.
-    pub(super) fn differs(&self, hosts: usize) -> Option<String> {
-        let Some((_, (version, contents))) = self.shown.first_key_value() else {
+    pub(super) fn divergence(&self, hosts: usize) -> Option<String> {
+        let Some((_, (version, contents))) = self.final_states.first_key_value() else {
             return Some("no host completed a write and a read".to_owned());
         };
-        if self.shown.len() < hosts {
-            let settled: Vec<_> = self.shown.keys().collect();
+        if self.final_states.len() < hosts {
+            let settled: Vec<_> = self.final_states.keys().collect();
             return Some(format!(
                 "only hosts {settled:?} of {hosts} completed a write and a read"
             ));
         }
-        let mut others = self.shown.iter();
+        let mut others = self.final_states.iter();
         let (host, (other, _)) =
-            others.find(|(_, (at, shown))| at != version || shown != contents)?;
+            others.find(|(_, (at, final_states))| at != version || final_states != contents)?;
         Some(format!(
             "host {host} is at {} of {}, and another at {} of {}",
             other.index, other.generation, version.index, version.generation
@@ -192,9 +192,9 @@ impl Record {
     /// # Errors
     ///
     /// Returns a description of the first violation.
-    pub(super) fn judge(&mut self) -> Result<Counts, String> {
-        for (version, contents) in self.shown.values() {
-            self.generations.see(*version, contents)?;
+    pub(super) fn validate(&mut self) -> Result<RunStats, String> {
+        for (version, contents) in self.final_states.values() {
+            self.generations.record_state(*version, contents)?;
         }
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
@@ -202,16 +202,16 @@ impl Record {
         for (generation, through, applied) in self.generations.seen() {
             self.check_commands(generation, through, applied)?;
         }
-        self.generations.check_partings(&self.acknowledged)?;
-        let unjudged = self.check_histories()?;
-        let mut shown = self.shown.values();
-        let last = shown.next().map(|(_, contents)| &contents.applied);
+        self.generations.check_switches(&self.acknowledged)?;
+        let unchecked = self.check_histories()?;
+        let mut final_states = self.final_states.values();
+        let last = final_states.next().map(|(_, contents)| &contents.applied);
         let last: BTreeSet<u64> = last.into_iter().flatten().map(|(_, id)| *id).collect();
         let lost = self.acknowledged.keys().filter(|id| !last.contains(id));
-        Ok(Counts {
+        Ok(RunStats {
             unknown: self.unknown,
             lost: lost.count() as u64,
-            unjudged,
+            unchecked,
         })
     }
 
@@ -219,7 +219,7 @@ impl Record {
         format!(
             "{} commands acknowledged, {} rejected, {} unknown, {} strong reads, {} generations",
             self.acknowledged.len(),
-            self.refused.len(),
+            self.rejected.len(),
             self.unknown,
             self.reads,
             self.generations.count(),
@@ -244,16 +244,16 @@ impl Record {
                     "command {id} was applied twice in {generation}, the second time at {index}"
                 ));
             }
-            if self.refused.contains(id) && !self.generations.is_of_fork(&generation, *index) {
+            if self.rejected.contains(id) && !self.generations.is_forked(&generation, *index) {
                 return Err(format!(
                     "command {id} was rejected, but was applied at {index} of {generation}"
                 ));
             }
         }
-        let of_it = self.acknowledged.iter();
-        let mut of_it =
-            of_it.filter(|(_, at)| at.generation == generation && at.index.0 <= through);
-        match of_it.find(|(id, _)| !ids.contains(id)) {
+        let in_generation = self.acknowledged.iter();
+        let mut in_generation =
+            in_generation.filter(|(_, at)| at.generation == generation && at.index.0 <= through);
+        match in_generation.find(|(id, _)| !ids.contains(id)) {
             Some((id, at)) => Err(format!(
                 "{generation} was seen at {through} without command {id}, acknowledged at {}",
                 at.index
@@ -266,29 +266,33 @@ impl Record {
     /// the number of generations that were skipped because their initial state was never observed.
     fn check_histories(&self) -> Result<u64, String> {
         let generations = self.operations.iter().filter_map(|it| match it.end {
-            End::Returned { version, .. } => Some(version.generation),
-            End::Unknown | End::Failed => None,
+            OperationEnd::Returned { version, .. } => Some(version.generation),
+            OperationEnd::Unknown | OperationEnd::Failed => None,
         });
-        let mut unjudged = 0;
+        let mut unchecked = 0;
         for generation in generations.collect::<BTreeSet<_>>() {
             let Some(inherited) = self.generations.inherited(&generation, &self.acknowledged)
             else {
-                unjudged += 1;
+                unchecked += 1;
                 continue;
             };
             let (history, sequential) =
                 (self.history(generation, inherited), self.replay(inherited));
             match Checker::new(sequential).check(&history) {
                 CheckResult::Linearizable => {}
-                verdict => return Err(format!("in generation {generation}: {verdict}")),
+                violation => return Err(format!("in generation {generation}: {violation}")),
             }
         }
-        Ok(unjudged)
+        Ok(unchecked)
     }
 
     /// Returns the client history of a generation. Commands with an unknown outcome are included
     /// unless they definitely do not belong to the generation.
-    fn history(&self, generation: Generation, inherited: &[(u64, u64)]) -> History<Access, u64> {
+    fn history(
+        &self,
+        generation: Generation,
+        inherited: &[(u64, u64)],
+    ) -> History<RegisterAccess, u64> {
         let seen = self
             .generations
             .seen_of(&generation)
@@ -296,10 +300,10 @@ impl Record {
                 // The observed state must cover all returned operations. Otherwise, a result may
                 // depend on a command that no observed state contains.
                 self.operations.iter().all(|it| match it.end {
-                    End::Returned { version, .. } => {
+                    OperationEnd::Returned { version, .. } => {
                         version.generation != generation || version.index.0 <= *through
                     }
-                    End::Unknown | End::Failed => true,
+                    OperationEnd::Unknown | OperationEnd::Failed => true,
                 })
             });
         let ids = |applied: &[(u64, u64)]| applied.iter().map(|(_, id)| *id).collect();
@@ -312,11 +316,15 @@ impl Record {
         let mut history = History::new();
         for operation in &self.operations {
             let returned = match operation.end {
-                End::Failed => continue,
-                End::Returned { version, .. } if version.generation != generation => continue,
-                End::Returned { output, at, .. } => Some((output, at)),
-                End::Unknown if !operation.command.as_ref().is_some_and(may_belong) => continue,
-                End::Unknown => None,
+                OperationEnd::Failed => continue,
+                OperationEnd::Returned { version, .. } if version.generation != generation => {
+                    continue;
+                }
+                OperationEnd::Returned { output, at, .. } => Some((output, at)),
+                OperationEnd::Unknown if !operation.command.as_ref().is_some_and(may_belong) => {
+                    continue;
+                }
+                OperationEnd::Unknown => None,
             };
             let id = history.call(operation.client, operation.access, operation.called);
             if let Some((output, at)) = returned {
@@ -327,16 +335,16 @@ impl Record {
     }
 
     /// Returns the registers that result from the `applied` commands.
-    fn replay(&self, applied: &[(u64, u64)]) -> Sequential {
+    fn replay(&self, applied: &[(u64, u64)]) -> RegisterSpec {
         let mut values = BTreeMap::new();
         for (_, id) in applied {
             let command = usize::try_from(id - 1).ok();
-            if let Some((key, change)) = command.and_then(|place| self.commands.get(place)) {
+            if let Some((key, change)) = command.and_then(|position| self.commands.get(position)) {
                 let value = values.entry(*key).or_default();
-                *value = change.of(*value);
+                *value = change.apply_to(*value);
             }
         }
-        Sequential(values)
+        RegisterSpec(values)
     }
 }
 
@@ -355,7 +363,7 @@ mod tests {
     }
 
     /// Records a put of `value` that is acknowledged with the previous value `before`.
-    fn put(record: &mut Record, value: u64, before: u64, version: Version) {
+    fn put(record: &mut GroupHistory, value: u64, before: u64, version: Version) {
         let (operation, command) = record.begin(ClientId(1), 0, Change::Put(value));
         let executed = Executed {
             version,
@@ -366,76 +374,79 @@ mod tests {
         record.now = record.now + std::time::Duration::from_millis(1);
     }
 
-    fn show(record: &mut Record, version: Version, applied: &[(u64, u64)]) {
+    fn report_state(record: &mut GroupHistory, version: Version, applied: &[(u64, u64)]) {
         let contents = Contents {
             applied: applied.to_vec(),
             ..Contents::default()
         };
-        record.shown.insert(0, (version, contents));
+        record.final_states.insert(0, (version, contents));
     }
 
     /// Validates a run in which command 1 was acknowledged at index 3 and command 2 at index 4, and
     /// whose final state contains `applied`.
-    fn judge(applied: &[(u64, u64)]) -> Result<Counts, String> {
-        let mut record = Record::default();
+    fn validate(applied: &[(u64, u64)]) -> Result<RunStats, String> {
+        let mut record = GroupHistory::default();
         put(&mut record, 5, 0, at(1, 3));
         put(&mut record, 6, 5, at(1, 4));
-        show(&mut record, at(1, 8), applied);
-        record.judge()
+        report_state(&mut record, at(1, 8), applied);
+        record.validate()
     }
 
     #[test]
     fn acknowledged_commands_must_be_applied_exactly_once() {
-        assert!(judge(&[(3, 1), (4, 2)]).is_ok());
-        assert!(judge(&[(3, 1)]).is_err());
-        assert!(judge(&[(3, 1), (4, 2), (5, 1)]).is_err());
+        assert!(validate(&[(3, 1), (4, 2)]).is_ok());
+        assert!(validate(&[(3, 1)]).is_err());
+        assert!(validate(&[(3, 1), (4, 2), (5, 1)]).is_err());
     }
 
     #[test]
     fn rejected_commands_must_not_be_applied() {
-        for (applied, is_right) in [(&[][..], true), (&[(3, 1)][..], false)] {
-            let mut record = Record::default();
+        for (applied, is_valid) in [(&[][..], true), (&[(3, 1)][..], false)] {
+            let mut record = GroupHistory::default();
             let (operation, command) = record.begin(ClientId(1), 0, Change::Add(1));
             let why = Stopped::Left;
-            let refused = Err(CommandError::Stopped { command, why });
-            record.ended(operation, command.id, refused);
-            show(&mut record, at(1, 8), applied);
-            assert_eq!(record.judge().is_ok(), is_right);
+            let rejected = Err(CommandError::Stopped {
+                command,
+                reason: why,
+            });
+            record.ended(operation, command.id, rejected);
+            report_state(&mut record, at(1, 8), applied);
+            assert_eq!(record.validate().is_ok(), is_valid);
         }
     }
 
     #[test]
     fn generation_is_checked_from_its_inherited_state() {
-        for (before, is_right) in [(5, true), (0, false)] {
-            let mut record = Record::default();
+        for (before, is_valid) in [(5, true), (0, false)] {
+            let mut record = GroupHistory::default();
             put(&mut record, 5, 0, at(1, 3));
             put(&mut record, 7, before, at(2, 6));
-            let parting = super::super::generations::Parting {
+            let switch = super::super::generations::GenerationSwitch {
                 host: 0,
                 from: at(1, 4),
                 into: at(2, 0).generation,
-                kept: None,
+                previous_state: None,
                 at: Some(4),
                 is_proved: true,
             };
-            record.generations.part(parting).unwrap();
-            show(&mut record, at(2, 8), &[(3, 1), (6, 2)]);
-            let result = record.judge().map(|counts| counts.lost);
-            assert_eq!(result.is_ok(), is_right, "{result:?}");
+            record.generations.record_switch(switch).unwrap();
+            report_state(&mut record, at(2, 8), &[(3, 1), (6, 2)]);
+            let result = record.validate().map(|counts| counts.lost);
+            assert_eq!(result.is_ok(), is_valid, "{result:?}");
         }
     }
 
     #[test]
     fn hosts_converge_when_they_report_identical_states() {
-        let mut record = Record::default();
-        assert!(record.differs(1).is_some());
-        show(&mut record, at(1, 8), &[(3, 1)]);
-        assert_eq!(record.differs(1), None);
-        assert!(record.differs(2).is_some());
-        let other = record.shown[&0].clone();
-        record.shown.insert(1, other.clone());
-        assert_eq!(record.differs(2), None);
-        record.shown.insert(1, (at(1, 9), other.1));
-        assert!(record.differs(2).is_some());
+        let mut record = GroupHistory::default();
+        assert!(record.divergence(1).is_some());
+        report_state(&mut record, at(1, 8), &[(3, 1)]);
+        assert_eq!(record.divergence(1), None);
+        assert!(record.divergence(2).is_some());
+        let other = record.final_states[&0].clone();
+        record.final_states.insert(1, other.clone());
+        assert_eq!(record.divergence(2), None);
+        record.final_states.insert(1, (at(1, 9), other.1));
+        assert!(record.divergence(2).is_some());
     }
 }

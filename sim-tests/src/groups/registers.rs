@@ -21,7 +21,7 @@ pub(super) enum Change {
 
 impl Change {
     /// Returns the result of applying the update to `value`.
-    pub(super) const fn of(self, value: u64) -> u64 {
+    pub(super) const fn apply_to(self, value: u64) -> u64 {
         match self {
             Self::Put(new) => new,
             Self::Swap(expected, new) if expected == value => new,
@@ -50,9 +50,9 @@ pub(super) struct Contents {
 
 /// The register state machine.
 #[derive(Default)]
-pub(super) struct Registers(Contents);
+pub(super) struct RegisterMachine(Contents);
 
-impl StateMachine for Registers {
+impl StateMachine for RegisterMachine {
     type Command = Command;
     /// The previous value.
     type Output = u64;
@@ -69,7 +69,7 @@ impl StateMachine for Registers {
         self.0.applied.push((context.index.0, command.id));
         let value = self.0.values.entry(command.key).or_default();
         let before = *value;
-        *value = command.change.of(before);
+        *value = command.change.apply_to(before);
         before
     }
 
@@ -99,19 +99,19 @@ pub(super) enum Answer {
 /// The sequential model for the linearizability checker. The map holds the initial values that are
 /// not 0.
 #[derive(Clone, Debug)]
-pub(super) struct Sequential(pub(super) BTreeMap<u8, u64>);
+pub(super) struct RegisterSpec(pub(super) BTreeMap<u8, u64>);
 
 /// A client operation on a register: an update, or `None` for a read.
-pub(super) type Access = (u8, Option<Change>);
+pub(super) type RegisterAccess = (u8, Option<Change>);
 
-impl Model for Sequential {
-    type Op = Access;
+impl Model for RegisterSpec {
+    type Op = RegisterAccess;
     /// The previous value.
     type Output = u64;
     type State = u64;
     type Key = u8;
 
-    fn key(&self, (key, _): &Access) -> u8 {
+    fn key(&self, (key, _): &RegisterAccess) -> u8 {
         *key
     }
 
@@ -119,14 +119,14 @@ impl Model for Sequential {
         self.0.get(key).copied().unwrap_or_default()
     }
 
-    fn step(&self, state: &u64, (_, change): &Access, output: Option<&u64>) -> Option<u64> {
+    fn step(&self, state: &u64, (_, change): &RegisterAccess, output: Option<&u64>) -> Option<u64> {
         if output.is_some_and(|before| before != state) {
             return None;
         }
-        Some(change.map_or(*state, |change| change.of(*state)))
+        Some(change.map_or(*state, |change| change.apply_to(*state)))
     }
 
-    fn is_read(&self, (_, change): &Access, _output: Option<&u64>) -> bool {
+    fn is_read(&self, (_, change): &RegisterAccess, _output: Option<&u64>) -> bool {
         change.is_none()
     }
 }

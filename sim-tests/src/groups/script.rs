@@ -7,29 +7,34 @@ use smalti_core::NetworkBuilder;
 use smalti_core::groups::Storage;
 use smalti_sim::{Control, Simulation};
 
-use super::clients::{Clients, Setting};
-use super::rare;
-use super::record::Counts;
+use super::clients::{GroupClients, GroupSetting};
+use super::coverage_points;
+use super::record::RunStats;
 use super::supervisor::Supervisor;
 use crate::cluster::{Findings, name};
 
 /// The maximum time until dead links are detected and redial backoffs have expired.
-const CALMS_DOWN: Duration = Duration::from_secs(20);
+const GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// The time limit for all hosts to then complete a write and a read and to converge. The limit
 /// covers ten election timeouts plus the rediscovery of hosts that were unreachable.
-const SETTLES_WITHIN: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The additional time limit if several generations must merge. Their backoff doubles after each
 /// unsuccessful offer.
-const MEETS_WITHIN: Duration = Duration::from_secs(150);
+const MERGE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The maximum time that a group needs to converge.
-pub(super) const SETTLES_MAX: Duration = CALMS_DOWN
-    .saturating_add(SETTLES_WITHIN)
+pub(super) const CONVERGENCE_MAX: Duration = GRACE_PERIOD
+    .saturating_add(CONVERGENCE_TIMEOUT)
     .saturating_mul(2)
-    .saturating_add(MEETS_WITHIN);
+    .saturating_add(MERGE_TIMEOUT);
 
 /// Returns a simulation in which every host is a member of the group and runs a client.
-pub(super) fn members(seed: u64, hosts: u32, storage: Storage, clients: &Clients) -> Simulation {
+pub(super) fn members(
+    seed: u64,
+    hosts: u32,
+    storage: Storage,
+    clients: &GroupClients,
+) -> Simulation {
     let configure = move |builder: NetworkBuilder| match storage {
         Storage::Durable => builder.with_data_dir("data"),
         Storage::InMemory => builder,
@@ -39,33 +44,33 @@ pub(super) fn members(seed: u64, hosts: u32, storage: Storage, clients: &Clients
     (0..hosts as usize).fold(simulation, |simulation, host| {
         let clients = clients.clone();
         simulation.service_with_start_errors(&name(host), configure, move |network| {
-            clients.clone().live(host, network)
+            clients.clone().run_host(host, network)
         })
     })
 }
 
-/// Returns a simulation that runs the workload for `trouble`, after which the group must converge
+/// Returns a simulation that runs the workload for `fault_phase`, after which the group must converge
 /// and pass `check`. The caller adds the faults.
-pub(super) fn troubled(
+pub(super) fn workload_simulation(
     seed: u64,
     hosts: u32,
-    setting: Setting,
-    trouble: Duration,
-    check: fn(Counts) -> Result<(), String>,
+    setting: GroupSetting,
+    fault_phase: Duration,
+    check: fn(RunStats) -> Result<(), String>,
     findings: &Findings,
 ) -> Simulation {
     let storage = setting.storage;
-    let clients = Clients::new(seed, setting, findings.clone());
+    let clients = GroupClients::new(seed, setting, findings.clone());
     let findings = findings.clone();
     members(seed, hosts, storage, &clients)
-        .duration(trouble + SETTLES_MAX)
+        .duration(fault_phase + CONVERGENCE_MAX)
         .script(move |control| {
             let mut script = Script::new(hosts as usize, seed, control, &clients, &findings);
             let findings = findings.clone();
             async move {
                 let run = async {
-                    script.passes(trouble).await?;
-                    check(script.settles().await?)
+                    script.advance(fault_phase).await?;
+                    check(script.converge().await?)
                 };
                 findings.conclude(run.await);
             }
@@ -77,7 +82,7 @@ pub(super) struct Script {
     hosts: usize,
     supervisor: Supervisor,
     pub(super) control: Control,
-    pub(super) clients: Clients,
+    pub(super) clients: GroupClients,
     findings: Findings,
 }
 
@@ -86,7 +91,7 @@ impl Script {
         hosts: usize,
         seed: u64,
         control: Control,
-        clients: &Clients,
+        clients: &GroupClients,
         findings: &Findings,
     ) -> Self {
         Self {
@@ -103,7 +108,7 @@ impl Script {
     /// # Errors
     ///
     /// Fails if a violation is detected in the meantime.
-    pub(super) async fn passes(&mut self, time: Duration) -> Result<(), String> {
+    pub(super) async fn advance(&mut self, time: Duration) -> Result<(), String> {
         self.wait(time, |_| false).await
     }
 
@@ -112,34 +117,35 @@ impl Script {
     /// # Errors
     ///
     /// Fails if the hosts do not converge or the history is invalid.
-    pub(super) async fn settles(&mut self) -> Result<Counts, String> {
+    pub(super) async fn converge(&mut self) -> Result<RunStats, String> {
         self.control.repair_all();
-        self.passes(CALMS_DOWN).await?;
+        self.advance(GRACE_PERIOD).await?;
         self.clients.settle();
         let hosts = self.hosts;
-        let agree = |clients: &Clients| clients.differs(hosts).is_none();
+        let agree = |clients: &GroupClients| clients.divergence(hosts).is_none();
         let begun = self.control.elapsed();
-        let is_clear = |clients: &Clients| agree(clients) || clients.has_nothing_left(hosts);
-        self.wait(SETTLES_WITHIN, is_clear).await?;
-        if self.clients.has_nothing_left(hosts) {
-            self.findings.reach(rare::NOTHING_LEFT);
-            self.clients.order();
-            self.wait(SETTLES_WITHIN, agree).await?;
+        let is_clear =
+            |clients: &GroupClients| agree(clients) || clients.has_no_surviving_log(hosts);
+        self.wait(CONVERGENCE_TIMEOUT, is_clear).await?;
+        if self.clients.has_no_surviving_log(hosts) {
+            self.findings.reach(coverage_points::NO_SURVIVING_LOG);
+            self.clients.force_recovery();
+            self.wait(CONVERGENCE_TIMEOUT, agree).await?;
         }
         if self.clients.generations_count() > 1 {
-            self.wait(MEETS_WITHIN, agree).await?;
+            self.wait(MERGE_TIMEOUT, agree).await?;
         }
         let took = self.control.elapsed() - begun;
-        if let Some(cause) = self.clients.differs(hosts) {
+        if let Some(cause) = self.clients.divergence(hosts) {
             let states = self.clients.describe();
             return Err(format!("{took:?} after the last fault: {cause}; {states}"));
         }
-        let counts = self.clients.judge()?;
+        let counts = self.clients.validate()?;
         let reached = [
-            (counts.unknown, rare::UNKNOWN),
-            (counts.lost, rare::LOST),
-            (counts.unjudged, rare::UNJUDGED),
-            (self.lost_writes(), rare::WRITES_LOST),
+            (counts.unknown, coverage_points::UNKNOWN),
+            (counts.lost, coverage_points::LOST),
+            (counts.unchecked, coverage_points::UNCHECKED),
+            (self.lost_writes(), coverage_points::WRITES_LOST),
         ];
         for (_, state) in reached.into_iter().filter(|(count, _)| *count > 0) {
             self.findings.reach(state);
@@ -168,7 +174,7 @@ impl Script {
     pub(super) async fn wait(
         &mut self,
         limit: Duration,
-        holds: impl Fn(&Clients) -> bool,
+        holds: impl Fn(&GroupClients) -> bool,
     ) -> Result<(), String> {
         let until = self.control.elapsed() + limit;
         let mut result = Ok(());
@@ -178,7 +184,7 @@ impl Script {
             .wait_until(|| {
                 let now = control.elapsed();
                 clients.tick(now);
-                result = supervisor.look(control, clients, findings);
+                result = supervisor.poll(control, clients, findings);
                 result.is_err() || clients.failure().is_some() || holds(clients) || now >= until
             })
             .await;

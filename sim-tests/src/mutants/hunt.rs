@@ -12,14 +12,14 @@ use smalti_sim::campaign::{
 };
 use smalti_sim::shrink::kind_of;
 
-use super::{Mutants, misuse};
+use super::{Mutants, usage_error};
 
 /// The scenario for the consensus state machine.
-const MACHINES: &str = "raft-chaos";
+const CONSENSUS: &str = "raft-chaos";
 /// The scenario for members whose stores were rolled back.
 const ROLLED_BACK: &str = "raft-rolled-back";
 /// The scenario for the merge of two generations.
-const MEETINGS: &str = "raft-meetings";
+const MERGES: &str = "raft-meetings";
 /// The scenario for bugs that the other scenarios detect rarely, or only among many operations.
 const SMALL: &str = "raft-small";
 /// The scenario for full nodes.
@@ -29,9 +29,9 @@ const POWER_CUT: &str = "groups-power-cut";
 /// The scenario for two versions of an application.
 const VERSIONS: &str = "versions";
 /// The distance between two starting seeds, which is large enough that searches do not overlap.
-const APART: u64 = 10_000_000;
+const SEED_STRIDE: u64 = 10_000_000;
 /// The number of searches out of ten that must detect a mutant.
-const SHOWN_OF_TEN: u64 = 9;
+const DETECTED_OF_TEN: u64 = 9;
 /// The maximum numbers of faults and operations of a failure that is small enough to read.
 const FAULTS_MAX: usize = 10;
 const OPERATIONS_MAX: usize = 20;
@@ -44,7 +44,7 @@ const FURTHER_RUNS: u32 = 1_200;
 
 /// A mutant, and the scenario that must detect it.
 #[derive(Clone, Copy)]
-struct Chosen {
+struct SelectedMutant {
     mutant: Mutant,
     rule: &'static str,
     scenario: &'static str,
@@ -68,7 +68,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ReadWhileSealed
         | Mutant::DurableLoserDiscarded
         | Mutant::ReplacedWithoutBackup
-        | Mutant::LeavesBeforeCommit => Some(MEETINGS),
+        | Mutant::LeavesBeforeCommit => Some(MERGES),
         Mutant::OutcomeBeforeEffect
         | Mutant::TornStateTold
         | Mutant::QueryWithinTurn
@@ -158,16 +158,16 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         // member. If that leader fails, the other members misbehave even with the rule, so no
         // scenario may cause this.
         | Mutant::SuspicionEndsWithTerm => None,
-        _ => Some(MACHINES),
+        _ => Some(CONSENSUS),
     }
 }
 
 /// The result of a search from one starting seed.
-struct Hunt {
+struct SearchResult {
     mutant: usize,
     start: u64,
     seeds: u64,
-    taken: Duration,
+    cpu_time: Duration,
     /// The part of that time that was spent shrinking failures.
     shrinking: Duration,
     cause: Option<String>,
@@ -186,16 +186,16 @@ pub fn mutants(
 ) -> io::Result<Result<bool, UsageError>> {
     let mut found_scenarios = BTreeMap::new();
     for name in [
-        MACHINES,
+        CONSENSUS,
         ROLLED_BACK,
-        MEETINGS,
+        MERGES,
         SMALL,
         NODES,
         POWER_CUT,
         VERSIONS,
     ] {
         let Some(scenario) = scenarios.iter().find(|it| it.name() == name) else {
-            return Ok(Err(misuse(&format!("unknown scenario {name}"))));
+            return Ok(Err(usage_error(&format!("unknown scenario {name}"))));
         };
         found_scenarios.insert(name, *scenario);
     }
@@ -207,17 +207,17 @@ pub fn mutants(
             "unknown mutant '{unknown}'; valid mutants are {}",
             known.join(", ")
         );
-        return Ok(Err(misuse(&cause)));
+        return Ok(Err(usage_error(&cause)));
     }
     let all = Mutant::ALL.iter().copied();
-    let asked = |(mutant, _): &(Mutant, &str)| {
+    let requested = |(mutant, _): &(Mutant, &str)| {
         arguments.mutant.is_empty() || arguments.mutant.contains(&name(*mutant))
     };
-    let asked: Vec<(Mutant, &str)> = all.filter(asked).collect();
-    let mut chosen = Vec::new();
-    for (mutant, rule) in asked {
+    let requested: Vec<(Mutant, &str)> = all.filter(requested).collect();
+    let mut selected = Vec::new();
+    for (mutant, rule) in requested {
         match scenario_of(mutant) {
-            Some(scenario) => chosen.push(Chosen {
+            Some(scenario) => selected.push(SelectedMutant {
                 mutant,
                 rule,
                 scenario,
@@ -230,35 +230,35 @@ pub fn mutants(
         }
     }
     let starts = arguments.starts.get();
-    let hunts = Seeds::up_to(chosen.len() as u64 * starts);
-    let mut found: Vec<Hunt> = Vec::new();
+    let hunts = Seeds::up_to(selected.len() as u64 * starts);
+    let mut found: Vec<SearchResult> = Vec::new();
     for_each_seed(
         &hunts,
         Order::Ascending,
         arguments.jobs,
         |number| {
             let (mutant, start) = ((number / starts) as usize, number % starts);
-            let Chosen {
+            let SelectedMutant {
                 mutant: breaks,
                 scenario,
                 ..
-            } = chosen[mutant];
+            } = selected[mutant];
             hunt(scenarios[scenario], mutant, breaks, start, arguments)
         },
         |finished| {
             let hunt = finished.result;
-            let Chosen {
+            let SelectedMutant {
                 mutant, scenario, ..
-            } = chosen[hunt.mutant];
+            } = selected[hunt.mutant];
             let outcome = match &hunt.cause {
                 Some(cause) => format!(
                     "detected by seed {} of {scenario}: {}",
-                    hunt.start * APART + hunt.seeds - 1,
+                    hunt.start * SEED_STRIDE + hunt.seeds - 1,
                     short(cause)
                 ),
                 None => format!("NOT detected by {} seeds of {scenario}", hunt.seeds),
             };
-            let (name, seconds) = (name(mutant), hunt.taken.as_secs_f64());
+            let (name, seconds) = (name(mutant), hunt.cpu_time.as_secs_f64());
             let shrinking = match arguments.shrink {
                 true => format!(
                     ", including {:.1} s of shrinking",
@@ -281,29 +281,29 @@ pub fn mutants(
         out,
         "\nmutant                               found    seeds     max   seconds     max  violated rule"
     )?;
-    for (number, Chosen { mutant, rule, .. }) in chosen.iter().enumerate() {
+    for (number, SelectedMutant { mutant, rule, .. }) in selected.iter().enumerate() {
         let of = || found.iter().filter(|hunt| hunt.mutant == number);
         let shown = of().filter(|hunt| hunt.cause.is_some()).count() as u64;
         let mut seeds: Vec<u64> = of().map(|hunt| hunt.seeds).collect();
-        let mut taken: Vec<f64> = of().map(|hunt| hunt.taken.as_secs_f64()).collect();
+        let mut cpu_time: Vec<f64> = of().map(|hunt| hunt.cpu_time.as_secs_f64()).collect();
         seeds.sort_unstable();
-        taken.sort_by(f64::total_cmp);
-        is_good &= shown * 10 >= starts * SHOWN_OF_TEN;
+        cpu_time.sort_by(f64::total_cmp);
+        is_good &= shown * 10 >= starts * DETECTED_OF_TEN;
         writeln!(
             out,
             "{:36} {shown:>2}/{starts:<3} {:>7} {:>7} {:>9.1} {:>7.1}  {rule}",
             name(*mutant),
             seeds[seeds.len() / 2],
             seeds[seeds.len() - 1],
-            taken[taken.len() / 2],
-            taken[taken.len() - 1],
+            cpu_time[cpu_time.len() / 2],
+            cpu_time[cpu_time.len() - 1],
         )?;
     }
     writeln!(out, "\nthe same seeds without mutants:")?;
     for (name, scenario) in scenarios {
-        let found: Vec<&Hunt> = found
+        let found: Vec<&SearchResult> = found
             .iter()
-            .filter(|hunt| chosen[hunt.mutant].scenario == name)
+            .filter(|hunt| selected[hunt.mutant].scenario == name)
             .collect();
         is_good &= unmutated_passes(scenario, arguments, &found, out)?;
     }
@@ -317,7 +317,7 @@ fn hunt(
     mutant: Mutant,
     start: u64,
     arguments: &Mutants,
-) -> Hunt {
+) -> SearchResult {
     let budget = Duration::from_secs_f64(arguments.minutes * 60.0);
     let options = Options {
         mutant: Some(mutant),
@@ -326,7 +326,7 @@ fn hunt(
     let stopwatch = Stopwatch::start();
     let (mut seeds, mut shrinking) = (0, Duration::ZERO);
     loop {
-        let seed = start * APART + seeds;
+        let seed = start * SEED_STRIDE + seeds;
         seeds += 1;
         let cause = if mutant == Mutant::DefaultHashedOrder {
             // This mutant violates only determinism, so two runs of the same seed are compared.
@@ -346,13 +346,13 @@ fn hunt(
                 cause => cause,
             }
         };
-        let taken = stopwatch.cpu_time();
-        if cause.is_some() || taken >= budget {
-            return Hunt {
+        let cpu_time = stopwatch.cpu_time();
+        if cause.is_some() || cpu_time >= budget {
+            return SearchResult {
                 mutant: number,
                 start,
                 seeds,
-                taken,
+                cpu_time,
                 shrinking,
                 cause,
             };
@@ -399,7 +399,7 @@ fn small_failure(scenario: &dyn Scenario, seed: u64, options: &Options) -> Optio
 fn unmutated_passes(
     scenario: &dyn Scenario,
     arguments: &Mutants,
-    found: &[&Hunt],
+    found: &[&SearchResult],
     out: &mut dyn Write,
 ) -> io::Result<bool> {
     let (mut seeds, mut failures) = (0, 0);
@@ -411,7 +411,7 @@ fn unmutated_passes(
     };
     let counts: Vec<u64> = (0..arguments.starts.get()).map(count).collect();
     let progress = Progress::new(scenario.name(), counts.iter().sum());
-    for (first, count) in (0..).step_by(APART as usize).zip(counts) {
+    for (first, count) in (0..).step_by(SEED_STRIDE as usize).zip(counts) {
         if count == 0 {
             continue;
         }

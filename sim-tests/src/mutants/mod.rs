@@ -36,6 +36,6 @@ pub struct Mutants {
 }
 
 /// Returns a usage error of this command.
-fn misuse(cause: &str) -> UsageError {
+fn usage_error(cause: &str) -> UsageError {
     UsageError::Other(format!("mutants: {cause}"))
 }

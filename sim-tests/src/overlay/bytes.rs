@@ -24,21 +24,21 @@ pub(super) fn len(part: &impl Serialize) -> usize {
 
 fn encode(message: &impl Serialize) -> (u64, usize) {
     // Every part of a message is serializable, and the sink never fails.
-    postcard::serialize_with_flavor(message, Sink::default())
+    postcard::serialize_with_flavor(message, HashingSink::default())
         .expect("messages have no unserializable part")
 }
 
 /// Hashes and counts bytes without storing them. Single bytes are packed into words, since most of
 /// a message arrives in slices.
 #[derive(Default)]
-struct Sink {
+struct HashingSink {
     hasher: TraceHasher,
     word: u64,
     filled: u32,
     len: usize,
 }
 
-impl Sink {
+impl HashingSink {
     fn flush(&mut self) {
         // The byte count distinguishes words that end in zeros.
         self.hasher.write_u64(self.word);
@@ -47,7 +47,7 @@ impl Sink {
     }
 }
 
-impl Flavor for Sink {
+impl Flavor for HashingSink {
     type Output = (u64, usize);
 
     #[inline]

@@ -9,15 +9,15 @@ use smalti_sim::campaign::catch;
 use smalti_sim::faults::{Fault, FaultEvent};
 use smalti_sim::time::SimTime;
 
-use super::membership::Members;
+use super::coverage_points;
+use super::membership::OverlayMembers;
 use super::network::Overlay;
-use super::rare;
 use crate::Outcome;
 
 /// Runs `scenario` in `world` and returns the outcome, even if the scenario panics.
 pub(super) fn observe(
     mut world: Overlay,
-    drawn: Vec<String>,
+    generated: Vec<String>,
     scenario: impl FnOnce(&mut Overlay, &mut Vec<String>) -> Result<(), String>,
 ) -> Outcome {
     let mut measured = Vec::new();
@@ -30,13 +30,13 @@ pub(super) fn observe(
     let in_step = |event: &&FaultEvent| matches!(event.fault, Fault::CrashAfter(..));
     let faults = world.recorded_faults().to_vec();
     coverage.reach_times(
-        rare::CRASHED_IN_STEP,
+        coverage_points::CRASHED_IN_STEP,
         faults.iter().filter(in_step).count() as u64,
     );
     Outcome {
         trace: world.trace().clone(),
         simulated: world.now().since(SimTime::ZERO),
-        generated: drawn,
+        generated,
         measured,
         faults,
         operations: Vec::new(),
@@ -51,7 +51,7 @@ pub(super) fn observe(
 
 /// Checks that the catalog of every live node lists exactly the live nodes, each with its current
 /// incarnation.
-pub(super) fn agreement(world: &Overlay) -> Result<(), String> {
+pub(super) fn check_catalogs(world: &Overlay) -> Result<(), String> {
     let members = &world.environment().members;
     let mut live: Vec<_> = members.live().map(|(_, id, run)| (id, run)).collect();
     live.sort_unstable();
@@ -65,7 +65,7 @@ pub(super) fn agreement(world: &Overlay) -> Result<(), String> {
     // Run the cheap check first, because this function is called many times before it succeeds.
     for (node, catalog) in &catalogs {
         if catalog.peers_count() + 1 != live.len() {
-            return Err(difference(*node, catalog, members));
+            return Err(describe_mismatch(*node, catalog, members));
         }
     }
     for (node, catalog) in &catalogs {
@@ -74,13 +74,13 @@ pub(super) fn agreement(world: &Overlay) -> Result<(), String> {
             .iter()
             .map(|entry| (*entry.id(), *entry.incarnation()));
         if !known.eq(live.iter().copied()) {
-            return Err(difference(*node, catalog, members));
+            return Err(describe_mismatch(*node, catalog, members));
         }
     }
     Ok(())
 }
 
-fn difference(node: NodeIndex, catalog: &Catalog, members: &Members) -> String {
+fn describe_mismatch(node: NodeIndex, catalog: &Catalog, members: &OverlayMembers) -> String {
     let missing = members
         .live()
         .filter(|(other, id, _)| *other != node && catalog.get(id).is_none());
@@ -98,7 +98,7 @@ fn difference(node: NodeIndex, catalog: &Catalog, members: &Members) -> String {
 
 /// Checks that the live nodes are connected by links that both ends count as neighbour links, and
 /// that no node is isolated or has too many neighbours.
-pub(super) fn connectedness(world: &Overlay) -> Result<(), String> {
+pub(super) fn check_connectivity(world: &Overlay) -> Result<(), String> {
     let members = &world.environment().members;
     let machines: Vec<_> = members
         .live()
@@ -133,9 +133,9 @@ pub(super) fn connectedness(world: &Overlay) -> Result<(), String> {
     if unreached.is_empty() {
         return Ok(());
     }
-    let (parted, all) = (unreached.len(), machines.len());
+    let (disconnected, all) = (unreached.len(), machines.len());
     Err(format!(
-        "{parted} of {all} nodes are disconnected from the overlay: {unreached:?}"
+        "{disconnected} of {all} nodes are disconnected from the overlay: {unreached:?}"
     ))
 }
 
@@ -157,10 +157,10 @@ pub(super) fn settle(
         if world.now() >= limit {
             return Err(cause);
         }
-        let next = world.now() + LOOK_EVERY;
+        let next = world.now() + POLL_INTERVAL;
         world.run_until(next.min(limit));
     }
 }
 
 /// The interval between checks while waiting for convergence.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);

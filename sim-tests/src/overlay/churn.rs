@@ -12,27 +12,27 @@ use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::sans_io::EventLoop;
 use smalti_sim::time::SimTime;
 
-use super::checks::{agreement, connectedness, observe};
-use super::network::{Network, Overlay};
-use super::rare;
-use super::reduced::{as_recorded, keep_allowed, left_paused};
+use super::checks::{check_catalogs, check_connectivity, observe};
+use super::coverage_points;
+use super::network::{Overlay, OverlayEnvironment};
+use super::shrinking::{as_recorded, retain_allowed, still_paused};
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `overlay-churn`.
-pub struct Churn;
+pub struct OverlayChurn;
 
 /// The duration of the fault phase.
-const TROUBLE: Duration = Duration::from_secs(90);
+const FAULT_PHASE: Duration = Duration::from_secs(90);
 /// How long the network must remain converged.
-const STAYS: Duration = Duration::from_secs(10);
+const STABLE_PERIOD: Duration = Duration::from_secs(10);
 /// How long the effects of faults may persist after the fault phase.
-const CALMS_DOWN: Duration = Duration::from_secs(20);
+const GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// How long the overlay may be disconnected after the effects of faults have ended.
-const MENDS_WITHIN: Duration = Duration::from_secs(5);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks of the network.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay between a node leaving and its process exiting.
-const LINGERS: Duration = Duration::from_secs(1);
+const EXIT_DELAY: Duration = Duration::from_secs(1);
 /// The maximum initial clock offset, small enough that no entry is rejected for being in the
 /// future.
 const OFFSET_MAX: Duration = Duration::from_secs(2);
@@ -43,7 +43,7 @@ const PURGE_AFTER_MIN: Duration = Duration::from_secs(15);
 /// The number of bootstrap nodes.
 const BOOTSTRAP: u32 = 3;
 
-impl Scenario for Churn {
+impl Scenario for OverlayChurn {
     fn name(&self) -> &'static str {
         "overlay-churn"
     }
@@ -61,7 +61,7 @@ impl Scenario for Churn {
     }
 
     fn coverage_points(&self) -> &'static [&'static str] {
-        rare::ALL
+        coverage_points::ALL
     }
 
     fn runs_full_nodes(&self) -> bool {
@@ -71,14 +71,14 @@ impl Scenario for Churn {
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let nodes = options.nodes(self.nodes());
         let streams = Streams::new(seed);
-        let mut plan = Plan::draw(&streams, nodes);
-        let operations = keep_allowed(&mut plan.steps, options, |(_, step)| step.subject());
-        let network = Network::new(&streams, nodes, BOOTSTRAP, plan.config.clone());
-        let mut world = EventLoop::new(seed, network.watching_all(nodes));
+        let mut plan = ChurnPlan::generate(&streams, nodes);
+        let operations = retain_allowed(&mut plan.steps, options, |(_, step)| step.subject());
+        let network = OverlayEnvironment::new(&streams, nodes, BOOTSTRAP, plan.config.clone());
+        let mut world = EventLoop::new(seed, network.with_view_checks(nodes));
         world.trace_mut().record_lines(options.lines.clone());
         let drawn = || {
             plan.faults
-                .schedule(&streams, nodes, SimTime::from(TROUBLE))
+                .schedule(&streams, nodes, SimTime::from(FAULT_PHASE))
         };
         let mut schedule = options.faults.clone().unwrap_or_else(drawn);
         let faults = as_recorded(&schedule);
@@ -94,13 +94,13 @@ impl Scenario for Churn {
             .collect();
         world.add_faults(&schedule);
         let outcome = observe(world, plan.describe(), |world, measured| {
-            plan.carry_out(world, &clocks);
-            world.run_until(SimTime::from(TROUBLE));
+            plan.execute(world, &clocks);
+            world.run_until(SimTime::from(FAULT_PHASE));
             world.apply(Fault::RepairAll);
-            for node in left_paused(&schedule) {
+            for node in still_paused(&schedule) {
                 world.apply(Fault::Resume(node));
             }
-            settled(world, &plan.config, measured)
+            await_convergence(world, &plan.config, measured)
         });
         Outcome {
             faults,
@@ -111,38 +111,42 @@ impl Scenario for Churn {
 }
 
 /// Waits until the network converges, then checks that it remains converged.
-fn settled(world: &mut Overlay, config: &Config, measured: &mut Vec<String>) -> Result<(), String> {
+fn await_convergence(
+    world: &mut Overlay,
+    config: &Config,
+    measured: &mut Vec<String>,
+) -> Result<(), String> {
     // A permanently crashed node is purged after `purge_after`, measured by clocks that may run
     // slow. The overlay may then need time to reconnect.
     let limit = config.purge_after + config.purge_after / 10 + config.announce_interval * 4;
     let limit = limit + Duration::from_secs(30);
-    let calm = world.now();
+    let faults_ended = world.now();
     // The times since which the catalogs have agreed and the overlay has been connected or
     // disconnected.
-    let (mut agreed, mut connected, mut parted) = (None, None, None);
+    let (mut agreed, mut connected, mut disconnected) = (None, None, None);
     loop {
         let now = world.now();
-        let is_late = now > calm + limit;
-        match (agreement(world), agreed) {
+        let is_late = now > faults_ended + limit;
+        match (check_catalogs(world), agreed) {
             (Ok(()), since) => agreed = since.or(Some(now)),
             (Err(cause), _) if is_late => {
                 return Err(format!("{limit:?} after the last fault: {cause}"));
             }
             // Until then, a node that was partitioned can still be purged before its next
             // announcement arrives.
-            (Err(cause), Some(since)) if since > calm + CALMS_DOWN => {
+            (Err(cause), Some(since)) if since > faults_ended + GRACE_PERIOD => {
                 return Err(format!("the catalogs diverged after converging: {cause}"));
             }
             (Err(_), _) => agreed = None,
         }
-        match connectedness(world) {
-            Ok(()) => (connected, parted) = (connected.or(Some(now)), None),
+        match check_connectivity(world) {
+            Ok(()) => (connected, disconnected) = (connected.or(Some(now)), None),
             Err(cause) => {
-                let since = *parted.get_or_insert(now);
+                let since = *disconnected.get_or_insert(now);
                 // A node can lose its only neighbour to another node at any time, but it finds a
                 // new neighbour immediately.
-                let is_calm = since > calm + CALMS_DOWN;
-                if is_late || is_calm && now > since + MENDS_WITHIN {
+                let is_after_grace_period = since > faults_ended + GRACE_PERIOD;
+                if is_late || is_after_grace_period && now > since + RECONNECT_TIMEOUT {
                     let lasted = now.since(since);
                     return Err(format!(
                         "the overlay has been disconnected for {lasted:?}: {cause}"
@@ -150,47 +154,47 @@ fn settled(world: &mut Overlay, config: &Config, measured: &mut Vec<String>) -> 
                 }
             }
         }
-        let stays = |since: SimTime| since + STAYS <= now;
-        if agreed.is_some_and(stays) && connected.is_some_and(stays) && parted.is_none() {
+        let stays = |since: SimTime| since + STABLE_PERIOD <= now;
+        if agreed.is_some_and(stays) && connected.is_some_and(stays) && disconnected.is_none() {
             break;
         }
-        world.run_until(now + LOOK_EVERY);
+        world.run_until(now + POLL_INTERVAL);
     }
     let live = world.environment().members.live().count();
-    let taken = agreed.unwrap_or(calm).since(calm);
+    let elapsed = agreed.unwrap_or(faults_ended).since(faults_ended);
     measured.push(format!(
-        "{live} live nodes agreed {taken:?} after the last fault"
+        "{live} live nodes agreed {elapsed:?} after the last fault"
     ));
     Ok(())
 }
 
 /// The parameters generated from the seed.
-struct Plan {
+struct ChurnPlan {
     faults: FaultPlan,
     config: Config,
-    steps: Vec<(SimTime, Step)>,
+    steps: Vec<(SimTime, NodeStep)>,
 }
 
 /// A node lifecycle event that is not part of the fault plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum NodeStep {
     /// A new node joins.
     Join,
     /// The node leaves gracefully.
     Leave(NodeIndex),
     /// The process of a node that has left exits.
-    End(NodeIndex),
+    Exit(NodeIndex),
     /// The node crashes and stays down unless a fault restarts it.
     Crash(NodeIndex),
     /// The node crashes and restarts with its clock set back by the given number of seconds.
     RolledBack(NodeIndex, u32),
     /// The node's clock is corrected. Until then, the node considers the other entries to be in the
     /// future.
-    PutRight(NodeIndex),
+    CorrectClock(NodeIndex),
 }
 
-impl Plan {
-    fn draw(streams: &Streams, nodes: u32) -> Self {
+impl ChurnPlan {
+    fn generate(streams: &Streams, nodes: u32) -> Self {
         let mut rng = streams.stream("plan");
         let mut faults = FaultPlan::swarm(&mut rng);
         faults.offset_max = faults.offset_max.min(OFFSET_MAX);
@@ -198,8 +202,8 @@ impl Plan {
         // back instead.
         faults.jumps = None;
         faults.spared = below(&mut rng, 2) as u32;
-        let config = draw_config(&mut rng);
-        let steps = draw_steps(&mut streams.stream("steps"), nodes);
+        let config = random_config(&mut rng);
+        let steps = random_steps(&mut streams.stream("steps"), nodes);
         Self {
             faults,
             config,
@@ -213,18 +217,18 @@ impl Plan {
         lines
     }
 
-    fn carry_out(&self, world: &mut Overlay, clocks: &[Fault]) {
+    fn execute(&self, world: &mut Overlay, clocks: &[Fault]) {
         let mut off_by = BTreeMap::new();
         for (at, step) in &self.steps {
             world.run_until(*at);
-            step.carry_out(world, clocks, &mut off_by);
+            step.execute(world, clocks, &mut off_by);
         }
     }
 }
 
 /// Returns either the default configuration or intervals short enough for peers to be purged and
 /// rediscovered within a run.
-fn draw_config(rng: &mut ChaCha8Rng) -> Config {
+fn random_config(rng: &mut ChaCha8Rng) -> Config {
     let mut config = Config::default();
     if !chance(rng, 250_000) {
         config.announce_interval = between(rng, Duration::from_secs(1), Duration::from_secs(5));
@@ -235,7 +239,7 @@ fn draw_config(rng: &mut ChaCha8Rng) -> Config {
     config
 }
 
-fn draw_steps(rng: &mut ChaCha8Rng, nodes: u32) -> Vec<(SimTime, Step)> {
+fn random_steps(rng: &mut ChaCha8Rng, nodes: u32) -> Vec<(SimTime, NodeStep)> {
     let late = if chance(rng, 500_000) { nodes / 3 } else { 0 };
     let first = (nodes - late).max(1);
     let join_over = match below(rng, 3) {
@@ -243,62 +247,57 @@ fn draw_steps(rng: &mut ChaCha8Rng, nodes: u32) -> Vec<(SimTime, Step)> {
         1 => Duration::from_secs(1),
         _ => Duration::from_secs(20),
     };
-    let any_time = |rng: &mut ChaCha8Rng| SimTime::from(between(rng, Duration::ZERO, TROUBLE));
+    let any_time = |rng: &mut ChaCha8Rng| SimTime::from(between(rng, Duration::ZERO, FAULT_PHASE));
     let mut steps = Vec::new();
     for _ in 0..first {
         let at = between(rng, Duration::ZERO, join_over);
-        steps.push((SimTime::from(at), Step::Join));
+        steps.push((SimTime::from(at), NodeStep::Join));
     }
     for _ in 0..late {
-        steps.push((any_time(rng), Step::Join));
+        steps.push((any_time(rng), NodeStep::Join));
     }
-    let some = |rng: &mut ChaCha8Rng, draw: &mut dyn FnMut(&mut ChaCha8Rng, NodeIndex)| {
+    let some = |rng: &mut ChaCha8Rng, generate: &mut dyn FnMut(&mut ChaCha8Rng, NodeIndex)| {
         if chance(rng, 500_000) {
             for _ in 0..below(rng, u64::from(nodes / 4) + 1) {
                 // Exclude the first node, without which no node could join.
                 let node = NodeIndex(1 + below(rng, u64::from(nodes) - 1) as u32);
-                draw(rng, node);
+                generate(rng, node);
             }
         }
     };
     some(rng, &mut |rng, node| {
         let at = any_time(rng);
-        steps.push((at, Step::Leave(node)));
-        steps.push((at + LINGERS, Step::End(node)));
+        steps.push((at, NodeStep::Leave(node)));
+        steps.push((at + EXIT_DELAY, NodeStep::Exit(node)));
     });
     some(rng, &mut |rng, node| {
-        steps.push((any_time(rng), Step::Crash(node)));
+        steps.push((any_time(rng), NodeStep::Crash(node)));
     });
     some(rng, &mut |rng, node| {
         let seconds = 1 + below(rng, 120) as u32;
         let at = any_time(rng);
-        steps.push((at, Step::RolledBack(node, seconds)));
+        steps.push((at, NodeStep::RolledBack(node, seconds)));
         let later = between(rng, Duration::ZERO, Duration::from_secs(10));
-        steps.push((at + later, Step::PutRight(node)));
+        steps.push((at + later, NodeStep::CorrectClock(node)));
     });
     // The sort is stable, so simultaneous steps stay in the order in which they were generated.
     steps.sort_by_key(|(at, _)| *at);
     steps
 }
 
-impl Step {
+impl NodeStep {
     /// Returns the node that the step disrupts, if the step can be skipped during shrinking. A step
     /// that ends a disruption has no effect if the disruption was skipped.
     const fn subject(self) -> Option<NodeIndex> {
         match self {
             Self::Leave(node) | Self::Crash(node) | Self::RolledBack(node, _) => Some(node),
-            Self::Join | Self::End(_) | Self::PutRight(_) => None,
+            Self::Join | Self::Exit(_) | Self::CorrectClock(_) => None,
         }
     }
 
     /// Executes the step. `clocks` holds the initial clock faults, and `off_by` records how far
     /// each clock has since been set back.
-    fn carry_out(
-        self,
-        world: &mut Overlay,
-        clocks: &[Fault],
-        off_by: &mut BTreeMap<NodeIndex, i64>,
-    ) {
+    fn execute(self, world: &mut Overlay, clocks: &[Fault], off_by: &mut BTreeMap<NodeIndex, i64>) {
         match self {
             Self::Join => {
                 let node = world.add_node();
@@ -315,7 +314,7 @@ impl Step {
                 let request = RequestId(0);
                 world.input(node, Input::Request { request, command });
             }
-            Self::End(node) => {
+            Self::Exit(node) => {
                 let has_left = node.0 < world.context().nodes_count()
                     && world.environment().members.has_left(node);
                 if has_left {
@@ -333,7 +332,7 @@ impl Step {
                 world.apply(Fault::Restart(node));
                 *off_by.entry(node).or_default() += micros;
             }
-            Self::PutRight(node) => {
+            Self::CorrectClock(node) => {
                 if let Some(micros) = off_by.remove(&node) {
                     world.apply(Fault::Jump(node, micros));
                 }

@@ -8,29 +8,29 @@ use smalti_sim::NodeIndex;
 use smalti_sim::sans_io::{LinkClosed, LinkId, LinkInput, Links};
 
 use super::bytes::wire_len;
-use super::membership::Members;
-use super::network::Ctx;
-use super::rare;
+use super::coverage_points;
+use super::membership::OverlayMembers;
+use super::network::OverlayContext;
 use crate::Coverage;
 
 /// The gossip links of all nodes.
 #[derive(Default)]
 pub(super) struct Gossip {
     pub(super) links: Links<Message>,
-    nodes: Vec<Ends>,
+    nodes: Vec<NodeLinks>,
 }
 
 /// The links of one node since its last boot.
 #[derive(Clone, Default)]
-struct Ends {
+struct NodeLinks {
     /// The active link to each peer.
-    open: BTreeMap<NodeIndex, End>,
+    open: BTreeMap<NodeIndex, LinkEnd>,
     /// The links that are still being dialled.
     dialling: BTreeMap<LinkId, NodeIndex>,
 }
 
 #[derive(Clone, Copy)]
-struct End {
+struct LinkEnd {
     link: LinkId,
     opened_by: PeerId,
 }
@@ -39,38 +39,43 @@ impl Gossip {
     pub(super) fn new(nodes: u32) -> Self {
         Self {
             links: Links::default(),
-            nodes: vec![Ends::default(); nodes as usize],
+            nodes: vec![NodeLinks::default(); nodes as usize],
         }
     }
 
     /// Discards the in-memory state of a crashed node.
     pub(super) fn forget(&mut self, node: NodeIndex) {
-        self.nodes[node.0 as usize] = Ends::default();
+        self.nodes[node.0 as usize] = NodeLinks::default();
     }
 
-    pub(super) fn connect(&mut self, node: NodeIndex, to: NodeIndex, ctx: &mut Ctx) {
+    pub(super) fn connect(&mut self, node: NodeIndex, to: NodeIndex, ctx: &mut OverlayContext) {
         let link = self.links.connect(node, to, ctx);
         self.nodes[node.0 as usize].dialling.insert(link, to);
     }
 
-    pub(super) fn disconnect(&mut self, node: NodeIndex, from: NodeIndex, ctx: &mut Ctx) {
+    pub(super) fn disconnect(
+        &mut self,
+        node: NodeIndex,
+        from: NodeIndex,
+        ctx: &mut OverlayContext,
+    ) {
         let ends = &mut self.nodes[node.0 as usize];
         if let Some(end) = ends.open.remove(&from) {
             self.links.finish(end.link, node, ctx);
         }
         let dialling = ends.dialling.iter();
-        let given_up: Vec<_> = dialling
+        let cancelled: Vec<_> = dialling
             .filter(|(_, to)| **to == from)
             .map(|(link, _)| *link)
             .collect();
         ends.dialling.retain(|_, to| *to != from);
-        for link in given_up {
+        for link in cancelled {
             self.links.close(link, node, ctx);
         }
     }
 
     /// Closes all links of a leaving node after its pending messages have been delivered.
-    pub(super) fn leave(&mut self, node: NodeIndex, ctx: &mut Ctx) {
+    pub(super) fn leave(&mut self, node: NodeIndex, ctx: &mut OverlayContext) {
         let ends = std::mem::take(&mut self.nodes[node.0 as usize]);
         for end in ends.open.values() {
             self.links.finish(end.link, node, ctx);
@@ -80,7 +85,13 @@ impl Gossip {
         }
     }
 
-    pub(super) fn send(&mut self, node: NodeIndex, to: NodeIndex, message: Message, ctx: &mut Ctx) {
+    pub(super) fn send(
+        &mut self,
+        node: NodeIndex,
+        to: NodeIndex,
+        message: Message,
+        ctx: &mut OverlayContext,
+    ) {
         let Some(end) = self.nodes[node.0 as usize].open.get(&to) else {
             return;
         };
@@ -95,9 +106,9 @@ impl Gossip {
         &mut self,
         node: NodeIndex,
         input: LinkInput<Message>,
-        members: &Members,
+        members: &OverlayMembers,
         coverage: &mut Coverage,
-        ctx: &mut Ctx,
+        ctx: &mut OverlayContext,
     ) -> Option<Input> {
         let ends = &mut self.nodes[node.0 as usize];
         match input {
@@ -107,12 +118,26 @@ impl Gossip {
                     return None;
                 }
                 let opened_by = members.id(peer);
-                self.adopt(node, peer, End { link, opened_by }, members, coverage, ctx)
+                self.adopt(
+                    node,
+                    peer,
+                    LinkEnd { link, opened_by },
+                    members,
+                    coverage,
+                    ctx,
+                )
             }
             LinkInput::Opened(link, peer) => {
                 ends.dialling.remove(&link)?;
                 let opened_by = members.id(node);
-                self.adopt(node, peer, End { link, opened_by }, members, coverage, ctx)
+                self.adopt(
+                    node,
+                    peer,
+                    LinkEnd { link, opened_by },
+                    members,
+                    coverage,
+                    ctx,
+                )
             }
             LinkInput::Failed(link, peer, _) => {
                 ends.dialling.remove(&link)?;
@@ -125,9 +150,9 @@ impl Gossip {
             LinkInput::Finished(link, peer) => ends.lost(link, peer, members),
             LinkInput::Closed(link, peer, reason) => {
                 match reason {
-                    LinkClosed::TimedOut => coverage.reach(rare::LINK_TIMED_OUT),
-                    LinkClosed::Reset => coverage.reach(rare::LINK_RESET),
-                    LinkClosed::Overflow => coverage.reach(rare::LINK_OVERFLOW),
+                    LinkClosed::TimedOut => coverage.reach(coverage_points::LINK_TIMED_OUT),
+                    LinkClosed::Reset => coverage.reach(coverage_points::LINK_RESET),
+                    LinkClosed::Overflow => coverage.reach(coverage_points::LINK_OVERFLOW),
                     LinkClosed::ByPeer | LinkClosed::Refused | LinkClosed::Unreachable => {}
                 }
                 ends.lost(link, peer, members)
@@ -142,17 +167,17 @@ impl Gossip {
         &mut self,
         node: NodeIndex,
         peer: NodeIndex,
-        end: End,
-        members: &Members,
+        end: LinkEnd,
+        members: &OverlayMembers,
         coverage: &mut Coverage,
-        ctx: &mut Ctx,
+        ctx: &mut OverlayContext,
     ) -> Option<Input> {
         let open = &mut self.nodes[node.0 as usize].open;
         if let Some(present) = open.get(&peer) {
             if present.opened_by == end.opened_by {
-                coverage.reach(rare::DIALLED_AGAIN);
+                coverage.reach(coverage_points::DIALLED_AGAIN);
             } else {
-                coverage.reach(rare::BOTH_DIALLED);
+                coverage.reach(coverage_points::BOTH_DIALLED);
             }
             if present.opened_by < end.opened_by {
                 self.links.close(end.link, node, ctx);
@@ -166,8 +191,8 @@ impl Gossip {
     }
 }
 
-impl Ends {
-    fn lost(&mut self, link: LinkId, peer: NodeIndex, members: &Members) -> Option<Input> {
+impl NodeLinks {
+    fn lost(&mut self, link: LinkId, peer: NodeIndex, members: &OverlayMembers) -> Option<Input> {
         if self.open.get(&peer)?.link != link {
             return None;
         }

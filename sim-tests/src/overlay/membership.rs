@@ -14,7 +14,7 @@ use smalti_sim::time::SimTime;
 const PORT: u16 = 4433;
 
 /// All nodes of the run, including those that have not started yet.
-pub(super) struct Members {
+pub(super) struct OverlayMembers {
     nodes: Vec<Member>,
     by_id: BTreeMap<PeerId, NodeIndex>,
 }
@@ -31,14 +31,14 @@ pub(super) struct Member {
     /// incarnation.
     pub(super) has_raised: bool,
     /// Whether the node has no neighbours.
-    pub(super) is_alone: bool,
+    pub(super) is_isolated: bool,
     /// The wall-clock time of the last start.
     pub(super) started: Option<WallTime>,
     /// The incarnations that have left, with their departure times.
     pub(super) left: BTreeMap<Incarnation, SimTime>,
 }
 
-impl Members {
+impl OverlayMembers {
     pub(super) fn new(streams: &Streams, nodes: u32) -> Self {
         let nodes: Vec<Member> = (0..nodes)
             .map(|number| Member::new(streams, number))
@@ -93,7 +93,7 @@ impl Member {
             live: None,
             has_left: false,
             has_raised: false,
-            is_alone: true,
+            is_isolated: true,
             started: None,
             left: BTreeMap::new(),
         }

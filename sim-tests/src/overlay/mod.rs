@@ -4,16 +4,16 @@
 mod bytes;
 mod checks;
 mod churn;
+mod coverage_points;
 mod gossip;
 mod membership;
 mod network;
-mod rare;
-mod reduced;
 mod scale;
 mod sessions;
+mod shrinking;
 mod steady;
 mod watch;
 
-pub use churn::Churn;
+pub use churn::OverlayChurn;
 pub use scale::Scale;
 pub use steady::Steady;

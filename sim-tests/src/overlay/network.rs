@@ -16,86 +16,86 @@ use smalti_sim::sans_io::{Context, Environment, EventLoop, LinkEvent};
 use smalti_sim::{NodeIndex, trace};
 
 use super::gossip::Gossip;
-use super::membership::Members;
+use super::membership::OverlayMembers;
 use super::sessions::Sessions;
-use super::watch::{Meter, Shown};
-use super::{bytes, rare};
+use super::watch::{PeerViews, TrafficMeter};
+use super::{bytes, coverage_points};
 use crate::Coverage;
 
 /// The event loop context of the environment.
-pub(super) type Ctx = Context<Input, Scheduled>;
+pub(super) type OverlayContext = Context<Input, OverlayEvent>;
 
 /// The state machines together with their environment.
-pub(super) type Overlay = EventLoop<Node, Network>;
+pub(super) type Overlay = EventLoop<Node, OverlayEnvironment>;
 
 /// The time after which a probe of an unresponsive peer fails.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An event that the environment schedules for itself.
-pub(super) enum Scheduled {
+pub(super) enum OverlayEvent {
     Gossip(LinkEvent<Message>),
     Session(LinkEvent<SyncMessage>),
 }
 
-impl From<LinkEvent<Message>> for Scheduled {
+impl From<LinkEvent<Message>> for OverlayEvent {
     fn from(event: LinkEvent<Message>) -> Self {
         Self::Gossip(event)
     }
 }
 
-impl From<LinkEvent<SyncMessage>> for Scheduled {
+impl From<LinkEvent<SyncMessage>> for OverlayEvent {
     fn from(event: LinkEvent<SyncMessage>) -> Self {
         Self::Session(event)
     }
 }
 
 /// The simulated environment of the overlay.
-pub(super) struct Network {
+pub(super) struct OverlayEnvironment {
     config: Config,
     /// The number of bootstrap nodes, which have the lowest indices.
     bootstrap: u32,
     /// A node without bootstrap peers, which only joins when it is instructed to dial.
-    loner: Option<NodeIndex>,
-    pub(super) members: Members,
-    pub(super) meter: Meter,
+    unseeded: Option<NodeIndex>,
+    pub(super) members: OverlayMembers,
+    pub(super) meter: TrafficMeter,
     pub(super) coverage: Coverage,
     gossip: Gossip,
     sessions: Sessions,
     /// `None` if the network is too large to track every node's view of every peer.
-    shown: Option<Shown>,
+    views: Option<PeerViews>,
 }
 
-impl Network {
+impl OverlayEnvironment {
     /// Creates an environment for `nodes` nodes, of which the first `bootstrap` are bootstrap
     /// nodes.
     pub(super) fn new(streams: &Streams, nodes: u32, bootstrap: u32, config: Config) -> Self {
         Self {
             config,
             bootstrap,
-            loner: None,
-            members: Members::new(streams, nodes),
-            meter: Meter::new(nodes),
+            unseeded: None,
+            members: OverlayMembers::new(streams, nodes),
+            meter: TrafficMeter::new(nodes),
             coverage: Coverage::default(),
             gossip: Gossip::new(nodes),
             sessions: Sessions::new(nodes),
-            shown: None,
+            views: None,
         }
     }
 
     /// Enables checking of the peer events that each node emits.
-    pub(super) fn watching_all(mut self, nodes: u32) -> Self {
-        self.shown = Some(Shown::new(nodes));
+    pub(super) fn with_view_checks(mut self, nodes: u32) -> Self {
+        self.views = Some(PeerViews::new(nodes));
         self
     }
 
     /// Starts `node` without bootstrap peers.
-    pub(super) const fn with_loner(mut self, node: NodeIndex) -> Self {
-        self.loner = Some(node);
+    pub(super) const fn with_unseeded(mut self, node: NodeIndex) -> Self {
+        self.unseeded = Some(node);
         self
     }
 
     fn bootstrap_of(&self, node: NodeIndex) -> Vec<PeerAddr> {
-        if self.loner == Some(node) {
+        if self.unseeded == Some(node) {
             return Vec::new();
         }
         let others = (0..self.bootstrap)
@@ -110,7 +110,7 @@ impl Network {
     }
 
     /// Simulates an RTT probe from `node` to `peer`.
-    fn probe(&self, node: NodeIndex, peer: &PeerAddr, ctx: &mut Ctx) {
+    fn probe(&self, node: NodeIndex, peer: &PeerAddr, ctx: &mut OverlayContext) {
         let to = self.node(peer);
         let answers = ctx.is_up(to) && !ctx.is_paused(to) && !self.members.has_left(to);
         let reached =
@@ -125,16 +125,16 @@ impl Network {
         ctx.reply_after(delay, node, Input::Rtt { peer, sample });
     }
 
-    fn left(&mut self, node: NodeIndex, ctx: &mut Ctx) {
+    fn left(&mut self, node: NodeIndex, ctx: &mut OverlayContext) {
         self.gossip.leave(node, ctx);
         self.sessions.leave(node, ctx);
         let now = ctx.now();
         let others = self.members.live().map(|(other, ..)| other);
-        let is_cut_off = others
+        let is_partitioned = others
             .into_iter()
             .any(|other| ctx.faults().is_partitioned(node, other));
-        if is_cut_off {
-            self.coverage.reach(rare::LEFT_PARTITIONED);
+        if is_partitioned {
+            self.coverage.reach(coverage_points::LEFT_PARTITIONED);
         }
         let member = self.members.member_mut(node);
         member.has_left = true;
@@ -146,40 +146,41 @@ impl Network {
     fn crashed(&mut self, node: NodeIndex) {
         self.gossip.forget(node);
         if self.sessions.forget(node) > 0 {
-            self.coverage.reach(rare::CRASHED_IN_SESSION);
+            self.coverage.reach(coverage_points::CRASHED_IN_SESSION);
         }
-        if let Some(shown) = &mut self.shown {
-            shown.forget(node);
+        if let Some(views) = &mut self.views {
+            views.forget(node);
         }
         self.members.member_mut(node).live = None;
     }
 
-    fn event_of(&mut self, node: NodeIndex, event: &Event, ctx: &Ctx) {
-        if let Some(shown) = &mut self.shown {
-            shown.event(ctx.now(), node, event, &self.members, &mut self.coverage);
+    fn on_event(&mut self, node: NodeIndex, event: &Event, ctx: &OverlayContext) {
+        if let Some(views) = &mut self.views {
+            views.event(ctx.now(), node, event, &self.members, &mut self.coverage);
         }
     }
 }
 
-impl Environment<Node> for Network {
-    type Event = Scheduled;
+impl Environment<Node> for OverlayEnvironment {
+    type Event = OverlayEvent;
 
-    fn start(&mut self, node: NodeIndex, _: u32, ctx: &mut Ctx) -> Node {
+    fn start(&mut self, node: NodeIndex, _: u32, ctx: &mut OverlayContext) -> Node {
         let streams = ctx.streams_of(node);
         let incarnation = Incarnation::from_rng(&mut streams.stream("incarnation"));
         let (now, wall) = (ctx.monotonic(node), ctx.wall(node));
         let bootstrap = self.bootstrap_of(node);
         let member = self.members.member_mut(node);
         if member.started.is_some_and(|started| wall < started) {
-            self.coverage.reach(rare::EARLIER_CLOCK);
+            self.coverage.reach(coverage_points::EARLIER_CLOCK);
         }
         if member.has_left {
-            self.coverage.reach(rare::RESTARTED_AFTER_LEAVING);
+            self.coverage
+                .reach(coverage_points::RESTARTED_AFTER_LEAVING);
         }
         member.started = Some(wall);
         member.has_left = false;
         member.has_raised = false;
-        member.is_alone = true;
+        member.is_isolated = true;
         member.live = Some(incarnation);
         let identity = Identity {
             network: NETWORK,
@@ -194,7 +195,7 @@ impl Environment<Node> for Network {
         Node::new(now, identity, config, streams.stream("discovery"))
     }
 
-    fn output(&mut self, node: NodeIndex, output: Output, ctx: &mut Ctx) {
+    fn output(&mut self, node: NodeIndex, output: Output, ctx: &mut OverlayContext) {
         match output {
             Output::Connect(peer) => self.gossip.connect(node, self.node(&peer), ctx),
             Output::Disconnect(peer) => {
@@ -219,7 +220,7 @@ impl Environment<Node> for Network {
             }
             Output::SyncClose { session } => self.sessions.close(node, session, ctx),
             Output::Probe(peer) => self.probe(node, &peer, ctx),
-            Output::Event(event) => self.event_of(node, &event, ctx),
+            Output::Event(event) => self.on_event(node, &event, ctx),
             Output::CatalogChanged { .. } => {}
             Output::Done { request, result } => {
                 let is_granted = matches!(result, Ok(()) | Err(RequestError::Left));
@@ -229,16 +230,16 @@ impl Environment<Node> for Network {
         }
     }
 
-    fn event(&mut self, event: Scheduled, ctx: &mut Ctx) {
+    fn event(&mut self, event: OverlayEvent, ctx: &mut OverlayContext) {
         let (members, coverage) = (&self.members, &mut self.coverage);
         let (node, input) = match event {
-            Scheduled::Gossip(event) => {
+            OverlayEvent::Gossip(event) => {
                 let Some((node, input)) = self.gossip.links.handle(event, ctx) else {
                     return;
                 };
                 (node, self.gossip.input(node, input, members, coverage, ctx))
             }
-            Scheduled::Session(event) => {
+            OverlayEvent::Session(event) => {
                 let Some((node, input)) = self.sessions.links.handle(event, ctx) else {
                     return;
                 };
@@ -250,16 +251,16 @@ impl Environment<Node> for Network {
             return;
         };
         // A paused node processes the message later, after other inputs.
-        if let (Some(shown), Input::Message { message, .. }) = (&mut self.shown, &input)
+        if let (Some(views), Input::Message { message, .. }) = (&mut self.views, &input)
             && !ctx.is_paused(node)
         {
             let purge_after = self.config.purge_after;
-            shown.message(ctx.now(), node, message, purge_after);
+            views.message(ctx.now(), node, message, purge_after);
         }
         ctx.deliver(node, input);
     }
 
-    fn fault(&mut self, fault: &Fault, ctx: &mut Ctx) {
+    fn fault(&mut self, fault: &Fault, ctx: &mut OverlayContext) {
         self.gossip.links.fault(fault, ctx);
         self.sessions.links.fault(fault, ctx);
         match fault {
@@ -272,18 +273,18 @@ impl Environment<Node> for Network {
         }
     }
 
-    fn stepped(&mut self, node: NodeIndex, machine: &Node, ctx: &mut Ctx) {
+    fn stepped(&mut self, node: NodeIndex, machine: &Node, ctx: &mut OverlayContext) {
         let member = self.members.member_mut(node);
         let is_alone = machine.neighbours().is_empty();
-        if is_alone && !member.is_alone {
-            self.coverage.reach(rare::ALONE);
+        if is_alone && !member.is_isolated {
+            self.coverage.reach(coverage_points::ISOLATED);
         }
-        member.is_alone = is_alone;
+        member.is_isolated = is_alone;
         if !member.has_raised && ctx.boot(node) > 0 {
             let own = machine.catalog().local().map(|entry| entry.version().run);
             member.has_raised = own > member.started.map(WallTime::as_micros);
             if member.has_raised {
-                self.coverage.reach(rare::RAISED);
+                self.coverage.reach(coverage_points::VERSION_RAISED);
             }
         }
     }
@@ -302,7 +303,10 @@ impl Environment<Node> for Network {
             Input::Wall(wall) => trace::digest(&(8u8, wall)),
             Input::Rtt { peer, sample } => trace::digest(&(9u8, peer, sample)),
             Input::Request { request, .. } => trace::digest(&(10u8, request)),
-            Input::Answered { stand_in, peer } => trace::digest(&(11u8, stand_in, peer)),
+            Input::Identified {
+                placeholder: stand_in,
+                peer,
+            } => trace::digest(&(11u8, stand_in, peer)),
         }
     }
 

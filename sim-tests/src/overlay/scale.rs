@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use smalti_base::id::Tag;
 use smalti_base::wire::PeerAddr;
-use smalti_discovery::tickets::{Mark, Marks, TicketClass};
+use smalti_discovery::tickets::{TicketClass, TicketVersionTag, TicketVersionTags};
 use smalti_discovery::{Command, Config, Input, LocalChange, RequestId, VerifiedEntry};
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{FaultSchedule, Latency, LinkFaults};
@@ -12,23 +12,23 @@ use smalti_sim::rng::{Streams, below, between};
 use smalti_sim::sans_io::EventLoop;
 use smalti_sim::time::SimTime;
 
-use super::checks::{ACTIVE_MAX, agreement, connectedness, observe, settle};
-use super::network::{Network, Overlay};
+use super::checks::{ACTIVE_MAX, check_catalogs, check_connectivity, observe, settle};
+use super::network::{Overlay, OverlayEnvironment};
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `overlay-scale`.
 pub struct Scale;
 
 /// The time limit for convergence after the last node has joined.
-const CONVERGES_WITHIN: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time limit for an announcement to reach every node and for the resulting traffic to end.
-const SPREADS_WITHIN: Duration = Duration::from_secs(5);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum traffic per node for an announcement, as a multiple of entry size times fan-out.
 const ANNOUNCEMENT_FACTOR: usize = 3;
 /// The number of entries that the last node is missing when it joins.
 const UNKNOWN: usize = 10;
 /// The maximum synchronisation traffic for those missing entries, in bytes.
-const SYNCHRONISED_MAX: usize = 40_000;
+const SYNC_BYTES_MAX: usize = 40_000;
 
 impl Scenario for Scale {
     fn name(&self) -> &'static str {
@@ -63,52 +63,53 @@ impl Scenario for Scale {
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let nodes = options.nodes(self.nodes());
         let streams = Streams::new(seed);
-        let plan = Plan::draw(&streams);
-        let loner = NodeIndex(nodes - 1);
-        let network = Network::new(&streams, nodes, 1, plan.config.clone()).with_loner(loner);
+        let plan = ScalePlan::generate(&streams);
+        let unseeded = NodeIndex(nodes - 1);
+        let network = OverlayEnvironment::new(&streams, nodes, 1, plan.config.clone())
+            .with_unseeded(unseeded);
         let mut world = EventLoop::new(seed, network);
         world.trace_mut().record_lines(options.lines.clone());
         world.add_faults(&FaultSchedule {
             links: plan.links,
             events: Vec::new(),
         });
-        let drawn = vec![format!("{plan:?}")];
-        observe(world, drawn, |world, measured| {
+        let generated = vec![format!("{plan:?}")];
+        observe(world, generated, |world, measured| {
             join(world, &plan, nodes - 1, &streams, measured)?;
             let node = below(&mut streams.stream("announcer"), u64::from(nodes - 1));
             let node = NodeIndex(node as u32);
             let tag = LocalChange::AddTags(vec![Tag::from("announced")]);
             let plain = announce(world, node, tag, nodes - 1, measured)?;
             // Simulate the announcement of a node that has tickets of one class.
-            let mark = Mark::of(&[1; 16], std::iter::empty());
-            let marks = Marks::default().with(TicketClass::from("a class"), Some(mark));
+            let mark = TicketVersionTag::of(&[1; 16], std::iter::empty());
+            let marks = TicketVersionTags::default().with(TicketClass::from("a class"), Some(mark));
             let marks = smalti_base::wire::encode(&marks).expect("marks can be encoded");
-            let marks = LocalChange::SetExtension(Marks::EXTENSION, marks.into());
+            let marks = LocalChange::SetExtension(TicketVersionTags::EXTENSION, marks.into());
             let with_ticket = announce(world, node, marks, nodes - 1, measured)?;
             if with_ticket * 10 > plain * 11 {
                 return Err(format!(
                     "an announcement has {with_ticket} bytes with a ticket, and {plain} without"
                 ));
             }
-            join_knowing_most(world, loner, &plan, &streams, measured)
+            join_knowing_most(world, unseeded, &plan, &streams, measured)
         })
     }
 }
 
 /// The parameters generated from the seed.
 #[derive(Debug)]
-struct Plan {
+struct ScalePlan {
     links: LinkFaults,
     /// The period over which nodes join. If it is zero, all nodes join simultaneously.
-    join_over: Duration,
+    join_period: Duration,
     /// Whether periodic announcements are effectively disabled, so that nodes only announce
     /// changes.
     quiet: bool,
     config: Config,
 }
 
-impl Plan {
-    fn draw(streams: &Streams) -> Self {
+impl ScalePlan {
+    fn generate(streams: &Streams) -> Self {
         let mut rng = streams.stream("plan");
         let latency = match below(&mut rng, 3) {
             0 => Latency::constant(between(
@@ -130,7 +131,7 @@ impl Plan {
         let links = LinkFaults::default()
             .with_latency(latency)
             .with_loss_ppm(below(&mut rng, 2) as u32 * 10_000);
-        let join_over = match below(&mut rng, 4) {
+        let join_period = match below(&mut rng, 4) {
             0 => Duration::ZERO,
             1 => Duration::from_secs(1),
             _ => Duration::from_secs(20),
@@ -145,7 +146,7 @@ impl Plan {
         }
         Self {
             links,
-            join_over,
+            join_period,
             quiet,
             config,
         }
@@ -155,14 +156,14 @@ impl Plan {
 /// Adds `nodes` nodes and waits until they converge.
 fn join(
     world: &mut Overlay,
-    plan: &Plan,
+    plan: &ScalePlan,
     nodes: u32,
     streams: &Streams,
     measured: &mut Vec<String>,
 ) -> Result<(), String> {
     let mut rng = streams.stream("joins");
     let mut times: Vec<Duration> = (1..nodes)
-        .map(|_| between(&mut rng, Duration::ZERO, plan.join_over))
+        .map(|_| between(&mut rng, Duration::ZERO, plan.join_period))
         .collect();
     times.sort_unstable();
     world.add_node();
@@ -171,16 +172,16 @@ fn join(
         world.add_node();
     }
     let joined = world.now();
-    settle(world, CONVERGES_WITHIN, |world| {
-        agreement(world)?;
-        connectedness(world)
+    settle(world, CONVERGENCE_TIMEOUT, |world| {
+        check_catalogs(world)?;
+        check_connectivity(world)
     })
     .map_err(|cause| {
-        format!("the network has not converged after {CONVERGES_WITHIN:?}: {cause}")
+        format!("the network has not converged after {CONVERGENCE_TIMEOUT:?}: {cause}")
     })?;
-    let taken = world.now().since(joined);
+    let elapsed = world.now().since(joined);
     measured.push(format!(
-        "converged {taken:?} after the last of {nodes} nodes joined"
+        "converged {elapsed:?} after the last of {nodes} nodes joined"
     ));
     Ok(())
 }
@@ -196,7 +197,7 @@ fn announce(
 ) -> Result<usize, String> {
     let id = world.environment().members.id(node);
     // The change gets the next version, because only the node itself creates versions of its entry.
-    let version = own_entry(world, node)?.version().next();
+    let version = local_entry(world, node)?.version().next();
     world.environment_mut().0.meter.announcement = Some((id, version));
     world.environment_mut().0.meter.sent.fill(0);
     world.input(
@@ -207,7 +208,7 @@ fn announce(
         },
     );
     let announced = world.now();
-    settle(world, SPREADS_WITHIN, |world| {
+    settle(world, PROPAGATION_TIMEOUT, |world| {
         let mut machines = world.machines();
         let lacking = machines.find(|(_, machine)| {
             machine
@@ -220,18 +221,18 @@ fn announce(
         })
     })
     .map_err(|cause| {
-        format!("an announcement did not propagate within {SPREADS_WITHIN:?}: {cause}")
+        format!("an announcement did not propagate within {PROPAGATION_TIMEOUT:?}: {cause}")
     })?;
-    let taken = world.now().since(announced);
-    world.run_until(announced + SPREADS_WITHIN);
+    let elapsed = world.now().since(announced);
+    world.run_until(announced + PROPAGATION_TIMEOUT);
     let meter = &mut world.environment_mut().0.meter;
     meter.announcement = None;
     let most = meter.sent.iter().max().copied().unwrap_or_default();
     let mean = meter.sent.iter().sum::<usize>() / nodes as usize;
-    let entry = own_entry(world, node)?.wire_len();
+    let entry = local_entry(world, node)?.wire_len();
     let allowed = ANNOUNCEMENT_FACTOR * entry * ACTIVE_MAX;
     measured.push(format!(
-        "an announcement of {entry} bytes reached all nodes after {taken:?}; bytes sent per \
+        "an announcement of {entry} bytes reached all nodes after {elapsed:?}; bytes sent per \
          node: mean {mean}, maximum {most}, limit {allowed}"
     ));
     if most > allowed {
@@ -245,8 +246,8 @@ fn announce(
 /// Adds the last node, which already knows all but a few of the other nodes.
 fn join_knowing_most(
     world: &mut Overlay,
-    loner: NodeIndex,
-    plan: &Plan,
+    unseeded: NodeIndex,
+    plan: &ScalePlan,
     streams: &Streams,
     measured: &mut Vec<String>,
 ) -> Result<(), String> {
@@ -260,44 +261,44 @@ fn join_knowing_most(
         let index = below(&mut rng, known.len() as u64) as usize;
         known.swap_remove(index);
     }
-    assert_eq!(world.add_node(), loner);
+    assert_eq!(world.add_node(), unseeded);
     let mut request = 0;
     let mut ask = |world: &mut Overlay, command| {
         request += 1;
         let request = RequestId(request);
-        world.input(loner, Input::Request { request, command });
+        world.input(unseeded, Input::Request { request, command });
     };
     for entry in known {
         ask(world, Command::Feed(entry));
     }
-    world.environment_mut().0.meter.joiner = Some(loner);
+    world.environment_mut().0.meter.joiner = Some(unseeded);
     let bootstrap: PeerAddr = world.environment().members.address(NodeIndex(0));
     ask(world, Command::Dial(vec![bootstrap]));
     let joined = world.now();
-    settle(world, CONVERGES_WITHIN, agreement).map_err(|cause| {
+    settle(world, CONVERGENCE_TIMEOUT, check_catalogs).map_err(|cause| {
         format!("a node with an almost complete catalog failed to join: {cause}")
     })?;
-    let taken = world.now().since(joined);
-    world.run_until(joined + SPREADS_WITHIN);
+    let elapsed = world.now().since(joined);
+    world.run_until(joined + PROPAGATION_TIMEOUT);
     let meter = &world.environment().meter;
-    let (bytes, messages) = (meter.synchronised, meter.messages);
+    let (bytes, messages) = (meter.sync_bytes, meter.messages);
     measured.push(format!(
-        "a node that knew all but {UNKNOWN} entries joined in {taken:?}, \
+        "a node that knew all but {UNKNOWN} entries joined in {elapsed:?}, \
          with {bytes} bytes in {messages} messages of synchronisation"
     ));
     // If a thousand nodes announce periodically, the announcements in flight also cause
     // differences, which are not a cost of joining.
-    if plan.quiet && bytes >= SYNCHRONISED_MAX {
+    if plan.quiet && bytes >= SYNC_BYTES_MAX {
         return Err(format!(
             "a node that knew all but {UNKNOWN} entries cost {bytes} bytes of synchronisation; \
-             {SYNCHRONISED_MAX} are allowed"
+             {SYNC_BYTES_MAX} are allowed"
         ));
     }
     Ok(())
 }
 
 /// Returns the local entry of `node`.
-fn own_entry(world: &Overlay, node: NodeIndex) -> Result<VerifiedEntry, String> {
+fn local_entry(world: &Overlay, node: NodeIndex) -> Result<VerifiedEntry, String> {
     let machine = world.machine(node);
     let own = machine.and_then(|machine| machine.catalog().local().cloned());
     own.ok_or_else(|| format!("{node} has no local entry"))

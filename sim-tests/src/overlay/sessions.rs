@@ -8,21 +8,21 @@ use smalti_sim::NodeIndex;
 use smalti_sim::sans_io::{LinkId, LinkInput, Links};
 
 use super::bytes::wire_len;
-use super::membership::Members;
-use super::network::Ctx;
-use super::rare;
+use super::coverage_points;
+use super::membership::OverlayMembers;
+use super::network::OverlayContext;
 use crate::Coverage;
 
 /// The sessions of all nodes.
 #[derive(Default)]
 pub(super) struct Sessions {
     pub(super) links: Links<SyncMessage>,
-    nodes: Vec<Ends>,
+    nodes: Vec<NodeSessions>,
 }
 
 /// The sessions of one node since its last boot.
 #[derive(Clone, Default)]
-struct Ends {
+struct NodeSessions {
     links: BTreeMap<SessionId, (LinkId, NodeIndex)>,
     sessions: BTreeMap<LinkId, SessionId>,
     incoming: u64,
@@ -32,7 +32,7 @@ impl Sessions {
     pub(super) fn new(nodes: u32) -> Self {
         Self {
             links: Links::default(),
-            nodes: vec![Ends::default(); nodes as usize],
+            nodes: vec![NodeSessions::default(); nodes as usize],
         }
     }
 
@@ -47,7 +47,7 @@ impl Sessions {
         node: NodeIndex,
         session: SessionId,
         with: NodeIndex,
-        ctx: &mut Ctx,
+        ctx: &mut OverlayContext,
     ) {
         let link = self.links.connect(node, with, ctx);
         self.nodes[node.0 as usize].insert(session, link, with);
@@ -59,7 +59,7 @@ impl Sessions {
         node: NodeIndex,
         session: SessionId,
         message: SyncMessage,
-        ctx: &mut Ctx,
+        ctx: &mut OverlayContext,
     ) {
         let ends = &self.nodes[node.0 as usize];
         if let Some((link, with)) = ends.links.get(&session) {
@@ -75,14 +75,14 @@ impl Sessions {
         ends.links.get(&session).map(|(_, with)| *with)
     }
 
-    pub(super) fn close(&mut self, node: NodeIndex, session: SessionId, ctx: &mut Ctx) {
+    pub(super) fn close(&mut self, node: NodeIndex, session: SessionId, ctx: &mut OverlayContext) {
         if let Some(link) = self.nodes[node.0 as usize].remove(session) {
             self.links.finish(link, node, ctx);
         }
     }
 
     /// Closes all sessions of a leaving node.
-    pub(super) fn leave(&mut self, node: NodeIndex, ctx: &mut Ctx) {
+    pub(super) fn leave(&mut self, node: NodeIndex, ctx: &mut OverlayContext) {
         let ends = std::mem::take(&mut self.nodes[node.0 as usize]);
         for (link, _) in ends.links.values() {
             self.links.close(*link, node, ctx);
@@ -94,9 +94,9 @@ impl Sessions {
         &mut self,
         node: NodeIndex,
         input: LinkInput<SyncMessage>,
-        members: &Members,
+        members: &OverlayMembers,
         coverage: &mut Coverage,
-        ctx: &mut Ctx,
+        ctx: &mut OverlayContext,
     ) -> Option<Input> {
         let ends = &mut self.nodes[node.0 as usize];
         match input {
@@ -125,7 +125,7 @@ impl Sessions {
             LinkInput::Failed(link, _, reason) | LinkInput::Closed(link, _, reason) => {
                 let session = *ends.sessions.get(&link)?;
                 ends.remove(session);
-                coverage.reach(rare::SESSION_LOST);
+                coverage.reach(coverage_points::SESSION_LOST);
                 let cause = Some(format!("{reason:?}").into());
                 Some(Input::SyncClosed { session, cause })
             }
@@ -133,7 +133,7 @@ impl Sessions {
     }
 }
 
-impl Ends {
+impl NodeSessions {
     fn insert(&mut self, session: SessionId, link: LinkId, with: NodeIndex) {
         self.links.insert(session, (link, with));
         self.sessions.insert(link, session);

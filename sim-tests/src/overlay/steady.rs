@@ -11,30 +11,30 @@ use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::sans_io::EventLoop;
 use smalti_sim::time::SimTime;
 
-use super::checks::{agreement, connectedness, observe, settle};
-use super::network::{Network, Overlay};
-use super::rare;
-use super::reduced::{as_recorded, keep_allowed};
+use super::checks::{check_catalogs, check_connectivity, observe, settle};
+use super::coverage_points;
+use super::network::{Overlay, OverlayEnvironment};
+use super::shrinking::{as_recorded, retain_allowed};
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `overlay-steady`.
 pub struct Steady;
 
 /// The duration of the run.
-const LIFE: Duration = Duration::from_secs(60 * 60);
+const RUN_DURATION: Duration = Duration::from_secs(60 * 60);
 /// The initial period over which nodes join.
-const JOIN_OVER: Duration = Duration::from_secs(20);
+const JOIN_PERIOD: Duration = Duration::from_secs(20);
 /// The time limit for convergence after a node has joined, left or restarted. A restarted bootstrap
 /// node knows no peers, and the other nodes redial it at most every 45 s.
-const SETTLES_WITHIN: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between checks in the steady state.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay between a node leaving and its process exiting.
-const LINGERS: Duration = Duration::from_secs(1);
+const EXIT_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of outages, which do not overlap.
 const ABSENCES_MAX: u64 = 4;
 /// The maximum duration of an outage, which is long enough for the node to be purged.
-const AWAY_MAX: Duration = Duration::from_secs(8 * 60);
+const DOWNTIME_MAX: Duration = Duration::from_secs(8 * 60);
 
 impl Scenario for Steady {
     fn name(&self) -> &'static str {
@@ -55,9 +55,9 @@ impl Scenario for Steady {
 
     fn coverage_points(&self) -> &'static [&'static str] {
         &[
-            rare::CRASHED_PEER_PURGED,
-            rare::GIVEN_UP_AND_BACK,
-            rare::RESTARTED_AFTER_LEAVING,
+            coverage_points::CRASHED_PEER_PURGED,
+            coverage_points::REDISCOVERED,
+            coverage_points::RESTARTED_AFTER_LEAVING,
         ]
     }
 
@@ -68,9 +68,10 @@ impl Scenario for Steady {
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let nodes = options.nodes(self.nodes());
         let streams = Streams::new(seed);
-        let mut plan = Plan::draw(&mut streams.stream("plan"), nodes);
-        let operations = keep_allowed(&mut plan.absences, options, |absence| Some(absence.node));
-        let network = Network::new(&streams, nodes, 1, Config::default()).watching_all(nodes);
+        let mut plan = SteadyPlan::generate(&mut streams.stream("plan"), nodes);
+        let operations = retain_allowed(&mut plan.absences, options, |absence| Some(absence.node));
+        let network =
+            OverlayEnvironment::new(&streams, nodes, 1, Config::default()).with_view_checks(nodes);
         let mut world = EventLoop::new(seed, network);
         world.trace_mut().record_lines(options.lines.clone());
         let schedule = options.faults.clone().unwrap_or(FaultSchedule {
@@ -79,7 +80,7 @@ impl Scenario for Steady {
         });
         world.add_faults(&schedule);
         let outcome = observe(world, plan.describe(), |world, measured| {
-            plan.carry_out(world, measured)
+            plan.execute(world, measured)
         });
         Outcome {
             faults: as_recorded(&schedule),
@@ -90,7 +91,7 @@ impl Scenario for Steady {
 }
 
 /// The parameters generated from the seed.
-struct Plan {
+struct SteadyPlan {
     links: LinkFaults,
     /// The join time of each node.
     joins: Vec<SimTime>,
@@ -101,31 +102,31 @@ struct Plan {
 #[derive(Debug)]
 struct Absence {
     node: NodeIndex,
-    goes: SimTime,
-    away: Duration,
+    stops_at: SimTime,
+    downtime: Duration,
     /// Whether the node leaves gracefully instead of crashing.
-    in_order: bool,
+    is_graceful: bool,
 }
 
-impl Plan {
-    fn draw(rng: &mut ChaCha8Rng, nodes: u32) -> Self {
+impl SteadyPlan {
+    fn generate(rng: &mut ChaCha8Rng, nodes: u32) -> Self {
         // Half of the runs have no packet loss.
         let links = LinkFaults::default()
             .with_latency(Latency::default())
             .with_loss_ppm(below(rng, 2) as u32 * 10_000);
         let mut joins: Vec<_> = (0..nodes)
-            .map(|_| SimTime::from(between(rng, Duration::ZERO, JOIN_OVER)))
+            .map(|_| SimTime::from(between(rng, Duration::ZERO, JOIN_PERIOD)))
             .collect();
         joins.sort_unstable();
         let count = below(rng, ABSENCES_MAX + 1) as u32;
         // Each outage has a separate time slot, which is long enough for it to end before the next
         // one.
-        let part = LIFE / (ABSENCES_MAX as u32 + 1);
+        let part = RUN_DURATION / (ABSENCES_MAX as u32 + 1);
         let absences = (1..=count).map(|number| Absence {
             node: NodeIndex(below(rng, u64::from(nodes)) as u32),
-            goes: SimTime::from(part * number + between(rng, Duration::ZERO, LOOK_EVERY)),
-            away: between(rng, LINGERS, AWAY_MAX),
-            in_order: chance(rng, 500_000),
+            stops_at: SimTime::from(part * number + between(rng, Duration::ZERO, POLL_INTERVAL)),
+            downtime: between(rng, EXIT_DELAY, DOWNTIME_MAX),
+            is_graceful: chance(rng, 500_000),
         });
         Self {
             absences: absences.collect(),
@@ -140,67 +141,67 @@ impl Plan {
         lines
     }
 
-    fn carry_out(&self, world: &mut Overlay, measured: &mut Vec<String>) -> Result<(), String> {
+    fn execute(&self, world: &mut Overlay, measured: &mut Vec<String>) -> Result<(), String> {
         for at in &self.joins {
             world.run_until(*at);
             world.add_node();
         }
-        let taken = settled(world)?;
+        let elapsed = await_convergence(world)?;
         measured.push(format!(
-            "converged {taken:?} after the last of {} nodes joined",
+            "converged {elapsed:?} after the last of {} nodes joined",
             self.joins.len()
         ));
         for absence in &self.absences {
-            stays_settled(world, absence.goes)?;
+            check_stable(world, absence.stops_at)?;
             absence
-                .carry_out(world, measured)
+                .execute(world, measured)
                 .map_err(|cause| format!("{absence:?}: {cause}"))?;
         }
-        stays_settled(world, SimTime::from(LIFE))
+        check_stable(world, SimTime::from(RUN_DURATION))
     }
 }
 
 impl Absence {
-    fn carry_out(&self, world: &mut Overlay, measured: &mut Vec<String>) -> Result<(), String> {
+    fn execute(&self, world: &mut Overlay, measured: &mut Vec<String>) -> Result<(), String> {
         let node = self.node;
-        let back = world.now() + self.away;
-        if self.in_order {
+        let back = world.now() + self.downtime;
+        if self.is_graceful {
             let (request, command) = (RequestId(1), Command::Leave);
             world.input(node, Input::Request { request, command });
-            world.run_until(world.now() + LINGERS);
+            world.run_until(world.now() + EXIT_DELAY);
             world.apply(Fault::Crash(node));
-            settled(world)?;
-            stays_settled(world, back)?;
+            await_convergence(world)?;
+            check_stable(world, back)?;
         } else {
             world.apply(Fault::Crash(node));
             world.run_until(back);
         }
         world.apply(Fault::Restart(node));
-        let taken = settled(world)?;
-        measured.push(format!("converged {taken:?} after {node} restarted"));
+        let elapsed = await_convergence(world)?;
+        measured.push(format!("converged {elapsed:?} after {node} restarted"));
         Ok(())
     }
 }
 
 /// Waits until the network converges, and returns the elapsed time.
-fn settled(world: &mut Overlay) -> Result<Duration, String> {
+fn await_convergence(world: &mut Overlay) -> Result<Duration, String> {
     let begun = world.now();
-    settle(world, SETTLES_WITHIN, is_as_it_should_be)
-        .map_err(|cause| format!("not converged after {SETTLES_WITHIN:?}: {cause}"))?;
+    settle(world, CONVERGENCE_TIMEOUT, check_converged)
+        .map_err(|cause| format!("not converged after {CONVERGENCE_TIMEOUT:?}: {cause}"))?;
     Ok(world.now().since(begun))
 }
 
 /// Checks that the network remains converged until `until`.
-fn stays_settled(world: &mut Overlay, until: SimTime) -> Result<(), String> {
+fn check_stable(world: &mut Overlay, until: SimTime) -> Result<(), String> {
     while world.now() < until {
-        let next = world.now() + LOOK_EVERY;
+        let next = world.now() + POLL_INTERVAL;
         world.run_until(next.min(until));
-        is_as_it_should_be(world).map_err(|cause| format!("diverged without a fault: {cause}"))?;
+        check_converged(world).map_err(|cause| format!("diverged without a fault: {cause}"))?;
     }
     Ok(())
 }
 
-fn is_as_it_should_be(world: &Overlay) -> Result<(), String> {
-    agreement(world)?;
-    connectedness(world)
+fn check_converged(world: &Overlay) -> Result<(), String> {
+    check_catalogs(world)?;
+    check_connectivity(world)
 }

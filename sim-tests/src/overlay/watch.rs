@@ -9,33 +9,33 @@ use smalti_discovery::{EntryVersion, Event, Message, PeerEntry, SyncMessage};
 use smalti_sim::NodeIndex;
 use smalti_sim::time::SimTime;
 
-use super::membership::Members;
-use super::{bytes, rare};
+use super::membership::OverlayMembers;
+use super::{bytes, coverage_points};
 use crate::Coverage;
 
 /// Each node's view of its peers since its last boot.
 ///
 /// A purged peer may only reappear with a newer entry. A peer whose departure the node has received
 /// must not reappear with an entry that is older than the departure.
-pub(super) struct Shown {
+pub(super) struct PeerViews {
     /// For each node, the last reported entry of each peer, and whether the peer has since been
     /// removed.
-    nodes: Vec<BTreeMap<PeerId, Last>>,
+    nodes: Vec<BTreeMap<PeerId, LastEntry>>,
     /// For each node, the departures that it has received by gossip, with their expiry times.
     departures: Vec<BTreeMap<PeerId, (EntryVersion, SimTime)>>,
 }
 
 #[derive(Clone, Copy)]
-struct Last {
+struct LastEntry {
     incarnation: Incarnation,
     version: EntryVersion,
-    given_up: bool,
+    is_removed: bool,
 }
 
 /// The time in which a departure reaches every node if there are no faults.
-const DEPARTURE_SPREADS_WITHIN: Duration = Duration::from_secs(5);
+const DEPARTURE_PROPAGATION_TIME: Duration = Duration::from_secs(5);
 
-impl Shown {
+impl PeerViews {
     pub(super) fn new(nodes: u32) -> Self {
         Self {
             nodes: vec![BTreeMap::new(); nodes as usize],
@@ -76,21 +76,27 @@ impl Shown {
         now: SimTime,
         node: NodeIndex,
         event: &Event,
-        members: &Members,
+        members: &OverlayMembers,
         coverage: &mut Coverage,
     ) {
         match event {
             Event::PeerDiscovered(entry) | Event::PeerUpdated(entry) => {
-                self.show(now, node, entry, coverage);
+                self.on_entry(now, node, entry, coverage);
             }
-            Event::PeerDeparted(peer) => self.give_up(now, node, peer, members, coverage),
-            Event::DuplicateIdentity { .. } => coverage.reach(rare::DUPLICATE_IDENTITY),
+            Event::PeerDeparted(peer) => self.on_departed(now, node, peer, members, coverage),
+            Event::DuplicateIdentity { .. } => coverage.reach(coverage_points::DUPLICATE_IDENTITY),
             _ => {}
         }
     }
 
-    fn show(&mut self, now: SimTime, node: NodeIndex, entry: &PeerEntry, coverage: &mut Coverage) {
-        let shown = &mut self.nodes[node.0 as usize];
+    fn on_entry(
+        &mut self,
+        now: SimTime,
+        node: NodeIndex,
+        entry: &PeerEntry,
+        coverage: &mut Coverage,
+    ) {
+        let view = &mut self.nodes[node.0 as usize];
         let (incarnation, version) = (*entry.incarnation(), entry.version());
         let departed = self.departures[node.0 as usize].get(entry.id());
         assert!(
@@ -98,52 +104,52 @@ impl Shown {
             "{node} rediscovered {} after receiving its departure: {entry:?}",
             entry.id(),
         );
-        if let Some(last) = shown.get(entry.id())
-            && last.given_up
+        if let Some(last) = view.get(entry.id())
+            && last.is_removed
         {
             assert!(
                 last.incarnation != incarnation || version > last.version,
                 "{node} rediscovered the purged peer {} from a stale entry: {entry:?}",
                 entry.id(),
             );
-            coverage.reach(rare::GIVEN_UP_AND_BACK);
+            coverage.reach(coverage_points::REDISCOVERED);
         }
-        let last = Last {
+        let last = LastEntry {
             incarnation,
             version,
-            given_up: false,
+            is_removed: false,
         };
-        shown.insert(*entry.id(), last);
+        view.insert(*entry.id(), last);
     }
 
-    fn give_up(
+    fn on_departed(
         &mut self,
         now: SimTime,
         node: NodeIndex,
         peer: &PeerId,
-        members: &Members,
+        members: &OverlayMembers,
         coverage: &mut Coverage,
     ) {
         let last = self.nodes[node.0 as usize].get_mut(peer);
         let last =
             last.unwrap_or_else(|| panic!("{node} removed {peer}, which it never discovered"));
-        last.given_up = true;
+        last.is_removed = true;
         let member = members.node(peer).map(|peer| members.member(peer));
         match member.and_then(|member| member.left.get(&last.incarnation)) {
-            Some(left) if now.since(*left) > DEPARTURE_SPREADS_WITHIN => {
-                coverage.reach(rare::DEPARTURE_LEARNT_LATE);
+            Some(left) if now.since(*left) > DEPARTURE_PROPAGATION_TIME => {
+                coverage.reach(coverage_points::DEPARTURE_LEARNT_LATE);
             }
             Some(_) => {}
             None if member.is_some_and(|member| member.live == Some(last.incarnation)) => {
-                coverage.reach(rare::LIVE_PEER_PURGED);
+                coverage.reach(coverage_points::LIVE_PEER_PURGED);
             }
-            None => coverage.reach(rare::CRASHED_PEER_PURGED),
+            None => coverage.reach(coverage_points::CRASHED_PEER_PURGED),
         }
     }
 }
 
 /// Measures traffic in bytes.
-pub(super) struct Meter {
+pub(super) struct TrafficMeter {
     /// The peer whose announcement is measured, and the first version that counts.
     pub(super) announcement: Option<(PeerId, EntryVersion)>,
     /// The bytes that each node has sent for the announcement.
@@ -151,17 +157,17 @@ pub(super) struct Meter {
     /// The node whose synchronisation is measured.
     pub(super) joiner: Option<NodeIndex>,
     /// The bytes sent in both directions in the joiner's sessions. `messages` counts the messages.
-    pub(super) synchronised: usize,
+    pub(super) sync_bytes: usize,
     pub(super) messages: u32,
 }
 
-impl Meter {
+impl TrafficMeter {
     pub(super) fn new(nodes: u32) -> Self {
         Self {
             announcement: None,
             sent: vec![0; nodes as usize],
             joiner: None,
-            synchronised: 0,
+            sync_bytes: 0,
             messages: 0,
         }
     }
@@ -207,7 +213,7 @@ impl Meter {
             .joiner
             .is_some_and(|joiner| joiner == node || joiner == with)
         {
-            self.synchronised += bytes::wire_len(message);
+            self.sync_bytes += bytes::wire_len(message);
             self.messages += 1;
         }
     }

@@ -12,19 +12,19 @@ use smalti_sim::rng::Streams;
 use smalti_sim::sans_io::EventLoop;
 use smalti_sim::time::SimTime;
 
-use super::cluster::{Cluster, Group, Scheduled};
-use super::plan::{MEMBERS_MAX, Plan};
-use super::settle::{heal, settled};
+use super::cluster::{RaftCluster, RaftEvent, RaftSim};
+use super::plan::{MEMBERS_MAX, RaftPlan};
+use super::settle::{heal, wait_until_settled};
 use super::{history, rare, sparse};
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// One in this many runs also passes its history to the linearizability checker.
-const THOROUGHLY_EVERY: u64 = 32;
+const CROSS_CHECK_EVERY: u64 = 32;
 
 /// The scenario `raft-chaos`.
-pub struct Chaos;
+pub struct RaftChaos;
 
-impl Scenario for Chaos {
+impl Scenario for RaftChaos {
     fn name(&self) -> &'static str {
         "raft-chaos"
     }
@@ -46,7 +46,7 @@ impl Scenario for Chaos {
         rare::ALL
     }
 
-    fn excuses(&self) -> &'static [(&'static str, u32)] {
+    fn exemptions(&self) -> &'static [(&'static str, u32)] {
         rare::EXCUSES
     }
 
@@ -56,7 +56,7 @@ impl Scenario for Chaos {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
-        play(seed, &streams, &Plan::draw(&streams, options), options)
+        run_plan(seed, &streams, &RaftPlan::draw(&streams, options), options)
     }
 }
 
@@ -76,7 +76,7 @@ impl Scenario for RolledBack {
     fn nodes(&self) -> Nodes {
         Nodes {
             min: 3,
-            ..Chaos.nodes()
+            ..RaftChaos.nodes()
         }
     }
 
@@ -84,7 +84,7 @@ impl Scenario for RolledBack {
         rare::OF_ROLLED_BACK
     }
 
-    fn excuses(&self) -> &'static [(&'static str, u32)] {
+    fn exemptions(&self) -> &'static [(&'static str, u32)] {
         rare::EXCUSES
     }
 
@@ -94,8 +94,8 @@ impl Scenario for RolledBack {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
-        let plan = Plan::draw(&streams, options).with_rollbacks(&streams);
-        play(seed, &streams, &plan, options)
+        let plan = RaftPlan::draw(&streams, options).with_rollbacks(&streams);
+        run_plan(seed, &streams, &plan, options)
     }
 }
 
@@ -115,7 +115,7 @@ impl Scenario for Meetings {
     fn nodes(&self) -> Nodes {
         Nodes {
             min: 2,
-            ..Chaos.nodes()
+            ..RaftChaos.nodes()
         }
     }
 
@@ -123,7 +123,7 @@ impl Scenario for Meetings {
         rare::OF_MEETINGS
     }
 
-    fn excuses(&self) -> &'static [(&'static str, u32)] {
+    fn exemptions(&self) -> &'static [(&'static str, u32)] {
         rare::EXCUSES_OF_MEETINGS
     }
 
@@ -133,8 +133,8 @@ impl Scenario for Meetings {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
-        let plan = Plan::draw_meeting(&streams, options);
-        play(seed, &streams, &plan, options)
+        let plan = RaftPlan::draw_meeting(&streams, options);
+        run_plan(seed, &streams, &plan, options)
     }
 }
 
@@ -162,7 +162,7 @@ impl Scenario for Small {
         rare::OF_SMALL
     }
 
-    fn excuses(&self) -> &'static [(&'static str, u32)] {
+    fn exemptions(&self) -> &'static [(&'static str, u32)] {
         rare::EXCUSES_OF_MEETINGS
     }
 
@@ -172,48 +172,48 @@ impl Scenario for Small {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
-        play(
+        run_plan(
             seed,
             &streams,
-            &Plan::draw_small(&streams, options),
+            &RaftPlan::draw_small(&streams, options),
             options,
         )
     }
 }
 
-fn play(seed: u64, streams: &Streams, plan: &Plan, options: &Options) -> Outcome {
-    let mut world = EventLoop::new(seed, Cluster::new(streams, plan.setup.clone()));
-    world.trace_mut().record_lines(options.lines.clone());
+fn run_plan(seed: u64, streams: &Streams, plan: &RaftPlan, options: &Options) -> Outcome {
+    let mut sim = EventLoop::new(seed, RaftCluster::new(streams, plan.setup.clone()));
+    sim.trace_mut().record_lines(options.lines.clone());
     let schedule = options.faults.clone();
     let schedule = schedule.unwrap_or_else(|| plan.schedule(streams));
     let mut faults = Vec::new();
     let mut measured = Vec::new();
     let until = plan.setup.until;
-    let cut_at = options.limit.filter(|it| *it < until.since(SimTime::ZERO));
+    let stop_at = options.limit.filter(|it| *it < until.since(SimTime::ZERO));
     let result = catch(|| {
-        trouble(
-            &mut world,
+        inject_faults(
+            &mut sim,
             plan,
             &schedule,
-            cut_at.map_or(until, SimTime::from),
+            stop_at.map_or(until, SimTime::from),
         );
-        faults.extend_from_slice(world.recorded_faults());
-        match cut_at {
+        faults.extend_from_slice(sim.recorded_faults());
+        match stop_at {
             Some(_) => Ok(()),
-            None => recovers(&mut world, plan, streams, &mut measured),
+            None => check_recovery(&mut sim, plan, streams, &mut measured),
         }
     });
     if faults.is_empty() {
-        faults = world.recorded_faults().to_vec();
+        faults = sim.recorded_faults().to_vec();
     }
-    let mut coverage = world.environment().coverage.clone();
+    let mut coverage = sim.environment().coverage.clone();
     let in_step = |event: &&FaultEvent| matches!(event.fault, Fault::CrashAfter(..));
     let in_step = faults.iter().filter(in_step).count() as u64;
     coverage.reach_times(rare::CRASHED_IN_STEP, in_step);
-    let operations = world.environment().clients.done.clone();
+    let operations = sim.environment().clients.done.clone();
     Outcome {
-        trace: world.trace().clone(),
-        simulated: world.now().since(SimTime::ZERO),
+        trace: sim.trace().clone(),
+        simulated: sim.now().since(SimTime::ZERO),
         generated: plan.describe(),
         measured,
         faults,
@@ -228,54 +228,54 @@ fn play(seed: u64, streams: &Streams, plan: &Plan, options: &Options) -> Outcome
 }
 
 /// Starts the members, and injects faults until `end`.
-fn trouble(world: &mut Group, plan: &Plan, schedule: &FaultSchedule, end: SimTime) {
-    world.add_faults(schedule);
-    let (environment, ctx) = world.environment_mut();
+fn inject_faults(sim: &mut RaftSim, plan: &RaftPlan, schedule: &FaultSchedule, end: SimTime) {
+    sim.add_faults(schedule);
+    let (environment, ctx) = sim.environment_mut();
     environment.begin(plan.clients_at, ctx);
     for (at, node) in &plan.leaves {
-        ctx.schedule(*at, Scheduled::Leave(*node));
+        ctx.schedule(*at, RaftEvent::Leave(*node));
     }
     for (at, node) in &plan.shutdowns {
-        ctx.schedule(*at, Scheduled::ShutDown(*node));
+        ctx.schedule(*at, RaftEvent::ShutDown(*node));
     }
     if let Some(rollbacks) = &plan.rollbacks {
         rollbacks.begin(ctx);
     }
-    for (at, node) in plan.orders() {
-        ctx.schedule(*at, Scheduled::Order(*node));
+    for (at, node) in plan.forced_recoveries() {
+        ctx.schedule(*at, RaftEvent::ForceRecovery(*node));
     }
     // Nodes must be added in index order.
     let mut at = SimTime::ZERO;
     for start in &plan.starts {
         at = at.max(*start);
-        world.run_until(at);
-        world.add_node();
+        sim.run_until(at);
+        sim.add_node();
     }
-    world.run_until(end.max(at));
+    sim.run_until(end.max(at));
 }
 
 /// Ends all faults, checks that the group becomes available again, and checks the history.
-fn recovers(
-    world: &mut Group,
-    plan: &Plan,
+fn check_recovery(
+    sim: &mut RaftSim,
+    plan: &RaftPlan,
     streams: &Streams,
     measured: &mut Vec<String>,
 ) -> Result<(), String> {
     let mut rng = streams.stream("settle");
-    let broken = heal(world, plan.breaks_minority, &mut rng);
-    let went_on = settled(world, &broken, &plan.setup.preferences, &mut rng, measured)?;
+    let broken = heal(sim, plan.breaks_minority, &mut rng);
+    let available = wait_until_settled(sim, &broken, &plan.setup.preferences, &mut rng, measured)?;
     if broken.is_empty() {
-        sparse::all_go_on(world, &went_on, &mut streams.stream("sparse"))?;
+        sparse::check_availability(sim, &available, &mut streams.stream("sparse"))?;
     }
-    let (environment, _) = world.environment_mut();
-    environment.close(&went_on);
+    let (environment, _) = sim.environment_mut();
+    environment.close(&available);
     // Occasionally, the linearizability checker also verifies a history that the log order
     // explains, because each method may find bugs in the other.
-    let thoroughly = streams
+    let cross_check = streams
         .stream("history")
         .next_u64()
-        .is_multiple_of(THOROUGHLY_EVERY);
+        .is_multiple_of(CROSS_CHECK_EVERY);
     let (ledger, successors) = (&environment.harness.ledger, &environment.successors);
     successors.note_losses(ledger, &mut environment.coverage);
-    history::check(&environment.clients, ledger, successors, thoroughly)
+    history::check(&environment.clients, ledger, successors, cross_check)
 }

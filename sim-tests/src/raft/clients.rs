@@ -14,26 +14,26 @@ use smalti_sim::rng::{Streams, below, chance, exponential};
 use smalti_sim::time::SimTime;
 use smalti_sim::{NodeIndex, OperationId};
 
-use super::cluster::{Ctx, Scheduled};
+use super::cluster::{RaftContext, RaftEvent};
 use super::peers::peer;
 use super::rare;
 use crate::Coverage;
 
 /// The rate and the mix of client operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Workload {
+pub(super) struct RaftWorkload {
     /// The average time between two operations of one node.
     pub(super) every: Duration,
     /// The maximum number of pending operations per node.
-    pub(super) open_max: usize,
+    pub(super) pending_max: usize,
     /// The number of registers.
     pub(super) keys: u8,
     /// The share of operations that are linearizable reads, in parts per million.
     pub(super) reads_ppm: u32,
     /// The share of writes that submit a batch of commands, in parts per million.
-    pub(super) many_ppm: u32,
+    pub(super) batch_ppm: u32,
     /// The share of operations that also cancel a pending call, in parts per million.
-    pub(super) give_up_ppm: u32,
+    pub(super) cancel_ppm: u32,
     /// The share of operations that also perform an admin action, in parts per million. A leader
     /// transfers leadership or removes a voter, and any other node changes its preference.
     pub(super) transfer_ppm: u32,
@@ -42,13 +42,13 @@ pub(super) struct Workload {
 }
 
 /// The maximum number of commands in a batch.
-const MANY_MAX: u64 = 16;
+const BATCH_MAX: u64 = 16;
 
 /// The outcome of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum CallOutcome {
     /// The command is pending.
-    Open,
+    Pending,
     /// The command was applied and returned the previous value.
     Applied {
         generation: Generation,
@@ -59,35 +59,35 @@ pub(super) enum End {
     /// The command was applied before this time, but its output was lost.
     OutputLost(SimTime),
     /// The command was never applied.
-    Never,
+    NotApplied,
     /// The outcome is unknown, or the command's generation was discarded.
     Unknown,
 }
 
 /// A command that a client has submitted.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Call {
+pub(super) struct WriteCall {
     pub(super) node: NodeIndex,
     pub(super) command: Command,
     pub(super) called: SimTime,
-    pub(super) given_up: bool,
-    pub(super) end: End,
+    pub(super) is_cancelled: bool,
+    pub(super) end: CallOutcome,
 }
 
 /// A linearizable read.
 #[derive(Clone, Debug)]
-pub(super) struct Read {
+pub(super) struct ReadCall {
     pub(super) key: u8,
     pub(super) called: SimTime,
     /// Whether the node was the leader when the read was requested.
-    led: bool,
+    was_leader: bool,
     /// The result, if the read has completed.
-    pub(super) shown: Option<Shown>,
+    pub(super) result: Option<ReadResult>,
 }
 
 /// The result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Shown {
+pub(super) struct ReadResult {
     pub(super) generation: Generation,
     /// The applied index of the state that was read.
     pub(super) index: Index,
@@ -96,25 +96,25 @@ pub(super) struct Shown {
 }
 
 /// The client on one node.
-struct Client {
+struct RaftClient {
     /// The number of operations that have been due so far.
     acts: u32,
     /// The client id of the current run.
     id: u32,
     commands: u32,
-    open: Vec<CallId>,
-    open_reads: usize,
+    pending: Vec<CallId>,
+    pending_reads: usize,
     /// The reads of the current run, indexed by read id. Each run numbers its reads from zero.
     reads: Vec<usize>,
     rng: ChaCha8Rng,
 }
 
 /// The clients of all nodes.
-pub(super) struct Clients {
-    workload: Workload,
-    clients: Vec<Client>,
-    pub(super) calls: Vec<Call>,
-    pub(super) reads: Vec<Read>,
+pub(super) struct RaftClients {
+    workload: RaftWorkload,
+    clients: Vec<RaftClient>,
+    pub(super) calls: Vec<WriteCall>,
+    pub(super) reads: Vec<ReadCall>,
     /// The operations that are enabled, or `None` if all are.
     allowed: Option<BTreeSet<OperationId>>,
     pub(super) done: Vec<OperationId>,
@@ -123,20 +123,20 @@ pub(super) struct Clients {
     until: SimTime,
 }
 
-impl Clients {
+impl RaftClients {
     pub(super) fn new(
         streams: &Streams,
         nodes: u32,
-        workload: Workload,
+        workload: RaftWorkload,
         allowed: Option<BTreeSet<OperationId>>,
         until: SimTime,
     ) -> Self {
-        let clients = (0..nodes).map(|node| Client {
+        let clients = (0..nodes).map(|node| RaftClient {
             acts: 0,
             id: 0,
             commands: 0,
-            open: Vec::new(),
-            open_reads: 0,
+            pending: Vec::new(),
+            pending_reads: 0,
             reads: Vec::new(),
             rng: streams.stream(&format!("client {node}")),
         });
@@ -154,19 +154,19 @@ impl Clients {
     }
 
     /// Resets the client of a node that has started, in the given boot.
-    pub(super) fn started(&mut self, node: NodeIndex, life: u32) {
+    pub(super) fn started(&mut self, node: NodeIndex, boot: u32) {
         let client = &mut self.clients[node.0 as usize];
-        client.id = (life << 8) | node.0;
+        client.id = (boot << 8) | node.0;
         client.commands = 0;
-        client.open_reads = 0;
+        client.pending_reads = 0;
         client.reads.clear();
     }
 
     /// Marks the outcomes of a crashed node's pending calls as unknown.
     pub(super) fn crashed(&mut self, node: NodeIndex) {
         let client = &mut self.clients[node.0 as usize];
-        for call in client.open.drain(..) {
-            self.calls[call.0 as usize].end = End::Unknown;
+        for call in client.pending.drain(..) {
+            self.calls[call.0 as usize].end = CallOutcome::Unknown;
         }
     }
 
@@ -176,7 +176,7 @@ impl Clients {
         node: NodeIndex,
         role: (bool, LeadershipPreference),
         harness: &mut Harness,
-        ctx: &mut Ctx,
+        ctx: &mut RaftContext,
     ) -> Option<SimTime> {
         if self.operations >= self.workload.operations_max || ctx.now() >= self.until {
             return None;
@@ -210,15 +210,15 @@ impl Clients {
         node: NodeIndex,
         (leads, configured): (bool, LeadershipPreference),
         harness: &mut Harness,
-        ctx: &mut Ctx,
+        ctx: &mut RaftContext,
     ) {
         let (workload, nodes) = (self.workload, self.clients.len() as u32);
         let client = &mut self.clients[node.0 as usize];
-        if chance(&mut client.rng, workload.give_up_ppm) && !client.open.is_empty() {
-            let place = below(&mut client.rng, client.open.len() as u64) as usize;
-            let call = client.open[place];
-            self.calls[call.0 as usize].given_up = true;
-            submit(node, Input::GiveUp(call), harness, ctx);
+        if chance(&mut client.rng, workload.cancel_ppm) && !client.pending.is_empty() {
+            let slot = below(&mut client.rng, client.pending.len() as u64) as usize;
+            let call = client.pending[slot];
+            self.calls[call.0 as usize].is_cancelled = true;
+            submit(node, Input::Cancel(call), harness, ctx);
         }
         let is_administered = chance(&mut client.rng, workload.transfer_ppm);
         if is_administered && !leads && configured == LeadershipPreference::Normal {
@@ -241,11 +241,11 @@ impl Clients {
         }
         let is_read = chance(&mut client.rng, workload.reads_ppm);
         let key = below(&mut client.rng, u64::from(workload.keys)) as u8;
-        if client.open.len() + client.open_reads < workload.open_max {
+        if client.pending.len() + client.pending_reads < workload.pending_max {
             if is_read {
                 self.operations += 1;
                 self.read(node, key, leads, harness, ctx);
-            } else if chance(&mut client.rng, workload.many_ppm) {
+            } else if chance(&mut client.rng, workload.batch_ppm) {
                 self.write_many(node, harness, ctx);
             } else {
                 self.operations += 1;
@@ -259,19 +259,19 @@ impl Clients {
         &mut self,
         node: NodeIndex,
         key: u8,
-        led: bool,
+        was_leader: bool,
         harness: &mut Harness,
-        ctx: &mut Ctx,
+        ctx: &mut RaftContext,
     ) {
         let client = &mut self.clients[node.0 as usize];
         let id = ReadId(client.reads.len() as u64);
         client.reads.push(self.reads.len());
-        client.open_reads += 1;
-        self.reads.push(Read {
+        client.pending_reads += 1;
+        self.reads.push(ReadCall {
             key,
             called: ctx.now(),
-            led,
-            shown: None,
+            was_leader,
+            result: None,
         });
         submit(node, Input::Read(id), harness, ctx);
     }
@@ -282,7 +282,7 @@ impl Clients {
         node: NodeIndex,
         key: u8,
         harness: &mut Harness,
-        ctx: &mut Ctx,
+        ctx: &mut RaftContext,
     ) -> CallId {
         let (call, command) = self.call(node, key, ctx.now());
         submit(node, Input::Execute(call, command.encode()), harness, ctx);
@@ -291,9 +291,9 @@ impl Clients {
 
     /// Submits a batch of commands for random registers on `node`, within the remaining budget of
     /// operations.
-    fn write_many(&mut self, node: NodeIndex, harness: &mut Harness, ctx: &mut Ctx) {
+    fn write_many(&mut self, node: NodeIndex, harness: &mut Harness, ctx: &mut RaftContext) {
         let left = self.workload.operations_max - self.operations;
-        let count = 1 + below(&mut self.clients[node.0 as usize].rng, left.min(MANY_MAX));
+        let count = 1 + below(&mut self.clients[node.0 as usize].rng, left.min(BATCH_MAX));
         self.operations += count;
         let first = CallId(self.calls.len() as u64);
         let mut commands = CommandsBuilder::default();
@@ -329,13 +329,13 @@ impl Clients {
         };
         let command = Command { id, key, operation };
         let call = CallId(self.calls.len() as u64);
-        client.open.push(call);
-        self.calls.push(Call {
+        client.pending.push(call);
+        self.calls.push(WriteCall {
             node,
             command,
             called: now,
-            given_up: false,
-            end: End::Open,
+            is_cancelled: false,
+            end: CallOutcome::Pending,
         });
         (call, command)
     }
@@ -351,15 +351,15 @@ impl Clients {
         coverage: &mut Coverage,
     ) {
         let client = &mut self.clients[node.0 as usize];
-        client.open.retain(|open| *open != id);
+        client.pending.retain(|pending| *pending != id);
         let call = &mut self.calls[id.0 as usize];
         call.end = match outcome {
             Outcome::Applied(version, outputs) => {
                 let output = outputs.get(0).unwrap_or_default();
-                if call.given_up {
-                    coverage.reach(rare::GAVE_UP_TOO_LATE);
+                if call.is_cancelled {
+                    coverage.reach(rare::CANCELLED_TOO_LATE);
                 }
-                End::Applied {
+                CallOutcome::Applied {
                     generation: version.generation,
                     index: version.index,
                     before: value_of(&output).expect("outputs are eight bytes"),
@@ -368,26 +368,26 @@ impl Clients {
             }
             Outcome::OutputLost { .. } => {
                 coverage.reach(rare::OUTPUT_LOST);
-                End::OutputLost(now)
+                CallOutcome::OutputLost(now)
             }
-            Outcome::GivenUp => {
+            Outcome::Cancelled => {
                 assert!(
-                    call.given_up,
+                    call.is_cancelled,
                     "{id:?} ends as cancelled, but was never cancelled"
                 );
-                coverage.reach(rare::GAVE_UP);
-                End::Never
+                coverage.reach(rare::CANCELLED);
+                CallOutcome::NotApplied
             }
-            Outcome::Rejected(_) => End::Never,
+            Outcome::Rejected(_) => CallOutcome::NotApplied,
             Outcome::Discarded { .. } => {
                 coverage.reach(rare::CALL_DISCARDED);
-                End::Unknown
+                CallOutcome::Unknown
             }
             Outcome::Unknown => {
                 if !stopped {
                     coverage.reach(rare::SESSION_LOST);
                 }
-                End::Unknown
+                CallOutcome::Unknown
             }
         };
     }
@@ -404,16 +404,16 @@ impl Clients {
     ) {
         let client = &mut self.clients[node.0 as usize];
         let read = &mut self.reads[client.reads[id.0 as usize]];
-        if read.led && !leads {
+        if read.was_leader && !leads {
             coverage.reach(rare::READ_AFTER_LEADING);
         }
-        read.shown = Some(Shown {
+        read.result = Some(ReadResult {
             generation: version.generation,
             index: version.index,
             value: value(read.key),
             at: now,
         });
-        client.open_reads -= 1;
+        client.pending_reads -= 1;
     }
 
     /// Records a failed read.
@@ -424,28 +424,28 @@ impl Clients {
         coverage: &mut Coverage,
     ) {
         let client = &mut self.clients[node.0 as usize];
-        client.open_reads -= 1;
+        client.pending_reads -= 1;
         if error == ReadError::TimedOut {
             coverage.reach(rare::READ_FAILED);
         }
     }
 
     /// Returns whether `node` has a pending call or read.
-    pub(super) fn has_open(&self, node: NodeIndex) -> bool {
+    pub(super) fn has_pending(&self, node: NodeIndex) -> bool {
         let client = &self.clients[node.0 as usize];
-        !client.open.is_empty() || client.open_reads > 0
+        !client.pending.is_empty() || client.pending_reads > 0
     }
 
     /// Schedules the first operation of every node.
-    pub(super) fn begin(&self, at: SimTime, ctx: &mut Ctx) {
+    pub(super) fn begin(&self, at: SimTime, ctx: &mut RaftContext) {
         for node in 0..self.clients.len() as u32 {
-            ctx.schedule(at, Scheduled::Client(NodeIndex(node)));
+            ctx.schedule(at, RaftEvent::Client(NodeIndex(node)));
         }
     }
 }
 
 /// Delivers a request of an application or an operator, and records it in the harness.
-pub(super) fn submit(node: NodeIndex, input: Input, harness: &mut Harness, ctx: &mut Ctx) {
+pub(super) fn submit(node: NodeIndex, input: Input, harness: &mut Harness, ctx: &mut RaftContext) {
     harness.input(&peer(node), &input);
     ctx.deliver(node, input);
 }

@@ -8,13 +8,14 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::GroupId;
 use smalti_base::time::WallTime;
 use smalti_base::unique_id;
-use smalti_consensus::group::Reply;
+use smalti_consensus::group::DepartedReply;
 use smalti_consensus::testing::{
-    Boot, Disk, Expected, Harness, Members, Node, Registers, Rules, Seen,
+    Boot, Disk, Harness, LastStatus, LedgerOptions, MemberBehavior, Node, RegisterOptions,
+    Registers,
 };
 use smalti_consensus::{
-    Config, Creation, Discarded, Envelope, Event, Generation, Index, Input, LeadershipPreference,
-    Member, Message, Outcome, Output, Phase, Relay, StopReason, StorageError, Vote,
+    Config, Creation, Discarded, Envelope, Event, Generation, GenerationPhase, Index, Input,
+    LeadershipPreference, Member, Message, Outcome, Output, Relay, StopReason, StorageError, Vote,
 };
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::Streams;
@@ -22,29 +23,29 @@ use smalti_sim::sans_io::{Context, Environment, EventLoop};
 use smalti_sim::time::SimTime;
 use smalti_sim::{NodeIndex, OperationId};
 
-use super::clients::{Call, Clients, End, Workload, submit};
+use super::clients::{CallOutcome, RaftClients, RaftWorkload, WriteCall, submit};
 use super::disk::Device;
-use super::driven::Driven;
-use super::network::{BondRules, Bonding, Network, Parcel};
-use super::recoveries::{self, Successors, Words};
-use super::rollbacks::Stores;
+use super::driven::MemberDriver;
+use super::network::{BondHandshake, BondRules, BondedNetwork, InFlightMessage};
+use super::recoveries::{self, RecoveryPromises, Successors};
+use super::rollbacks::RollbackState;
 use super::watch::Watch;
 use super::{digests, peers, rare, settings};
 use crate::Coverage;
 
 /// The simulator context of the environment.
-pub(super) type Ctx = Context<Input, Scheduled>;
+pub(super) type RaftContext = Context<Input, RaftEvent>;
 
 /// The event loop that runs the members in their environment.
-pub(super) type Group = EventLoop<Driven, Cluster>;
+pub(super) type RaftSim = EventLoop<MemberDriver, RaftCluster>;
 
 /// An event that the environment schedules.
 #[derive(Debug)]
-pub(super) enum Scheduled {
+pub(super) enum RaftEvent {
     /// A message arrives.
-    Arrived(Parcel),
+    Arrived(InFlightMessage),
     /// A bond is established at one end.
-    Bonded(Bonding),
+    Bonded(BondHandshake),
     /// A disk sync completes. The fields are the node, the boot in which the sync began, and its
     /// id.
     Synced(NodeIndex, u32, u64),
@@ -55,17 +56,17 @@ pub(super) enum Scheduled {
     /// The node receives SIGTERM. It stays down until it is crashed and restarted.
     ShutDown(NodeIndex),
     /// An operator forces a recovery on the node.
-    Order(NodeIndex),
+    ForceRecovery(NodeIndex),
     /// The node's store is copied.
     CopyStore(NodeIndex),
     /// The node's store is rolled back to the copy.
     RolledBack(NodeIndex),
     /// The environment updates bonds and discovery.
-    Look,
+    Poll,
 }
 
 /// The interval at which the environment updates bonds and discovery.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns how long a node waits for other nodes before it creates the group.
 pub(super) fn creation_delay(config: &Config) -> Duration {
@@ -74,14 +75,14 @@ pub(super) fn creation_delay(config: &Config) -> Duration {
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
-pub(super) struct Setup {
+pub(super) struct RaftSetup {
     pub(super) nodes: u32,
     pub(super) config: Config,
     /// Whether each member has different settings.
     pub(super) is_mixed: bool,
     pub(super) preferences: Vec<LeadershipPreference>,
     pub(super) bonds: BondRules,
-    pub(super) workload: Workload,
+    pub(super) workload: RaftWorkload,
     /// The operations that are enabled, or `None` if all are.
     pub(super) operations: Option<BTreeSet<OperationId>>,
     /// The minimum and the maximum duration of a disk sync.
@@ -90,20 +91,20 @@ pub(super) struct Setup {
     pub(super) chunk_len: usize,
     /// The time for which a node's driver batches inputs before it polls outputs. Zero disables
     /// batching.
-    pub(super) collects: Duration,
+    pub(super) batch_window: Duration,
     /// Whether partitioned nodes still learn that the group has been created.
-    pub(super) told_of_creation: bool,
+    pub(super) creation_is_known: bool,
     /// The time at which the clients stop.
     pub(super) until: SimTime,
 }
 
 /// The environment.
-pub(super) struct Cluster {
-    pub(super) setup: Setup,
-    network: Network,
+pub(super) struct RaftCluster {
+    pub(super) setup: RaftSetup,
+    network: BondedNetwork,
     pub(super) devices: Vec<Device>,
     pub(super) watches: Vec<Watch>,
-    pub(super) clients: Clients,
+    pub(super) clients: RaftClients,
     pub(super) harness: Harness,
     pub(super) successors: Successors,
     pub(super) coverage: Coverage,
@@ -112,31 +113,31 @@ pub(super) struct Cluster {
     /// The nodes that have received SIGTERM since their last start.
     pub(super) stopping: BTreeSet<NodeIndex>,
     /// The promises that members have made in recoveries.
-    pub(super) words: Words,
-    pub(super) stores: Stores,
+    pub(super) promises: RecoveryPromises,
+    pub(super) stores: RollbackState,
     /// Generates the incarnations with which departed members respond.
-    pub(super) formers_rng: ChaCha8Rng,
+    pub(super) departed_rng: ChaCha8Rng,
     /// Calls that completed in a step during which the node crashed.
     unchecked: Vec<(Bytes, Outcome)>,
 }
 
-impl Cluster {
-    pub(super) fn new(streams: &Streams, setup: Setup) -> Self {
+impl RaftCluster {
+    pub(super) fn new(streams: &Streams, setup: RaftSetup) -> Self {
         let nodes = setup.nodes;
-        let expected = Expected {
+        let expected = LedgerOptions {
             is_canonical: setup.is_canonical,
         };
-        let mut harness = Harness::new(expected, Members::Compatible);
+        let mut harness = Harness::new(expected, MemberBehavior::Compatible);
         for node in (0..nodes).map(NodeIndex) {
             harness.add(peers::peer(node));
         }
         let device =
             |node| Device::new(setup.disk, streams.stream(&format!("disk of node {node}")));
         Self {
-            network: Network::new(nodes, setup.bonds, streams.stream("bonds")),
+            network: BondedNetwork::new(nodes, setup.bonds, streams.stream("bonds")),
             devices: (0..nodes).map(device).collect(),
             watches: vec![Watch::default(); nodes as usize],
-            clients: Clients::new(
+            clients: RaftClients::new(
                 streams,
                 nodes,
                 setup.workload,
@@ -148,17 +149,17 @@ impl Cluster {
             coverage: Coverage::default(),
             candidates: BTreeMap::new(),
             stopping: BTreeSet::new(),
-            words: Words::default(),
-            stores: Stores::default(),
-            formers_rng: streams.stream("formers"),
+            promises: RecoveryPromises::default(),
+            stores: RollbackState::default(),
+            departed_rng: streams.stream("formers"),
             unchecked: Vec::new(),
             setup,
         }
     }
 
     /// Schedules the first occurrence of each periodic event.
-    pub(super) fn begin(&self, clients_at: SimTime, ctx: &mut Ctx) {
-        ctx.schedule(SimTime::ZERO, Scheduled::Look);
+    pub(super) fn begin(&self, clients_at: SimTime, ctx: &mut RaftContext) {
+        ctx.schedule(SimTime::ZERO, RaftEvent::Poll);
         self.clients.begin(clients_at, ctx);
     }
 
@@ -183,26 +184,27 @@ impl Cluster {
         live.collect()
     }
 
-    /// Runs the checks that require the complete run. The generations in `went_on` have had time to
+    /// Runs the checks that require the complete run. The generations in `available` have had time to
     /// apply all their committed entries.
-    pub(super) fn close(&mut self, went_on: &BTreeSet<Generation>) {
+    pub(super) fn close(&mut self, available: &BTreeSet<Generation>) {
         for (command, outcome) in std::mem::take(&mut self.unchecked) {
             // If the generation has ended, the crashed member may have been the only one that
             // applied the command.
             if let Outcome::Applied(version, _) = &outcome {
                 let agreed = self.harness.ledger.find(&version.generation);
                 let is_seen = agreed.is_some_and(|it| it.effects().contains_key(&command));
-                if !is_seen && !went_on.contains(&version.generation) {
+                if !is_seen && !available.contains(&version.generation) {
                     continue;
                 }
             }
             self.harness
                 .ledger
-                .ended(&Seen::default(), &command, &outcome);
+                .record_outcome(&LastStatus::default(), &command, &outcome);
         }
         let mut generations = self.harness.ledger.generations();
-        let all_went_on = generations.all(|agreed| went_on.contains(&agreed.generation));
-        let is_done = |call: &&Call| all_went_on && matches!(call.end, End::OutputLost(_));
+        let all_available = generations.all(|agreed| available.contains(&agreed.generation));
+        let is_done =
+            |call: &&WriteCall| all_available && matches!(call.end, CallOutcome::OutputLost(_));
         for call in self.clients.calls.iter().filter(is_done) {
             let command = call.command.encode();
             let mut generations = self.harness.ledger.generations();
@@ -215,7 +217,7 @@ impl Cluster {
         for agreed in self.harness.ledger.generations() {
             for (rare, times) in [
                 (rare::RESENT, agreed.resent()),
-                (rare::SEALED_IN_VAIN, agreed.merging.void_seals()),
+                (rare::INEFFECTIVE_SEAL, agreed.merging.ineffective_seals()),
                 (rare::DUPLICATE, agreed.duplicates()),
                 (rare::REPLACED, agreed.replaced()),
             ] {
@@ -227,8 +229,8 @@ impl Cluster {
         }
     }
 
-    fn look(&mut self, ctx: &mut Ctx) {
-        self.look_at_bonds(ctx);
+    fn poll(&mut self, ctx: &mut RaftContext) {
+        self.update_bonds(ctx);
         for node in (0..self.setup.nodes).map(NodeIndex) {
             if ctx.is_up(node) {
                 self.answer_claim(node, ctx);
@@ -237,26 +239,26 @@ impl Cluster {
         }
     }
 
-    fn look_at_bonds(&mut self, ctx: &mut Ctx) {
+    fn update_bonds(&mut self, ctx: &mut RaftContext) {
         let host = |node| self.harness.node(&peers::peer(node));
-        let goes_on = |node| !host(node).is_stopped();
+        let is_running = |node| !host(node).is_stopped();
         // A member also requests a bond with a departed member that it is looking for.
         let seeks = |node: NodeIndex, other| {
             let sought = &self.watches[node.0 as usize].sought;
-            host(other).former.is_some() && sought.contains(&peers::peer(other))
+            host(other).departed.is_some() && sought.contains(&peers::peer(other))
         };
         let want = |first, second| {
-            (goes_on(first) && (goes_on(second) || seeks(first, second)))
-                || (goes_on(second) && seeks(second, first))
+            (is_running(first) && (is_running(second) || seeks(first, second)))
+                || (is_running(second) && seeks(second, first))
         };
-        self.network.look(want, ctx);
+        self.network.update(want, ctx);
     }
 
     /// Stands in for an operator, who alternates between the two generations of a conflict until
     /// one decision takes effect.
-    fn resolve_conflict(&mut self, node: NodeIndex, ctx: &mut Ctx) {
+    fn resolve_conflict(&mut self, node: NodeIndex, ctx: &mut RaftContext) {
         let seen = &self.node(node).seen;
-        let (Phase::Conflicted(winner), Some(ours), true) =
+        let (GenerationPhase::Conflicted(winner), Some(ours), true) =
             (seen.phase, seen.generation, seen.leads())
         else {
             return;
@@ -273,7 +275,7 @@ impl Cluster {
     }
 
     /// Stands in for the bootstrap quorum, but lets both sides of a partition create the group.
-    fn answer_claim(&mut self, node: NodeIndex, ctx: &mut Ctx) {
+    fn answer_claim(&mut self, node: NodeIndex, ctx: &mut RaftContext) {
         if let Some(generation) = self.node(node).unconfirmed() {
             ctx.deliver(node, Input::Confirm(generation));
         }
@@ -282,7 +284,7 @@ impl Cluster {
         for other in self.live(ctx).into_iter().filter(|other| *other != node) {
             if self.node(other).seen.last.index > Index::ZERO {
                 may_create &=
-                    ctx.faults().is_partitioned(other, node) && !self.setup.told_of_creation;
+                    ctx.faults().is_partitioned(other, node) && !self.setup.creation_is_known;
             } else if !self.network.is_bonded(node, other) {
                 delay = creation_delay(self.config()) * 3;
             }
@@ -301,22 +303,22 @@ impl Cluster {
     }
 
     /// Delivers a message to a member, or to the responder of a departed member.
-    fn arrived(&mut self, parcel: Parcel, ctx: &mut Ctx) {
-        if !self.network.hears(&parcel) {
+    fn arrived(&mut self, packet: InFlightMessage, ctx: &mut RaftContext) {
+        if !self.network.accepts(&packet) {
             return;
         }
-        let Parcel {
+        let InFlightMessage {
             from, to, envelope, ..
-        } = parcel;
-        let former = self.node(to).former.as_ref();
-        match former.map(|former| former.hear(&envelope)) {
+        } = packet;
+        let former = self.node(to).departed.as_ref();
+        match former.map(|former| former.handle(&envelope)) {
             None => ctx.deliver(to, Input::Message(peers::peer(from), envelope)),
-            Some(Reply::Say(said)) => {
-                self.coverage.reach(rare::FORMER_ANSWERED);
-                self.network.send(to, from, *said, ctx);
+            Some(DepartedReply::Send(reply)) => {
+                self.coverage.reach(rare::DEPARTED_RESPONDED);
+                self.network.send(to, from, *reply, ctx);
             }
             // The bond ends when the sender no longer seeks the departed member.
-            Some(Reply::Part | Reply::Nothing) => {}
+            Some(DepartedReply::Unbond | DepartedReply::Ignore) => {}
         }
     }
 
@@ -324,36 +326,36 @@ impl Cluster {
     fn on_disk(
         &mut self,
         node: NodeIndex,
-        ctx: &mut Ctx,
+        ctx: &mut RaftContext,
         event: impl FnOnce(&mut Device, &mut Disk) -> Option<Input>,
     ) {
         let device = &mut self.devices[node.0 as usize];
         let disk = &mut self.harness.node_mut(&peers::peer(node)).disk;
         let result = event(device, disk);
         if let Some((delay, id)) = device.start_sync(disk) {
-            let life = ctx.boot(node);
-            ctx.schedule(ctx.now() + delay, Scheduled::Synced(node, life, id));
+            let boot_number = ctx.boot(node);
+            ctx.schedule(ctx.now() + delay, RaftEvent::Synced(node, boot_number, id));
         }
-        let Some(told) = result else {
+        let Some(input) = result else {
             return;
         };
-        match &told {
+        match &input {
             Input::PersistFailed(StorageError::Full { .. }) => self.coverage.reach(rare::DISK_FULL),
             Input::PersistFailed(_) => self.coverage.reach(rare::SYNC_FAILED),
             _ => {}
         }
-        ctx.deliver(node, told);
+        ctx.deliver(node, input);
     }
 
     /// Inspects a message before it is sent.
-    fn sends(&mut self, node: NodeIndex, to: NodeIndex, envelope: &Envelope) {
+    fn inspect_message(&mut self, node: NodeIndex, to: NodeIndex, envelope: &Envelope) {
         let to = match envelope.relay {
             // A relayed message was already inspected when its origin sent it.
-            Some(Relay::From(_)) => return self.coverage.reach(rare::PASSED_ON),
+            Some(Relay::From(_)) => return self.coverage.reach(rare::RELAYED),
             Some(Relay::To(addressee)) => peers::node(&addressee),
             Some(Relay::ToLeader) | None => to,
         };
-        self.stores.says(node, envelope.run);
+        self.stores.record_run(node, envelope.run);
         let voter = Member {
             peer: peers::peer(node),
             incarnation: envelope.from,
@@ -361,13 +363,14 @@ impl Cluster {
         if let Some(incarnation) = envelope.to {
             let peer = peers::peer(to);
             let evidence = &mut self.watches[node.0 as usize].evidence;
-            evidence.sends(
+            evidence.record_sent(
                 envelope.from,
                 Member { peer, incarnation },
                 &envelope.message,
             );
         }
-        self.words.says(voter, envelope, &self.harness.ledger);
+        self.promises
+            .inspect_message(voter, envelope, &self.harness.ledger);
         match &envelope.message {
             Message::Vote(Vote {
                 term,
@@ -393,7 +396,7 @@ impl Cluster {
                 ..
             }) => self.coverage.reach(rare::PRE_VOTE_REFUSED),
             Message::TimeoutNow { term } => {
-                self.watches[to.0 as usize].handed_over = Some(*term);
+                self.watches[to.0 as usize].transfer_term = Some(*term);
             }
             Message::Fetched { entries, .. }
                 if !entries.is_empty() && !self.node(node).seen.leads() =>
@@ -407,7 +410,7 @@ impl Cluster {
         }
     }
 
-    fn event_of(&mut self, node: NodeIndex, event: &Event) {
+    fn handle_event(&mut self, node: NodeIndex, event: &Event) {
         match event {
             Event::Restored(_) => {
                 self.watches[node.0 as usize].fetches_from = None;
@@ -416,7 +419,7 @@ impl Cluster {
             Event::Voting(true) => {
                 self.coverage.reach(rare::PROMOTED);
                 let me = self.node(node).seen.me;
-                if me.is_some_and(|me| self.harness.ledger.has_forgotten(&me)) {
+                if me.is_some_and(|me| self.harness.ledger.was_rolled_back(&me)) {
                     self.coverage.reach(rare::ROLLED_BACK_COUNTED);
                 }
             }
@@ -427,19 +430,19 @@ impl Cluster {
                 }
             }
             Event::LeftGeneration(_) => self.coverage.reach(rare::LEFT_GENERATION),
-            Event::Discarded(given_up) => self.discarded(given_up),
-            Event::Stalled(_) => self.coverage.reach(rare::STALLED),
+            Event::Discarded(event) => self.discarded(event),
+            Event::QuorumLost(_) => self.coverage.reach(rare::QUORUM_LOST),
             Event::Recovered(recovered) => recoveries::recovered(self, node, recovered),
             _ => {}
         }
     }
 
-    fn discarded(&mut self, given_up: &Discarded) {
+    fn discarded(&mut self, event: &Discarded) {
         let Discarded {
             commands,
             total_commands,
             ..
-        } = given_up;
+        } = event;
         self.coverage.reach(rare::DISCARDED);
         if *commands > 0 {
             self.coverage.reach(rare::DISCARDED_WITH_DATA);
@@ -447,9 +450,9 @@ impl Cluster {
         if commands < total_commands {
             self.coverage.reach(rare::DISCARDED_EARLY);
         }
-        let of = given_up.version.generation;
-        let is_fork = self.harness.ledger.descends(&of, &given_up.into)
-            || self.harness.ledger.descends(&given_up.into, &of);
+        let of = event.version.generation;
+        let is_fork = self.harness.ledger.descends(&of, &event.into)
+            || self.harness.ledger.descends(&event.into, &of);
         if is_fork {
             self.coverage.reach(rare::FORK_MET);
         }
@@ -467,7 +470,7 @@ impl Cluster {
         }
         self.unchecked.extend(self.harness.crash(&peer, kept));
         self.watches[number].reset();
-        self.words.forgets(&peer);
+        self.promises.forget(&peer);
         let mut watches = self.watches.iter();
         if watches.any(|watch| watch.fetches_from == Some(node)) {
             self.coverage.reach(rare::SOURCE_LOST);
@@ -479,13 +482,13 @@ impl Cluster {
     }
 }
 
-impl Environment<Driven> for Cluster {
-    type Event = Scheduled;
+impl Environment<MemberDriver> for RaftCluster {
+    type Event = RaftEvent;
 
-    fn start(&mut self, node: NodeIndex, life: u32, ctx: &mut Ctx) -> Driven {
+    fn start(&mut self, node: NodeIndex, boot_number: u32, ctx: &mut RaftContext) -> MemberDriver {
         let number = node.0 as usize;
-        self.clients.started(node, life);
-        let registers = Registers::new(Rules {
+        self.clients.started(node, boot_number);
+        let registers = Registers::new(RegisterOptions {
             is_honest: true,
             is_canonical: self.setup.is_canonical,
             chunk_len: self.setup.chunk_len,
@@ -500,20 +503,20 @@ impl Environment<Driven> for Cluster {
         boot.identity.preference = self.setup.preferences[number];
         let machine = self.harness.start(now, boot);
         let machine = machine.expect("a node can start from its own disk");
-        Driven::new(machine, self.setup.collects)
+        MemberDriver::new(machine, self.setup.batch_window)
     }
 
-    fn output(&mut self, node: NodeIndex, output: Output, ctx: &mut Ctx) {
+    fn output(&mut self, node: NodeIndex, output: Output, ctx: &mut RaftContext) {
         let number = node.0 as usize;
         self.harness.output(&peers::peer(node), &output);
         match output {
             Output::Send(peer, envelope) => {
                 let to = peers::node(&peer);
-                self.sends(node, to, &envelope);
+                self.inspect_message(node, to, &envelope);
                 self.network.send(node, to, envelope, ctx);
             }
             Output::Persist(..) => self.on_disk(node, ctx, Device::written),
-            Output::Event(event) => self.event_of(node, &event),
+            Output::Event(event) => self.handle_event(node, &event),
             Output::Ended(..) => {
                 for (call, outcome) in output.completions() {
                     let stopped = self.node(node).is_stopped();
@@ -522,13 +525,15 @@ impl Environment<Driven> for Cluster {
                     clients.completed(node, call, &outcome, stopped, now, coverage);
                     if let Outcome::Applied(version, _) = &outcome {
                         let (ledger, successors) = (&self.harness.ledger, &self.successors);
-                        ledger.acknowledges(version, || successors.have(version, ledger));
+                        ledger.check_late_acknowledgement(version, || {
+                            successors.have_inherited(version, ledger)
+                        });
                     }
                 }
             }
             Output::ReadReady(read, _) => {
                 if let Some(me) = self.node(node).seen.me {
-                    self.watches[number].evidence.reads(me, read);
+                    self.watches[number].evidence.record_local_read(me, read);
                 }
             }
             Output::ReadFailed(_, error) => {
@@ -542,18 +547,18 @@ impl Environment<Driven> for Cluster {
         }
     }
 
-    fn event(&mut self, event: Scheduled, ctx: &mut Ctx) {
+    fn event(&mut self, event: RaftEvent, ctx: &mut RaftContext) {
         match event {
-            Scheduled::Arrived(parcel) => self.arrived(parcel, ctx),
-            Scheduled::Bonded(bonding) => {
+            RaftEvent::Arrived(packet) => self.arrived(packet, ctx),
+            RaftEvent::Bonded(bonding) => {
                 self.network.bonded(bonding, ctx);
             }
-            Scheduled::Synced(node, life, sync) => {
-                if ctx.boot(node) == life {
+            RaftEvent::Synced(node, boot_number, sync) => {
+                if ctx.boot(node) == boot_number {
                     self.on_disk(node, ctx, |device, disk| device.finish_sync(sync, disk));
                 }
             }
-            Scheduled::Client(node) => {
+            RaftEvent::Client(node) => {
                 // A node whose state machine has stopped makes no requests, but its client
                 // continues after a restart.
                 let leads = self.node(node).seen.leads();
@@ -562,36 +567,36 @@ impl Environment<Driven> for Cluster {
                     .clients
                     .act(node, (leads, preference), &mut self.harness, ctx);
                 if let Some(next) = next {
-                    ctx.schedule(next, Scheduled::Client(node));
+                    ctx.schedule(next, RaftEvent::Client(node));
                 }
             }
-            Scheduled::Leave(node) => {
+            RaftEvent::Leave(node) => {
                 if ctx.is_up(node) {
                     submit(node, Input::Leave, &mut self.harness, ctx);
                 }
             }
-            Scheduled::ShutDown(node) => {
+            RaftEvent::ShutDown(node) => {
                 if ctx.is_up(node) {
                     let deadline = ctx.monotonic(node) + self.config().election_timeout * 4;
                     self.stopping.insert(node);
                     submit(node, Input::ShutDownBy(deadline), &mut self.harness, ctx);
                 }
             }
-            Scheduled::Order(node) => {
+            RaftEvent::ForceRecovery(node) => {
                 if ctx.is_up(node) {
                     ctx.deliver(node, Input::Recover);
                 }
             }
-            Scheduled::CopyStore(node) => self.copy_store(node, ctx),
-            Scheduled::RolledBack(node) => self.rolled_back(node, ctx),
-            Scheduled::Look => {
-                self.look(ctx);
-                ctx.schedule(ctx.now() + LOOK_EVERY, Scheduled::Look);
+            RaftEvent::CopyStore(node) => self.copy_store(node, ctx),
+            RaftEvent::RolledBack(node) => self.rolled_back(node, ctx),
+            RaftEvent::Poll => {
+                self.poll(ctx);
+                ctx.schedule(ctx.now() + POLL_INTERVAL, RaftEvent::Poll);
             }
         }
     }
 
-    fn fault(&mut self, fault: &Fault, ctx: &mut Ctx) {
+    fn fault(&mut self, fault: &Fault, ctx: &mut RaftContext) {
         let disk = |node: &NodeIndex| node.0 as usize;
         match fault {
             Fault::Crash(node) => self.crashed(*node),
@@ -599,19 +604,19 @@ impl Environment<Driven> for Cluster {
             Fault::SlowDisk(node, times) => self.devices[disk(node)].slowdown = *times,
             Fault::FillDisk(node) => self.devices[disk(node)].is_full = true,
             Fault::FreeDisk(node) => self.devices[disk(node)].is_full = false,
-            Fault::Links(_) => self.network.hurry(),
+            Fault::Links(_) => self.network.restart_handshakes(),
             Fault::RepairOneWay(..)
             | Fault::Repair(..)
             | Fault::EndPartitionOneWay(..)
             | Fault::EndPartition(..)
             | Fault::RepairAll
-            | Fault::Restart(_) => self.look_at_bonds(ctx),
+            | Fault::Restart(_) => self.update_bonds(ctx),
             _ => {}
         }
     }
 
-    fn stepped(&mut self, node: NodeIndex, machine: &Driven, ctx: &mut Ctx) {
-        if !machine.is_collecting() {
+    fn stepped(&mut self, node: NodeIndex, machine: &MemberDriver, ctx: &mut RaftContext) {
+        if !machine.is_batching() {
             self.check_step(node, machine, ctx.now());
         }
     }

@@ -3,8 +3,8 @@
 use std::hash::{Hash, Hasher};
 
 use smalti_consensus::{
-    AppendOutcome, Batch, Commands, Entry, Envelope, Input, Kept, Manifest, Message, Payload, Vote,
-    VoteRequest,
+    AppendOutcome, Batch, CertifiedMessage, Commands, Entry, Envelope, Input, Manifest, Message,
+    Payload, Vote, VoteRequest,
 };
 use smalti_sim::trace::{TraceHasher, digest};
 
@@ -30,7 +30,7 @@ pub(super) fn of_input(input: &Input) -> u64 {
             commands(all, &mut hasher);
             hasher.finish()
         }
-        Input::GiveUp(call) => digest(&(8u8, call.0)),
+        Input::Cancel(call) => digest(&(8u8, call.0)),
         Input::Read(read) => digest(&(9u8, read.0)),
         Input::TransferLeadership(target) => digest(&(10u8, target)),
         Input::SetPreference(preference) => digest(&(26u8, format!("{preference:?}"))),
@@ -42,10 +42,10 @@ pub(super) fn of_input(input: &Input) -> u64 {
         Input::Delete => digest(&24u8),
         Input::Deleted(generations) => digest(&(23u8, generations)),
         Input::Depart => digest(&16u8),
-        Input::AskToStop => digest(&17u8),
+        Input::RequestStop => digest(&17u8),
         Input::Remove(peer) => digest(&(18u8, peer)),
-        Input::Heard(peer) => digest(&(19u8, peer)),
-        Input::Silent(peer) => digest(&(20u8, peer)),
+        Input::Reachable(peer) => digest(&(19u8, peer)),
+        Input::Unreachable(peer) => digest(&(20u8, peer)),
         Input::LeaveBy(deadline) => digest(&(21u8, deadline.as_nanos())),
         Input::ShutDownBy(deadline) => digest(&(22u8, deadline.as_nanos())),
     }
@@ -73,7 +73,7 @@ fn message(message: &Message, to: &mut TraceHasher) {
             (described.of, described.run).hash(to);
             (&described.schema, &described.filled).hash(to);
         }
-        Message::Holds { index, digest } => (index, digest).hash(to),
+        Message::StateDigest { index, digest } => (index, digest).hash(to),
         Message::PreVote(request) | Message::RequestVote(request) => {
             vote_request(request, to);
         }
@@ -93,22 +93,22 @@ fn message(message: &Message, to: &mut TraceHasher) {
             match reply.outcome {
                 AppendOutcome::Matched(index) => (0u8, index).hash(to),
                 AppendOutcome::Conflict {
-                    refused,
+                    rejected: refused,
                     hint,
                     catching_up,
                 } => (1u8, refused, hint, catching_up).hash(to),
             }
         }
         Message::TimeoutNow { term } => term.hash(to),
-        Message::Sleep {
+        Message::Quiesce {
             term,
             round,
-            patience,
+            leader_timeout: patience,
         } => (term, round, patience).hash(to),
         Message::Forward { batches } => batches.iter().for_each(|batch| self::batch(batch, to)),
         Message::OpenSession { run } => run.hash(to),
         Message::Cleared(intent) => intent.hash(to),
-        Message::Farewell | Message::AskToStop | Message::MayStop | Message::FetchManifest => {}
+        Message::Leave | Message::RequestStop | Message::MayStop | Message::FetchManifest => {}
         Message::NotLeader { term, leader } => (term, leader).hash(to),
         Message::ReadIndex { id } => id.hash(to),
         Message::ReadIndexReply { id, index } => (id, index).hash(to),
@@ -121,7 +121,7 @@ fn message(message: &Message, to: &mut TraceHasher) {
             (first, commit).hash(to);
             self::entries(entries, to);
         }
-        Message::Gone {
+        Message::EntriesUnavailable {
             first,
             first_retained,
             commit,
@@ -140,24 +140,24 @@ fn message(message: &Message, to: &mut TraceHasher) {
         Message::FetchState { above } => above.hash(to),
         Message::Merge(merge) => merge.hash(to),
         Message::Recovery(recover) => recover.hash(to),
-        Message::Kept(kept) => self::kept(kept, to),
+        Message::Certified(kept) => self::kept(kept, to),
     }
 }
 
-fn kept(kept: &Kept, to: &mut TraceHasher) {
+fn kept(kept: &CertifiedMessage, to: &mut TraceHasher) {
     match kept {
-        Kept::Certificate(certificate) => certificate.hash(to),
-        Kept::Ask => {}
-        Kept::Offer(offer) => {
+        CertifiedMessage::Certificate(certificate) => certificate.hash(to),
+        CertifiedMessage::RequestOffer => {}
+        CertifiedMessage::Offer(offer) => {
             let offer = offer.as_ref();
             offer
-                .map(|offer| (&offer.certificate, offer.stretch))
+                .map(|offer| (&offer.certificate, offer.segment))
                 .hash(to);
         }
-        Kept::FetchChunks { position, first } => (position, first).hash(to),
-        Kept::Chunks { first, chunks } => (first, chunks).hash(to),
-        Kept::FetchEntries { first, last } => (first, last).hash(to),
-        Kept::Entries { first, entries } => {
+        CertifiedMessage::FetchChunks { position, first } => (position, first).hash(to),
+        CertifiedMessage::Chunks { first, chunks } => (first, chunks).hash(to),
+        CertifiedMessage::FetchEntries { first, last } => (first, last).hash(to),
+        CertifiedMessage::Entries { first, entries } => {
             first.hash(to);
             self::entries(entries, to);
         }

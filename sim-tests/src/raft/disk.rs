@@ -41,7 +41,12 @@ impl Device {
         }
         // The write that does not fit never survives.
         let kept = self.interrupt(disk.unsynced() - 1);
-        Some(disk.fail(kept, StorageError::Full { doing: "writing" }))
+        Some(disk.fail(
+            kept,
+            StorageError::Full {
+                operation: "writing",
+            },
+        ))
     }
 
     /// Starts a sync if writes are waiting and none is in progress. Returns its duration and id.
@@ -62,7 +67,7 @@ impl Device {
             return disk.sync(count);
         }
         let error = StorageError::Disk {
-            doing: "synchronising",
+            operation: "synchronising",
             cause: "an input/output error".to_owned(),
         };
         Some(disk.fail(self.interrupt(disk.unsynced()), error))

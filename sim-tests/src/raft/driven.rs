@@ -14,44 +14,44 @@ use smalti_consensus::{
 };
 
 /// A state machine and its driver.
-pub(super) struct Driven {
+pub(super) struct MemberDriver {
     raft: GroupMachine<Registers>,
     /// The time for which inputs are batched before outputs are polled. With zero, outputs are
     /// polled after each input.
-    collects: Duration,
+    batch_window: Duration,
     /// The end of the current batch.
     until: Option<Instant>,
-    heard: Vec<Heard>,
+    inputs: Vec<InputSummary>,
     /// Whether the state machine has handled a timeout since outputs were last polled.
-    is_timed: bool,
+    had_timeout: bool,
     is_drained: bool,
 }
 
 /// The part of an input that can justify a member's decisions.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Heard {
+pub(super) enum InputSummary {
     /// A bond was established or has ended.
     Bond(PeerId),
-    Message(Letter),
+    Message(ReceivedMessage),
     Read(ReadId),
     Other,
 }
 
 /// A summary of a received message and its envelope.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Letter {
+pub(super) struct ReceivedMessage {
     pub(super) from: Member,
     pub(super) run: Run,
     pub(super) to: Option<Incarnation>,
     pub(super) generation: Option<Generation>,
     /// Whether a third member has relayed the message.
     pub(super) is_relayed: bool,
-    pub(super) said: Said,
+    pub(super) summary: MessageSummary,
 }
 
 /// The relevant contents of a message.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Said {
+pub(super) enum MessageSummary {
     Hello,
     /// A message that is processed in any generation.
     Generations,
@@ -67,7 +67,7 @@ pub(super) enum Said {
         term: Term,
         end: Index,
     },
-    Followed {
+    AppendReply {
         term: Term,
         round: u64,
         matched: Option<Index>,
@@ -76,45 +76,45 @@ pub(super) enum Said {
     Other,
 }
 
-impl Driven {
-    pub(super) const fn new(raft: GroupMachine<Registers>, collects: Duration) -> Self {
+impl MemberDriver {
+    pub(super) const fn new(raft: GroupMachine<Registers>, batch_window: Duration) -> Self {
         Self {
             raft,
-            collects,
+            batch_window,
             until: None,
-            heard: Vec::new(),
-            is_timed: false,
+            inputs: Vec::new(),
+            had_timeout: false,
             is_drained: true,
         }
     }
 
     /// Returns whether a batch of inputs is open, whose outputs have not been polled yet.
-    pub(super) const fn is_collecting(&self) -> bool {
+    pub(super) const fn is_batching(&self) -> bool {
         self.until.is_some()
     }
 
     /// Returns the inputs that preceded the last polled outputs, in order.
-    pub(super) fn heard(&self) -> &[Heard] {
-        &self.heard
+    pub(super) fn inputs(&self) -> &[InputSummary] {
+        &self.inputs
     }
 
     /// Returns the input of the step, if the step had exactly one input and no timeout.
-    pub(super) fn heard_alone(&self) -> Option<&Heard> {
-        match &self.heard[..] {
-            [heard] if !self.is_timed => Some(heard),
+    pub(super) fn sole_input(&self) -> Option<&InputSummary> {
+        match &self.inputs[..] {
+            [inputs] if !self.had_timeout => Some(inputs),
             _ => None,
         }
     }
 
     fn begin(&mut self) {
         if std::mem::take(&mut self.is_drained) {
-            self.heard.clear();
-            self.is_timed = false;
+            self.inputs.clear();
+            self.had_timeout = false;
         }
     }
 }
 
-impl Deref for Driven {
+impl Deref for MemberDriver {
     type Target = GroupMachine<Registers>;
 
     fn deref(&self) -> &GroupMachine<Registers> {
@@ -122,44 +122,48 @@ impl Deref for Driven {
     }
 }
 
-fn gist(input: &Input) -> Heard {
+fn summarize_input(input: &Input) -> InputSummary {
     match input {
         Input::Bonded(peer) | Input::BondedReader(peer) | Input::Unbonded(peer) => {
-            Heard::Bond(*peer)
+            InputSummary::Bond(*peer)
         }
         Input::Message(peer, envelope) => match envelope.relay {
-            Some(Relay::To(_) | Relay::ToLeader) => Heard::Other,
-            Some(Relay::From(_)) | None => Heard::Message(letter(envelope.sender(*peer), envelope)),
+            Some(Relay::To(_) | Relay::ToLeader) => InputSummary::Other,
+            Some(Relay::From(_)) | None => {
+                InputSummary::Message(summarize_message(envelope.sender(*peer), envelope))
+            }
         },
-        Input::Read(read) => Heard::Read(*read),
-        _ => Heard::Other,
+        Input::Read(read) => InputSummary::Read(*read),
+        _ => InputSummary::Other,
     }
 }
 
-fn letter(peer: PeerId, envelope: &Envelope) -> Letter {
-    let said = match &envelope.message {
-        Message::Hello(_) => Said::Hello,
-        Message::Merge(_) | Message::Recovery(_) | Message::Kept(_) => Said::Generations,
+fn summarize_message(peer: PeerId, envelope: &Envelope) -> ReceivedMessage {
+    let summary = match &envelope.message {
+        Message::Hello(_) => MessageSummary::Hello,
+        Message::Merge(_) | Message::Recovery(_) | Message::Certified(_) => {
+            MessageSummary::Generations
+        }
         // A member that switches to another generation fetches that generation's state first.
         Message::FetchManifest
         | Message::FetchState { .. }
         | Message::Manifest(_)
         | Message::FetchChunk { .. }
-        | Message::Chunk { .. } => Said::Snapshot,
+        | Message::Chunk { .. } => MessageSummary::Snapshot,
         Message::Vote(Vote {
             term,
             pre,
             is_granted: true,
             ..
-        }) => Said::Vote {
+        }) => MessageSummary::Vote {
             term: *term,
             pre: *pre,
         },
-        Message::Append(append) => Said::Append {
+        Message::Append(append) => MessageSummary::Append {
             term: append.term,
             end: Index(append.previous.index.0 + append.entries.len() as u64),
         },
-        Message::AppendReply(reply) => Said::Followed {
+        Message::AppendReply(reply) => MessageSummary::AppendReply {
             term: reply.term,
             round: reply.round,
             matched: match reply.outcome {
@@ -167,10 +171,10 @@ fn letter(peer: PeerId, envelope: &Envelope) -> Letter {
                 AppendOutcome::Conflict { .. } => None,
             },
         },
-        Message::ReadIndex { id } => Said::ReadIndex(*id),
-        _ => Said::Other,
+        Message::ReadIndex { id } => MessageSummary::ReadIndex(*id),
+        _ => MessageSummary::Other,
     };
-    Letter {
+    ReceivedMessage {
         from: Member {
             peer,
             incarnation: envelope.from,
@@ -179,20 +183,20 @@ fn letter(peer: PeerId, envelope: &Envelope) -> Letter {
         to: envelope.to,
         generation: envelope.generation,
         is_relayed: envelope.relay.is_some(),
-        said,
+        summary,
     }
 }
 
-impl Machine for Driven {
+impl Machine for MemberDriver {
     type Input = Input;
     type Output = Output;
 
     fn handle(&mut self, now: Instant, input: Input) {
         self.begin();
-        self.heard.push(gist(&input));
+        self.inputs.push(summarize_input(&input));
         self.raft.handle(now, input);
-        if !self.collects.is_zero() && self.until.is_none() {
-            self.until = Some(now + self.collects);
+        if !self.batch_window.is_zero() && self.until.is_none() {
+            self.until = Some(now + self.batch_window);
         }
     }
 
@@ -200,7 +204,7 @@ impl Machine for Driven {
         self.begin();
         self.until = None;
         if self.raft.poll_timeout().is_some_and(|(at, _)| at <= now) {
-            self.is_timed = true;
+            self.had_timeout = true;
             self.raft.handle_timeout(now);
         }
     }
@@ -231,7 +235,7 @@ mod tests {
     use smalti_base::id::GroupId;
     use smalti_base::unique_id;
     use smalti_consensus::Config;
-    use smalti_consensus::testing::{Boot, Rules};
+    use smalti_consensus::testing::{Boot, RegisterOptions};
     use smalti_sim::NodeIndex;
     use smalti_sim::rng::Streams;
 
@@ -240,33 +244,33 @@ mod tests {
 
     const GROUP: GroupId = unique_id!("raft scenarios: a driver");
 
-    fn driven(collects: Duration) -> Driven {
-        let registers = Registers::new(Rules {
+    fn driver(batch_window: Duration) -> MemberDriver {
+        let registers = Registers::new(RegisterOptions {
             is_honest: true,
             is_canonical: true,
             chunk_len: 64,
         });
         let rng = Streams::new(1).stream("raft");
         let boot = Boot::new(GROUP, peer(NodeIndex(0)), Config::default(), registers, rng);
-        let mut driven = Driven::new(boot.build(Instant::ZERO, None).unwrap(), collects);
-        while driven.poll_output().is_some() {}
-        driven
+        let mut driver = MemberDriver::new(boot.build(Instant::ZERO, None).unwrap(), batch_window);
+        while driver.poll_output().is_some() {}
+        driver
     }
 
     #[test]
     fn outputs_are_polled_after_batch_window() {
-        let collects = Duration::from_millis(3);
-        let mut driven = driven(collects);
+        let batch_window = Duration::from_millis(3);
+        let mut driver = driver(batch_window);
         let others = [1, 2].map(|node| peer(NodeIndex(node)));
         for other in others {
-            driven.handle(Instant::ZERO, Input::Bonded(other));
-            assert!(driven.is_collecting() && driven.poll_output().is_none());
+            driver.handle(Instant::ZERO, Input::Bonded(other));
+            assert!(driver.is_batching() && driver.poll_output().is_none());
         }
-        let due = driven.poll_timeout().map(|(at, _)| at);
-        assert_eq!(due, Some(Instant::ZERO + collects));
-        driven.handle_timeout(Instant::ZERO + collects);
+        let due = driver.poll_timeout().map(|(at, _)| at);
+        assert_eq!(due, Some(Instant::ZERO + batch_window));
+        driver.handle_timeout(Instant::ZERO + batch_window);
         let mut sent = Vec::new();
-        while let Some(output) = driven.poll_output() {
+        while let Some(output) = driver.poll_output() {
             if let Output::Send(to, _) = output {
                 sent.push(to);
             }
@@ -275,17 +279,20 @@ mod tests {
         let mut expected = others.to_vec();
         expected.sort_unstable();
         assert_eq!(sent, expected, "each peer receives a hello");
-        assert_eq!(driven.heard().len(), 2);
-        assert!(!driven.is_collecting() && driven.heard_alone().is_none());
+        assert_eq!(driver.inputs().len(), 2);
+        assert!(!driver.is_batching() && driver.sole_input().is_none());
     }
 
     #[test]
     fn recorded_inputs_reset_when_outputs_are_polled() {
-        let mut driven = driven(Duration::ZERO);
-        driven.handle(Instant::ZERO, Input::Bonded(peer(NodeIndex(1))));
-        while driven.poll_output().is_some() {}
-        driven.handle(Instant::ZERO, Input::Read(ReadId(7)));
-        while driven.poll_output().is_some() {}
-        assert!(matches!(driven.heard_alone(), Some(Heard::Read(ReadId(7)))));
+        let mut driver = driver(Duration::ZERO);
+        driver.handle(Instant::ZERO, Input::Bonded(peer(NodeIndex(1))));
+        while driver.poll_output().is_some() {}
+        driver.handle(Instant::ZERO, Input::Read(ReadId(7)));
+        while driver.poll_output().is_some() {}
+        assert!(matches!(
+            driver.sole_input(),
+            Some(InputSummary::Read(ReadId(7)))
+        ));
     }
 }

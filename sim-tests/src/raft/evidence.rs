@@ -20,8 +20,8 @@ use smalti_consensus::{
 };
 use smalti_sim::NodeIndex;
 
-use super::cluster::Cluster;
-use super::driven::{Driven, Heard, Letter, Said};
+use super::cluster::RaftCluster;
+use super::driven::{InputSummary, MemberDriver, MessageSummary, ReceivedMessage};
 use super::peers::{self, NODES_MAX};
 use super::recoveries::Successors;
 use super::watch::Watch;
@@ -43,7 +43,7 @@ pub(super) struct Evidence {
     /// The acknowledgements that the member has sent in this step.
     acknowledged: Vec<(Term, Index)>,
     /// For a leader, the highest index and the latest round that each member has acknowledged.
-    followed: BTreeMap<Member, (Index, u64)>,
+    progress: BTreeMap<Member, (Index, u64)>,
     /// The incarnation and the term in which the member last sent appends. The next two fields are
     /// the latest round of those appends, now and before the current step.
     leading: Option<(Incarnation, Term)>,
@@ -51,16 +51,16 @@ pub(super) struct Evidence {
     round_before: u64,
     /// The reads that arrived while the member was the leader, each with the latest round before
     /// it.
-    asked: BTreeMap<(Member, u64), u64>,
+    pending_reads: BTreeMap<(Member, u64), u64>,
     /// The reads that were answered in this step.
-    told: Vec<(Member, u64)>,
+    answered_reads: Vec<(Member, u64)>,
     /// The number of responses that were sent in this step.
     answers: u32,
 }
 
 impl Evidence {
     /// Records a message that the member sends.
-    pub(super) fn sends(&mut self, from: Incarnation, to: Member, message: &Message) {
+    pub(super) fn record_sent(&mut self, from: Incarnation, to: Member, message: &Message) {
         match message {
             Message::Append(append) => {
                 let leading = Some((from, append.term));
@@ -70,7 +70,7 @@ impl Evidence {
                 }
                 self.round = self.round.max(append.round);
             }
-            Message::ReadIndexReply { id, .. } => self.told.push((to, *id)),
+            Message::ReadIndexReply { id, .. } => self.answered_reads.push((to, *id)),
             Message::AppendReply(reply) => {
                 self.answers += 1;
                 if let AppendOutcome::Matched(index) = reply.outcome {
@@ -80,7 +80,7 @@ impl Evidence {
             Message::Vote(_)
             | Message::NotLeader { .. }
             | Message::Fetched { .. }
-            | Message::Gone { .. } => self.answers += 1,
+            | Message::EntriesUnavailable { .. } => self.answers += 1,
             _ => {}
         }
     }
@@ -91,52 +91,65 @@ impl Evidence {
     }
 
     /// Records that the member answers a local read.
-    pub(super) fn reads(&mut self, me: Member, read: ReadId) {
-        self.told.push((me, read.0));
+    pub(super) fn record_local_read(&mut self, me: Member, read: ReadId) {
+        self.answered_reads.push((me, read.0));
     }
 
-    fn hears(&mut self, heard: &Heard, watch: &Seen<'_>, status: &Status<'_>) {
-        match heard {
-            Heard::Bond(peer) => {
-                self.known[place(peer)] = None;
-                self.doubted[place(peer)] = false;
+    fn record_input(
+        &mut self,
+        input: &InputSummary,
+        watch: &StatusBefore<'_>,
+        status: &Status<'_>,
+    ) {
+        match input {
+            InputSummary::Bond(peer) => {
+                self.known[slot(peer)] = None;
+                self.doubted[slot(peer)] = false;
             }
-            Heard::Message(letter) => {
-                if let Said::Append { term, end } = letter.said {
+            InputSummary::Message(letter) => {
+                if let MessageSummary::Append { term, end } = letter.summary {
                     let appended = self.appended.entry(term).or_default();
                     *appended = end.max(*appended);
                 }
-                if matches!(letter.said, Said::Hello) {
-                    let place = place(&letter.from.peer);
-                    let before = self.known[place].replace(letter.from.incarnation);
+                if matches!(letter.summary, MessageSummary::Hello) {
+                    let slot = slot(&letter.from.peer);
+                    let before = self.known[slot].replace(letter.from.incarnation);
                     let is_other = before.is_some_and(|before| before != letter.from.incarnation);
-                    self.doubted[place] = letter.is_relayed && (is_other || self.doubted[place]);
-                    self.runs[place] = Some(letter.run);
-                } else if !self.is_void(letter, watch, status) {
-                    self.takes(letter, status);
+                    self.doubted[slot] = letter.is_relayed && (is_other || self.doubted[slot]);
+                    self.runs[slot] = Some(letter.run);
+                } else if !self.must_ignore(letter, watch, status) {
+                    self.record_message(letter, status);
                 }
             }
-            Heard::Read(read) if watch.led => {
+            InputSummary::Read(read) if watch.led => {
                 let since = self.since(status);
-                self.asked.insert((status.me, read.0), since);
+                self.pending_reads.insert((status.me, read.0), since);
             }
-            Heard::Read(_) | Heard::Other => {}
+            InputSummary::Read(_) | InputSummary::Other => {}
         }
     }
 
     /// Returns whether the member must ignore a message, because it is for another incarnation,
     /// from an incarnation that the peer has not announced, or from another generation.
-    fn is_void(&self, letter: &Letter, watch: &Seen<'_>, status: &Status<'_>) -> bool {
+    fn must_ignore(
+        &self,
+        letter: &ReceivedMessage,
+        watch: &StatusBefore<'_>,
+        status: &Status<'_>,
+    ) -> bool {
         let mine = [watch.me, Some(status.me)];
         let is_for_us = mine
             .iter()
             .flatten()
             .any(|me| letter.to == Some(me.incarnation));
-        let place = place(&letter.from.peer);
-        let is_present = self.known[place] == Some(letter.from.incarnation) || self.doubted[place];
+        let slot = slot(&letter.from.peer);
+        let is_present = self.known[slot] == Some(letter.from.incarnation) || self.doubted[slot];
         let is_ours = letter.generation.is_some()
             && [watch.generation, status.generation].contains(&letter.generation);
-        let is_for_any = matches!(letter.said, Said::Generations | Said::Snapshot);
+        let is_for_any = matches!(
+            letter.summary,
+            MessageSummary::Generations | MessageSummary::Snapshot
+        );
         !is_for_us || !is_present || !(is_ours || is_for_any)
     }
 
@@ -149,24 +162,24 @@ impl Evidence {
         }
     }
 
-    fn takes(&mut self, letter: &Letter, status: &Status<'_>) {
+    fn record_message(&mut self, letter: &ReceivedMessage, status: &Status<'_>) {
         let leads = status.role == Role::Leader;
-        match letter.said {
-            Said::Vote { term, pre } => {
+        match letter.summary {
+            MessageSummary::Vote { term, pre } => {
                 self.votes.insert((term, pre, letter.from));
             }
-            Said::Followed {
+            MessageSummary::AppendReply {
                 term,
                 round,
                 matched,
             } if leads && term == status.term => {
-                let followed = self.followed.entry(letter.from).or_default();
-                followed.0 = followed.0.max(matched.unwrap_or_default());
-                followed.1 = followed.1.max(round);
+                let progress = self.progress.entry(letter.from).or_default();
+                progress.0 = progress.0.max(matched.unwrap_or_default());
+                progress.1 = progress.1.max(round);
             }
-            Said::ReadIndex(id) if leads => {
+            MessageSummary::ReadIndex(id) if leads => {
                 let since = self.since(status);
-                self.asked.entry((letter.from, id)).or_insert(since);
+                self.pending_reads.entry((letter.from, id)).or_insert(since);
             }
             _ => {}
         }
@@ -174,7 +187,7 @@ impl Evidence {
 }
 
 /// The status of a member before a step.
-struct Seen<'a> {
+struct StatusBefore<'a> {
     me: Option<Member>,
     generation: Option<Generation>,
     /// Whether the member was the leader before the step and still is, in the same term.
@@ -182,28 +195,28 @@ struct Seen<'a> {
     configuration: &'a Configuration,
 }
 
-fn place(peer: &PeerId) -> usize {
+fn slot(peer: &PeerId) -> usize {
     peers::node(peer).0 as usize
 }
 
 /// Returns whether the voters that `is` accepts are a quorum of either configuration.
-fn most(configurations: [&Configuration; 2], is: impl Fn(&Member) -> bool) -> bool {
+fn is_quorum_of_either(configurations: [&Configuration; 2], is: impl Fn(&Member) -> bool) -> bool {
     configurations.iter().any(|it| it.is_quorum(&is))
 }
 
 /// The state with which a step of one node is compared.
-pub(super) struct Watched<'a> {
+pub(super) struct StepChecker<'a> {
     node: NodeIndex,
     /// The status before the step.
-    before: &'a testing::Seen,
+    before: &'a testing::LastStatus,
     watch: &'a Watch,
     ledger: &'a Ledger,
     successors: &'a Successors,
 }
 
-impl Cluster {
-    pub(super) fn watched(&self, node: NodeIndex) -> Watched<'_> {
-        Watched {
+impl RaftCluster {
+    pub(super) fn step_checker(&self, node: NodeIndex) -> StepChecker<'_> {
+        StepChecker {
             node,
             before: &self.node(node).seen,
             watch: &self.watches[node.0 as usize],
@@ -213,11 +226,11 @@ impl Cluster {
     }
 }
 
-impl Watched<'_> {
+impl StepChecker<'_> {
     /// Checks that the messages that the member has received justify the changes of a step.
-    pub(super) fn check_evidence(&self, machine: &Driven, evidence: &mut Evidence) {
+    pub(super) fn check_evidence(&self, machine: &MemberDriver, evidence: &mut Evidence) {
         let status = machine.status();
-        let seen = Seen {
+        let seen = StatusBefore {
             me: self.before.me,
             generation: self.before.generation,
             led: self.before.leads()
@@ -226,39 +239,39 @@ impl Watched<'_> {
             configuration: &self.before.configuration,
         };
         if !seen.led {
-            evidence.followed.clear();
-            evidence.asked.clear();
+            evidence.progress.clear();
+            evidence.pending_reads.clear();
         }
         if status.term > self.before.term {
             evidence.votes.retain(|(term, ..)| *term >= status.term);
         }
-        if let Some(Heard::Message(letter)) = machine.heard_alone()
-            && !matches!(letter.said, Said::Hello)
-            && !self.watch.is_reborn
-            && evidence.is_void(letter, &seen, &status)
+        if let Some(InputSummary::Message(letter)) = machine.sole_input()
+            && !matches!(letter.summary, MessageSummary::Hello)
+            && !self.watch.has_new_incarnation
+            && evidence.must_ignore(letter, &seen, &status)
         {
-            self.nothing_changes(letter, &status, evidence.answers);
+            self.check_no_effect(letter, &status, evidence.answers);
         }
-        for heard in machine.heard() {
-            evidence.hears(heard, &seen, &status);
+        for input in machine.inputs() {
+            evidence.record_input(input, &seen, &status);
         }
-        self.is_elected(machine, evidence);
-        self.was_sent(evidence);
+        self.check_election(machine, evidence);
+        self.check_acknowledgements(evidence);
         if status.role == Role::Leader {
-            self.is_followed(&status, &seen, evidence);
+            self.check_leader_quorum(&status, &seen, evidence);
         }
-        evidence.told.clear();
+        evidence.answered_reads.clear();
         evidence.acknowledged.clear();
         evidence.answers = 0;
         evidence.round_before = evidence.round;
     }
 
     /// Checks that a step has no effect if its only input is a message that must be ignored.
-    fn nothing_changes(&self, letter: &Letter, status: &Status<'_>, answers: u32) {
+    fn check_no_effect(&self, letter: &ReceivedMessage, status: &Status<'_>, answers: u32) {
         // Candidates and leaders react to elapsed time on any input, and a leaving member may
         // finish leaving.
-        let was_nobodys = self.before.role == Role::Forming || self.before.generation.is_none();
-        if was_nobodys
+        let was_unattached = self.before.role == Role::Forming || self.before.generation.is_none();
+        if was_unattached
             || self.before.leads()
             || self.ledger.is_leaving(&peers::peer(self.node))
             || status.role == Role::Stopped
@@ -288,10 +301,10 @@ impl Watched<'_> {
     }
 
     /// Checks that a new candidate has a quorum of pre-votes, and a new leader a quorum of votes.
-    fn is_elected(&self, machine: &Driven, evidence: &Evidence) {
+    fn check_election(&self, machine: &MemberDriver, evidence: &Evidence) {
         let status = machine.status();
-        let is_news = (self.before.role, self.before.term) != (status.role, status.term);
-        if !is_news || !matches!(status.role, Role::Candidate | Role::Leader) {
+        let has_changed = (self.before.role, self.before.term) != (status.role, status.term);
+        if !has_changed || !matches!(status.role, Role::Candidate | Role::Leader) {
             return;
         }
         let is_creator = machine.entry(Index(1)).is_some_and(|entry| {
@@ -302,22 +315,22 @@ impl Watched<'_> {
         }
         // The creator of a recovered generation leads it without an election.
         let parentage = status.generation.and_then(|of| self.successors.find(&of));
-        if parentage.is_some_and(|it| it.creator == self.node) && self.watch.is_reborn {
+        if parentage.is_some_and(|it| it.creator == self.node) && self.watch.has_new_incarnation {
             return;
         }
         let configurations = [status.configuration, &self.before.configuration];
         let has = |pre: bool| {
-            most(configurations, |voter| {
+            is_quorum_of_either(configurations, |voter| {
                 *voter == status.me || evidence.votes.contains(&(status.term, pre, *voter))
             })
         };
-        let is_handed_over = self
+        let is_transfer = self
             .watch
-            .handed_over
+            .transfer_term
             .is_some_and(|term| term.next() == status.term);
         assert!(
             has(true)
-                || is_handed_over
+                || is_transfer
                 || (self.before.role, self.before.term) == (Role::Candidate, status.term),
             "{} starts an election for term {} without a quorum of pre-votes: {:?}",
             self.node,
@@ -335,7 +348,7 @@ impl Watched<'_> {
 
     /// Checks that a follower acknowledges only entries that the leader has sent. The follower
     /// cannot know whether the rest of its log matches the leader's.
-    fn was_sent(&self, evidence: &Evidence) {
+    fn check_acknowledgements(&self, evidence: &Evidence) {
         for (term, index) in &evidence.acknowledged {
             let appended = evidence.appended.get(term);
             assert!(
@@ -347,33 +360,38 @@ impl Watched<'_> {
     }
 
     /// Checks that a quorum has acknowledged the leader's commits and confirmed its reads.
-    fn is_followed(&self, status: &Status<'_>, seen: &Seen<'_>, evidence: &Evidence) {
+    fn check_leader_quorum(
+        &self,
+        status: &Status<'_>,
+        seen: &StatusBefore<'_>,
+        evidence: &Evidence,
+    ) {
         let configurations = [status.configuration, seen.configuration];
-        let is_so = |is: &dyn Fn(Index, u64) -> bool| {
-            most(configurations, |voter| {
-                let followed = evidence.followed.get(voter);
-                *voter == status.me || followed.is_some_and(|(matched, round)| is(*matched, *round))
+        let quorum_satisfies = |is: &dyn Fn(Index, u64) -> bool| {
+            is_quorum_of_either(configurations, |voter| {
+                let progress = evidence.progress.get(voter);
+                *voter == status.me || progress.is_some_and(|(matched, round)| is(*matched, *round))
             })
         };
         if seen.led && status.commit > self.before.commit {
             assert!(
-                is_so(&|matched, _| matched >= status.commit),
+                quorum_satisfies(&|matched, _| matched >= status.commit),
                 "{} commits {} without acknowledgements from a quorum: {:?}",
                 self.node,
                 status.commit,
-                evidence.followed
+                evidence.progress
             );
         }
-        for read in &evidence.told {
-            let Some(since) = evidence.asked.get(read) else {
+        for read in &evidence.answered_reads {
+            let Some(since) = evidence.pending_reads.get(read) else {
                 continue;
             };
             assert!(
-                is_so(&|_, round| round > *since),
+                quorum_satisfies(&|_, round| round > *since),
                 "{} answers the read {read:?}, which arrived after round {since}, but no quorum \
                  has acknowledged a later round: {:?}",
                 self.node,
-                evidence.followed
+                evidence.progress
             );
         }
     }

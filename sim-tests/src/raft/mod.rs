@@ -21,5 +21,5 @@ mod sparse;
 mod trials;
 mod watch;
 
-pub use chaos::{Chaos, Meetings, RolledBack, Small};
-pub(crate) use plan::hasten_catching_up;
+pub use chaos::{Meetings, RaftChaos, RolledBack, Small};
+pub(crate) use plan::shorten_catch_up_timeouts;

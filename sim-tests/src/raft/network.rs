@@ -9,13 +9,13 @@ use smalti_sim::NodeIndex;
 use smalti_sim::rng::chance;
 use smalti_sim::time::SimTime;
 
-use super::cluster::{Ctx, Scheduled};
+use super::cluster::{RaftContext, RaftEvent};
 use super::digests::len_of;
 use super::peers::peer;
 
 /// The delivery guarantees of the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Carriage {
+pub(super) enum DeliveryMode {
     /// Messages are independent, and may be lost, duplicated or reordered.
     Datagrams,
     /// Messages arrive in order and without loss until the bond breaks, which loses the messages in
@@ -26,12 +26,12 @@ pub(super) enum Carriage {
 /// The behaviour of bonds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BondRules {
-    pub(super) carriage: Carriage,
+    pub(super) delivery: DeliveryMode,
     /// The time after which a node drops its bond with an unreachable peer.
     pub(super) idle_timeout: Duration,
     /// The time after which a group is notified that a bonded peer is unreachable. With `None`, the
     /// group receives no reachability notifications.
-    pub(super) missed_after: Option<Duration>,
+    pub(super) unreachable_after: Option<Duration>,
     /// The probability that a new bond replaces the previous one without an `Unbonded` input, in
     /// parts per million.
     pub(super) replaced_ppm: u32,
@@ -39,28 +39,28 @@ pub(super) struct BondRules {
 
 /// One node's view of a bond.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Side {
+struct BondSide {
     /// The number of the bond that the node believes it has.
     bond: Option<u32>,
     /// Whether the node was notified that the peer is unreachable.
-    misses: bool,
+    is_unreachable: bool,
 }
 
 /// The state of the bond between two nodes.
 #[derive(Debug, Default)]
-struct Pair {
+struct NodePair {
     /// The number of the current bond.
     bond: u32,
     /// The views of both nodes, lower node first.
-    sides: [Side; 2],
+    sides: [BondSide; 2],
     /// The deadline of the handshake in progress.
-    made_by: Option<SimTime>,
+    handshake_deadline: Option<SimTime>,
     unreached_since: Option<SimTime>,
 }
 
 /// The messages in one direction between two nodes.
 #[derive(Debug, Default)]
-struct Way {
+struct DirectedPath {
     /// The bond and the arrival time of the last message. The next message on that bond cannot
     /// arrive earlier.
     last_arrival: (u32, SimTime),
@@ -70,7 +70,7 @@ struct Way {
 
 /// A message in flight.
 #[derive(Debug)]
-pub(super) struct Parcel {
+pub(super) struct InFlightMessage {
     pub(super) from: NodeIndex,
     pub(super) to: NodeIndex,
     bond: u32,
@@ -79,47 +79,47 @@ pub(super) struct Parcel {
 
 /// The completion of a handshake at one end.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Bonding {
+pub(super) struct BondHandshake {
     pub(super) node: NodeIndex,
     peer: NodeIndex,
     bond: u32,
 }
 
 /// The bonds and links between all nodes.
-pub(super) struct Network {
+pub(super) struct BondedNetwork {
     nodes: u32,
     rules: BondRules,
-    pairs: Vec<Pair>,
-    ways: Vec<Way>,
+    pairs: Vec<NodePair>,
+    paths: Vec<DirectedPath>,
     rng: ChaCha8Rng,
 }
 
 /// The time after which an incomplete handshake is retried.
-const BONDING_LIMIT: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Network {
+impl BondedNetwork {
     pub(super) fn new(nodes: u32, rules: BondRules, rng: ChaCha8Rng) -> Self {
         let squared = (nodes * nodes) as usize;
         Self {
             nodes,
             rules,
-            pairs: (0..squared).map(|_| Pair::default()).collect(),
-            ways: (0..squared).map(|_| Way::default()).collect(),
+            pairs: (0..squared).map(|_| NodePair::default()).collect(),
+            paths: (0..squared).map(|_| DirectedPath::default()).collect(),
             rng,
         }
     }
 
     /// Returns the index of a pair of nodes, and the side of `node` in that pair.
-    fn place(&self, node: NodeIndex, other: NodeIndex) -> (usize, usize) {
+    fn slot(&self, node: NodeIndex, other: NodeIndex) -> (usize, usize) {
         let (low, high) = (node.min(other), node.max(other));
-        let place = low.0 * self.nodes + high.0;
-        (place as usize, usize::from(node > other))
+        let slot = low.0 * self.nodes + high.0;
+        (slot as usize, usize::from(node > other))
     }
 
     /// Returns whether `node` believes that it has a bond with `other`.
     pub(super) fn is_bonded(&self, node: NodeIndex, other: NodeIndex) -> bool {
-        let (place, side) = self.place(node, other);
-        self.pairs[place].sides[side].bond.is_some()
+        let (slot, side) = self.slot(node, other);
+        self.pairs[slot].sides[side].bond.is_some()
     }
 
     /// Drops the bonds of a crashed node.
@@ -128,80 +128,90 @@ impl Network {
             .map(NodeIndex)
             .filter(|other| *other != node)
         {
-            let (place, side) = self.place(node, other);
-            let pair = &mut self.pairs[place];
+            let (slot, side) = self.slot(node, other);
+            let pair = &mut self.pairs[slot];
             pair.sides[side].bond = None;
             pair.bond += 1;
-            pair.made_by = None;
-            let way = &mut self.ways[(node.0 * self.nodes + other.0) as usize];
-            way.held.clear();
+            pair.handshake_deadline = None;
+            let path = &mut self.paths[(node.0 * self.nodes + other.0) as usize];
+            path.held.clear();
         }
     }
 
     /// Restarts the handshakes in progress after the network has changed.
-    pub(super) fn hurry(&mut self) {
+    pub(super) fn restart_handshakes(&mut self) {
         for pair in &mut self.pairs {
-            pair.made_by = None;
+            pair.handshake_deadline = None;
         }
     }
 
     /// Establishes and drops bonds according to which nodes can reach each other. Nodes that do not
     /// `want` a bond close it without waiting for a timeout.
-    pub(super) fn look(&mut self, want: impl Fn(NodeIndex, NodeIndex) -> bool, ctx: &mut Ctx) {
+    pub(super) fn update(
+        &mut self,
+        want: impl Fn(NodeIndex, NodeIndex) -> bool,
+        ctx: &mut RaftContext,
+    ) {
         for first in (0..self.nodes).map(NodeIndex) {
             for second in (first.0 + 1..self.nodes).map(NodeIndex) {
-                let is_over = !want(first, second);
-                self.look_at(first, second, is_over, ctx);
+                let is_unwanted = !want(first, second);
+                self.update_pair(first, second, is_unwanted, ctx);
                 self.release(first, second, ctx);
                 self.release(second, first, ctx);
             }
         }
     }
 
-    fn look_at(&mut self, first: NodeIndex, second: NodeIndex, is_over: bool, ctx: &mut Ctx) {
+    fn update_pair(
+        &mut self,
+        first: NodeIndex,
+        second: NodeIndex,
+        is_unwanted: bool,
+        ctx: &mut RaftContext,
+    ) {
         let now = ctx.now();
-        let place = self.place(first, second).0;
+        let slot = self.slot(first, second).0;
         let is_partitioned = ctx.faults().is_partitioned(first, second)
             || ctx.faults().is_partitioned(second, first);
-        let reached = ctx.is_up(first) && ctx.is_up(second) && !is_partitioned && !is_over;
-        let pair = &mut self.pairs[place];
+        let reached = ctx.is_up(first) && ctx.is_up(second) && !is_partitioned && !is_unwanted;
+        let pair = &mut self.pairs[slot];
         if reached {
             pair.unreached_since = None;
-            self.tell(first, second, false, ctx);
-            let pair = &mut self.pairs[place];
-            let is_made = pair.sides.iter().all(|side| side.bond == Some(pair.bond));
-            if is_made || pair.made_by.is_some_and(|by| now < by) {
+            self.notify_reachability(first, second, false, ctx);
+            let pair = &mut self.pairs[slot];
+            let is_established = pair.sides.iter().all(|side| side.bond == Some(pair.bond));
+            if is_established || pair.handshake_deadline.is_some_and(|by| now < by) {
                 return;
             }
             pair.bond += 1;
-            pair.made_by = Some(now + BONDING_LIMIT);
+            pair.handshake_deadline = Some(now + HANDSHAKE_TIMEOUT);
             let bond = pair.bond;
             for (node, peer) in [(first, second), (second, first)] {
                 // A handshake takes one round trip, plus one more message.
                 let delay =
                     ctx.faults().latency(first, second) * 2 + ctx.faults().latency(peer, node);
-                let bonding = Bonding { node, peer, bond };
-                ctx.schedule(now + delay, Scheduled::Bonded(bonding));
+                let handshake = BondHandshake { node, peer, bond };
+                ctx.schedule(now + delay, RaftEvent::Bonded(handshake));
             }
             return;
         }
         let since = *pair.unreached_since.get_or_insert(now);
-        let is_told = is_over && !is_partitioned;
-        if now.since(since) < self.rules.idle_timeout && !is_told {
-            let missed_after = self.rules.missed_after;
-            if missed_after.is_some_and(|after| now.since(since) >= after) {
-                self.tell(first, second, true, ctx);
+        let is_closed_cleanly = is_unwanted && !is_partitioned;
+        if now.since(since) < self.rules.idle_timeout && !is_closed_cleanly {
+            let unreachable_after = self.rules.unreachable_after;
+            if unreachable_after.is_some_and(|after| now.since(since) >= after) {
+                self.notify_reachability(first, second, true, ctx);
             }
             return;
         }
         for (node, other) in [(first, second), (second, first)] {
-            let (place, side) = self.place(node, other);
-            let pair = &mut self.pairs[place];
+            let (slot, side) = self.slot(node, other);
+            let pair = &mut self.pairs[slot];
             if pair.sides[side].bond.take().is_some() {
                 pair.bond += 1;
                 ctx.deliver(node, Input::Unbonded(peer(other)));
             }
-            self.ways[(node.0 * self.nodes + other.0) as usize]
+            self.paths[(node.0 * self.nodes + other.0) as usize]
                 .held
                 .clear();
         }
@@ -209,15 +219,21 @@ impl Network {
 
     /// Notifies both bonded nodes that the peer has become unreachable or reachable, unless they
     /// already know.
-    fn tell(&mut self, first: NodeIndex, second: NodeIndex, misses: bool, ctx: &mut Ctx) {
+    fn notify_reachability(
+        &mut self,
+        first: NodeIndex,
+        second: NodeIndex,
+        is_unreachable: bool,
+        ctx: &mut RaftContext,
+    ) {
         for (node, other) in [(first, second), (second, first)] {
-            let (place, side) = self.place(node, other);
-            let side = &mut self.pairs[place].sides[side];
-            if side.bond.is_some() && side.misses != misses && ctx.is_up(node) {
-                side.misses = misses;
-                let input = match misses {
-                    true => Input::Silent(peer(other)),
-                    false => Input::Heard(peer(other)),
+            let (slot, side) = self.slot(node, other);
+            let side = &mut self.pairs[slot].sides[side];
+            if side.bond.is_some() && side.is_unreachable != is_unreachable && ctx.is_up(node) {
+                side.is_unreachable = is_unreachable;
+                let input = match is_unreachable {
+                    true => Input::Unreachable(peer(other)),
+                    false => Input::Reachable(peer(other)),
                 };
                 ctx.deliver(node, input);
             }
@@ -225,25 +241,25 @@ impl Network {
     }
 
     /// Completes a handshake at one end.
-    pub(super) fn bonded(&mut self, bonding: Bonding, ctx: &mut Ctx) {
-        let Bonding {
+    pub(super) fn bonded(&mut self, handshake: BondHandshake, ctx: &mut RaftContext) {
+        let BondHandshake {
             node,
             peer: other,
             bond,
-        } = bonding;
-        let (place, side) = self.place(node, other);
-        let pair = &mut self.pairs[place];
+        } = handshake;
+        let (slot, side) = self.slot(node, other);
+        let pair = &mut self.pairs[slot];
         if pair.bond != bond || !ctx.is_up(node) {
             return;
         }
-        pair.sides[side].misses = false;
+        pair.sides[side].is_unreachable = false;
         let before = pair.sides[side].bond.replace(bond);
         if before.is_some() && !chance(&mut self.rng, self.rules.replaced_ppm) {
             ctx.deliver(node, Input::Unbonded(peer(other)));
         }
         ctx.deliver(node, Input::Bonded(peer(other)));
-        if self.rules.missed_after.is_some() {
-            ctx.deliver(node, Input::Heard(peer(other)));
+        if self.rules.unreachable_after.is_some() {
+            ctx.deliver(node, Input::Reachable(peer(other)));
         }
     }
 
@@ -253,14 +269,14 @@ impl Network {
         from: NodeIndex,
         to: NodeIndex,
         envelope: Envelope,
-        ctx: &mut Ctx,
+        ctx: &mut RaftContext,
     ) {
-        let (place, side) = self.place(from, to);
-        let Some(bond) = self.pairs[place].sides[side].bond else {
+        let (slot, side) = self.slot(from, to);
+        let Some(bond) = self.pairs[slot].sides[side].bond else {
             return;
         };
-        match self.rules.carriage {
-            Carriage::Datagrams => {
+        match self.rules.delivery {
+            DeliveryMode::Datagrams => {
                 let now = ctx.now();
                 let copies = ctx.faults().packet(now, from, to, len_of(&envelope));
                 // A corrupt datagram fails its checksum and is dropped.
@@ -275,11 +291,11 @@ impl Network {
                     Self::post(from, to, bond, envelope, at, ctx);
                 }
             }
-            Carriage::Streams => {
+            DeliveryMode::Streams => {
                 let is_partitioned = ctx.faults().is_partitioned(from, to);
-                let way = &mut self.ways[(from.0 * self.nodes + to.0) as usize];
-                if is_partitioned || !way.held.is_empty() {
-                    way.held.push_back((bond, envelope));
+                let path = &mut self.paths[(from.0 * self.nodes + to.0) as usize];
+                if is_partitioned || !path.held.is_empty() {
+                    path.held.push_back((bond, envelope));
                 } else {
                     self.stream(from, to, bond, envelope, ctx);
                 }
@@ -293,30 +309,30 @@ impl Network {
         to: NodeIndex,
         bond: u32,
         envelope: Envelope,
-        ctx: &mut Ctx,
+        ctx: &mut RaftContext,
     ) {
         let now = ctx.now();
         let sent = ctx.faults().reliable(now, from, to, len_of(&envelope));
         // A stream that stalls for longer would time out and be replaced by a new bond.
         let arrives = sent.arrives.min(now + self.rules.idle_timeout);
-        let way = &mut self.ways[(from.0 * self.nodes + to.0) as usize];
-        let (of, before) = way.last_arrival;
+        let path = &mut self.paths[(from.0 * self.nodes + to.0) as usize];
+        let (of, before) = path.last_arrival;
         let arrives = if of == bond {
             arrives.max(before)
         } else {
             arrives
         };
-        way.last_arrival = (bond, arrives);
+        path.last_arrival = (bond, arrives);
         Self::post(from, to, bond, envelope, arrives, ctx);
     }
 
     /// Sends the messages that a partition has held back, if the partition has ended.
-    fn release(&mut self, from: NodeIndex, to: NodeIndex, ctx: &mut Ctx) {
-        let place = (from.0 * self.nodes + to.0) as usize;
-        if self.ways[place].held.is_empty() || ctx.faults().is_partitioned(from, to) {
+    fn release(&mut self, from: NodeIndex, to: NodeIndex, ctx: &mut RaftContext) {
+        let slot = (from.0 * self.nodes + to.0) as usize;
+        if self.paths[slot].held.is_empty() || ctx.faults().is_partitioned(from, to) {
             return;
         }
-        for (bond, envelope) in std::mem::take(&mut self.ways[place].held) {
+        for (bond, envelope) in std::mem::take(&mut self.paths[slot].held) {
             self.stream(from, to, bond, envelope, ctx);
         }
     }
@@ -327,22 +343,24 @@ impl Network {
         bond: u32,
         envelope: Envelope,
         at: SimTime,
-        ctx: &mut Ctx,
+        ctx: &mut RaftContext,
     ) {
-        let parcel = Parcel {
+        let packet = InFlightMessage {
             from,
             to,
             bond,
             envelope,
         };
-        ctx.schedule(at, Scheduled::Arrived(parcel));
+        ctx.schedule(at, RaftEvent::Arrived(packet));
     }
 
     /// Returns whether the receiver accepts a message. The receiver must have a bond with the
     /// sender. With streams, it must be the bond on which the message was sent.
-    pub(super) fn hears(&self, parcel: &Parcel) -> bool {
-        let (place, side) = self.place(parcel.to, parcel.from);
-        let bond = self.pairs[place].sides[side].bond;
-        bond.is_some_and(|bond| self.rules.carriage == Carriage::Datagrams || bond == parcel.bond)
+    pub(super) fn accepts(&self, packet: &InFlightMessage) -> bool {
+        let (slot, side) = self.slot(packet.to, packet.from);
+        let bond = self.pairs[slot].sides[side].bond;
+        bond.is_some_and(|bond| {
+            self.rules.delivery == DeliveryMode::Datagrams || bond == packet.bond
+        })
     }
 }

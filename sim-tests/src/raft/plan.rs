@@ -9,11 +9,11 @@ use smalti_sim::faults::{Churn, Fault, FaultEvent, FaultPlan, FaultSchedule, Lat
 use smalti_sim::rng::{MILLION, Streams, below, between, chance};
 use smalti_sim::time::SimTime;
 
-use super::clients::Workload;
-use super::cluster::{Setup, creation_delay};
-use super::network::{BondRules, Carriage};
+use super::clients::RaftWorkload;
+use super::cluster::{RaftSetup, creation_delay};
+use super::network::{BondRules, DeliveryMode};
 use super::rollbacks::Rollbacks;
-use super::trials::{self, Beginning, Trials};
+use super::trials::{self, CreationMode, ExtraFaults};
 use super::{settings, sparse};
 use crate::Options;
 
@@ -21,7 +21,7 @@ use crate::Options;
 pub(super) const MEMBERS_MAX: u32 = 9;
 
 /// The duration of the fault phase.
-const TROUBLE: Duration = Duration::from_secs(25);
+const FAULT_PHASE: Duration = Duration::from_secs(25);
 
 /// The probability that all members but one leave, in parts per million.
 const EXODUS_PPM: u32 = 50_000;
@@ -31,7 +31,7 @@ const FEW_OPERATIONS: u64 = 40;
 
 /// The plan for disk faults and power failures.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct MorePlan {
+pub(super) struct DiskFaultPlan {
     /// Failed syncs, each followed by a crash and a restart.
     failures: Option<Churn>,
     slow: Option<Churn>,
@@ -42,13 +42,13 @@ pub(super) struct MorePlan {
 
 /// The parameters of a run, which are derived from its seed.
 #[derive(Clone, Debug)]
-pub(super) struct Plan {
-    pub(super) setup: Setup,
+pub(super) struct RaftPlan {
+    pub(super) setup: RaftSetup,
     faults: FaultPlan,
-    more: MorePlan,
-    trials: Trials,
+    disk_faults: DiskFaultPlan,
+    trials: ExtraFaults,
     /// The start of the fault phase.
-    calm_until: SimTime,
+    faults_from: SimTime,
     /// The time at which the clients start.
     pub(super) clients_at: SimTime,
     /// The start time of each node.
@@ -63,15 +63,15 @@ pub(super) struct Plan {
     pub(super) rollbacks: Option<Rollbacks>,
 }
 
-impl Plan {
+impl RaftPlan {
     /// Generates a plan. The seed determines everything that `options` does not specify.
     pub(super) fn draw(streams: &Streams, options: &Options) -> Self {
-        Self::draw_with(streams, options, Trials::draw)
+        Self::draw_with(streams, options, ExtraFaults::draw)
     }
 
     /// Generates a plan in which two partitions create separate generations and then meet.
     pub(super) fn draw_meeting(streams: &Streams, options: &Options) -> Self {
-        Self::draw_with(streams, options, Trials::draw_meeting)
+        Self::draw_with(streams, options, ExtraFaults::draw_meeting)
     }
 
     /// Generates a plan of any kind with few members and few operations.
@@ -89,8 +89,8 @@ impl Plan {
             0 => Self::draw(streams, options),
             1 => Self::draw(streams, options).with_rollbacks(streams),
             2 => Self::draw_meeting(streams, options),
-            3 => Self::draw_with(streams, options, Trials::draw_losses),
-            _ => Self::draw_with(streams, options, Trials::draw_alone),
+            3 => Self::draw_with(streams, options, ExtraFaults::draw_losses),
+            _ => Self::draw_with(streams, options, ExtraFaults::draw_alone),
         };
         plan.with_few_operations(streams)
     }
@@ -98,7 +98,7 @@ impl Plan {
     fn draw_with(
         streams: &Streams,
         options: &Options,
-        draw_trials: fn(&Streams, u32, &mut Config) -> Trials,
+        draw_trials: fn(&Streams, u32, &mut Config) -> ExtraFaults,
     ) -> Self {
         let mut rng = streams.stream("plan");
         let rng = &mut rng;
@@ -114,12 +114,12 @@ impl Plan {
         let is_calm = chance(rng, 500_000);
         let trials = draw_trials(streams, members, &mut config);
         config.mutant = options.mutant;
-        let calm_until = if is_calm || trials.beginning != Beginning::Together {
+        let faults_from = if is_calm || trials.creation != CreationMode::Together {
             SimTime::from(creation_delay(&config) * 4 + Duration::from_millis(500))
         } else {
             SimTime::ZERO
         };
-        let until = calm_until + TROUBLE;
+        let until = faults_from + FAULT_PHASE;
         let preferences = (0..members).map(|member| {
             if member >= voters && chance(rng, 300_000) {
                 LeadershipPreference::Observer
@@ -134,7 +134,7 @@ impl Plan {
         let workload = draw_workload(rng, members);
         let disk_max =
             Duration::from_micros(50) + between(rng, Duration::ZERO, Duration::from_millis(20));
-        let setup = Setup {
+        let setup = RaftSetup {
             nodes: members,
             preferences,
             bonds,
@@ -144,14 +144,14 @@ impl Plan {
             is_canonical: chance(rng, 500_000),
             is_mixed: chance(&mut streams.stream("plan/settings"), settings::MIXED_PPM),
             chunk_len: if chance(rng, 500_000) { 64 } else { 1 << 16 },
-            collects: trials::draw_collects(streams),
-            told_of_creation: chance(rng, 650_000)
-                && !matches!(trials.beginning, Beginning::Apart(..)),
+            batch_window: trials::draw_batch_window(streams),
+            creation_is_known: chance(rng, 650_000)
+                && !matches!(trials.creation, CreationMode::Partitioned(..)),
             until,
             config,
         };
         let faults = draw_faults(rng, &setup.config);
-        let more = draw_more(rng, setup.config.storage);
+        let disk_faults = draw_disk_faults(rng, setup.config.storage);
         let mut later = streams.stream("plan/starts");
         let starts = (0..members).map(|member| {
             let late = if member < voters {
@@ -164,18 +164,18 @@ impl Plan {
         });
         let starts = starts.collect();
         let leaves = chance(rng, 100_000).then(|| {
-            let at = calm_until + between(rng, Duration::from_secs(2), TROUBLE);
+            let at = faults_from + between(rng, Duration::from_secs(2), FAULT_PHASE);
             (at, NodeIndex(below(rng, u64::from(members)) as u32))
         });
         let mut leaves: Vec<_> = leaves.into_iter().collect();
-        leaves.extend(draw_exodus(streams, members, calm_until));
+        leaves.extend(draw_exodus(streams, members, faults_from));
         Self {
-            shutdowns: draw_shutdowns(streams, &setup, calm_until),
+            shutdowns: draw_shutdowns(streams, &setup, faults_from),
             setup,
             faults,
-            more,
+            disk_faults,
             trials,
-            calm_until,
+            faults_from,
             clients_at: SimTime::ZERO,
             starts,
             leaves,
@@ -190,17 +190,22 @@ impl Plan {
         let config = &mut self.setup.config;
         config.storage = StorageClass::Durable;
         config.recover_after = None;
-        self.trials.orders.clear();
+        self.trials.forced_recoveries.clear();
         // This fault ends with a crash.
         self.trials.slow_creator = None;
-        self.more.failures = None;
-        self.more.full = None;
+        self.disk_faults.failures = None;
+        self.disk_faults.full = None;
         self.leaves.clear();
         self.shutdowns.clear();
         self.breaks_minority = false;
-        let trouble = (self.calm_until, self.setup.until);
+        let fault_phase = (self.faults_from, self.setup.until);
         let unit = config.election_timeout;
-        self.rollbacks = Some(Rollbacks::draw(streams, self.setup.nodes, unit, trouble));
+        self.rollbacks = Some(Rollbacks::draw(
+            streams,
+            self.setup.nodes,
+            unit,
+            fault_phase,
+        ));
         self
     }
 
@@ -223,15 +228,17 @@ impl Plan {
                 .get(below(rng, times.len().max(1) as u64) as usize)
                 .copied()
         };
-        let begin = match self.trials.beginning {
-            Beginning::Apart(.., meet_at) => any_of(&[meet_at, meet_at + unit, meet_at + unit * 2]),
-            Beginning::Alone => any_of(&self.starts[1..]),
-            Beginning::Together => {
+        let begin = match self.trials.creation {
+            CreationMode::Partitioned(.., meet_at) => {
+                any_of(&[meet_at, meet_at + unit, meet_at + unit * 2])
+            }
+            CreationMode::Alone => any_of(&self.starts[1..]),
+            CreationMode::Together => {
                 let events = self.schedule(streams).events;
                 any_of(&events.iter().map(|event| event.at).collect::<Vec<_>>())
             }
         };
-        self.clients_at = begin.unwrap_or(self.calm_until);
+        self.clients_at = begin.unwrap_or(self.faults_from);
         self
     }
 
@@ -239,11 +246,11 @@ impl Plan {
         vec![
             format!("{:?}", self.setup),
             format!("{:?}", self.faults),
-            format!("{:?}", self.more),
+            format!("{:?}", self.disk_faults),
             format!("{:?}", self.trials),
             format!(
                 "no faults until {}, starts at {:?}, clients from {}",
-                self.calm_until, self.starts, self.clients_at
+                self.faults_from, self.starts, self.clients_at
             ),
             format!(
                 "leaves {:?}, shutdowns {:?}, faulty minority {}",
@@ -254,17 +261,19 @@ impl Plan {
     }
 
     /// Returns the times and the nodes of forced recoveries.
-    pub(super) fn orders(&self) -> &[(SimTime, NodeIndex)] {
-        &self.trials.orders
+    pub(super) fn forced_recoveries(&self) -> &[(SimTime, NodeIndex)] {
+        &self.trials.forced_recoveries
     }
 
     /// Generates the fault schedule.
     pub(super) fn schedule(&self, streams: &Streams) -> FaultSchedule {
         let nodes = self.setup.nodes;
-        let calm = self.calm_until.since(SimTime::ZERO);
-        let mut schedule = self.faults.schedule(streams, nodes, SimTime::from(TROUBLE));
-        let end = SimTime::from(TROUBLE);
-        let mut each = |label: &str, churn: Option<Churn>, draw: &mut DrawFaults<'_>| {
+        let calm = self.faults_from.since(SimTime::ZERO);
+        let mut schedule = self
+            .faults
+            .schedule(streams, nodes, SimTime::from(FAULT_PHASE));
+        let end = SimTime::from(FAULT_PHASE);
+        let mut each = |label: &str, churn: Option<Churn>, draw: &mut FaultGenerator<'_>| {
             let Some(churn) = churn else { return };
             let mut rng = streams.stream(label);
             let mut at = SimTime::ZERO + between(&mut rng, Duration::ZERO, churn.every * 2);
@@ -278,17 +287,21 @@ impl Plan {
                 at = at + lasts + between(&mut rng, churn.every / 2, churn.every * 3 / 2);
             }
         };
-        each("fault/sync", self.more.failures, &mut |rng, node, lasts| {
-            let down = between(rng, Duration::ZERO, lasts);
-            vec![
-                (Duration::ZERO, Fault::FailSync(node)),
-                (lasts, Fault::Crash(node)),
-                (lasts + down, Fault::Restart(node)),
-            ]
-        });
+        each(
+            "fault/sync",
+            self.disk_faults.failures,
+            &mut |rng, node, lasts| {
+                let down = between(rng, Duration::ZERO, lasts);
+                vec![
+                    (Duration::ZERO, Fault::FailSync(node)),
+                    (lasts, Fault::Crash(node)),
+                    (lasts + down, Fault::Restart(node)),
+                ]
+            },
+        );
         each(
             "fault/slow disk",
-            self.more.slow,
+            self.disk_faults.slow,
             &mut |rng, node, lasts| {
                 let times = 2 + below(rng, 50) as u32;
                 vec![
@@ -297,26 +310,34 @@ impl Plan {
                 ]
             },
         );
-        each("fault/full disk", self.more.full, &mut |_, node, lasts| {
-            vec![
-                (Duration::ZERO, Fault::FillDisk(node)),
-                (lasts, Fault::FreeDisk(node)),
-                (lasts, Fault::Crash(node)),
-                (lasts, Fault::Restart(node)),
-            ]
-        });
-        each("fault/power", self.more.power, &mut |rng, _, lasts| {
-            let mut faults = Vec::new();
-            for node in (0..nodes).map(NodeIndex) {
-                if chance(rng, 700_000) {
-                    let begin = between(rng, Duration::ZERO, lasts / 4);
-                    let down = between(rng, Duration::ZERO, lasts);
-                    faults.push((begin, Fault::Crash(node)));
-                    faults.push((begin + down, Fault::Restart(node)));
+        each(
+            "fault/full disk",
+            self.disk_faults.full,
+            &mut |_, node, lasts| {
+                vec![
+                    (Duration::ZERO, Fault::FillDisk(node)),
+                    (lasts, Fault::FreeDisk(node)),
+                    (lasts, Fault::Crash(node)),
+                    (lasts, Fault::Restart(node)),
+                ]
+            },
+        );
+        each(
+            "fault/power",
+            self.disk_faults.power,
+            &mut |rng, _, lasts| {
+                let mut faults = Vec::new();
+                for node in (0..nodes).map(NodeIndex) {
+                    if chance(rng, 700_000) {
+                        let begin = between(rng, Duration::ZERO, lasts / 4);
+                        let down = between(rng, Duration::ZERO, lasts);
+                        faults.push((begin, Fault::Crash(node)));
+                        faults.push((begin + down, Fault::Restart(node)));
+                    }
                 }
-            }
-            faults
-        });
+                faults
+            },
+        );
         let (unit, links) = (self.setup.config.election_timeout, self.faults.links);
         each(
             "fault/slow path",
@@ -359,11 +380,11 @@ impl Plan {
         schedule.events.sort_by_key(|event| event.at);
         if calm > Duration::ZERO {
             // Packet loss and delay also start with the fault phase.
-            let links = std::mem::replace(&mut schedule.links, quiet());
+            let links = std::mem::replace(&mut schedule.links, healthy_links());
             let at = SimTime::from(calm);
-            let place = schedule.events.partition_point(|event| event.at < at);
+            let slot = schedule.events.partition_point(|event| event.at < at);
             let fault = Fault::Links(links);
-            schedule.events.insert(place, FaultEvent { at, fault });
+            schedule.events.insert(slot, FaultEvent { at, fault });
         }
         schedule
     }
@@ -371,11 +392,11 @@ impl Plan {
 
 /// A generator of related faults, usually of one node, that last about the given duration. Each
 /// fault has an offset from the first.
-type DrawFaults<'a> =
+type FaultGenerator<'a> =
     dyn FnMut(&mut ChaCha8Rng, NodeIndex, Duration) -> Vec<(Duration, Fault)> + 'a;
 
 /// Returns the link settings of a healthy network.
-pub(super) fn quiet() -> LinkFaults {
+pub(super) fn healthy_links() -> LinkFaults {
     LinkFaults::default().with_latency(Latency {
         min: Duration::from_millis(1),
         mean: Duration::from_millis(2),
@@ -385,7 +406,7 @@ pub(super) fn quiet() -> LinkFaults {
 
 /// Shortens the catch-up timeouts. If a request is lost or its source is paused, a member then
 /// retries with another source within the time limits of the checks.
-pub(crate) fn hasten_catching_up(config: &mut Config) {
+pub(crate) fn shorten_catch_up_timeouts(config: &mut Config) {
     config.fetch_timeout = config.forward_timeout / 2;
     config.snapshot_request_timeout = config.forward_timeout / 2;
     config.snapshot_ttl = config.forward_timeout * 10;
@@ -404,7 +425,7 @@ fn draw_config(rng: &mut ChaCha8Rng, voters: u32) -> Config {
         config.query_timeout = unit / 2 + between(rng, Duration::ZERO, unit);
         config.max_missed_heartbeats = 3 + below(rng, 10) as u32;
     }
-    hasten_catching_up(&mut config);
+    shorten_catch_up_timeouts(&mut config);
     config.fetch_batch_size = 512;
     config.max_voters = voters;
     config.storage = if chance(rng, 500_000) {
@@ -431,24 +452,28 @@ fn draw_exodus(streams: &Streams, members: u32, from: SimTime) -> Vec<(SimTime, 
     if !chance(&mut rng, EXODUS_PPM) {
         return Vec::new();
     }
-    let begins = from + between(&mut rng, Duration::from_secs(2), TROUBLE / 2);
+    let begins = from + between(&mut rng, Duration::from_secs(2), FAULT_PHASE / 2);
     let stays = below(&mut rng, u64::from(members)) as u32;
     let others = (0..members).filter(|member| *member != stays);
     let leaves = others.map(|member| {
-        let after = between(&mut rng, Duration::ZERO, TROUBLE / 3);
+        let after = between(&mut rng, Duration::ZERO, FAULT_PHASE / 3);
         (begins + after, NodeIndex(member))
     });
     leaves.collect()
 }
 
 /// Generates up to three graceful shutdowns for some runs with durable storage.
-fn draw_shutdowns(streams: &Streams, setup: &Setup, from: SimTime) -> Vec<(SimTime, NodeIndex)> {
+fn draw_shutdowns(
+    streams: &Streams,
+    setup: &RaftSetup,
+    from: SimTime,
+) -> Vec<(SimTime, NodeIndex)> {
     let rng = &mut streams.stream("plan/shutdowns");
     if setup.config.storage != StorageClass::Durable || !chance(rng, 300_000) {
         return Vec::new();
     }
     let shutdowns = (0..=below(rng, 3)).map(|_| {
-        let at = from + between(rng, TROUBLE / 4, TROUBLE * 9 / 10);
+        let at = from + between(rng, FAULT_PHASE / 4, FAULT_PHASE * 9 / 10);
         (at, NodeIndex(below(rng, u64::from(setup.nodes)) as u32))
     });
     shutdowns.collect()
@@ -456,36 +481,36 @@ fn draw_shutdowns(streams: &Streams, setup: &Setup, from: SimTime) -> Vec<(SimTi
 
 fn draw_bonds(rng: &mut ChaCha8Rng, config: &Config) -> BondRules {
     let unit = config.election_timeout;
-    let carriage = if chance(rng, 500_000) {
-        Carriage::Datagrams
+    let delivery = if chance(rng, 500_000) {
+        DeliveryMode::Datagrams
     } else {
-        Carriage::Streams
+        DeliveryMode::Streams
     };
     let idle_timeout = between(rng, unit / 2, unit * 10);
     // This is set in half of the runs. It consumes no random number, so that existing seeds keep
     // their meaning.
-    let is_told = idle_timeout.subsec_nanos().is_multiple_of(2);
+    let reports_reachability = idle_timeout.subsec_nanos().is_multiple_of(2);
     BondRules {
-        carriage,
+        delivery,
         idle_timeout,
-        missed_after: is_told.then_some(unit / 4),
+        unreachable_after: reports_reachability.then_some(unit / 4),
         replaced_ppm: if chance(rng, 300_000) { 500_000 } else { 0 },
     }
 }
 
-fn draw_workload(rng: &mut ChaCha8Rng, members: u32) -> Workload {
+fn draw_workload(rng: &mut ChaCha8Rng, members: u32) -> RaftWorkload {
     // The total number of operations per second of all nodes.
     let rate = [10, 30, 100, 200][below(rng, 4) as usize];
     let some = |rng: &mut ChaCha8Rng, ppm| if chance(rng, 500_000) { ppm } else { 0 };
-    Workload {
+    RaftWorkload {
         every: Duration::from_secs(1) * members / rate,
-        open_max: 1 + below(rng, 16) as usize,
+        pending_max: 1 + below(rng, 16) as usize,
         keys: 1 + below(rng, 5) as u8,
         reads_ppm: [0, 100_000, 500_000][below(rng, 3) as usize],
-        give_up_ppm: some(rng, 50_000),
+        cancel_ppm: some(rng, 50_000),
         transfer_ppm: some(rng, 10_000),
         operations_max: 5_000,
-        many_ppm: some(rng, 100_000),
+        batch_ppm: some(rng, 100_000),
     }
 }
 
@@ -523,7 +548,7 @@ fn draw_faults(rng: &mut ChaCha8Rng, config: &Config) -> FaultPlan {
     plan
 }
 
-fn draw_more(rng: &mut ChaCha8Rng, storage: StorageClass) -> MorePlan {
+fn draw_disk_faults(rng: &mut ChaCha8Rng, storage: StorageClass) -> DiskFaultPlan {
     let churn = |rng: &mut ChaCha8Rng, ppm| {
         chance(rng, ppm).then(|| Churn {
             every: between(rng, Duration::from_secs(1), Duration::from_secs(10)),
@@ -532,12 +557,12 @@ fn draw_more(rng: &mut ChaCha8Rng, storage: StorageClass) -> MorePlan {
     };
     let power = churn(rng, MILLION / 8);
     if storage == StorageClass::Volatile {
-        return MorePlan {
+        return DiskFaultPlan {
             power,
-            ..MorePlan::default()
+            ..DiskFaultPlan::default()
         };
     }
-    MorePlan {
+    DiskFaultPlan {
         failures: churn(rng, MILLION / 4),
         slow: churn(rng, MILLION / 4),
         full: churn(rng, MILLION / 4),

@@ -24,13 +24,14 @@ pub(super) const READ_FAILED: &str = "a read timed out";
 pub(super) const SESSION_LOST: &str =
     "a call ended with an unknown outcome while its node kept running";
 pub(super) const OUTPUT_LOST: &str = "a command was applied, but its output was lost";
-pub(super) const GAVE_UP: &str = "a command was cancelled and never applied";
-pub(super) const GAVE_UP_TOO_LATE: &str = "a command was cancelled but still applied";
+pub(super) const CANCELLED: &str = "a command was cancelled and never applied";
+pub(super) const CANCELLED_TOO_LATE: &str = "a command was cancelled but still applied";
 pub(super) const DUPLICATE: &str = "a command was in the log twice";
 pub(super) const RESENT: &str = "a committed command was rejected, and applied at a later index";
 pub(super) const CAUGHT_IN_CHANGE: &str =
     "the voters required by a configuration change in progress were lost";
-pub(super) const UNCLEAR: &str = "only some configurations of a generation had a live majority";
+pub(super) const AVAILABILITY_UNCLEAR: &str =
+    "only some configurations of a generation had a live majority";
 pub(super) const TOO_FEW_TO_CREATE: &str =
     "no group was created, and too few nodes remained to create one";
 pub(super) const LEFT_GENERATION: &str =
@@ -47,12 +48,13 @@ pub(super) const DISCARDED_WITH_DATA: &str =
 pub(super) const DISCARDED_EARLY: &str =
     "a member discarded a generation of which it had not applied everything";
 pub(super) const CALL_DISCARDED: &str = "a call ended because its generation was discarded";
-pub(super) const SEALED_IN_VAIN: &str = "a `Sealed` entry did not make the members switch";
+pub(super) const INEFFECTIVE_SEAL: &str = "a `Sealed` entry did not make the members switch";
 pub(super) const MERGED: &str = "two available generations merged";
-pub(super) const STALLED: &str = "a group lost quorum without proof that the loss was permanent";
+pub(super) const QUORUM_LOST: &str =
+    "a group lost quorum without proof that the loss was permanent";
 pub(super) const RECOVERED: &str = "a group was recovered with proof";
-pub(super) const RECOVERED_BY_ORDER: &str = "a group was recovered without proof";
-pub(super) const RECOVERED_UNKNOWING: &str =
+pub(super) const RECOVERY_FORCED: &str = "a group was recovered without proof";
+pub(super) const RECOVERED_WITH_UNKNOWN_VOTERS: &str =
     "a group was recovered with proof while voters unknown to the participants could continue";
 pub(super) const FOLLOWED: &str =
     "a member switched to a generation that was recovered from its own";
@@ -61,15 +63,16 @@ pub(super) const FOLLOWED_LATE: &str =
 pub(super) const RECOVERY_LOST: &str = "a recovery lost an acknowledged write";
 pub(super) const FORK_MET: &str = "a recovered generation merged with its parent";
 pub(super) const ROLLED_BACK: &str = "a rollback removed log entries from a store";
-pub(super) const ROLLED_BACK_SPARED: &str =
+pub(super) const ROLLBACK_SKIPPED: &str =
     "a rollback was skipped because not all other members would have detected it";
 pub(super) const ROLLED_BACK_VOTE: &str = "a rollback lowered the term of a store";
 pub(super) const ROLLED_BACK_COUNTED: &str =
     "a member whose store had been rolled back became a voter again";
-pub(super) const PASSED_ON: &str = "a message was relayed by a third member";
-pub(super) const ALL_WENT_ON: &str = "all members wrote in a partially connected network";
-pub(super) const FORMER_ANSWERED: &str = "a departed member responded to a message";
-pub(super) const EXTINCT: &str = "a generation lost its majority permanently";
+pub(super) const RELAYED: &str = "a message was relayed by a third member";
+pub(super) const AVAILABLE_IN_SPARSE_NETWORK: &str =
+    "all members wrote in a partially connected network";
+pub(super) const DEPARTED_RESPONDED: &str = "a departed member responded to a message";
+pub(super) const MAJORITY_LOST: &str = "a generation lost its majority permanently";
 pub(super) const MINORITY_BROKEN: &str = "some nodes stayed faulty until the end";
 
 /// The coverage points of `raft-chaos`.
@@ -96,12 +99,12 @@ pub(super) const ALL: &[&str] = &[
     READ_FAILED,
     SESSION_LOST,
     OUTPUT_LOST,
-    GAVE_UP,
-    GAVE_UP_TOO_LATE,
+    CANCELLED,
+    CANCELLED_TOO_LATE,
     DUPLICATE,
     RESENT,
     CAUGHT_IN_CHANGE,
-    UNCLEAR,
+    AVAILABILITY_UNCLEAR,
     LEFT_GENERATION,
     LEFT_GROUP,
     CREATED_AGAIN,
@@ -113,18 +116,18 @@ pub(super) const ALL: &[&str] = &[
     DISCARDED_WITH_DATA,
     DISCARDED_EARLY,
     CALL_DISCARDED,
-    SEALED_IN_VAIN,
+    INEFFECTIVE_SEAL,
     MERGED,
-    STALLED,
+    QUORUM_LOST,
     RECOVERED,
-    RECOVERED_BY_ORDER,
+    RECOVERY_FORCED,
     FOLLOWED,
     FOLLOWED_LATE,
     RECOVERY_LOST,
     FORK_MET,
-    PASSED_ON,
-    FORMER_ANSWERED,
-    ALL_WENT_ON,
+    RELAYED,
+    DEPARTED_RESPONDED,
+    AVAILABLE_IN_SPARSE_NETWORK,
     MINORITY_BROKEN,
 ];
 
@@ -151,7 +154,7 @@ pub(super) const OF_MEETINGS: &[&str] = &[
     DISCARDED_WITH_DATA,
     DISCARDED_EARLY,
     CALL_DISCARDED,
-    SEALED_IN_VAIN,
+    INEFFECTIVE_SEAL,
     MERGED,
 ];
 
@@ -161,7 +164,7 @@ pub(super) const OF_SMALL: &[&str] = &[
     TRUNCATED,
     RESTORED,
     ROLLED_BACK_VOTE,
-    SEALED_IN_VAIN,
+    INEFFECTIVE_SEAL,
     MERGED,
     RECOVERED,
 ];
@@ -170,17 +173,17 @@ pub(super) const OF_SMALL: &[&str] = &[
 /// in runs per million.
 pub(super) const EXCUSES: &[(&str, u32)] = &[
     (CAUGHT_IN_CHANGE, 5_000),
-    (UNCLEAR, 10_000),
+    (AVAILABILITY_UNCLEAR, 10_000),
     (TOO_FEW_TO_CREATE, 10_000),
-    (EXTINCT, 10_000),
-    (RECOVERED_UNKNOWING, 10_000),
+    (MAJORITY_LOST, 10_000),
+    (RECOVERED_WITH_UNKNOWN_VOTERS, 10_000),
 ];
 
 /// The exemptions for scenarios in which majorities crash more often.
 pub(super) const EXCUSES_OF_MEETINGS: &[(&str, u32)] = &[
     (CAUGHT_IN_CHANGE, 5_000),
-    (UNCLEAR, 10_000),
+    (AVAILABILITY_UNCLEAR, 10_000),
     (TOO_FEW_TO_CREATE, 10_000),
-    (EXTINCT, 30_000),
-    (RECOVERED_UNKNOWING, 10_000),
+    (MAJORITY_LOST, 30_000),
+    (RECOVERED_WITH_UNKNOWN_VOTERS, 10_000),
 ];

@@ -4,21 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_base::id::PeerId;
 use smalti_consensus::testing::{
-    Command, CommandId, Harness, Image, Ledger, Recorded as _, Registers, Seen, value_of,
+    Command, CommandId, Harness, Image, LastStatus, Ledger, Recorded as _, Registers, value_of,
 };
 use smalti_consensus::{
-    Configuration, Envelope, Generation, Index, Inquiry, Member, Message, Position, Recovery, Role,
-    Version, Vote,
+    Configuration, Envelope, Generation, Index, Member, Message, Position, ProbeMessage, Recovery,
+    Role, Version, Vote,
 };
 use smalti_sim::NodeIndex;
 
-use super::cluster::Cluster;
+use super::cluster::RaftCluster;
 use super::{peers, rare};
 use crate::Coverage;
 
 /// The origin of a recovered generation.
 #[derive(Clone, Debug)]
-pub(super) struct Parentage {
+pub(super) struct RecoveredOrigin {
     parent: Generation,
     /// The end of the parent's log, from which the generation continues.
     at: Position,
@@ -26,20 +26,20 @@ pub(super) struct Parentage {
     /// The node that created the generation.
     pub(super) creator: NodeIndex,
     /// The members whose promises prove the recovery, if it is proved.
-    word: BTreeSet<Member>,
+    promisers: BTreeSet<Member>,
     /// The initial register values and the last command of each client, or `None` until the creator
     /// has been observed.
     inherited: Option<(BTreeMap<u8, u64>, BTreeMap<u32, u32>)>,
 }
 
-impl Parentage {
+impl RecoveredOrigin {
     /// Derives the inherited state from the creator's `state`. The creator may have applied more
     /// commands since the recovery, so its effects from `seen` on are undone.
-    fn inherits(&mut self, state: &Registers, seen: usize) {
+    fn record_inherited(&mut self, state: &Registers, seen: usize) {
         let (mut values, mut clients) = (state.values().clone(), state.clients().clone());
         let effects = state.effects();
-        let news = effects[seen.min(effects.len())..].iter().rev();
-        for effect in news.filter(|effect| effect.index > self.at.index) {
+        let new_effects = effects[seen.min(effects.len())..].iter().rev();
+        for effect in new_effects.filter(|effect| effect.index > self.at.index) {
             let command = command_of(&effect.command);
             let before = value_of(&effect.output).expect("outputs are eight bytes");
             values.insert(command.key, before);
@@ -61,28 +61,28 @@ pub(super) fn command_of(bytes: &[u8]) -> Command {
 
 /// The recovered generations.
 #[derive(Default)]
-pub(super) struct Successors(BTreeMap<Generation, Parentage>);
+pub(super) struct Successors(BTreeMap<Generation, RecoveredOrigin>);
 
 impl Successors {
     /// Returns the origin of a generation, if it was recovered from another.
-    pub(super) fn find(&self, generation: &Generation) -> Option<&Parentage> {
+    pub(super) fn find(&self, generation: &Generation) -> Option<&RecoveredOrigin> {
         self.0.get(generation)
     }
 
     /// Records the inherited state when the creator is first observed in a generation. `seen` is
     /// the number of effects that its state machine had before the step.
-    pub(super) fn begins(
+    pub(super) fn observe_start(
         &mut self,
         generation: &Generation,
         node: NodeIndex,
         state: &Registers,
         seen: usize,
     ) {
-        if let Some(parentage) = self.0.get_mut(generation)
-            && parentage.creator == node
-            && parentage.inherited.is_none()
+        if let Some(origin) = self.0.get_mut(generation)
+            && origin.creator == node
+            && origin.inherited.is_none()
         {
-            parentage.inherits(state, seen);
+            origin.record_inherited(state, seen);
         }
     }
 
@@ -94,25 +94,29 @@ impl Successors {
 
     /// Returns the participants in the recovery of the child of `parent` that is `of` or an
     /// ancestor of `of`. Returns `None` if that recovery was not proved.
-    fn word_of_child(&self, parent: &Generation, of: &Generation) -> Option<&BTreeSet<Member>> {
+    fn participants_of_child(
+        &self,
+        parent: &Generation,
+        of: &Generation,
+    ) -> Option<&BTreeSet<Member>> {
         let mut at = *of;
         loop {
-            let parentage = self.find(&at)?;
-            if parentage.parent == *parent {
-                return parentage.is_proved.then_some(&parentage.word);
+            let origin = self.find(&at)?;
+            if origin.parent == *parent {
+                return origin.is_proved.then_some(&origin.promisers);
             }
-            at = parentage.parent;
+            at = origin.parent;
         }
     }
 
     /// Returns whether the generation of `version` has proved successors, and all of them have
     /// inherited the commands at `version`. A non-voter may learn late of a commit that preceded
     /// the recovery.
-    pub(super) fn have(&self, version: &Version, ledger: &Ledger) -> bool {
+    pub(super) fn have_inherited(&self, version: &Version, ledger: &Ledger) -> bool {
         let Some(agreed) = ledger.find(&version.generation) else {
             return false;
         };
-        let is_successor = |it: &&Parentage| it.parent == version.generation && it.is_proved;
+        let is_successor = |it: &&RecoveredOrigin| it.parent == version.generation && it.is_proved;
         let mut successors = self.0.values().filter(is_successor).peekable();
         let effects = agreed.effects().iter();
         let here = effects.filter(|(_, (at, _))| *at == version.index);
@@ -124,10 +128,10 @@ impl Successors {
 
     /// Reports the coverage point for recoveries that lost acknowledged writes.
     pub(super) fn note_losses(&self, ledger: &Ledger, coverage: &mut Coverage) {
-        for parentage in self.0.values() {
-            let parent = ledger.find(&parentage.parent);
+        for origin in self.0.values() {
+            let parent = ledger.find(&origin.parent);
             let acked = parent.map_or(Index::ZERO, |parent| parent.acked);
-            if acked > parentage.at.index {
+            if acked > origin.at.index {
                 coverage.reach(rare::RECOVERY_LOST);
             }
         }
@@ -136,39 +140,43 @@ impl Successors {
 
 /// The promises of members to stop participating in a generation that is being recovered.
 #[derive(Default)]
-pub(super) struct Words {
+pub(super) struct RecoveryPromises {
     /// The participants of each probe round.
     asked: BTreeMap<u64, BTreeSet<Member>>,
     /// The members that have promised, each with the generation and the participants.
     given: BTreeMap<Member, (Generation, BTreeSet<Member>)>,
     /// The latest request for promises of each member, with the generation and the participants. A
     /// request is also a promise of its sender.
-    asking: BTreeMap<Member, (Generation, BTreeSet<Member>)>,
+    requested: BTreeMap<Member, (Generation, BTreeSet<Member>)>,
 }
 
-impl Words {
+impl RecoveryPromises {
     /// Records the promise in a message, or checks that the message does not break a promise.
-    pub(super) fn says(&mut self, member: Member, envelope: &Envelope, ledger: &Ledger) {
+    pub(super) fn inspect_message(&mut self, member: Member, envelope: &Envelope, ledger: &Ledger) {
         match &envelope.message {
             Message::Recovery(recover) => match &**recover {
-                Inquiry::Ask {
+                ProbeMessage::Request {
                     of, round, promise, ..
                 } => {
                     if let Some(promise) = promise {
                         self.asked.insert(*round, promise.participants.clone());
-                        let word = (*of, promise.participants.clone());
-                        self.asking.insert(member, word);
+                        let promisers = (*of, promise.participants.clone());
+                        self.requested.insert(member, promisers);
                     }
                 }
-                Inquiry::Answer { of, round, remains } => {
+                ProbeMessage::Response {
+                    of,
+                    round,
+                    surviving: remains,
+                } => {
                     let asked = self.asked.get(round);
                     let asked = asked.filter(|participants| participants.contains(&member));
                     if let Some(participants) = asked
-                        && remains.part.is_some()
-                        && !remains.goes_on
+                        && remains.log.is_some()
+                        && !remains.has_leader
                     {
-                        let word = (*of, participants.clone());
-                        self.given.insert(member, word);
+                        let promisers = (*of, participants.clone());
+                        self.given.insert(member, promisers);
                     }
                 }
             },
@@ -196,33 +204,35 @@ impl Words {
     }
 
     /// Forgets the promises of a node, which do not survive a restart.
-    pub(super) fn forgets(&mut self, peer: &PeerId) {
+    pub(super) fn forget(&mut self, peer: &PeerId) {
         self.given.retain(|member, _| member.peer != *peer);
-        self.asking.retain(|member, _| member.peer != *peer);
+        self.requested.retain(|member, _| member.peer != *peer);
     }
 
     /// Returns the participants with which a node recovers a generation. If the node has requested
     /// no promises, it is the only participant.
     fn of_creator(&self, peer: &PeerId, of: &Generation, me: Option<Member>) -> BTreeSet<Member> {
-        let words = self.asking.iter();
-        let mut words = words.filter(|(member, (it, _))| member.peer == *peer && it == of);
-        let word = words.next_back().map(|(_, (_, word))| word.clone());
-        word.unwrap_or_else(|| me.into_iter().collect())
+        let promises = self.requested.iter();
+        let mut promises = promises.filter(|(member, (it, _))| member.peer == *peer && it == of);
+        let promisers = promises
+            .next_back()
+            .map(|(_, (_, promisers))| promisers.clone());
+        promisers.unwrap_or_else(|| me.into_iter().collect())
     }
 
     /// Returns whether a node has made a promise with exactly these participants.
-    fn has_given(&self, peer: &PeerId, of: &Generation, with: &BTreeSet<Member>) -> bool {
-        let words = self.given.iter().chain(&self.asking);
-        let mut words = words.filter(|(member, (it, _))| member.peer == *peer && it == of);
-        words.any(|(_, (_, word))| word == with)
+    fn has_promised(&self, peer: &PeerId, of: &Generation, with: &BTreeSet<Member>) -> bool {
+        let promises = self.given.iter().chain(&self.requested);
+        let mut promises = promises.filter(|(member, (it, _))| member.peer == *peer && it == of);
+        promises.any(|(_, (_, promisers))| promisers == with)
     }
 }
 
 /// Checks and records a member's switch to a generation that was recovered from its own.
-pub(super) fn recovered(cluster: &mut Cluster, node: NodeIndex, recovered: &Recovery) {
-    let Cluster {
+pub(super) fn recovered(cluster: &mut RaftCluster, node: NodeIndex, recovered: &Recovery) {
+    let RaftCluster {
         harness,
-        words,
+        promises,
         successors,
         coverage,
         ..
@@ -230,24 +240,24 @@ pub(super) fn recovered(cluster: &mut Cluster, node: NodeIndex, recovered: &Reco
     let parent = recovered.parent.generation;
     let peer = peers::peer(node);
     if successors.find(&recovered.generation).is_none() {
-        let parentage = Parentage {
+        let origin = RecoveredOrigin {
             parent,
             at: recovered.at,
             is_proved: recovered.is_proved,
             creator: node,
-            word: words.of_creator(&peer, &parent, harness.node(&peer).seen.me),
+            promisers: promises.of_creator(&peer, &parent, harness.node(&peer).seen.me),
             inherited: None,
         };
-        successors.0.insert(recovered.generation, parentage);
+        successors.0.insert(recovered.generation, origin);
         if recovered.is_proved {
             coverage.reach(rare::RECOVERED);
             if is_over(node, parent, harness) {
-                harness.ledger.is_over(parent);
+                harness.ledger.mark_ended(parent);
             } else {
-                coverage.reach(rare::RECOVERED_UNKNOWING);
+                coverage.reach(rare::RECOVERED_WITH_UNKNOWN_VOTERS);
             }
         } else {
-            coverage.reach(rare::RECOVERED_BY_ORDER);
+            coverage.reach(rare::RECOVERY_FORCED);
         }
         return;
     }
@@ -258,12 +268,12 @@ pub(super) fn recovered(cluster: &mut Cluster, node: NodeIndex, recovered: &Reco
     }
     // The member promised before the new generation was created, so that generation must have every
     // entry that the member knew to be committed.
-    let word = successors.word_of_child(&parent, &recovered.generation);
+    let promisers = successors.participants_of_child(&parent, &recovered.generation);
     assert!(
         recovered.parent.index == Index::ZERO
-            || word.is_some_and(|word| words.has_given(&peer, &parent, word)),
+            || promisers.is_some_and(|promisers| promises.has_promised(&peer, &parent, promisers)),
         "{node} switches from {parent} to {} without fetching its state, but has made no promise \
-         with {word:?}",
+         with {promisers:?}",
         recovered.generation
     );
     let commit = harness.node(&peer).seen.commit;
@@ -309,19 +319,20 @@ fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
     // Other members neither elect a member whose store was rolled back nor count its vote. If they
     // do, the ledger detects the leader's acknowledgements.
     let counts = |me: &Member, configuration: &Configuration| {
-        configuration.voters.contains(me) && !harness.ledger.has_forgotten(me)
+        configuration.voters.contains(me) && !harness.ledger.was_rolled_back(me)
     };
     // A member starts an election only if it is a voter according to its own log.
-    let could_win = |candidate: &Seen, configuration: &Configuration| {
+    let could_win = |candidate: &LastStatus, configuration: &Configuration| {
         let would_vote = |voter: &Member| {
             counts(voter, configuration)
                 && members().any(|(me, seen)| me == *voter && seen.last <= candidate.last)
         };
-        let stands = candidate.me.is_some_and(|me| counts(&me, configuration));
-        stands && configuration.is_quorum(would_vote)
+        let is_eligible = candidate.me.is_some_and(|me| counts(&me, configuration));
+        is_eligible && configuration.is_quorum(would_vote)
     };
-    let leads =
-        |me: &Member, seen: &Seen| seen.role == Role::Leader && could_lead(*me, seen, of, harness);
+    let leads = |me: &Member, seen: &LastStatus| {
+        seen.role == Role::Leader && could_lead(*me, seen, of, harness)
+    };
     let mut is_over = true;
     for (me, seen) in members() {
         if could_win(seen, &seen.configuration) || leads(&me, seen) {
@@ -337,7 +348,7 @@ fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
 }
 
 /// Returns whether a leader still has a live majority.
-fn could_lead(me: Member, leader: &Seen, of: Generation, harness: &Harness) -> bool {
+fn could_lead(me: Member, leader: &LastStatus, of: Generation, harness: &Harness) -> bool {
     leader.configuration.is_quorum(|voter| {
         let mut all = harness.nodes().map(|node| &node.seen);
         *voter == me || all.any(|it| it.me == Some(*voter) && it.generation == Some(of))

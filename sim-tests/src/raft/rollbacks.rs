@@ -17,7 +17,7 @@ use smalti_sim::faults::{Fault, FaultEvent};
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::time::SimTime;
 
-use super::cluster::{Cluster, Ctx, Scheduled};
+use super::cluster::{RaftCluster, RaftContext, RaftEvent};
 use super::{peers, rare};
 
 /// The minimum number of voters for a rollback. With two voters, both are required.
@@ -25,7 +25,7 @@ const VOTERS_MIN: usize = 3;
 
 /// The maximum number of unobserved starts after a rollback. With a few more, the other members
 /// could no longer tell whether the store contains the run that they know of.
-const UNHEARD_MAX: u64 = 4;
+const UNOBSERVED_MAX: u64 = 4;
 
 /// The rollbacks of one node's store.
 #[derive(Clone, Debug)]
@@ -34,12 +34,12 @@ pub(super) struct Rollbacks {
     others: Vec<NodeIndex>,
     /// The time from which no other node crashes.
     from: SimTime,
-    times: Vec<Times>,
+    times: Vec<RollbackTimes>,
 }
 
 /// The timing of one rollback.
 #[derive(Clone, Copy, Debug)]
-struct Times {
+struct RollbackTimes {
     copied: SimTime,
     /// The time of a restart that the other nodes observe.
     restarted: SimTime,
@@ -47,23 +47,23 @@ struct Times {
     down: Duration,
     /// The restarts after the rollback, which happen in a partition so that no other node observes
     /// them. They raise the node's boot count past the run that the others know.
-    unheard: Unheard,
+    unobserved: UnobservedRestarts,
 }
 
 /// A number of restarts at a fixed interval.
 #[derive(Clone, Copy, Debug, Default)]
-struct Unheard {
+struct UnobservedRestarts {
     starts: u32,
     every: Duration,
 }
 
-impl Unheard {
+impl UnobservedRestarts {
     fn draw(rng: &mut ChaCha8Rng, unit: Duration) -> Self {
         if !chance(rng, 500_000) {
             return Self::default();
         }
         Self {
-            starts: 1 + below(rng, UNHEARD_MAX) as u32,
+            starts: 1 + below(rng, UNOBSERVED_MAX) as u32,
             every: between(rng, unit / 16, unit / 2),
         }
     }
@@ -84,7 +84,7 @@ impl Rollbacks {
         (begin, end): (SimTime, SimTime),
     ) -> Self {
         let rng = &mut streams.stream("plan/rolled back");
-        let unheard = &mut streams.stream("plan/starts unheard");
+        let unobserved = &mut streams.stream("plan/starts unheard");
         let node = NodeIndex(below(rng, u64::from(members)) as u32);
         let others = (0..members).map(NodeIndex).filter(|it| *it != node);
         let from = begin + between(rng, Duration::ZERO, end.since(begin) / 3);
@@ -95,8 +95,8 @@ impl Rollbacks {
             let copied = at + between(rng, Duration::ZERO, unit * 4);
             let restarted = copied + between(rng, Duration::ZERO, unit * 8);
             let rolled_back = restarted + down + between(rng, unit / 4, unit * 8);
-            let unheard = Unheard::draw(unheard, unit);
-            at = rolled_back + down + unheard.lasts() + between(rng, unit, unit * 16);
+            let unobserved = UnobservedRestarts::draw(unobserved, unit);
+            at = rolled_back + down + unobserved.lasts() + between(rng, unit, unit * 16);
             if at >= end {
                 let others = others.collect();
                 return Self {
@@ -106,12 +106,12 @@ impl Rollbacks {
                     times,
                 };
             }
-            times.push(Times {
+            times.push(RollbackTimes {
                 copied,
                 restarted,
                 rolled_back,
                 down,
-                unheard,
+                unobserved,
             });
         }
     }
@@ -130,74 +130,77 @@ impl Rollbacks {
     /// Returns the crashes, restarts and partitions of the node.
     pub(super) fn faults(&self) -> Vec<FaultEvent> {
         let mut faults = Vec::new();
-        let mut strike = |at, fault| faults.push(FaultEvent { at, fault });
+        let mut inject = |at, fault| faults.push(FaultEvent { at, fault });
         let (crash, restart) = (Fault::Crash(self.node), Fault::Restart(self.node));
         for times in &self.times {
             for at in [times.restarted, times.rolled_back] {
-                strike(at, crash.clone());
-                strike(at + times.down, restart.clone());
+                inject(at, crash.clone());
+                inject(at + times.down, restart.clone());
             }
-            if times.unheard.starts == 0 {
+            if times.unobserved.starts == 0 {
                 continue;
             }
             let (node, others) = (vec![self.node], self.others.clone());
             let partition = Fault::Partition(node.clone(), others.clone());
-            strike(times.rolled_back, partition);
+            inject(times.rolled_back, partition);
             let mut at = times.rolled_back + times.down;
-            for _ in 0..times.unheard.starts {
-                at = at + times.unheard.every;
-                strike(at, crash.clone());
-                strike(at, restart.clone());
+            for _ in 0..times.unobserved.starts {
+                at = at + times.unobserved.every;
+                inject(at, crash.clone());
+                inject(at, restart.clone());
             }
-            strike(at + times.unheard.every, Fault::EndPartition(node, others));
+            inject(
+                at + times.unobserved.every,
+                Fault::EndPartition(node, others),
+            );
         }
         faults
     }
 
     /// Schedules the copies and the rollbacks.
-    pub(super) fn begin(&self, ctx: &mut Ctx) {
+    pub(super) fn begin(&self, ctx: &mut RaftContext) {
         for times in &self.times {
-            ctx.schedule(times.copied, Scheduled::CopyStore(self.node));
+            ctx.schedule(times.copied, RaftEvent::CopyStore(self.node));
             // The store is replaced while the node is down.
             let at = times.rolled_back + times.down / 2;
-            ctx.schedule(at, Scheduled::RolledBack(self.node));
+            ctx.schedule(at, RaftEvent::RolledBack(self.node));
         }
     }
 }
 
 /// A copy of a node's store, and the boot in which it was made.
-pub(super) struct Copied {
+pub(super) struct StoreCopy {
     image: Image,
-    life: u32,
+    boot: u32,
 }
 
 /// The state for the rollbacks of a run.
 #[derive(Default)]
-pub(super) struct Stores {
-    copied: Option<Copied>,
+pub(super) struct RollbackState {
+    copied: Option<StoreCopy>,
     /// The last run of each node that other nodes may know of.
     runs: [Option<Run>; peers::NODES_MAX],
 }
 
-impl Stores {
+impl RollbackState {
     /// Records that a node sends a message in `run`.
-    pub(super) fn says(&mut self, node: NodeIndex, run: Run) {
+    pub(super) fn record_run(&mut self, node: NodeIndex, run: Run) {
         self.runs[node.0 as usize] = Some(run);
     }
 }
 
-impl Cluster {
-    pub(super) fn copy_store(&mut self, node: NodeIndex, ctx: &Ctx) {
+impl RaftCluster {
+    pub(super) fn copy_store(&mut self, node: NodeIndex, ctx: &RaftContext) {
         if ctx.is_up(node) {
             let image = self.node(node).disk.image.clone();
-            let life = ctx.boot(node);
-            self.stores.copied = Some(Copied { image, life });
+            let boot = ctx.boot(node);
+            self.stores.copied = Some(StoreCopy { image, boot });
         }
     }
 
     /// Rolls the store of `node` back to the copy, if the node is down and the other nodes will
     /// detect the rollback.
-    pub(super) fn rolled_back(&mut self, node: NodeIndex, ctx: &Ctx) {
+    pub(super) fn rolled_back(&mut self, node: NodeIndex, ctx: &RaftContext) {
         let Some(copied) = self.stores.copied.take() else {
             return;
         };
@@ -212,12 +215,12 @@ impl Cluster {
         let voters = agreed
             .and_then(|agreed| agreed.configuration())
             .map_or(0, |it| it.old_voters().count());
-        let may_forget = copied.image.voters() >= VOTERS_MIN && voters >= VOTERS_MIN;
-        if ctx.is_up(node) || copied.life >= ctx.boot(node) || !is_same || !may_forget {
+        let may_roll_back = copied.image.voters() >= VOTERS_MIN && voters >= VOTERS_MIN;
+        if ctx.is_up(node) || copied.boot >= ctx.boot(node) || !is_same || !may_roll_back {
             return;
         }
         if !self.all_know_a_run_since(then.boot, node, ctx) {
-            self.coverage.reach(rare::ROLLED_BACK_SPARED);
+            self.coverage.reach(rare::ROLLBACK_SKIPPED);
             return;
         }
         if copied.image.last() < self.node(node).disk.image.last() {
@@ -232,7 +235,7 @@ impl Cluster {
     /// Returns whether all other nodes are running and know of the last run of `node`, and that run
     /// is later than `boot`. A copy from the same run may precede or follow a promise, and no node
     /// can tell which.
-    fn all_know_a_run_since(&self, boot: u64, node: NodeIndex, ctx: &Ctx) -> bool {
+    fn all_know_a_run_since(&self, boot: u64, node: NodeIndex, ctx: &RaftContext) -> bool {
         let run = self.stores.runs[node.0 as usize].filter(|run| run.boot > boot);
         let mut others = (0..self.setup.nodes)
             .map(NodeIndex)

@@ -13,10 +13,10 @@ use smalti_sim::faults::{Fault, FaultEvent};
 use smalti_sim::rng::{below, chance};
 use smalti_sim::time::SimTime;
 
-use super::clients::End;
-use super::cluster::{Group, Scheduled, creation_delay};
-use super::driven::Driven;
-use super::plan::quiet;
+use super::clients::CallOutcome;
+use super::cluster::{RaftEvent, RaftSim, creation_delay};
+use super::driven::MemberDriver;
+use super::plan::healthy_links;
 use super::{peers, rare};
 
 /// The number of election timeouts within which a write must be acknowledged, and again within
@@ -24,52 +24,52 @@ use super::{peers, rare};
 const TIMEOUTS: u32 = 10;
 /// The number of election timeouts for which generations may back off after a failed merge attempt,
 /// and then wait for a response.
-const MEETING_TIMEOUTS: u32 = 2 * (2 + 2) * 8;
+const MERGE_TIMEOUTS: u32 = 2 * (2 + 2) * 8;
 /// The interval at which the checks poll the group.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(20);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Ends all faults. If `breaks_minority` is set, then crashes or partitions a minority for the rest
 /// of the run, and returns those nodes.
 pub(super) fn heal(
-    world: &mut Group,
+    sim: &mut RaftSim,
     breaks_minority: bool,
     rng: &mut ChaCha8Rng,
 ) -> BTreeSet<NodeIndex> {
-    world.apply(Fault::RepairAll);
-    world.apply(Fault::Links(quiet()));
-    let paths = world.recorded_faults().iter();
+    sim.apply(Fault::RepairAll);
+    sim.apply(Fault::Links(healthy_links()));
+    let paths = sim.recorded_faults().iter();
     let paths = paths.filter_map(|event| match &event.fault {
         Fault::Path(from, to, _) => Some((*from, *to)),
         _ => None,
     });
     for (from, to) in paths.collect::<BTreeSet<_>>() {
-        world.apply(Fault::Path(from, to, quiet()));
+        sim.apply(Fault::Path(from, to, healthy_links()));
     }
-    let nodes = world.context().nodes_count();
+    let nodes = sim.context().nodes_count();
     for node in (0..nodes).map(NodeIndex) {
-        world.apply(Fault::Resume(node));
-        world.apply(Fault::SlowDisk(node, 1));
-        world.apply(Fault::FreeDisk(node));
-        let host = world.environment().node(node);
+        sim.apply(Fault::Resume(node));
+        sim.apply(Fault::SlowDisk(node, 1));
+        sim.apply(Fault::FreeDisk(node));
+        let host = sim.environment().node(node);
         let has_left = host.has_left();
-        let will_fail = world.environment().devices[node.0 as usize].fails_next_sync;
-        let will_stop = world.environment().stopping.contains(&node);
+        let will_fail = sim.environment().devices[node.0 as usize].fails_next_sync;
+        let will_stop = sim.environment().stopping.contains(&node);
         if (host.is_stopped() || will_stop || host.disk.has_failed() || will_fail) && !has_left {
-            world.apply(Fault::Crash(node));
+            sim.apply(Fault::Crash(node));
         }
-        if !has_left && !world.environment().is_leaving(node) {
-            world.apply(Fault::Restart(node));
+        if !has_left && !sim.environment().is_leaving(node) {
+            sim.apply(Fault::Restart(node));
         }
     }
     let broken = if breaks_minority {
-        minority(world, rng)
+        minority(sim, rng)
     } else {
         BTreeSet::new()
     };
     for node in &broken {
         let others = (0..nodes).map(NodeIndex);
         let others = others.filter(|other| !broken.contains(other)).collect();
-        world.apply(match below(rng, 4) {
+        sim.apply(match below(rng, 4) {
             0 => Fault::Crash(*node),
             1 => Fault::PartitionOneWay(vec![*node], others),
             2 => Fault::PartitionOneWay(others, vec![*node]),
@@ -77,18 +77,18 @@ pub(super) fn heal(
         });
     }
     if !broken.is_empty() {
-        let (environment, _) = world.environment_mut();
+        let (environment, _) = sim.environment_mut();
         environment.coverage.reach(rare::MINORITY_BROKEN);
     }
     broken
 }
 
 /// Picks random nodes whose loss leaves every available generation available.
-fn minority(world: &Group, rng: &mut ChaCha8Rng) -> BTreeSet<NodeIndex> {
-    let nodes = world.context().nodes_count();
+fn minority(sim: &RaftSim, rng: &mut ChaCha8Rng) -> BTreeSet<NodeIndex> {
+    let nodes = sim.context().nodes_count();
     let viable = |broken: &BTreeSet<NodeIndex>| {
-        let survivors = survivors(world, broken).into_iter();
-        let viable = survivors.filter(|survivor| survivor.outlook == Outlook::GoesOn);
+        let survivors = survivors(sim, broken).into_iter();
+        let viable = survivors.filter(|survivor| survivor.availability == Availability::Available);
         viable.map(|it| it.generation).collect::<Vec<_>>()
     };
     let mut broken = BTreeSet::new();
@@ -110,31 +110,31 @@ fn minority(world: &Group, rng: &mut ChaCha8Rng) -> BTreeSet<NodeIndex> {
 
 /// The expected availability of a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outlook {
+enum Availability {
     /// Every configuration in use has a live majority.
-    GoesOn,
+    Available,
     /// No configuration in use has a live majority.
-    Extinct,
+    MajorityLost,
     /// Some configurations in use have a live majority, or may get one.
     Unclear,
 }
 
 /// A generation and its live members.
-struct Living {
+struct LiveGeneration {
     generation: Generation,
     members: Vec<NodeIndex>,
-    outlook: Outlook,
+    availability: Availability,
 }
 
 /// Returns the generations that have live members, excluding the `broken` nodes.
-fn survivors(world: &Group, broken: &BTreeSet<NodeIndex>) -> Vec<Living> {
-    let environment = world.environment();
-    let all = environment.live(world.context());
+fn survivors(sim: &RaftSim, broken: &BTreeSet<NodeIndex>) -> Vec<LiveGeneration> {
+    let environment = sim.environment();
+    let all = environment.live(sim.context());
     let live = all.iter().filter(|node| !broken.contains(node));
     let live: Vec<NodeIndex> = live.copied().collect();
     let machines = || {
         let live = live.iter();
-        live.filter_map(|node| Some((*node, world.machine(*node)?.status())))
+        live.filter_map(|node| Some((*node, sim.machine(*node)?.status())))
     };
     // A voter that has not joined yet may still join, or may join another generation that it
     // discovers first.
@@ -157,7 +157,7 @@ fn survivors(world: &Group, broken: &BTreeSet<NodeIndex>) -> Vec<Living> {
             // A faulty member may be promoted before its leader detects the fault, even if its
             // earlier incarnation is still a voter.
             let is_other = |node: &&NodeIndex| {
-                let me = world.machine(**node).map(|machine| machine.status().me);
+                let me = sim.machine(**node).map(|machine| machine.status().me);
                 let mut voters = configuration.voters.iter();
                 !voters.any(|voter| match me {
                     Some(me) => *voter == me,
@@ -175,7 +175,7 @@ fn survivors(world: &Group, broken: &BTreeSet<NodeIndex>) -> Vec<Living> {
         // A configuration that only a faulty member uses may still be in flight to other members.
         let statuses = all
             .iter()
-            .filter_map(|node| Some(world.machine(*node)?.status()));
+            .filter_map(|node| Some(sim.machine(*node)?.status()));
         let mut configurations: Vec<&Configuration> = statuses
             .filter(|status| status.generation == Some(generation))
             .map(|status| status.configuration)
@@ -195,54 +195,54 @@ fn survivors(world: &Group, broken: &BTreeSet<NodeIndex>) -> Vec<Living> {
                 stay.iter().filter(is_alive).count() > stay.len() / 2
             })
         };
-        let outlook = if !outlooks.is_empty() && outlooks.iter().all(|has| *has) {
-            Outlook::GoesOn
+        let availability = if !outlooks.is_empty() && outlooks.iter().all(|has| *has) {
+            Availability::Available
         } else if outlooks.is_empty() || outlooks.iter().any(|has| *has) || may_be_left() {
-            Outlook::Unclear
+            Availability::Unclear
         } else {
-            Outlook::Extinct
+            Availability::MajorityLost
         };
-        Living {
+        LiveGeneration {
             generation,
             members,
-            outlook,
+            availability,
         }
     });
     survivors.collect()
 }
 
 /// Returns whether any entry after the genesis entry was committed.
-fn has_committed(world: &Group, generation: &Generation) -> bool {
-    let agreed = world.environment().harness.ledger.find(generation);
+fn has_committed(sim: &RaftSim, generation: &Generation) -> bool {
+    let agreed = sim.environment().harness.ledger.find(generation);
     agreed.is_some_and(|agreed| agreed.last() > Index(1))
 }
 
 /// Waits until every available generation has acknowledged a write and its members have converged.
 /// Returns those generations.
-pub(super) fn settled(
-    world: &mut Group,
+pub(super) fn wait_until_settled(
+    sim: &mut RaftSim,
     broken: &BTreeSet<NodeIndex>,
     preferences: &[LeadershipPreference],
     rng: &mut ChaCha8Rng,
     measured: &mut Vec<String>,
 ) -> Result<BTreeSet<Generation>, String> {
-    let limit = limit(world, preferences);
-    let mut went_on = BTreeSet::new();
-    let healed = world.now();
-    let mut living = survivors(world, broken);
-    if living.is_empty() {
-        living = created(world, broken, limit)?;
+    let limit = limit(sim, preferences);
+    let mut converged = BTreeSet::new();
+    let healed = sim.now();
+    let mut live_generations = survivors(sim, broken);
+    if live_generations.is_empty() {
+        live_generations = wait_for_creation(sim, broken, limit)?;
     }
-    living = recovered(world, broken, living, limit)?;
-    living = merged(world, broken, living, limit)?;
-    let alone = living.len() == 1;
-    for survivor in living {
-        match survivor.outlook {
-            Outlook::GoesOn => {
-                let taken = match wait_for_write(world, &survivor, limit, rng) {
+    live_generations = wait_for_recovery(sim, broken, live_generations, limit)?;
+    live_generations = wait_for_merge(sim, broken, live_generations, limit)?;
+    let alone = live_generations.len() == 1;
+    for survivor in live_generations {
+        match survivor.availability {
+            Availability::Available => {
+                let taken = match wait_for_write(sim, &survivor, limit, rng) {
                     Ok(taken) => taken,
-                    Err(_) if is_caught_in_a_change(world, &survivor, broken, healed) => {
-                        let (environment, _) = world.environment_mut();
+                    Err(_) if is_caught_in_a_change(sim, &survivor, broken, healed) => {
+                        let (environment, _) = sim.environment_mut();
                         environment.coverage.reach(rare::CAUGHT_IN_CHANGE);
                         continue;
                     }
@@ -251,61 +251,63 @@ pub(super) fn settled(
                 measured.push(format!("a write took {taken:?} after the last fault"));
                 // The members may have left a generation without acknowledged writes for another
                 // one.
-                let next = if has_committed(world, &survivor.generation) {
+                let next = if has_committed(sim, &survivor.generation) {
                     vec![survivor]
                 } else {
-                    survivors(world, broken)
+                    survivors(sim, broken)
                 };
-                let goes_on = |survivor: &&Living| survivor.outlook == Outlook::GoesOn;
-                for survivor in next.iter().filter(goes_on) {
-                    match converges(world, survivor, broken, alone, limit) {
+                let is_available =
+                    |survivor: &&LiveGeneration| survivor.availability == Availability::Available;
+                for survivor in next.iter().filter(is_available) {
+                    match wait_for_convergence(sim, survivor, broken, alone, limit) {
                         Ok(()) => {
-                            went_on.insert(survivor.generation);
+                            converged.insert(survivor.generation);
                         }
                         // A voter may leave just as other voters become unreachable.
-                        Err(_) if is_caught_in_a_change(world, survivor, broken, healed) => {
-                            let (environment, _) = world.environment_mut();
+                        Err(_) if is_caught_in_a_change(sim, survivor, broken, healed) => {
+                            let (environment, _) = sim.environment_mut();
                             environment.coverage.reach(rare::CAUGHT_IN_CHANGE);
                         }
                         // Non-members may have created another generation before they discovered
                         // this one, and the two must then merge. An earlier request may also have
                         // recovered this generation in the meantime.
-                        Err(_) if alone && has_another(world, survivor, broken) => {
-                            let living = survivors(world, broken);
-                            let living = merged(world, broken, living, limit)?;
-                            let alone = living.len() == 1;
-                            for survivor in living.iter().filter(goes_on) {
-                                converges(world, survivor, broken, alone, limit)?;
-                                went_on.insert(survivor.generation);
+                        Err(_) if alone && has_another(sim, survivor, broken) => {
+                            let live_generations = survivors(sim, broken);
+                            let live_generations =
+                                wait_for_merge(sim, broken, live_generations, limit)?;
+                            let alone = live_generations.len() == 1;
+                            for survivor in live_generations.iter().filter(is_available) {
+                                wait_for_convergence(sim, survivor, broken, alone, limit)?;
+                                converged.insert(survivor.generation);
                             }
                         }
                         Err(cause) => return Err(cause),
                     }
                 }
             }
-            Outlook::Extinct => {
-                let (environment, _) = world.environment_mut();
-                environment.coverage.reach(rare::EXTINCT);
-                stays_extinct(world, &survivor, limit, rng)?;
+            Availability::MajorityLost => {
+                let (environment, _) = sim.environment_mut();
+                environment.coverage.reach(rare::MAJORITY_LOST);
+                check_unavailable(sim, &survivor, limit, rng)?;
             }
-            Outlook::Unclear => {
-                let (environment, _) = world.environment_mut();
-                environment.coverage.reach(rare::UNCLEAR);
+            Availability::Unclear => {
+                let (environment, _) = sim.environment_mut();
+                environment.coverage.reach(rare::AVAILABILITY_UNCLEAR);
                 measured.push("the availability of a generation is unclear".to_owned());
             }
         }
     }
     measured.push(format!(
         "settled {:?} after the last fault",
-        world.now().since(healed)
+        sim.now().since(healed)
     ));
-    Ok(went_on)
+    Ok(converged)
 }
 
 /// Returns whether another generation has live members.
-fn has_another(world: &Group, survivor: &Living, broken: &BTreeSet<NodeIndex>) -> bool {
-    let is_other = |other: &Living| other.generation != survivor.generation;
-    survivors(world, broken).iter().any(is_other)
+fn has_another(sim: &RaftSim, survivor: &LiveGeneration, broken: &BTreeSet<NodeIndex>) -> bool {
+    let is_other = |other: &LiveGeneration| other.generation != survivor.generation;
+    survivors(sim, broken).iter().any(is_other)
 }
 
 /// Returns whether a leader demoted a voter that was unreachable just before the faults ended, and
@@ -314,23 +316,23 @@ fn has_another(world: &Group, survivor: &Living, broken: &BTreeSet<NodeIndex>) -
 /// A configuration takes effect when it is appended, so the group is then unavailable although a
 /// majority of the previous voters is alive.
 fn is_caught_in_a_change(
-    world: &Group,
-    survivor: &Living,
+    sim: &RaftSim,
+    survivor: &LiveGeneration,
     broken: &BTreeSet<NodeIndex>,
     healed: SimTime,
 ) -> bool {
-    let config = world.environment().config();
-    let patience = config.heartbeat_interval * config.max_missed_heartbeats;
-    let patience = patience.max(config.election_timeout * 2) * 2;
+    let config = sim.environment().config();
+    let detection_time = config.heartbeat_interval * config.max_missed_heartbeats;
+    let detection_time = detection_time.max(config.election_timeout * 2) * 2;
     let is_late = |event: &&FaultEvent| {
         !matches!(event.fault, Fault::Links(_) | Fault::Drift(..))
             && event.at < healed
-            && event.at + patience >= healed
+            && event.at + detection_time >= healed
     };
-    let now = survivors(world, broken);
+    let now = survivors(sim, broken);
     let now = now.iter().find(|it| it.generation == survivor.generation);
-    now.is_some_and(|it| it.outlook != Outlook::GoesOn)
-        && world.recorded_faults().iter().any(|event| is_late(&event))
+    now.is_some_and(|it| it.availability != Availability::Available)
+        && sim.recorded_faults().iter().any(|event| is_late(&event))
 }
 
 /// The number of election timeouts within which a group without a quorum must be recovered. This
@@ -339,85 +341,102 @@ const RECOVERY_TIMEOUTS: u32 = 30;
 
 /// Waits until generations that have lost their voters are recovered. Recovery must be automatic if
 /// the loss can be proved. Otherwise, an operator forces it.
-fn recovered(
-    world: &mut Group,
+fn wait_for_recovery(
+    sim: &mut RaftSim,
     broken: &BTreeSet<NodeIndex>,
-    mut living: Vec<Living>,
+    mut live_generations: Vec<LiveGeneration>,
     limit: Duration,
-) -> Result<Vec<Living>, String> {
-    let stands = |survivor: &&Living| survivor.outlook != Outlook::GoesOn;
-    if !living.iter().any(|survivor| stands(&survivor)) {
-        return Ok(living);
+) -> Result<Vec<LiveGeneration>, String> {
+    let is_unavailable =
+        |survivor: &&LiveGeneration| survivor.availability != Availability::Available;
+    if !live_generations
+        .iter()
+        .any(|survivor| is_unavailable(&survivor))
+    {
+        return Ok(live_generations);
     }
-    let config = world.environment().config();
+    let config = sim.environment().config();
     let timeout = config.election_timeout + config.election_timeout_jitter;
     let limit = limit + timeout * RECOVERY_TIMEOUTS;
-    let by = world.now() + limit;
-    while living.iter().any(|survivor| stands(&survivor)) && world.now() < by {
-        world.run_until(world.now() + LOOK_EVERY);
-        living = survivors(world, broken);
+    let deadline = sim.now() + limit;
+    while live_generations
+        .iter()
+        .any(|survivor| is_unavailable(&survivor))
+        && sim.now() < deadline
+    {
+        sim.run_until(sim.now() + POLL_INTERVAL);
+        live_generations = survivors(sim, broken);
     }
-    if let Some(survivor) = living.iter().find(|it| is_proved(world, it, broken)) {
+    if let Some(survivor) = live_generations
+        .iter()
+        .find(|it| is_proved(sim, it, broken))
+    {
         return Err(format!(
             "{limit:?} after the last fault, {} has not been recovered although it has provably \
              lost its majority; {}",
             survivor.generation,
-            describe(world)
+            describe(sim)
         ));
     }
-    for survivor in living.iter().filter(stands) {
-        let is_told = |node: &NodeIndex| {
-            let machine = world.machine(*node);
-            machine.is_some_and(|machine| machine.status().stalled.is_some())
+    for survivor in live_generations.iter().filter(is_unavailable) {
+        let reports_quorum_loss = |node: &NodeIndex| {
+            let machine = sim.machine(*node);
+            machine.is_some_and(|machine| machine.status().quorum_loss.is_some())
         };
-        let is_created = has_committed(world, &survivor.generation);
-        let is_extinct = survivor.outlook == Outlook::Extinct && is_created;
-        if is_extinct && !survivor.members.iter().any(is_told) {
+        let is_created = has_committed(sim, &survivor.generation);
+        let has_lost_majority = survivor.availability == Availability::MajorityLost && is_created;
+        if has_lost_majority && !survivor.members.iter().any(reports_quorum_loss) {
             return Err(format!(
                 "{limit:?} after the last fault, {} has lost quorum, but no member reports it; {}",
                 survivor.generation,
-                describe(world)
+                describe(sim)
             ));
         }
     }
-    let ordered: Vec<NodeIndex> = living
+    let to_recover: Vec<NodeIndex> = live_generations
         .iter()
-        .filter(stands)
+        .filter(is_unavailable)
         .flat_map(|survivor| survivor.members.iter().copied())
         .collect();
-    let by = world.now() + limit;
-    for node in ordered {
-        let (_, ctx) = world.environment_mut();
-        ctx.schedule(ctx.now(), Scheduled::Order(node));
+    let deadline = sim.now() + limit;
+    for node in to_recover {
+        let (_, ctx) = sim.environment_mut();
+        ctx.schedule(ctx.now(), RaftEvent::ForceRecovery(node));
     }
-    while living.iter().any(|survivor| stands(&survivor)) && world.now() < by {
-        world.run_until(world.now() + LOOK_EVERY);
-        living = survivors(world, broken);
+    while live_generations
+        .iter()
+        .any(|survivor| is_unavailable(&survivor))
+        && sim.now() < deadline
+    {
+        sim.run_until(sim.now() + POLL_INTERVAL);
+        live_generations = survivors(sim, broken);
     }
-    Ok(living)
+    Ok(live_generations)
 }
 
 /// Returns whether the live members of a generation can prove that it will never have a leader
 /// again.
-fn is_proved(world: &Group, survivor: &Living, broken: &BTreeSet<NodeIndex>) -> bool {
-    if survivor.outlook != Outlook::Extinct || !has_committed(world, &survivor.generation) {
+fn is_proved(sim: &RaftSim, survivor: &LiveGeneration, broken: &BTreeSet<NodeIndex>) -> bool {
+    if survivor.availability != Availability::MajorityLost
+        || !has_committed(sim, &survivor.generation)
+    {
         return false;
     }
-    let environment = world.environment();
-    let live = environment.live(world.context());
+    let environment = sim.environment();
+    let live = environment.live(sim.context());
     let members = survivor.members.iter();
-    let members: Vec<&Driven> = members.filter_map(|node| world.machine(*node)).collect();
+    let members: Vec<&MemberDriver> = members.filter_map(|node| sim.machine(*node)).collect();
     // If a member has restarted with an empty log, a departed member is not proof, because the
     // restarted member may have known of voters that joined later.
-    let heeds_formers = !members
+    let trusts_departed = !members
         .iter()
         .any(|machine| machine.status().last.index == Index::ZERO);
     let answers = |node: &NodeIndex| {
         (live.contains(node) && !broken.contains(node))
-            || (heeds_formers && environment.node(*node).former.is_some())
+            || (trusts_departed && environment.node(*node).departed.is_some())
     };
     let mut named = members.iter().flat_map(|machine| named(machine));
-    let has_log = |machine: &&Driven| machine.status().last.index > Index(1);
+    let has_log = |machine: &&MemberDriver| machine.status().last.index > Index(1);
     // A faulty node may know of other voters.
     members.iter().any(has_log)
         && broken.is_empty()
@@ -426,7 +445,7 @@ fn is_proved(world: &Group, survivor: &Living, broken: &BTreeSet<NodeIndex>) -> 
 
 /// Returns the voters of the member's committed configuration and of all later ones. After a
 /// restart, the member no longer knows that the removal of a departed voter was committed.
-fn named(machine: &Driven) -> BTreeSet<Member> {
+fn named(machine: &MemberDriver) -> BTreeSet<Member> {
     let status = machine.status();
     let mut committed = BTreeSet::new();
     let mut named = status.configuration.voters.clone();
@@ -447,48 +466,50 @@ fn named(machine: &Driven) -> BTreeSet<Member> {
 }
 
 /// Waits until all available generations have merged into one.
-fn merged(
-    world: &mut Group,
+fn wait_for_merge(
+    sim: &mut RaftSim,
     broken: &BTreeSet<NodeIndex>,
-    mut living: Vec<Living>,
+    mut live_generations: Vec<LiveGeneration>,
     limit: Duration,
-) -> Result<Vec<Living>, String> {
-    let going_on = |living: &[Living]| {
-        let goes_on = living.iter().filter(|it| it.outlook == Outlook::GoesOn);
-        goes_on.count()
+) -> Result<Vec<LiveGeneration>, String> {
+    let count_available = |live_generations: &[LiveGeneration]| {
+        let is_available = live_generations
+            .iter()
+            .filter(|it| it.availability == Availability::Available);
+        is_available.count()
     };
-    let count = going_on(&living);
+    let count = count_available(&live_generations);
     if count < 2 {
-        return Ok(living);
+        return Ok(live_generations);
     }
     let limit =
-        (limit + world.environment().config().election_timeout * MEETING_TIMEOUTS) * count as u32;
-    let by = world.now() + limit;
-    while going_on(&living) > 1 {
-        if world.now() >= by {
-            let states = describe(world);
+        (limit + sim.environment().config().election_timeout * MERGE_TIMEOUTS) * count as u32;
+    let deadline = sim.now() + limit;
+    while count_available(&live_generations) > 1 {
+        if sim.now() >= deadline {
+            let states = describe(sim);
             return Err(format!(
                 "{limit:?} after the last fault, there is still more than one generation; \
                  {states}"
             ));
         }
-        world.run_until(world.now() + LOOK_EVERY);
-        living = survivors(world, broken);
+        sim.run_until(sim.now() + POLL_INTERVAL);
+        live_generations = survivors(sim, broken);
     }
     // A loser has no quorum once its voters have switched, but its other members still follow.
-    let by = world.now() + world.environment().config().election_timeout * TIMEOUTS;
-    while living.len() > 1 && world.now() < by {
-        world.run_until(world.now() + LOOK_EVERY);
-        living = survivors(world, broken);
+    let deadline = sim.now() + sim.environment().config().election_timeout * TIMEOUTS;
+    while live_generations.len() > 1 && sim.now() < deadline {
+        sim.run_until(sim.now() + POLL_INTERVAL);
+        live_generations = survivors(sim, broken);
     }
-    let (environment, _) = world.environment_mut();
+    let (environment, _) = sim.environment_mut();
     environment.coverage.reach(rare::MERGED);
-    Ok(living)
+    Ok(live_generations)
 }
 
 /// Returns the time limit for a write, which also applies to the convergence after it.
-pub(super) fn limit(world: &Group, preferences: &[LeadershipPreference]) -> Duration {
-    let config = world.environment().config();
+pub(super) fn limit(sim: &RaftSim, preferences: &[LeadershipPreference]) -> Duration {
+    let config = sim.environment().config();
     let factors = preferences.iter().map(|preference| match preference {
         LeadershipPreference::Reluctant { factor } => *factor,
         LeadershipPreference::Normal | LeadershipPreference::Observer => 1,
@@ -500,27 +521,27 @@ pub(super) fn limit(world: &Group, preferences: &[LeadershipPreference]) -> Dura
 }
 
 /// Waits until a generation is created. Returns an empty list if no live node may create one.
-fn created(
-    world: &mut Group,
+fn wait_for_creation(
+    sim: &mut RaftSim,
     broken: &BTreeSet<NodeIndex>,
     limit: Duration,
-) -> Result<Vec<Living>, String> {
-    let limit = limit + creation_delay(world.environment().config()) * 4;
-    let by = world.now() + limit;
+) -> Result<Vec<LiveGeneration>, String> {
+    let limit = limit + creation_delay(sim.environment().config()) * 4;
+    let deadline = sim.now() + limit;
     loop {
-        let survivors = survivors(world, broken);
+        let survivors = survivors(sim, broken);
         if !survivors.is_empty() {
             return Ok(survivors);
         }
-        if world.now() >= by {
-            let environment = world.environment();
-            let live = environment.live(world.context());
+        if sim.now() >= deadline {
+            let environment = sim.environment();
+            let live = environment.live(sim.context());
             let may_create = |node: &NodeIndex| {
                 let preference = environment.setup.preferences[node.0 as usize];
                 !environment.is_leaving(*node) && preference != LeadershipPreference::Observer
             };
             if !live.iter().any(may_create) {
-                let (environment, _) = world.environment_mut();
+                let (environment, _) = sim.environment_mut();
                 environment.coverage.reach(rare::TOO_FEW_TO_CREATE);
                 return Ok(Vec::new());
             }
@@ -528,13 +549,13 @@ fn created(
                 "no group was created {limit:?} after the last fault"
             ));
         }
-        world.run_until(world.now() + LOOK_EVERY);
+        sim.run_until(sim.now() + POLL_INTERVAL);
     }
 }
 
 /// Submits a write on a random member.
-fn write(world: &mut Group, survivor: &Living, rng: &mut ChaCha8Rng) -> CallId {
-    let environment = world.environment();
+fn write(sim: &mut RaftSim, survivor: &LiveGeneration, rng: &mut ChaCha8Rng) -> CallId {
+    let environment = sim.environment();
     let stays = |node: &NodeIndex| !environment.is_leaving(*node);
     let stay: Vec<NodeIndex> = survivor.members.iter().copied().filter(stays).collect();
     let members = if stay.is_empty() {
@@ -543,7 +564,7 @@ fn write(world: &mut Group, survivor: &Living, rng: &mut ChaCha8Rng) -> CallId {
         &stay
     };
     let node = members[below(rng, members.len() as u64) as usize];
-    let (environment, ctx) = world.environment_mut();
+    let (environment, ctx) = sim.environment_mut();
     environment
         .clients
         .write(node, 0, &mut environment.harness, ctx)
@@ -551,52 +572,56 @@ fn write(world: &mut Group, survivor: &Living, rng: &mut ChaCha8Rng) -> CallId {
 
 /// Checks that a write is acknowledged within the limit, and returns its latency.
 fn wait_for_write(
-    world: &mut Group,
-    survivor: &Living,
+    sim: &mut RaftSim,
+    survivor: &LiveGeneration,
     limit: Duration,
     rng: &mut ChaCha8Rng,
 ) -> Result<Duration, String> {
-    let begun = world.now();
+    let begun = sim.now();
     // Members may still have to discover a new generation, or to leave it.
-    let bootstrap = creation_delay(world.environment().config());
-    let limit = if has_committed(world, &survivor.generation) {
+    let bootstrap = creation_delay(sim.environment().config());
+    let limit = if has_committed(sim, &survivor.generation) {
         limit
     } else {
         limit * 2 + bootstrap * 4
     };
-    let by = begun + limit;
-    let mut call = write(world, survivor, rng);
+    let deadline = begun + limit;
+    let mut call = write(sim, survivor, rng);
     loop {
-        match world.environment().clients.calls[call.0 as usize].end {
-            End::Applied { .. } | End::OutputLost(_) => return Ok(world.now().since(begun)),
-            End::Open if world.now() < by => {}
+        match sim.environment().clients.calls[call.0 as usize].end {
+            CallOutcome::Applied { .. } | CallOutcome::OutputLost(_) => {
+                return Ok(sim.now().since(begun));
+            }
+            CallOutcome::Pending if sim.now() < deadline => {}
             // A session may have expired with all its pending calls, or the group may have been
             // sealed temporarily after it met another generation.
-            End::Unknown | End::Never if world.now() < by => call = write(world, survivor, rng),
+            CallOutcome::Unknown | CallOutcome::NotApplied if sim.now() < deadline => {
+                call = write(sim, survivor, rng);
+            }
             end => {
-                let states = describe(world);
+                let states = describe(sim);
                 return Err(format!(
                     "{limit:?} after the last fault, a write of {} is {end:?} although a \
                      majority is alive; {states}",
-                    world.environment().clients.calls[call.0 as usize].node,
+                    sim.environment().clients.calls[call.0 as usize].node,
                 ));
             }
         }
-        world.run_until(world.now() + LOOK_EVERY);
+        sim.run_until(sim.now() + POLL_INTERVAL);
     }
 }
 
 /// Checks that a generation that has lost its majority acknowledges no new write.
-fn stays_extinct(
-    world: &mut Group,
-    survivor: &Living,
+fn check_unavailable(
+    sim: &mut RaftSim,
+    survivor: &LiveGeneration,
     limit: Duration,
     rng: &mut ChaCha8Rng,
 ) -> Result<(), String> {
-    let call = write(world, survivor, rng);
-    world.run_until(world.now() + limit / 2);
-    match world.environment().clients.calls[call.0 as usize].end {
-        End::Applied {
+    let call = write(sim, survivor, rng);
+    sim.run_until(sim.now() + limit / 2);
+    match sim.environment().clients.calls[call.0 as usize].end {
+        CallOutcome::Applied {
             generation, index, ..
         } if generation == survivor.generation => Err(format!(
             "a write is acknowledged at {index} of {generation}, which has no live majority"
@@ -606,42 +631,42 @@ fn stays_extinct(
 }
 
 /// Checks that all members reach the same state within the limit, with no pending calls.
-fn converges(
-    world: &mut Group,
-    survivor: &Living,
+fn wait_for_convergence(
+    sim: &mut RaftSim,
+    survivor: &LiveGeneration,
     broken: &BTreeSet<NodeIndex>,
     alone: bool,
     limit: Duration,
 ) -> Result<(), String> {
-    let by = world.now() + limit;
+    let deadline = sim.now() + limit;
     loop {
-        let Some(cause) = differs(world, survivor, broken, alone) else {
+        let Some(cause) = divergence(sim, survivor, broken, alone) else {
             return Ok(());
         };
-        if world.now() >= by {
-            let states = describe(world);
+        if sim.now() >= deadline {
+            let states = describe(sim);
             return Err(format!(
                 "{limit:?} after a write was acknowledged: {cause}; {states}"
             ));
         }
-        world.run_until(world.now() + LOOK_EVERY);
+        sim.run_until(sim.now() + POLL_INTERVAL);
     }
 }
 
 /// Describes why the members of a generation have not converged, or returns `None` if they have.
-fn differs(
-    world: &Group,
-    survivor: &Living,
+fn divergence(
+    sim: &RaftSim,
+    survivor: &LiveGeneration,
     broken: &BTreeSet<NodeIndex>,
     alone: bool,
 ) -> Option<String> {
-    let environment = world.environment();
+    let environment = sim.environment();
     let mut first: Option<(NodeIndex, Index, u64)> = None;
-    for node in environment.live(world.context()) {
+    for node in environment.live(sim.context()) {
         if broken.contains(&node) || environment.is_leaving(node) {
             continue;
         }
-        let machine = world.machine(node)?;
+        let machine = sim.machine(node)?;
         let status = machine.status();
         if status.generation != Some(survivor.generation) {
             if alone {
@@ -649,7 +674,7 @@ fn differs(
             }
             continue;
         }
-        if environment.clients.has_open(node) {
+        if environment.clients.has_pending(node) {
             return Some(format!("{node} has pending calls or reads"));
         }
         let acked = environment.harness.ledger.find(&survivor.generation);
@@ -673,8 +698,8 @@ fn differs(
 }
 
 /// Formats the status of every member.
-pub(super) fn describe(world: &Group) -> String {
-    let machines = world.machines().map(|(node, machine)| {
+pub(super) fn describe(sim: &RaftSim) -> String {
+    let machines = sim.machines().map(|(node, machine)| {
         let status = machine.status();
         let name = |voter: &Member| peers::node(&voter.peer).to_string();
         let mut voters: Vec<String> = status.configuration.old_voters().map(name).collect();
@@ -694,6 +719,6 @@ pub(super) fn describe(world: &Group) -> String {
             voters.join(",")
         )
     });
-    let since = world.now().since(SimTime::ZERO);
+    let since = sim.now().since(SimTime::ZERO);
     format!("at {since:?}: {}", machines.collect::<Vec<_>>().join("; "))
 }

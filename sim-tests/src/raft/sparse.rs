@@ -12,10 +12,10 @@ use smalti_sim::NodeIndex;
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::{below, chance};
 
-use super::clients::End;
-use super::cluster::{Cluster, Group};
+use super::clients::CallOutcome;
+use super::cluster::{RaftCluster, RaftSim};
 use super::rare;
-use super::settle::{LOOK_EVERY, describe, limit};
+use super::settle::{POLL_INTERVAL, describe, limit};
 
 /// The largest ring in which any two nodes are connected through at most one other node.
 const RING_MAX: u32 = 5;
@@ -37,12 +37,15 @@ fn bridge(nodes: &[NodeIndex]) -> Vec<(NodeIndex, NodeIndex)> {
     pairs(nodes, |one, other| one < middle && middle < other)
 }
 
-/// Returns the pairs of distinct nodes whose positions satisfy `cut`, lower position first.
-fn pairs(nodes: &[NodeIndex], cut: impl Fn(usize, usize) -> bool) -> Vec<(NodeIndex, NodeIndex)> {
+/// Returns the pairs of distinct nodes whose positions satisfy `disconnected`, lower position first.
+fn pairs(
+    nodes: &[NodeIndex],
+    disconnected: impl Fn(usize, usize) -> bool,
+) -> Vec<(NodeIndex, NodeIndex)> {
     let mut pairs = Vec::new();
     for (place, one) in nodes.iter().enumerate() {
         for (other_place, other) in nodes.iter().enumerate().skip(place + 1) {
-            if cut(place, other_place) {
+            if disconnected(place, other_place) {
                 pairs.push((*one, *other));
             }
         }
@@ -80,13 +83,13 @@ pub(super) fn faults(rng: &mut ChaCha8Rng, lasts: Duration, nodes: u32) -> Vec<(
 
 /// Checks that every member of a healthy group can write and read in a partially connected network,
 /// and that the leader is stable.
-pub(super) fn all_go_on(
-    world: &mut Group,
-    went_on: &BTreeSet<Generation>,
+pub(super) fn check_availability(
+    sim: &mut RaftSim,
+    available: &BTreeSet<Generation>,
     rng: &mut ChaCha8Rng,
 ) -> Result<(), String> {
-    let nodes = world.context().nodes_count();
-    if nodes < 3 || went_on.len() != 1 || !is_whole(world, went_on) {
+    let nodes = sim.context().nodes_count();
+    if nodes < 3 || available.len() != 1 || !is_whole(sim, available) {
         return Ok(());
     }
     let mut order = shuffled(rng, nodes);
@@ -96,7 +99,7 @@ pub(super) fn all_go_on(
     } else {
         // The middle node reaches all nodes and must be eligible to lead, because neither half may
         // have a majority.
-        let may_lead = order.iter().position(|node| may_lead(world, *node));
+        let may_lead = order.iter().position(|node| may_lead(sim, *node));
         let Some(place) = may_lead else {
             return Ok(());
         };
@@ -104,62 +107,64 @@ pub(super) fn all_go_on(
         order.swap(place, middle);
         bridge(&order)
     };
-    let may_go_on =
-        |world: &Group| (0..nodes).any(|node| can_be_elected(world, NodeIndex(node), &pairs));
-    if !may_go_on(world) {
+    let can_elect_leader =
+        |sim: &RaftSim| (0..nodes).any(|node| can_be_elected(sim, NodeIndex(node), &pairs));
+    if !can_elect_leader(sim) {
         return Ok(());
     }
     for (one, other) in &pairs {
-        world.apply(Fault::Partition(vec![*one], vec![*other]));
+        sim.apply(Fault::Partition(vec![*one], vec![*other]));
     }
-    let environment = world.environment();
+    let environment = sim.environment();
     let idle_timeout = environment.setup.bonds.idle_timeout;
-    let limit = limit(world, &environment.setup.preferences);
+    let limit = limit(sim, &environment.setup.preferences);
     let shape = if is_ring { "ring" } else { "bridge" };
     let place = format!("in a {shape} of {order:?}");
     // Until the idle timeout, some nodes still consider themselves connected.
-    world.run_until(world.now() + idle_timeout);
+    sim.run_until(sim.now() + idle_timeout);
     // A configuration change may have been in progress when the links failed, so the new voters may
     // be unable to reach each other.
-    if !may_go_on(world) {
-        world.apply(Fault::RepairAll);
-        world.run_until(world.now() + limit);
+    if !can_elect_leader(sim) {
+        sim.apply(Fault::RepairAll);
+        sim.run_until(sim.now() + limit);
         return Ok(());
     }
     for node in (0..nodes).map(NodeIndex) {
-        all_answered(world, node, limit).map_err(|cause| format!("{place} {cause}"))?;
+        check_write_and_read(sim, node, limit).map_err(|cause| format!("{place} {cause}"))?;
     }
-    let (environment, _) = world.environment_mut();
-    environment.coverage.reach(rare::ALL_WENT_ON);
-    let before = leader(world);
-    let steady = world.environment().config().election_timeout * STEADY_TIMEOUTS;
-    world.run_until(world.now() + steady);
-    let after = leader(world);
+    let (environment, _) = sim.environment_mut();
+    environment
+        .coverage
+        .reach(rare::AVAILABLE_IN_SPARSE_NETWORK);
+    let before = leader(sim);
+    let steady = sim.environment().config().election_timeout * STEADY_TIMEOUTS;
+    sim.run_until(sim.now() + steady);
+    let after = leader(sim);
     if before.is_none() || before != after {
-        let states = describe(world);
+        let states = describe(sim);
         return Err(format!(
             "{place} the leader was {before:?}, but {steady:?} later it is {after:?}; {states}"
         ));
     }
-    world.apply(Fault::RepairAll);
-    world.run_until(world.now() + limit);
+    sim.apply(Fault::RepairAll);
+    sim.run_until(sim.now() + limit);
     Ok(())
 }
 
 /// Returns whether all nodes are members of the available generation, and none is leaving.
-fn is_whole(world: &Group, went_on: &BTreeSet<Generation>) -> bool {
-    let environment = world.environment();
-    let live = environment.live(world.context());
+fn is_whole(sim: &RaftSim, available: &BTreeSet<Generation>) -> bool {
+    let environment = sim.environment();
+    let live = environment.live(sim.context());
     let stays = |node: &NodeIndex| {
-        let generation = world.machine(*node).and_then(|it| it.status().generation);
-        generation.is_some_and(|of| went_on.contains(&of)) && !environment.is_leaving(*node)
+        let generation = sim.machine(*node).and_then(|it| it.status().generation);
+        generation.is_some_and(|of| available.contains(&of)) && !environment.is_leaving(*node)
     };
-    live.len() == world.context().nodes_count() as usize && live.iter().all(stays)
+    live.len() == sim.context().nodes_count() as usize && live.iter().all(stays)
 }
 
-fn may_lead(world: &Group, node: NodeIndex) -> bool {
-    let preference = world.environment().setup.preferences[node.0 as usize];
-    let machine = world.machine(node);
+fn may_lead(sim: &RaftSim, node: NodeIndex) -> bool {
+    let preference = sim.environment().setup.preferences[node.0 as usize];
+    let machine = sim.machine(node);
     preference == LeadershipPreference::Normal
         && machine.is_some_and(|machine| {
             let status = machine.status();
@@ -168,12 +173,12 @@ fn may_lead(world: &Group, node: NodeIndex) -> bool {
 }
 
 /// Returns whether a node directly reaches a quorum that would vote for its log, if the pairs in
-/// `cut` are disconnected.
+/// `disconnected` are disconnected.
 ///
 /// Votes are not relayed, and some voters may have failed permanently. A voter whose store was
 /// rolled back does not count until the others have readmitted it.
-fn can_be_elected(world: &Group, node: NodeIndex, cut: &[(NodeIndex, NodeIndex)]) -> bool {
-    let Some(machine) = world.machine(node).filter(|_| may_lead(world, node)) else {
+fn can_be_elected(sim: &RaftSim, node: NodeIndex, disconnected: &[(NodeIndex, NodeIndex)]) -> bool {
+    let Some(machine) = sim.machine(node).filter(|_| may_lead(sim, node)) else {
         return false;
     };
     let Status {
@@ -182,15 +187,16 @@ fn can_be_elected(world: &Group, node: NodeIndex, cut: &[(NodeIndex, NodeIndex)]
         last,
         ..
     } = machine.status();
-    let is_reached =
-        |other: NodeIndex| !cut.contains(&(node, other)) && !cut.contains(&(other, node));
-    let ledger = &world.environment().harness.ledger;
-    if ledger.has_forgotten(&me) {
+    let is_reached = |other: NodeIndex| {
+        !disconnected.contains(&(node, other)) && !disconnected.contains(&(other, node))
+    };
+    let ledger = &sim.environment().harness.ledger;
+    if ledger.was_rolled_back(&me) {
         return false;
     }
-    let reached = world.machines().filter(|(other, machine)| {
+    let reached = sim.machines().filter(|(other, machine)| {
         let status = machine.status();
-        let votes = configuration.is_voter(&status.me) && !ledger.has_forgotten(&status.me);
+        let votes = configuration.is_voter(&status.me) && !ledger.was_rolled_back(&status.me);
         is_reached(*other) && votes && status.last <= last
     });
     let reached: Vec<_> = reached.map(|(_, machine)| machine.status().me).collect();
@@ -198,8 +204,8 @@ fn can_be_elected(world: &Group, node: NodeIndex, cut: &[(NodeIndex, NodeIndex)]
 }
 
 /// Returns the leader with the highest term.
-fn leader(world: &Group) -> Option<(Term, NodeIndex)> {
-    let leaders = world.machines().filter(|(_, machine)| {
+fn leader(sim: &RaftSim) -> Option<(Term, NodeIndex)> {
+    let leaders = sim.machines().filter(|(_, machine)| {
         let status = machine.status();
         status.leader == Some(status.me)
     });
@@ -209,45 +215,48 @@ fn leader(world: &Group) -> Option<(Term, NodeIndex)> {
 }
 
 /// Checks that a write and a read on `node` complete within the limit.
-fn all_answered(world: &mut Group, node: NodeIndex, limit: Duration) -> Result<(), String> {
-    let by = world.now() + limit;
-    let (mut call, mut read) = (write(world, node), ask(world, node));
+fn check_write_and_read(sim: &mut RaftSim, node: NodeIndex, limit: Duration) -> Result<(), String> {
+    let by = sim.now() + limit;
+    let (mut call, mut read) = (write(sim, node), request_read(sim, node));
     loop {
-        let clients = &world.environment().clients;
+        let clients = &sim.environment().clients;
         let end = clients.calls[call.0 as usize].end;
-        let is_read = clients.reads[read].shown.is_some();
-        let is_written = matches!(end, End::Applied { .. } | End::OutputLost(_));
+        let is_read = clients.reads[read].result.is_some();
+        let is_written = matches!(
+            end,
+            CallOutcome::Applied { .. } | CallOutcome::OutputLost(_)
+        );
         if is_written && is_read {
             return Ok(());
         }
-        if world.now() >= by {
-            let states = describe(world);
+        if sim.now() >= by {
+            let states = describe(sim);
             return Err(format!(
                 "{limit:?} after the request, a write of {node} is {end:?} (read completed: \
                  {is_read}); {states}"
             ));
         }
-        let has_open = clients.has_open(node);
-        if matches!(end, End::Unknown | End::Never) {
-            call = write(world, node);
+        let has_open = clients.has_pending(node);
+        if matches!(end, CallOutcome::Unknown | CallOutcome::NotApplied) {
+            call = write(sim, node);
         } else if !is_read && !has_open {
-            read = ask(world, node);
+            read = request_read(sim, node);
         }
-        world.run_until(world.now() + LOOK_EVERY);
+        sim.run_until(sim.now() + POLL_INTERVAL);
     }
 }
 
-fn write(world: &mut Group, node: NodeIndex) -> CallId {
-    let (environment, ctx) = world.environment_mut();
+fn write(sim: &mut RaftSim, node: NodeIndex) -> CallId {
+    let (environment, ctx) = sim.environment_mut();
     environment
         .clients
         .write(node, 0, &mut environment.harness, ctx)
 }
 
 /// Requests a linearizable read, and returns its index in the history.
-fn ask(world: &mut Group, node: NodeIndex) -> usize {
-    let (environment, ctx) = world.environment_mut();
-    let Cluster {
+fn request_read(sim: &mut RaftSim, node: NodeIndex) -> usize {
+    let (environment, ctx) = sim.environment_mut();
+    let RaftCluster {
         clients, harness, ..
     } = environment;
     clients.read(node, 0, false, harness, ctx);
@@ -259,10 +268,11 @@ mod tests {
     use super::*;
 
     /// Returns the number of intermediate nodes between the two most distant nodes, up to 2.
-    fn between(nodes: u32, cut: &[(NodeIndex, NodeIndex)]) -> usize {
+    fn between(nodes: u32, disconnected: &[(NodeIndex, NodeIndex)]) -> usize {
         let all = || (0..nodes).map(NodeIndex);
         let reach = |one: NodeIndex, other: NodeIndex| {
-            one == other || !(cut.contains(&(one, other)) || cut.contains(&(other, one)))
+            one == other
+                || !(disconnected.contains(&(one, other)) || disconnected.contains(&(other, one)))
         };
         let two = |one, other| all().any(|by| reach(one, by) && reach(by, other));
         let most = all().flat_map(|one| all().map(move |other| (one, other)));

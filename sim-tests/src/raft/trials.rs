@@ -16,30 +16,30 @@ use super::cluster::creation_delay;
 
 /// The way in which a group is created.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) enum Beginning {
+pub(super) enum CreationMode {
     /// All voters start together.
     #[default]
     Together,
     /// One node creates the group alone, and the other nodes start later.
     Alone,
     /// Two partitions each create a generation. The partition ends at the given time.
-    Apart(Vec<NodeIndex>, Vec<NodeIndex>, SimTime),
+    Partitioned(Vec<NodeIndex>, Vec<NodeIndex>, SimTime),
 }
 
 /// A period of high latency between two partitions after they reconnect.
 #[derive(Clone, Copy, Debug)]
-struct FarApart {
+struct SlowReconnect {
     latency: Latency,
     until: SimTime,
 }
 
 /// The additional faults of a run.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Trials {
-    pub(super) beginning: Beginning,
+pub(super) struct ExtraFaults {
+    pub(super) creation: CreationMode,
     /// High latency between two partitions, so that responses arrive only after the requests have
     /// timed out.
-    far_apart: Option<FarApart>,
+    slow_reconnect: Option<SlowReconnect>,
     /// Paths whose latency is close to the election timeout, so that messages of one term arrive in
     /// the next.
     pub(super) slow_paths: Option<Churn>,
@@ -52,10 +52,10 @@ pub(super) struct Trials {
     /// The disk of the sole creator falls behind the other members, and then the node crashes.
     pub(super) slow_creator: Option<Churn>,
     /// Forced recoveries, which operators request whether or not they are appropriate.
-    pub(super) orders: Vec<(SimTime, NodeIndex)>,
+    pub(super) forced_recoveries: Vec<(SimTime, NodeIndex)>,
 }
 
-impl Trials {
+impl ExtraFaults {
     /// Generates the faults for a group of `members` nodes, and adjusts `config` if a class
     /// requires it.
     pub(super) fn draw(streams: &Streams, members: u32, config: &mut Config) -> Self {
@@ -72,12 +72,12 @@ impl Trials {
         let majorities = churn("plan/majorities", 250_000);
         let sparse = churn("plan/sparse", 250_000);
         let rng = &mut streams.stream("plan/orders");
-        let mut orders = Vec::new();
+        let mut forced_recoveries = Vec::new();
         if chance(rng, 150_000) {
             for _ in 0..=below(rng, 4) {
                 let at = between(rng, Duration::from_secs(5), Duration::from_secs(40));
                 let node = NodeIndex(below(rng, u64::from(members)) as u32);
-                orders.push((SimTime::from(at), node));
+                forced_recoveries.push((SimTime::from(at), node));
             }
         }
         if chance(rng, 50_000) {
@@ -90,77 +90,79 @@ impl Trials {
         }
         let rng = &mut streams.stream("plan/beginning");
         let drawn = below(rng, 100);
-        let beginning = match drawn {
-            0..12 if members > 2 => Beginning::Alone,
-            12..22 if members > 1 => apart(rng, members, config),
-            _ => Beginning::Together,
+        let creation = match drawn {
+            0..12 if members > 2 => CreationMode::Alone,
+            12..22 if members > 1 => split_members(rng, members, config),
+            _ => CreationMode::Together,
         };
         let rng = &mut streams.stream("plan/far apart");
-        let far_apart = match &beginning {
-            Beginning::Apart(.., from) if chance(rng, 400_000) => {
-                Some(FarApart::draw(rng, unit, *from))
+        let slow_reconnect = match &creation {
+            CreationMode::Partitioned(.., from) if chance(rng, 400_000) => {
+                Some(SlowReconnect::draw(rng, unit, *from))
             }
             _ => None,
         };
         let rng = &mut streams.stream("plan/slow founder");
-        let may_forget = beginning == Beginning::Alone && config.storage == StorageClass::Durable;
+        let may_forget = creation == CreationMode::Alone && config.storage == StorageClass::Durable;
         let slow_creator =
             (may_forget && chance(rng, 500_000)).then(|| draw_slow_creator(rng, unit));
         Self {
-            beginning,
-            far_apart,
+            creation,
+            slow_reconnect,
             slow_paths,
             rolling,
             majorities,
             sparse,
             slow_creator,
-            orders,
+            forced_recoveries,
         }
     }
 
     /// Generates the faults for two partitions that create separate generations and then meet,
     /// usually with high latency.
     pub(super) fn draw_meeting(streams: &Streams, members: u32, config: &mut Config) -> Self {
-        let mut trials = Self::draw(streams, members, config);
+        let mut extra = Self::draw(streams, members, config);
         let unit = config.election_timeout;
         let rng = &mut streams.stream("plan/meeting");
-        let beginning = apart(rng, members, config);
+        let creation = split_members(rng, members, config);
         let is_far = chance(rng, 800_000);
-        trials.far_apart = match &beginning {
-            Beginning::Apart(.., from) if is_far => Some(FarApart::draw(rng, unit, *from)),
+        extra.slow_reconnect = match &creation {
+            CreationMode::Partitioned(.., from) if is_far => {
+                Some(SlowReconnect::draw(rng, unit, *from))
+            }
             _ => None,
         };
-        trials.beginning = beginning;
+        extra.creation = creation;
         // Some members that have a seal may crash before they see it committed.
-        trials.majorities = chance(rng, 600_000).then(|| draw_majorities(rng, unit));
-        trials.slow_creator = None;
-        trials
+        extra.majorities = chance(rng, 600_000).then(|| draw_majorities(rng, unit));
+        extra.slow_creator = None;
+        extra
     }
 
     /// Generates the faults for an in-memory group that repeatedly loses its majority.
     pub(super) fn draw_losses(streams: &Streams, members: u32, config: &mut Config) -> Self {
         config.storage = StorageClass::Volatile;
-        let trials = Self::draw(streams, members, config);
+        let extra = Self::draw(streams, members, config);
         let unit = config.election_timeout;
         let rng = &mut streams.stream("plan/losses");
         // The delay is short enough that a recovery without proof may overtake one with proof.
         config.recover_after = chance(rng, 750_000).then(|| between(rng, unit, unit * 3));
         Self {
             majorities: Some(draw_majorities(rng, unit)),
-            ..trials
+            ..extra
         }
     }
 
     /// Generates the faults for a durable group that a single node with a slow disk creates.
     pub(super) fn draw_alone(streams: &Streams, members: u32, config: &mut Config) -> Self {
         config.storage = StorageClass::Durable;
-        let trials = Self::draw(streams, members, config);
+        let extra = Self::draw(streams, members, config);
         let rng = &mut streams.stream("plan/alone");
         Self {
-            beginning: Beginning::Alone,
-            far_apart: None,
+            creation: CreationMode::Alone,
+            slow_reconnect: None,
             slow_creator: Some(draw_slow_creator(rng, config.election_timeout)),
-            ..trials
+            ..extra
         }
     }
 
@@ -172,7 +174,7 @@ impl Trials {
         config: &Config,
         rng: &mut ChaCha8Rng,
     ) -> SimTime {
-        if self.beginning != Beginning::Alone || node == 0 {
+        if self.creation != CreationMode::Alone || node == 0 {
             return at;
         }
         let after = creation_delay(config) * 2;
@@ -183,7 +185,7 @@ impl Trials {
 
     /// Returns the initial faults of a run whose fault phase ends at `end`.
     pub(super) fn first_faults(&self, links: LinkFaults, end: SimTime) -> Vec<FaultEvent> {
-        let Beginning::Apart(left, right, until) = &self.beginning else {
+        let CreationMode::Partitioned(left, right, until) = &self.creation else {
             return Vec::new();
         };
         let event = |at, fault: fn(_, _) -> Fault| FaultEvent {
@@ -194,15 +196,15 @@ impl Trials {
             event(SimTime::ZERO, Fault::Partition),
             event(*until, Fault::EndPartition),
         ];
-        if let Some(far_apart) = self.far_apart {
-            let slow = links.with_latency(far_apart.latency).with_loss_ppm(0);
+        if let Some(slow_reconnect) = self.slow_reconnect {
+            let slow = links.with_latency(slow_reconnect.latency).with_loss_ppm(0);
             for (one, other) in pairs(left, right) {
                 for (from, to) in [(one, other), (other, one)] {
                     let at = |at, links| FaultEvent {
                         at,
                         fault: Fault::Path(from, to, links),
                     };
-                    faults.extend([at(*until, slow), at(far_apart.until.min(end), links)]);
+                    faults.extend([at(*until, slow), at(slow_reconnect.until.min(end), links)]);
                 }
             }
         }
@@ -210,7 +212,7 @@ impl Trials {
     }
 }
 
-impl FarApart {
+impl SlowReconnect {
     /// Generates the period for partitions that reconnect at `from`.
     fn draw(rng: &mut ChaCha8Rng, unit: Duration, from: SimTime) -> Self {
         Self {
@@ -236,17 +238,17 @@ fn draw_slow_creator(rng: &mut ChaCha8Rng, unit: Duration) -> Churn {
 }
 
 /// Splits the members into two partitions, for long enough that each creates a generation.
-fn apart(rng: &mut ChaCha8Rng, members: u32, config: &Config) -> Beginning {
+fn split_members(rng: &mut ChaCha8Rng, members: u32, config: &Config) -> CreationMode {
     let size = 1 + below(rng, u64::from(members) - 1) as usize;
     let mut right: Vec<NodeIndex> = (0..members).map(NodeIndex).collect();
     let mut left = Vec::new();
     for _ in 0..size {
-        let place = below(rng, right.len() as u64) as usize;
-        left.push(right.remove(place));
+        let slot = below(rng, right.len() as u64) as usize;
+        left.push(right.remove(slot));
     }
     let until = creation_delay(config) * 5;
     let until = until + between(rng, Duration::ZERO, Duration::from_secs(5));
-    Beginning::Apart(left, right, SimTime::from(until))
+    CreationMode::Partitioned(left, right, SimTime::from(until))
 }
 
 /// Returns the Cartesian product of `left` and `right`.
@@ -320,8 +322,8 @@ pub(super) fn majorities(
     let mut others: Vec<NodeIndex> = (0..nodes).map(NodeIndex).filter(|it| *it != node).collect();
     let mut crashed = vec![node];
     while crashed.len() < nodes as usize / 2 + 1 && !others.is_empty() {
-        let place = below(rng, others.len() as u64) as usize;
-        crashed.push(others.remove(place));
+        let slot = below(rng, others.len() as u64) as usize;
+        crashed.push(others.remove(slot));
     }
     let mut faults = Vec::new();
     for node in crashed {
@@ -346,7 +348,7 @@ pub(super) fn slow_creator(rng: &mut ChaCha8Rng, lasts: Duration) -> Vec<(Durati
 }
 
 /// Generates the time for which drivers batch inputs before they poll outputs.
-pub(super) fn draw_collects(streams: &Streams) -> Duration {
+pub(super) fn draw_batch_window(streams: &Streams) -> Duration {
     let rng = &mut streams.stream("plan/driver");
     if chance(rng, 200_000) {
         between(rng, Duration::from_micros(10), Duration::from_millis(10))

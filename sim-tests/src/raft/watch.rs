@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use smalti_base::id::{Incarnation, PeerId};
-use smalti_consensus::{Phase, Position, Role, Status, Term};
+use smalti_consensus::{GenerationPhase, Position, Role, Status, Term};
 use smalti_sim::NodeIndex;
 use smalti_sim::time::SimTime;
 
-use super::cluster::Cluster;
-use super::driven::Driven;
+use super::cluster::RaftCluster;
+use super::driven::MemberDriver;
 use super::evidence::Evidence;
 use super::peers::peer;
 use super::rare;
@@ -17,10 +17,10 @@ use super::rare;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Watch {
     /// Whether the member has changed its incarnation in the current step.
-    pub(super) is_reborn: bool,
+    pub(super) has_new_incarnation: bool,
     pub(super) evidence: Evidence,
     /// The term in which a leader asked the member to start an election immediately.
-    pub(super) handed_over: Option<Term>,
+    pub(super) transfer_term: Option<Term>,
     /// The node from which the member last requested a snapshot chunk.
     pub(super) fetches_from: Option<NodeIndex>,
     /// The peers that the member is looking for since its group lost its quorum.
@@ -32,35 +32,36 @@ impl Watch {
     /// flight, and is valid for a durable member after a restart.
     pub(super) fn reset(&mut self) {
         *self = Self {
-            handed_over: self.handed_over,
+            transfer_term: self.transfer_term,
             ..Self::default()
         };
     }
 }
 
-impl Cluster {
+impl RaftCluster {
     /// Checks a step of a node, and answers the reads that have become ready.
-    pub(super) fn check_step(&mut self, node: NodeIndex, machine: &Driven, now: SimTime) {
+    pub(super) fn check_step(&mut self, node: NodeIndex, machine: &MemberDriver, now: SimTime) {
         let status = machine.status();
         let host = self.harness.node_mut(&peer(node));
         let watch = &mut self.watches[node.0 as usize];
         watch.sought.clear();
         if !host.has_left() {
-            watch.sought.extend(status.sought);
-        } else if host.former.is_none() {
-            host.former = machine.former(Incarnation::from_rng(&mut self.formers_rng));
+            watch.sought.extend(status.missing_peers);
+        } else if host.departed.is_none() {
+            host.departed = machine.departed_member(Incarnation::from_rng(&mut self.departed_rng));
         }
-        watch.is_reborn = host.seen.me.is_some_and(|me| me != status.me);
+        watch.has_new_incarnation = host.seen.me.is_some_and(|me| me != status.me);
         self.harness.begin_check(machine);
         if let Some(generation) = &status.generation {
             let (state, seen) = (machine.state(), self.node(node).seen.effects);
-            self.successors.begins(generation, node, state, seen);
+            self.successors.observe_start(generation, node, state, seen);
         }
         let mut evidence = std::mem::take(&mut self.watches[node.0 as usize].evidence);
-        self.watched(node).check_evidence(machine, &mut evidence);
+        self.step_checker(node)
+            .check_evidence(machine, &mut evidence);
         self.watches[node.0 as usize].evidence = evidence;
         if status.generation.is_some() {
-            self.notes_what_is_rare(node, machine, &status);
+            self.report_coverage(node, machine, &status);
         }
         for (read, version) in self.harness.finish_check(machine) {
             let value = |key| machine.state().value(key);
@@ -71,38 +72,40 @@ impl Cluster {
     }
 
     /// Reports the coverage points of a step. Call this before the harness stores the new status.
-    fn notes_what_is_rare(&mut self, node: NodeIndex, machine: &Driven, status: &Status<'_>) {
+    fn report_coverage(&mut self, node: NodeIndex, machine: &MemberDriver, status: &Status<'_>) {
         let seen = &self.harness.node(&peer(node)).seen;
-        let there = machine.entry(seen.last.index).map(|entry| entry.term);
+        let term_at_last = machine.entry(seen.last.index).map(|entry| entry.term);
         if status.last != seen.last
             && seen.last != Position::ZERO
             && seen.last.index >= status.first_retained
-            && there != Some(seen.last.term)
+            && term_at_last != Some(seen.last.term)
         {
             self.coverage.reach(rare::TRUNCATED);
         }
         match (seen.phase, status.phase) {
-            (Phase::Sealed(_), Phase::Open) => self.coverage.reach(rare::REOPENED),
-            (before, now @ Phase::Sealed(_)) if before != now => {
+            (GenerationPhase::Sealed(_), GenerationPhase::Open) => {
+                self.coverage.reach(rare::REOPENED);
+            }
+            (before, now @ GenerationPhase::Sealed(_)) if before != now => {
                 self.coverage.reach(rare::SEALED);
             }
             _ => {}
         }
         let is_same_term = seen.leads() && status.term == seen.term;
         if status.role == Role::Leader && !is_same_term {
-            self.is_elected_in(node, status);
+            self.report_election_coverage(node, status);
         } else if is_same_term && !matches!(status.role, Role::Leader | Role::Stopped) {
             self.coverage.reach(rare::STEPPED_DOWN);
         }
     }
 
     /// Reports the coverage points of a newly elected leader.
-    fn is_elected_in(&mut self, node: NodeIndex, status: &Status<'_>) {
+    fn report_election_coverage(&mut self, node: NodeIndex, status: &Status<'_>) {
         if status.term > Term(1) && status.last.index.0 > status.commit.0 + 1 {
             self.coverage.reach(rare::TAIL_AT_ELECTION);
         }
-        let handed_over = self.watches[node.0 as usize].handed_over;
-        if handed_over.is_some_and(|term| term.next() == status.term) {
+        let transfer_term = self.watches[node.0 as usize].transfer_term;
+        if transfer_term.is_some_and(|term| term.next() == status.term) {
             self.coverage.reach(rare::TRANSFERRED);
         }
         let mut others = self.harness.nodes().map(|other| &other.seen);

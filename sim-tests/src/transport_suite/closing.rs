@@ -9,7 +9,7 @@ use futures_util::future::join;
 use smalti_base::wire::CloseCode;
 use smalti_core::runtime::{ConnectionError, DialError, SendDatagramError, StreamError};
 
-use super::{ECHO, Node, Pair, World, pattern, try_read_to_end, try_write};
+use super::{ConnectedPair, ECHO, TestEndpoint, TransportEnv, pattern, try_read_to_end, try_write};
 
 const CODE: CloseCode = CloseCode::PROTOCOL_VIOLATION;
 
@@ -19,8 +19,8 @@ fn by_peer(code: CloseCode, reason: &str) -> ConnectionError {
 }
 
 /// Both ends see the close code, the peer also sees the reason, and the first close wins.
-pub async fn the_code_and_the_reason_of_a_close_are_seen_by_the_peer(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn the_code_and_the_reason_of_a_close_are_seen_by_the_peer(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     pair.b_to_a.close(CODE, "frame 7 is out of order");
     pair.b_to_a.close(CloseCode::IDLE, "too late");
     let seen = pair.a.within("the close", pair.a_to_b.closed()).await;
@@ -32,8 +32,8 @@ pub async fn the_code_and_the_reason_of_a_close_are_seen_by_the_peer(world: Worl
 }
 
 /// A close fails all pending operations, and later operations fail immediately.
-pub async fn close_fails_pending_operations(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn close_fails_pending_operations(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     let ((mut send, mut recv), _kept) = pair.stream().await;
     let connection = &pair.a_to_b;
     let waiting = join(
@@ -58,8 +58,8 @@ pub async fn close_fails_pending_operations(world: World) {
 }
 
 /// A node that shuts down waits for acknowledgements, but not until its peers have read the data.
-pub async fn an_acknowledged_stream_can_be_read_after_the_close(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn an_acknowledged_stream_can_be_read_after_the_close(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
     let sent = pattern(10_000);
     assert_eq!(try_write(&mut *send, sent.clone()).await, Ok(()));
@@ -75,13 +75,13 @@ pub async fn an_acknowledged_stream_can_be_read_after_the_close(world: World) {
 }
 
 /// A connection closes when its last handle is dropped.
-pub async fn dropping_all_handles_closes_the_connection(world: World) {
-    let Pair {
+pub async fn dropping_all_handles_closes_the_connection(world: TransportEnv) {
+    let ConnectedPair {
         a,
         b: _b,
         a_to_b,
         b_to_a,
-    } = Pair::start(&world).await;
+    } = ConnectedPair::start(&world).await;
     let (first, second) = (Arc::clone(&b_to_a), b_to_a);
     drop(first);
     assert_eq!(a_to_b.close_reason(), None);
@@ -92,8 +92,8 @@ pub async fn dropping_all_handles_closes_the_connection(world: World) {
 
 /// Closing an endpoint closes all of its connections and ends all pending operations on the
 /// endpoint.
-pub async fn closed_endpoint_notifies_peers_and_rejects_operations(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn closed_endpoint_notifies_peers_and_rejects_operations(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     let close = pair.b.endpoint.close(CloseCode::GRACEFUL_SHUTDOWN);
     let all = join(pair.b.endpoint.accept(), close);
     let (accepted, ()) = pair.a.within("the close", all).await;
@@ -115,17 +115,17 @@ pub async fn closed_endpoint_notifies_peers_and_rejects_operations(world: World)
 
 /// A close releases the socket even if handles of old connections remain. A node that binds the
 /// address again with the same key is the same peer.
-pub async fn node_is_reachable_after_rebinding(world: World) {
-    let Pair {
+pub async fn node_is_reachable_after_rebinding(world: TransportEnv) {
+    let ConnectedPair {
         a,
         b,
         a_to_b,
         b_to_a: _old_handle,
-    } = Pair::start(&world).await;
+    } = ConnectedPair::start(&world).await;
     let addresses = b.endpoint.addresses();
     b.endpoint.close(CloseCode::GRACEFUL_SHUTDOWN).await;
     a.within("the close", a_to_b.closed()).await;
-    let b = Node::start_at(&world, "b", addresses).await;
+    let b = TestEndpoint::start_at(&world, "b", addresses).await;
     let (again, _accepted) = a.within("the dial", a.connect(&b, ECHO)).await;
     assert_eq!(again.peer(), a_to_b.peer());
     assert_eq!(again.remote_address(), a_to_b.remote_address());

@@ -11,11 +11,11 @@ use smalti_base::time::Duration;
 use smalti_base::wire::Side;
 use smalti_core::runtime::{Connection, DialError, SendDatagramError};
 
-use super::{ECHO, Node, OTHER, Pair, UNKNOWN, World};
+use super::{ConnectedPair, ECHO, OTHER, TestEndpoint, TransportEnv, UNKNOWN};
 
 /// Both ends are authenticated and report the same protocol.
-pub async fn both_ends_know_each_other_and_the_protocol(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn both_ends_know_each_other_and_the_protocol(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     assert_eq!(pair.a_to_b.peer(), pair.b.key.peer_id());
     assert_eq!(pair.b_to_a.peer(), pair.a.key.peer_id());
     for (connection, side) in [(&pair.a_to_b, Side::Dialer), (&pair.b_to_a, Side::Acceptor)] {
@@ -31,8 +31,8 @@ pub async fn both_ends_know_each_other_and_the_protocol(world: World) {
 }
 
 /// Exported keying material agrees at both ends, and differs by connection, label and context.
-pub async fn keying_material_is_unique_to_the_connection(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn keying_material_is_unique_to_the_connection(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     let (again, _) = pair.a.connect(&pair.b, ECHO).await;
     let export = |connection: &Arc<dyn Connection>, label: &[u8], context: &[u8]| {
         connection.export_keying_material(label, context).unwrap()
@@ -45,22 +45,22 @@ pub async fn keying_material_is_unique_to_the_connection(world: World) {
 }
 
 /// A dial fails with `WrongPeer` if a different peer answers.
-pub async fn dial_rejects_wrong_peer(world: World) {
+pub async fn dial_rejects_wrong_peer(world: TransportEnv) {
     let (a, b) = (
-        Node::start(&world, "a").await,
-        Node::start(&world, "b").await,
+        TestEndpoint::start(&world, "a").await,
+        TestEndpoint::start(&world, "b").await,
     );
-    let somebody_else = SecretKey::from("c").peer_id();
+    let other_peer = SecretKey::from("c").peer_id();
     let dial = a
         .endpoint
-        .dial(Some(somebody_else), b.endpoint.addresses(), ECHO);
+        .dial(Some(other_peer), b.endpoint.addresses(), ECHO);
     let refused = smalti_core::select! {
         refused = a.within("the dial", dial) => refused,
         _ = b.endpoint.accept() => panic!("b accepted a dial that was meant for another peer"),
     };
     match refused.err() {
         Some(DialError::WrongPeer { peer, address }) => {
-            assert_eq!(peer, somebody_else);
+            assert_eq!(peer, other_peer);
             assert!(b.endpoint.addresses().contains(&address));
         }
         other => panic!("expected `WrongPeer`, got {other:?}"),
@@ -68,10 +68,10 @@ pub async fn dial_rejects_wrong_peer(world: World) {
 }
 
 /// A dial without an expected peer id reports the id of the peer that answered.
-pub async fn dial_without_peer_id_reports_the_peer(world: World) {
+pub async fn dial_without_peer_id_reports_the_peer(world: TransportEnv) {
     let (a, b) = (
-        Node::start(&world, "a").await,
-        Node::start(&world, "b").await,
+        TestEndpoint::start(&world, "a").await,
+        TestEndpoint::start(&world, "b").await,
     );
     let dial = a.endpoint.dial(None, b.endpoint.addresses(), ECHO);
     let both = a.within("the dial", join(dial, b.endpoint.accept()));
@@ -81,10 +81,10 @@ pub async fn dial_without_peer_id_reports_the_peer(world: World) {
 }
 
 /// A dial with a protocol that the peer does not support fails with a distinct error.
-pub async fn an_unknown_protocol_is_refused_and_others_are_served(world: World) {
+pub async fn an_unknown_protocol_is_refused_and_others_are_served(world: TransportEnv) {
     let (a, b) = (
-        Node::start(&world, "a").await,
-        Node::start(&world, "b").await,
+        TestEndpoint::start(&world, "a").await,
+        TestEndpoint::start(&world, "b").await,
     );
     let refused = a.within("the dial", a.dial(&b, UNKNOWN));
     // The acceptor only performs handshakes while `accept` is being polled.
@@ -102,9 +102,12 @@ pub async fn an_unknown_protocol_is_refused_and_others_are_served(world: World) 
 }
 
 /// A dial to an address without a listener fails and reports the addresses that were tried.
-pub async fn dial_to_dead_address_fails(world: World) {
-    let a = Node::start(&world, "a").await;
-    let (peer, addresses) = (Some(SecretKey::from("b").peer_id()), vec![world.nobody]);
+pub async fn dial_to_dead_address_fails(world: TransportEnv) {
+    let a = TestEndpoint::start(&world, "a").await;
+    let (peer, addresses) = (
+        Some(SecretKey::from("b").peer_id()),
+        vec![world.dead_address],
+    );
     let started = a.runtime.now();
     let dial = a.endpoint.dial(peer, addresses.clone(), ECHO);
     let result = a.within("the dial", dial).await;
@@ -116,8 +119,8 @@ pub async fn dial_to_dead_address_fails(world: World) {
 }
 
 /// A dial without addresses fails immediately.
-pub async fn dial_without_addresses_fails_immediately(world: World) {
-    let a = Node::start(&world, "a").await;
+pub async fn dial_without_addresses_fails_immediately(world: TransportEnv) {
+    let a = TestEndpoint::start(&world, "a").await;
     let peer = Some(SecretKey::from("b").peer_id());
     let dial = a.endpoint.dial(peer, Vec::new(), ECHO);
     let result = dial.now_or_never().expect("the dial fails immediately");
@@ -126,13 +129,13 @@ pub async fn dial_without_addresses_fails_immediately(world: World) {
 
 /// Dead addresses and addresses of other nodes do not prevent a dial from reaching the correct
 /// address.
-pub async fn a_dial_finds_the_one_address_that_answers(world: World) {
+pub async fn a_dial_finds_the_one_address_that_answers(world: TransportEnv) {
     let (a, b) = (
-        Node::start(&world, "a").await,
-        Node::start(&world, "b").await,
+        TestEndpoint::start(&world, "a").await,
+        TestEndpoint::start(&world, "b").await,
     );
-    let other = Node::start(&world, "c").await;
-    let mut addresses = vec![world.nobody];
+    let other = TestEndpoint::start(&world, "c").await;
+    let mut addresses = vec![world.dead_address];
     addresses.extend(other.endpoint.addresses());
     addresses.extend(b.endpoint.addresses());
     let dial = a.endpoint.dial(Some(b.key.peer_id()), addresses, ECHO);
@@ -145,8 +148,8 @@ pub async fn a_dial_finds_the_one_address_that_answers(world: World) {
 }
 
 /// Connections for different protocols share an address but are independent.
-pub async fn many_protocols_share_one_socket(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn many_protocols_share_one_socket(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     let (dialled, accepted) = pair.a.connect(&pair.b, OTHER).await;
     assert_eq!(dialled.protocol(), OTHER);
     assert_eq!(accepted.protocol(), OTHER);
@@ -158,10 +161,10 @@ pub async fn many_protocols_share_one_socket(world: World) {
 }
 
 /// Simultaneous dials create two connections. A higher layer decides which one to retain.
-pub async fn simultaneous_dials_both_succeed(world: World) {
+pub async fn simultaneous_dials_both_succeed(world: TransportEnv) {
     let (a, b) = (
-        Node::start(&world, "a").await,
-        Node::start(&world, "b").await,
+        TestEndpoint::start(&world, "a").await,
+        TestEndpoint::start(&world, "b").await,
     );
     let dials = join(a.connect(&b, ECHO), b.connect(&a, ECHO));
     let ((first, _kept), (second, _too)) = a.within("the dials", dials).await;
@@ -172,10 +175,10 @@ pub async fn simultaneous_dials_both_succeed(world: World) {
 }
 
 /// Handshakes run concurrently, and none is lost.
-pub async fn concurrent_dials_are_all_accepted(world: World) {
-    let center = Node::start(&world, "center").await;
+pub async fn concurrent_dials_are_all_accepted(world: TransportEnv) {
+    let center = TestEndpoint::start(&world, "center").await;
     let names = ["1", "2", "3", "4", "5", "6", "7", "8"];
-    let nodes = join_all(names.iter().map(|name| Node::start(&world, name))).await;
+    let nodes = join_all(names.iter().map(|name| TestEndpoint::start(&world, name))).await;
     let dials = join_all(nodes.iter().map(|node| node.dial(&center, ECHO)));
     let accepts = async {
         let mut peers = Vec::new();
@@ -193,10 +196,10 @@ pub async fn concurrent_dials_are_all_accepted(world: World) {
 }
 
 /// `accept` is cancel safe, even during a handshake.
-pub async fn an_abandoned_accept_loses_no_connection(world: World) {
+pub async fn an_abandoned_accept_loses_no_connection(world: TransportEnv) {
     let (a, b) = (
-        Node::start(&world, "a").await,
-        Node::start(&world, "b").await,
+        TestEndpoint::start(&world, "a").await,
+        TestEndpoint::start(&world, "b").await,
     );
     let mut dial = pin!(a.within("the dial", a.dial(&b, ECHO)));
     let mut accepted = None;
@@ -215,14 +218,14 @@ pub async fn an_abandoned_accept_loses_no_connection(world: World) {
     assert_eq!(accepted.map(|c| c.peer()), Some(a.key.peer_id()));
 }
 
-async fn nap(node: &Node) {
+async fn nap(node: &TestEndpoint) {
     let deadline = node.runtime.now() + Duration::from_millis(1);
     node.runtime.sleep_until(deadline, "nap").await;
 }
 
 /// Datagrams can be lost, but are never modified or truncated.
-pub async fn datagrams_arrive_intact_and_oversized_ones_are_rejected(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn datagrams_arrive_intact_and_oversized_ones_are_rejected(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     for (from, to) in [(&pair.a_to_b, &pair.b_to_a), (&pair.b_to_a, &pair.a_to_b)] {
         let send = async {
             loop {
@@ -237,8 +240,8 @@ pub async fn datagrams_arrive_intact_and_oversized_ones_are_rejected(world: Worl
         assert_eq!(received, Ok(super::pattern(1_000)));
         let len = 70_000;
         match from.send_datagram(Bytes::from(vec![0; len])) {
-            Err(SendDatagramError::TooLarge { len: told, max }) => {
-                assert_eq!(told, len);
+            Err(SendDatagramError::TooLarge { len: reported, max }) => {
+                assert_eq!(reported, len);
                 assert!((1_000..len).contains(&max));
             }
             other => panic!("expected `TooLarge`, got {other:?}"),
@@ -247,10 +250,10 @@ pub async fn datagrams_arrive_intact_and_oversized_ones_are_rejected(world: Worl
 }
 
 /// The addresses that an endpoint reports can be dialled by other nodes.
-pub async fn addresses_are_dialable_and_stable(world: World) {
+pub async fn addresses_are_dialable_and_stable(world: TransportEnv) {
     let (a, b) = (
-        Node::start(&world, "a").await,
-        Node::start(&world, "b").await,
+        TestEndpoint::start(&world, "a").await,
+        TestEndpoint::start(&world, "b").await,
     );
     let addresses = b.endpoint.addresses();
     assert!(!addresses.is_empty());
@@ -266,7 +269,7 @@ pub async fn addresses_are_dialable_and_stable(world: World) {
 }
 
 /// A sleep ends at or after its deadline, and immediately if the deadline has passed.
-pub async fn the_clock_runs_and_wakes(world: World) {
+pub async fn the_clock_runs_and_wakes(world: TransportEnv) {
     let clock = (world.runtime)();
     let deadline = clock.now() + Duration::from_millis(5);
     clock.sleep_until(deadline, "a deadline to come").await;
@@ -277,7 +280,7 @@ pub async fn the_clock_runs_and_wakes(world: World) {
 }
 
 /// No seed is returned twice.
-pub async fn seeds_differ(world: World) {
+pub async fn seeds_differ(world: TransportEnv) {
     let (a, b) = ((world.runtime)(), (world.runtime)());
     let seeds = [a.seed("x"), a.seed("x"), a.seed("y"), b.seed("x")];
     for (i, seed) in seeds.iter().enumerate() {

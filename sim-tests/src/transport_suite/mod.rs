@@ -79,21 +79,21 @@ macro_rules! transport_suite {
 }
 
 /// A test case of the suite.
-pub type Case = fn(World) -> BoxFuture<'static, ()>;
+pub type Case = fn(TransportEnv) -> BoxFuture<'static, ()>;
 
 /// The environment in which the suite runs.
 #[derive(Clone)]
-pub struct World {
+pub struct TransportEnv {
     /// Creates the runtime for a new node.
     pub runtime: Arc<dyn Fn() -> Arc<dyn Runtime> + Send + Sync>,
     /// The addresses to which nodes bind. The port must be available.
     pub listen: Vec<SocketAddr>,
     /// An address without a listener.
-    pub nobody: SocketAddr,
+    pub dead_address: SocketAddr,
 }
 
 /// The timeout of each step, measured by the runtime's clock.
-const BOUND: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A protocol that all nodes of the suite support.
 pub const ECHO: Alpn = Alpn::new("/suite/echo/1");
@@ -103,18 +103,18 @@ pub const OTHER: Alpn = Alpn::new("/suite/other/1");
 pub const UNKNOWN: Alpn = Alpn::new("/suite/unknown/1");
 
 /// An endpoint with its runtime and key.
-struct Node {
+struct TestEndpoint {
     runtime: Arc<dyn Runtime>,
     endpoint: Arc<dyn Endpoint>,
     key: SecretKey,
 }
 
-impl Node {
-    async fn start(world: &World, name: &str) -> Self {
+impl TestEndpoint {
+    async fn start(world: &TransportEnv, name: &str) -> Self {
         Self::start_at(world, name, world.listen.clone()).await
     }
 
-    async fn start_at(world: &World, name: &str, addresses: Vec<SocketAddr>) -> Self {
+    async fn start_at(world: &TransportEnv, name: &str, addresses: Vec<SocketAddr>) -> Self {
         let runtime = (world.runtime)();
         let key = SecretKey::from(name);
         let config = EndpointConfig {
@@ -156,16 +156,19 @@ impl Node {
 }
 
 /// Two nodes and a connection from the first to the second.
-struct Pair {
-    a: Node,
-    b: Node,
+struct ConnectedPair {
+    a: TestEndpoint,
+    b: TestEndpoint,
     a_to_b: Arc<dyn Connection>,
     b_to_a: Arc<dyn Connection>,
 }
 
-impl Pair {
-    async fn start(world: &World) -> Self {
-        let (a, b) = (Node::start(world, "a").await, Node::start(world, "b").await);
+impl ConnectedPair {
+    async fn start(world: &TransportEnv) -> Self {
+        let (a, b) = (
+            TestEndpoint::start(world, "a").await,
+            TestEndpoint::start(world, "b").await,
+        );
         let (a_to_b, b_to_a) = a.within("connect", a.connect(&b, ECHO)).await;
         Self {
             a,
@@ -193,7 +196,7 @@ impl Pair {
 }
 
 async fn within<T>(clock: &dyn Runtime, what: &str, future: impl Future<Output = T>) -> T {
-    let deadline = clock.now() + BOUND;
+    let deadline = clock.now() + TIMEOUT;
     smalti_core::select! {
         output = future => output,
         () = clock.sleep_until(deadline, "bound of the suite") => panic!("timed out waiting for {what}"),
@@ -250,7 +253,7 @@ async fn read(stream: &mut dyn RecvStream, len: usize) -> Vec<u8> {
 
 /// Returns whether `stream` accepts any of `bytes` without blocking. The accepted prefix is removed
 /// from `bytes`.
-async fn takes(stream: &mut dyn SendStream, bytes: &mut Bytes) -> bool {
+async fn write_now(stream: &mut dyn SendStream, bytes: &mut Bytes) -> bool {
     let chunks = std::slice::from_mut(bytes);
     poll_fn(|cx| match stream.poll_write(cx, chunks) {
         Poll::Ready(taken) => Poll::Ready(taken.expect("the stream is open") > 0),

@@ -7,13 +7,16 @@ use futures_util::future::{join, join_all};
 use smalti_base::wire::CloseCode;
 use smalti_core::runtime::{Connection, StreamError};
 
-use super::{Pair, World, pattern, read, read_to_end, takes, try_read_to_end, try_write, write};
+use super::{
+    ConnectedPair, TransportEnv, pattern, read, read_to_end, try_read_to_end, try_write, write,
+    write_now,
+};
 
 const CODE: CloseCode = CloseCode::TOO_MANY;
 
 /// Transfers several times the size of every flow control window, in chunks of irregular length.
-pub async fn bytes_arrive_in_order_and_end(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn bytes_arrive_in_order_and_end(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
     let sent = pattern(3_000_001);
     let writer = async {
@@ -34,8 +37,8 @@ pub async fn bytes_arrive_in_order_and_end(world: World) {
 }
 
 /// A write empties the chunks that it accepts and leaves the remaining bytes in order.
-pub async fn partial_write_consumes_a_prefix(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn partial_write_consumes_a_prefix(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
     let sent = pattern(300_000);
     let mut chunks: Vec<Bytes> = sent.chunks(70_000).map(Bytes::copy_from_slice).collect();
@@ -62,8 +65,8 @@ pub async fn partial_write_consumes_a_prefix(world: World) {
 }
 
 /// A read never exceeds its limit, even a small one.
-pub async fn read_respects_its_limit(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn read_respects_its_limit(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
     write(&mut *send, pattern(1_000)).await;
     send.finish();
@@ -84,8 +87,8 @@ pub async fn read_respects_its_limit(world: World) {
 }
 
 /// Dropping the sender after `finish` does not discard data.
-pub async fn a_finished_stream_is_delivered_after_its_sender_is_dropped(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn a_finished_stream_is_delivered_after_its_sender_is_dropped(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     let ((mut send, recv), (_send, mut reader)) = pair.stream().await;
     write(&mut *send, pattern(100_000)).await;
     send.finish();
@@ -95,8 +98,8 @@ pub async fn a_finished_stream_is_delivered_after_its_sender_is_dropped(world: W
 }
 
 /// A reset carries its code, and later reads do not mistake it for the end of the stream.
-pub async fn a_reset_is_seen_by_the_reader(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn a_reset_is_seen_by_the_reader(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
     send.reset(CODE);
     for _ in 0..2 {
@@ -106,8 +109,8 @@ pub async fn a_reset_is_seen_by_the_reader(world: World) {
 }
 
 /// A stop delivers its code to writes and to `poll_stopped`.
-pub async fn a_stop_is_seen_by_the_writer(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn a_stop_is_seen_by_the_writer(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
     recv.stop(CODE);
     let stopped = poll_fn(|cx| send.poll_stopped(cx));
@@ -120,8 +123,8 @@ pub async fn a_stop_is_seen_by_the_writer(world: World) {
 }
 
 /// A truncated stream must not appear complete.
-pub async fn a_sender_dropped_unfinished_resets_the_stream(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn a_sender_dropped_unfinished_resets_the_stream(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     let ((send, _recv), (_send, mut recv)) = pair.stream().await;
     drop(send);
     let reading = pair.a.within("the reset", try_read_to_end(&mut *recv));
@@ -129,8 +132,8 @@ pub async fn a_sender_dropped_unfinished_resets_the_stream(world: World) {
 }
 
 /// Dropping the receiver stops the writer.
-pub async fn a_dropped_receiver_stops_the_stream(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn a_dropped_receiver_stops_the_stream(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     let ((mut send, _recv), (_send, recv)) = pair.stream().await;
     drop(recv);
     let stopped = poll_fn(|cx| send.poll_stopped(cx));
@@ -139,8 +142,8 @@ pub async fn a_dropped_receiver_stops_the_stream(world: World) {
 }
 
 /// Operations on a locally closed half fail immediately with a distinct error.
-pub async fn closed_half_rejects_reads_and_writes(world: World) {
-    let pair = Pair::start(&world).await;
+pub async fn closed_half_rejects_reads_and_writes(world: TransportEnv) {
+    let pair = ConnectedPair::start(&world).await;
     let ((mut finished, mut stopped), _kept) = pair.stream().await;
     finished.finish();
     stopped.stop(CODE);
@@ -164,23 +167,23 @@ pub async fn closed_half_rejects_reads_and_writes(world: World) {
 
 /// A stream that is not being read accepts a bounded number of bytes and then blocks, while other
 /// streams on the connection make progress. All data arrives once reading resumes.
-pub async fn backpressure_blocks_only_the_unread_stream(world: World) {
+pub async fn backpressure_blocks_only_the_unread_stream(world: TransportEnv) {
     const BOUND: usize = 64 << 20;
     /// The number of round trips without progress after which the writer counts as blocked.
     const QUIET_ROUNDS: usize = 20;
-    let pair = Pair::start(&world).await;
+    let pair = ConnectedPair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
     let ((mut ping, mut pong), (mut back, mut echo)) = pair.stream().await;
-    let piece = pattern(1 << 20);
+    let chunk = pattern(1 << 20);
     let (mut written, mut quiet) = (0, 0);
-    let mut rest = piece.clone();
+    let mut rest = chunk.clone();
     while quiet < QUIET_ROUNDS {
         let before = rest.len();
-        let taken = takes(&mut *send, &mut rest).await;
+        let taken = write_now(&mut *send, &mut rest).await;
         written += before - rest.len();
         assert!(written < BOUND, "the writer never experiences backpressure");
         if rest.is_empty() {
-            rest = piece.clone();
+            rest = chunk.clone();
         }
         if taken {
             quiet = 0;
@@ -204,15 +207,15 @@ pub async fn backpressure_blocks_only_the_unread_stream(world: World) {
     assert_eq!(received.len(), written + rest.len());
     assert!(
         received
-            .chunks(piece.len())
-            .all(|part| part == &piece[..part.len()])
+            .chunks(chunk.len())
+            .all(|part| part == &chunk[..part.len()])
     );
 }
 
 /// Streams that both ends open concurrently do not mix their data.
-pub async fn many_streams_run_concurrently_in_both_directions(world: World) {
+pub async fn many_streams_run_concurrently_in_both_directions(world: TransportEnv) {
     const COUNT: usize = 32;
-    let pair = Pair::start(&world).await;
+    let pair = ConnectedPair::start(&world).await;
     let ask = |connection: &std::sync::Arc<dyn Connection>, n: usize| {
         let connection = connection.clone();
         async move {
@@ -240,9 +243,9 @@ pub async fn many_streams_run_concurrently_in_both_directions(world: World) {
 }
 
 /// Two nodes can plausibly have this many subscriptions between them.
-pub async fn a_hundred_streams_may_be_open_at_once(world: World) {
+pub async fn a_hundred_streams_may_be_open_at_once(world: TransportEnv) {
     const COUNT: usize = 100;
-    let pair = Pair::start(&world).await;
+    let pair = ConnectedPair::start(&world).await;
     let open = async {
         let mut streams = Vec::new();
         for _ in 0..COUNT {

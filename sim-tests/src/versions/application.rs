@@ -15,7 +15,7 @@ use smalti_core::groups::{CommandError, ConsensusConfig, GroupKey, StateMachine,
 use smalti_core::{Consistency::Strong, Network};
 use smalti_messaging::datum::Datum;
 
-use super::told::{Place, Said};
+use super::reports::{CountTarget, NodeReport};
 
 /// The state machine signature, which both versions share because they behave identically.
 pub(super) const SIGNATURE: UniqueId = unique_id!("ledger of the versions 1");
@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The types of one version of the application.
-pub trait Version: 'static {
+pub trait AppVersion: 'static {
     /// The state machine, whose default state has no counts.
     type Machine: StateMachine<Output = (), Query = (), QueryResult = Counts> + Default;
     /// The heartbeat message.
@@ -41,7 +41,7 @@ pub trait Version: 'static {
     fn count(writer: u32, number: u64) -> <Self::Machine as StateMachine>::Command;
     /// Returns a command that only this version knows, if there is one. The command does not affect
     /// the compared state.
-    fn novelty(writer: u32) -> Option<<Self::Machine as StateMachine>::Command>;
+    fn new_command(writer: u32) -> Option<<Self::Machine as StateMachine>::Command>;
     /// Returns a heartbeat from `writer`.
     fn tick(writer: u32) -> Self::Tick;
     /// Returns the sender of a heartbeat.
@@ -79,12 +79,12 @@ impl Counts {
 }
 
 /// The test harness, which controls the application and receives its reports.
-pub trait Board: Send + Sync {
+pub trait Harness: Send + Sync {
     /// Receives a report from the node.
-    fn hear(&self, said: Said);
+    fn report(&self, event: NodeReport);
     /// Returns whether the node should submit a command that only its version knows. Once such a
     /// command is in the log, no node can be rolled back to the previous version.
-    fn is_to_try(&self) -> bool;
+    fn should_try_new_command(&self) -> bool;
 }
 
 /// Runs the application on a node until it fails.
@@ -92,24 +92,24 @@ pub trait Board: Send + Sync {
 /// # Errors
 ///
 /// Fails if a command is unexpectedly rejected or the group stops.
-pub async fn serve<V: Version>(
+pub async fn serve<V: AppVersion>(
     network: Network,
     writer: u32,
     config: ConsensusConfig,
-    board: Arc<dyn Board>,
+    harness: Arc<dyn Harness>,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let counting = count::<V>(&network, writer, config.clone(), &board);
-    let keeping = keep::<V>(&network, writer, config, &board);
-    let telling = tell::<V>(&network, writer, &board);
+    let counting = count::<V>(&network, writer, config.clone(), &harness);
+    let writing = write_map::<V>(&network, writer, config, &harness);
+    let heartbeats = exchange_heartbeats::<V>(&network, writer, &harness);
     // Each task runs until it fails.
-    try_join3(counting, keeping, telling).await.map(|_| ())
+    try_join3(counting, writing, heartbeats).await.map(|_| ())
 }
 
-async fn count<V: Version>(
+async fn count<V: AppVersion>(
     network: &Network,
     writer: u32,
     config: ConsensusConfig,
-    board: &Arc<dyn Board>,
+    harness: &Arc<dyn Harness>,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let group = network
         .groups()
@@ -129,7 +129,7 @@ async fn count<V: Version>(
     loop {
         match group.execute(V::count(writer, number)).await {
             Ok(_) => {
-                board.hear(Said::Acknowledged(Place::Group, number));
+                harness.report(NodeReport::Acknowledged(CountTarget::Group, number));
                 number += 1;
             }
             // The group had no leader for a while. Retrying the number is safe, because duplicates
@@ -140,31 +140,31 @@ async fn count<V: Version>(
             Err(CommandError::IncompatibleSchema { .. }) => {}
             Err(error) => return Err(format!("number {number}: {error}").into()),
         }
-        if board.is_to_try()
-            && let Some(novelty) = V::novelty(writer)
+        if harness.should_try_new_command()
+            && let Some(new_command) = V::new_command(writer)
         {
-            match group.execute(novelty).await {
-                Ok(_) => board.hear(Said::Tried(None)),
+            match group.execute(new_command).await {
+                Ok(_) => harness.report(NodeReport::Tried(None)),
                 Err(error @ CommandError::IncompatibleSchema { .. }) => {
-                    board.hear(Said::Tried(Some(error.to_string())));
+                    harness.report(NodeReport::Tried(Some(error.to_string())));
                 }
                 Err(CommandError::TimedOut(_) | CommandError::Unknown) => {}
                 Err(error) => return Err(format!("the new command failed: {error}").into()),
             }
         }
         if let Ok(counts) = group.query((), smalti_core::Consistency::Weak).await {
-            board.hear(Said::Holds(Place::Group, counts.result));
+            harness.report(NodeReport::Holds(CountTarget::Group, counts.result));
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
 /// Stores the latest number of each writer in a map.
-async fn keep<V: Version>(
+async fn write_map<V: AppVersion>(
     network: &Network,
     writer: u32,
     config: ConsensusConfig,
-    board: &Arc<dyn Board>,
+    harness: &Arc<dyn Harness>,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let config = CollectionConfig::default()
         .with_storage(Storage::Durable)
@@ -185,7 +185,7 @@ async fn keep<V: Version>(
                 if before != number && before != number + 1 {
                     return Err(format!("the map had {before} numbers instead of {number}").into());
                 }
-                board.hear(Said::Acknowledged(Place::Map, number));
+                harness.report(NodeReport::Acknowledged(CountTarget::Map, number));
                 number += 1;
             }
             Err(WriteError::Command(error))
@@ -193,15 +193,18 @@ async fn keep<V: Version>(
             Err(error) => return Err(format!("note {number}: {error}").into()),
         }
         let counts = map.iter().map(|(writer, note)| (writer, next(&note)));
-        board.hear(Said::Holds(Place::Map, Counts(counts.collect())));
+        harness.report(NodeReport::Holds(
+            CountTarget::Map,
+            Counts(counts.collect()),
+        ));
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-async fn tell<V: Version>(
+async fn exchange_heartbeats<V: AppVersion>(
     network: &Network,
     writer: u32,
-    board: &Arc<dyn Board>,
+    harness: &Arc<dyn Harness>,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let mut producer = network.streams().produce::<V::Tick>();
     let mut consumer = network.streams().consume::<V::Tick>();
@@ -211,12 +214,12 @@ async fn tell<V: Version>(
             tokio::time::sleep(PAUSE).await;
         }
     };
-    let hearing = async {
+    let receiving = async {
         while let Some(tick) = consumer.recv().await {
-            board.hear(Said::Heard(V::writer(&tick)));
+            harness.report(NodeReport::Heard(V::writer(&tick)));
         }
         Ok(())
     };
-    let all: Result<((), ()), smalti_core::streams::SendError> = try_join(sending, hearing).await;
+    let all: Result<((), ()), smalti_core::streams::SendError> = try_join(sending, receiving).await;
     Ok(all.map(|_| ())?)
 }

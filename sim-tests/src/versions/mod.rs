@@ -11,10 +11,10 @@
 pub mod application;
 mod new;
 mod old;
+pub mod reports;
 mod rolling;
-pub mod told;
 
-pub use application::{Board, Counts, Version, serve};
+pub use application::{AppVersion, Counts, Harness, serve};
 pub use new::New;
 pub use old::Old;
 pub use rolling::Rolling;

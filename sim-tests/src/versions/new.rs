@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
 use smalti_core::groups::{ApplyContext, Serialized, StateMachine};
 
-use super::application::{Counts, SIGNATURE, Version};
+use super::application::{AppVersion, Counts, SIGNATURE};
 
 /// The second version.
 pub struct New;
@@ -60,7 +60,7 @@ pub struct Ledger {
     next: Counts,
 }
 
-impl Version for New {
+impl AppVersion for New {
     type Machine = Ledger;
     type Tick = Tick;
     type Note = Note;
@@ -76,7 +76,7 @@ impl Version for New {
         })
     }
 
-    fn novelty(writer: u32) -> Option<Op> {
+    fn new_command(writer: u32) -> Option<Op> {
         Some(Op::Skip { writer, by: 0 })
     }
 

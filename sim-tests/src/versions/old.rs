@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
 use smalti_core::groups::{ApplyContext, Serialized, StateMachine};
 
-use super::application::{Counts, SIGNATURE, Version};
+use super::application::{AppVersion, Counts, SIGNATURE};
 
 /// The first version.
 pub struct Old;
@@ -41,7 +41,7 @@ pub struct Ledger {
     next: Counts,
 }
 
-impl Version for Old {
+impl AppVersion for Old {
     type Machine = Ledger;
     type Tick = Tick;
     type Note = Note;
@@ -52,7 +52,7 @@ impl Version for Old {
         Op::Count(Count { writer, number })
     }
 
-    fn novelty(_writer: u32) -> Option<Op> {
+    fn new_command(_writer: u32) -> Option<Op> {
         None
     }
 

@@ -10,8 +10,8 @@ use smalti_sim::faults::FaultPlan;
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{AppResult, Control, Simulation};
 
-use super::application::{Board, serve};
-use super::told::{Said, Told, Writes};
+use super::application::{Harness, serve};
+use super::reports::{NodeReport, PauseMeter, ReportLog};
 use super::{New, Old};
 use crate::cluster::{Findings, name, observe};
 use crate::{Nodes, Options, Outcome, Scenario};
@@ -25,14 +25,14 @@ const HOSTS: Nodes = Nodes {
     max: 5,
 };
 
-const REFUSED: &str = "a new command was rejected while a voter did not know it";
+const REJECTED: &str = "a new command was rejected while a voter did not know it";
 const ACCEPTED: &str = "a new command was executed once all voters knew it";
-const AWAY: &str = "a new command was rejected because of a voter that was down";
+const REJECTED_WHILE_DOWN: &str = "a new command was rejected because of a voter that was down";
 const SNAPSHOT: &str = "snapshots were taken often";
 
 /// The time limit for forming the group or for a host to rejoin. The limit covers the group and
 /// dial timeouts.
-const BACK_WITHIN: Duration = Duration::from_secs(60);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum interval between two acknowledgements, which allows for an election and retries.
 const GAP_MAX: Duration = Duration::from_secs(15);
 /// The maximum downtime of a host.
@@ -42,24 +42,24 @@ const DISCONNECTED_AFTER: Duration = Duration::from_secs(12);
 
 /// The state that the hosts share with the script.
 #[derive(Default)]
-struct Notes {
+struct RollingState {
     /// Whether each host runs the new version.
     is_new: Vec<bool>,
     /// Whether upgraded hosts should submit new commands.
     is_to_try: bool,
-    told: Told,
+    reports: ReportLog,
 }
 
 #[derive(Clone, Default)]
-struct Shared(Arc<Mutex<Notes>>);
+struct SharedState(Arc<Mutex<RollingState>>);
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Notes> {
+impl SharedState {
+    fn lock(&self) -> MutexGuard<'_, RollingState> {
         self.0.lock().ignore_poison()
     }
 
     /// Runs the version that is currently deployed on the host.
-    async fn live(
+    async fn run_host(
         self,
         host: u32,
         network: Result<Network, smalti_core::network::Error>,
@@ -67,35 +67,35 @@ impl Shared {
     ) -> AppResult {
         let network = network?;
         let is_new = self.lock().is_new[host as usize];
-        let board = Arc::new(Host {
+        let harness = Arc::new(HostHarness {
             host,
             shared: self.clone(),
         });
         let served = if is_new {
-            serve::<New>(network, host, config, board).await
+            serve::<New>(network, host, config, harness).await
         } else {
-            serve::<Old>(network, host, config, board).await
+            serve::<Old>(network, host, config, harness).await
         };
         if let Err(error) = served {
-            let failure = Said::Failed(error.to_string());
-            self.lock().told.note(host, failure);
+            let failure = NodeReport::Failed(error.to_string());
+            self.lock().reports.record(host, failure);
         }
         Ok(())
     }
 }
 
 /// Forwards the reports of one host to the script.
-struct Host {
+struct HostHarness {
     host: u32,
-    shared: Shared,
+    shared: SharedState,
 }
 
-impl Board for Host {
-    fn hear(&self, said: Said) {
-        self.shared.lock().told.note(self.host, said);
+impl Harness for HostHarness {
+    fn report(&self, report: NodeReport) {
+        self.shared.lock().reports.record(self.host, report);
     }
 
-    fn is_to_try(&self) -> bool {
+    fn should_try_new_command(&self) -> bool {
         self.shared.lock().is_to_try
     }
 }
@@ -115,7 +115,7 @@ impl Scenario for Rolling {
     }
 
     fn coverage_points(&self) -> &'static [&'static str] {
-        &[REFUSED, AWAY, ACCEPTED, SNAPSHOT]
+        &[REJECTED, REJECTED_WHILE_DOWN, ACCEPTED, SNAPSHOT]
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
@@ -138,13 +138,13 @@ impl Scenario for Rolling {
             }
         }
         // With more than three hosts, a host that stays down may be removed from the voters.
-        let stays_away = hosts == 3 && chance(rng, 250_000);
-        let drawn = vec![format!(
-            "{hosts} hosts, {steps:?}, extended downtime of the last old host: {stays_away}"
+        let stays_down = hosts == 3 && chance(rng, 250_000);
+        let generated = vec![format!(
+            "{hosts} hosts, {steps:?}, extended downtime of the last old host: {stays_down}"
         )];
-        let shared = Shared::default();
+        let shared = SharedState::default();
         shared.lock().is_new = vec![false; hosts];
-        let limit = (BACK_WITHIN + DOWN_MAX) * (steps.len() as u32 + 2);
+        let limit = (REJOIN_TIMEOUT + DOWN_MAX) * (steps.len() as u32 + 2);
         let mut simulation = Simulation::new(seed)
             .faults(FaultPlan::default())
             .duration(limit);
@@ -153,66 +153,74 @@ impl Scenario for Rolling {
             simulation = simulation.service_with_start_errors(
                 &name(host),
                 |builder| builder.with_data_dir("data"),
-                move |network| shared.clone().live(host as u32, network, config.clone()),
+                move |network| {
+                    shared
+                        .clone()
+                        .run_host(host as u32, network, config.clone())
+                },
             );
         }
-        let noted = findings.clone();
+        let script_findings = findings.clone();
         let simulation = simulation.script(move |control| {
-            let run = Run {
+            let run = RollingRun {
                 hosts,
-                stays_away,
+                stays_down,
                 control,
                 shared: shared.clone(),
-                findings: noted.clone(),
+                findings: script_findings.clone(),
             };
-            let (findings, steps) = (noted.clone(), steps.clone());
+            let (findings, steps) = (script_findings.clone(), steps.clone());
             async move { findings.conclude(run.script(&steps).await) }
         });
-        observe(simulation, drawn, &findings, options)
+        observe(simulation, generated, &findings, options)
     }
 }
 
-struct Run {
+struct RollingRun {
     hosts: usize,
     /// Whether the last host with the old version stays down for a long time.
-    stays_away: bool,
+    stays_down: bool,
     control: Control,
-    shared: Shared,
+    shared: SharedState,
     findings: Findings,
 }
 
-impl Run {
+impl RollingRun {
     async fn script(&self, steps: &[(usize, Duration)]) -> Result<(), String> {
-        self.settles("at the start").await?;
+        self.converge("at the start").await?;
         for (step, (host, down)) in steps.iter().enumerate() {
             let is_new = (step / self.hosts).is_multiple_of(2);
             let when = format!("after restarting {} (new version: {is_new})", name(*host));
             self.control.crash(name(*host));
             self.shared.lock().is_new[*host] = is_new;
-            self.serves(*down, "while a host was down").await?;
-            if self.stays_away && step + 1 == self.hosts {
+            self.check_available_for(*down, "while a host was down")
+                .await?;
+            if self.stays_down && step + 1 == self.hosts {
                 // The host is still a voter, and could return with its old version.
-                self.serves(DISCONNECTED_AFTER, "during the extended downtime of a host")
+                self.check_available_for(
+                    DISCONNECTED_AFTER,
+                    "during the extended downtime of a host",
+                )
+                .await?;
+                self.expect_rejection(&format!("while {} was down", name(*host)))
                     .await?;
-                self.is_refused(&format!("while {} was down", name(*host)))
-                    .await?;
-                self.findings.reach(AWAY);
+                self.findings.reach(REJECTED_WHILE_DOWN);
             }
             self.control.restart(name(*host));
-            self.settles(&when).await?;
+            self.converge(&when).await?;
             let is_mixed = {
-                let notes = self.shared.lock();
-                notes.is_new.contains(&true) && notes.is_new.contains(&false)
+                let state = self.shared.lock();
+                state.is_new.contains(&true) && state.is_new.contains(&false)
             };
             if is_mixed {
-                self.is_refused(&when).await?;
-                self.findings.reach(REFUSED);
+                self.expect_rejection(&when).await?;
+                self.findings.reach(REJECTED);
             }
         }
         // All hosts run the new version, so the new command must be accepted. The last host may not
         // have announced its version to every node yet.
         let begun = self.control.elapsed();
-        while let Some(why) = self.tries().await? {
+        while let Some(why) = self.try_new_command().await? {
             if self.control.elapsed() - begun > GAP_MAX {
                 return Err(format!(
                     "all voters know the new command, but it was rejected: {why}"
@@ -220,12 +228,12 @@ impl Run {
             }
         }
         self.findings.reach(ACCEPTED);
-        self.settles("at the end").await
+        self.converge("at the end").await
     }
 
     /// Checks that a new command is rejected.
-    async fn is_refused(&self, when: &str) -> Result<(), String> {
-        let why = self.tries().await?;
+    async fn expect_rejection(&self, when: &str) -> Result<(), String> {
+        let why = self.try_new_command().await?;
         why.map(drop).ok_or_else(|| {
             format!("{when}: the group executed a command that a voter does not know")
         })
@@ -233,20 +241,20 @@ impl Run {
 
     /// Instructs the upgraded hosts to submit a new command. Returns the error if the command was
     /// rejected.
-    async fn tries(&self) -> Result<Option<String>, String> {
+    async fn try_new_command(&self) -> Result<Option<String>, String> {
         {
-            let mut notes = self.shared.lock();
+            let mut state = self.shared.lock();
             // Discard late results of the previous attempt.
-            notes.told.take_tried();
-            notes.is_to_try = true;
+            state.reports.take_tried();
+            state.is_to_try = true;
         }
-        let mut writes = Writes::default();
+        let mut writes = PauseMeter::default();
         loop {
             self.control.sleep(Duration::from_millis(100)).await;
             self.check(&mut writes, "while new commands were tried")?;
-            let mut notes = self.shared.lock();
-            if let Some(tried) = notes.told.take_tried() {
-                notes.is_to_try = false;
+            let mut state = self.shared.lock();
+            if let Some(tried) = state.reports.take_tried() {
+                state.is_to_try = false;
                 return Ok(tried);
             }
         }
@@ -254,29 +262,31 @@ impl Run {
 
     /// Waits until every host has written, has received heartbeats from all other hosts, and has
     /// all previously acknowledged writes. Writes must continue meanwhile.
-    async fn settles(&self, when: &str) -> Result<(), String> {
-        let mark = self.shared.lock().told.mark();
+    async fn converge(&self, when: &str) -> Result<(), String> {
+        let mark = self.shared.lock().reports.mark();
         let begun = self.control.elapsed();
-        let mut writes = Writes::default();
+        let mut writes = PauseMeter::default();
         loop {
             self.control.sleep(Duration::from_millis(100)).await;
             self.check(&mut writes, when)?;
-            let notes = self.shared.lock();
-            if notes.told.is_settled(self.hosts as u32, &mark) {
+            let state = self.shared.lock();
+            if state.reports.is_settled(self.hosts as u32, &mark) {
                 return Ok(());
             }
-            let taken = self.control.elapsed() - begun;
-            if taken > BACK_WITHIN {
-                let told = &notes.told;
-                return Err(format!("{when}: not converged after {taken:?}: {told:?}"));
+            let elapsed = self.control.elapsed() - begun;
+            if elapsed > REJOIN_TIMEOUT {
+                let reports = &state.reports;
+                return Err(format!(
+                    "{when}: not converged after {elapsed:?}: {reports:?}"
+                ));
             }
         }
     }
 
     /// Advances time by `time`, and checks that the group remains available.
-    async fn serves(&self, time: Duration, when: &str) -> Result<(), String> {
+    async fn check_available_for(&self, time: Duration, when: &str) -> Result<(), String> {
         let until = self.control.elapsed() + time;
-        let mut writes = Writes::default();
+        let mut writes = PauseMeter::default();
         while self.control.elapsed() < until {
             self.control.sleep(Duration::from_millis(100)).await;
             self.check(&mut writes, when)?;
@@ -285,12 +295,12 @@ impl Run {
     }
 
     /// Checks that writes are being acknowledged and that no node has failed.
-    fn check(&self, writes: &mut Writes, when: &str) -> Result<(), String> {
-        let told = &self.shared.lock().told;
-        if let Some(failure) = told.failure() {
+    fn check(&self, writes: &mut PauseMeter, when: &str) -> Result<(), String> {
+        let reports = &self.shared.lock().reports;
+        if let Some(failure) = reports.failure() {
             return Err(format!("{when}: {failure}"));
         }
-        let longest = writes.pause(told, self.control.elapsed());
+        let longest = writes.pause(reports, self.control.elapsed());
         if longest > GAP_MAX {
             return Err(format!("{when}: no write was acknowledged for {GAP_MAX:?}"));
         }

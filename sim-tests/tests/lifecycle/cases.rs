@@ -6,19 +6,19 @@ use smalti_sim_tests::deployments::Operation::{
     Crash, CrashLoop, FirstStart, FullRestart, Idle, LeaveWhileOneIsDown, PartitionedStart,
     SurgeUpdate,
 };
-use smalti_sim_tests::deployments::{Cluster, Layout, Limit, Remedy, Setup};
+use smalti_sim_tests::deployments::{DeploymentChecker, DeploymentSetup, Layout, Limit, Remedy};
 
 use crate::{durable, hosts, memory, millis, run, seconds, with_default_wait};
 
-fn defaults(layout: Layout, setup: Setup) -> Setup {
-    Setup {
+fn defaults(layout: Layout, setup: DeploymentSetup) -> DeploymentSetup {
+    DeploymentSetup {
         write_interval: millis(500),
         ..with_default_wait(layout, setup)
     }
 }
 
 /// Returns the reason why `host` is not ready.
-async fn not_ready(cluster: &Cluster, host: &str) -> Result<String, String> {
+async fn not_ready(cluster: &DeploymentChecker, host: &str) -> Result<String, String> {
     let reason = cluster.on(host, 0, async |network, _| {
         network.metrics().read().not_ready()
     });
@@ -99,7 +99,7 @@ fn durable_nodes_are_replaced_as_soon_as_their_replacements_are_ready() {
 fn one_node_crashes_twice() {
     for halves in 1..=20 {
         let downtime = millis([100, 2_000, 10_000][halves as usize % 3]);
-        let setup = Setup {
+        let setup = DeploymentSetup {
             has_names: halves % 2 == 0,
             ..defaults(Layout::List, memory())
         };
@@ -121,7 +121,7 @@ fn one_node_crashes_twice() {
 #[test]
 fn a_node_crashes_as_soon_as_a_restarted_one_is_ready() {
     for seed in 0..4 {
-        let setup = Setup {
+        let setup = DeploymentSetup {
             has_names: false,
             probe_period: millis(10),
             ..memory()
@@ -177,7 +177,7 @@ fn durable_group_without_disks_reports_the_command_that_creates_it() {
 
 #[test]
 fn old_durable_data_survives_a_newer_generation_with_more_voters() {
-    let setup = Setup {
+    let setup = DeploymentSetup {
         replicas: 1,
         patience: seconds(30),
         ..defaults(Layout::Mdns, durable())

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use smalti_core::groups::Storage;
 use smalti_sim::{SimulatedTime, Simulation};
-use smalti_sim_tests::deployments::{Cluster, Layout, Setup};
+use smalti_sim_tests::deployments::{DeploymentChecker, DeploymentSetup, Layout};
 use tracing_subscriber::EnvFilter;
 
 const fn seconds(count: u64) -> Duration {
@@ -29,17 +29,17 @@ const fn millis(count: u64) -> Duration {
     Duration::from_millis(count)
 }
 
-fn memory() -> Setup {
-    Setup::recommended(Storage::default())
+fn memory() -> DeploymentSetup {
+    DeploymentSetup::recommended(Storage::default())
 }
 
-fn durable() -> Setup {
-    Setup::recommended(Storage::Durable)
+fn durable() -> DeploymentSetup {
+    DeploymentSetup::recommended(Storage::Durable)
 }
 
 /// Returns `setup` with another layout and the default `bootstrap_wait`.
-fn with_default_wait(layout: Layout, setup: Setup) -> Setup {
-    Setup {
+fn with_default_wait(layout: Layout, setup: DeploymentSetup) -> DeploymentSetup {
+    DeploymentSetup {
         layout,
         skips_wait: false,
         ..setup
@@ -69,8 +69,8 @@ fn run_with_log(simulation: &Simulation) -> Result<(), String> {
 #[track_caller]
 fn run<T: 'static>(
     seed: u64,
-    setup: &Setup,
-    script: impl AsyncFn(&Cluster) -> Result<T, String> + Copy + 'static,
+    setup: &DeploymentSetup,
+    script: impl AsyncFn(&DeploymentChecker) -> Result<T, String> + Copy + 'static,
 ) -> T {
     let result = Rc::new(RefCell::new(None));
     let slot = result.clone();

@@ -9,7 +9,7 @@ use smalti_sim_tests::deployments::Operation::{
     PartitionedStart, ReplaceSeed, RollingUpdate, Scale, ScaleToOne, SurgeUpdate,
 };
 use smalti_sim_tests::deployments::{
-    Cluster, Layout, Limit, Measurement, Operation, Remedy, Setup,
+    DeploymentChecker, DeploymentSetup, Layout, Limit, Measurement, Operation, Remedy,
 };
 
 use crate::{durable, hosts, memory, millis, page, run, seconds, with_default_wait};
@@ -66,9 +66,9 @@ impl Expected {
 #[track_caller]
 fn row(
     title: &str,
-    setup: &Setup,
+    setup: &DeploymentSetup,
     expected: Expected,
-    script: impl AsyncFn(&Cluster) -> Measured + Copy + 'static,
+    script: impl AsyncFn(&DeploymentChecker) -> Measured + Copy + 'static,
 ) {
     let measured: Vec<_> = page::seeds()
         .map(|seed| run(seed, setup, script)[0])
@@ -107,19 +107,19 @@ fn row(
 }
 
 /// Starts the replicas and lets them write for a moment.
-async fn start(cluster: &Cluster) -> Measured {
+async fn start(cluster: &DeploymentChecker) -> Measured {
     cluster.perform(&FirstStart).await?;
     cluster.perform(&Idle(seconds(2))).await
 }
 
 /// Measures `operation` on a cluster that has started.
-async fn measure(cluster: &Cluster, operation: Operation) -> Measured {
+async fn measure(cluster: &DeploymentChecker, operation: Operation) -> Measured {
     start(cluster).await?;
     cluster.perform(&operation).await
 }
 
 /// Returns the leader, followed by the other replicas. Failures of the leader are the worst case.
-fn leader_first(cluster: &Cluster, count: usize) -> Vec<String> {
+fn leader_first(cluster: &DeploymentChecker, count: usize) -> Vec<String> {
     let mut statuses = cluster.statuses(0);
     statuses.sort_by_key(|(_, status)| status.role != smalti_core::groups::Role::Leader);
     statuses
@@ -129,33 +129,33 @@ fn leader_first(cluster: &Cluster, count: usize) -> Vec<String> {
         .collect()
 }
 
-fn both() -> [Setup; 2] {
+fn both() -> [DeploymentSetup; 2] {
     [memory(), durable()]
 }
 
-fn unnamed(setup: Setup) -> Setup {
-    Setup {
+fn unnamed(setup: DeploymentSetup) -> DeploymentSetup {
+    DeploymentSetup {
         has_names: false,
         ..setup
     }
 }
 
 /// Returns a limit that permits `remedy`. The row asserts a tighter bound for the outage.
-fn operator(cluster: &Cluster, remedy: Remedy) -> Limit {
+fn operator(cluster: &DeploymentChecker, remedy: Remedy) -> Limit {
     Limit {
         remedy: Some(remedy),
         ..cluster.limit(seconds(90))
     }
 }
 
-async fn first_start(cluster: &Cluster) -> Measured {
+async fn first_start(cluster: &DeploymentChecker) -> Measured {
     cluster.perform(&FirstStart).await
 }
 
 #[test]
 fn first_start_with_a_list_a_dns_name_or_mdns() {
     for setup in both() {
-        let with = |layout| Setup {
+        let with = |layout| DeploymentSetup {
             layout,
             ..setup.clone()
         };
@@ -196,7 +196,7 @@ fn first_start_while_a_listed_peer_is_missing() {
         within(seconds(1)).after(Remedy::Create),
     ];
     for (setup, expected) in both().into_iter().zip(expected) {
-        let setup = Setup {
+        let setup = DeploymentSetup {
             layout: Layout::List,
             ..setup
         };
@@ -215,7 +215,7 @@ fn first_start_while_a_listed_peer_is_missing() {
 #[test]
 fn first_start_while_dns_hides_unready_replicas() {
     for setup in both() {
-        let setup = Setup {
+        let setup = DeploymentSetup {
             publishes_only_ready: true,
             ..setup
         };
@@ -259,7 +259,7 @@ fn one_empty_disk() {
 #[test]
 fn scaling() {
     for setup in both() {
-        let from = |replicas| Setup {
+        let from = |replicas| DeploymentSetup {
             replicas,
             ..setup.clone()
         };
@@ -303,7 +303,7 @@ fn scaling_to_one_with_leave() {
 #[test]
 fn a_single_bootstrap_peer_is_replaced_while_a_new_node_starts() {
     for setup in both().map(|it| with_default_wait(Layout::Single, it)) {
-        let setup = Setup {
+        let setup = DeploymentSetup {
             write_interval: millis(300),
             ..setup
         };
@@ -326,7 +326,7 @@ fn nodes_without_a_list_start_while_the_first_is_partitioned() {
         .into_iter()
         .zip([split, split.after(Remedy::Resolve)])
     {
-        let setup = Setup {
+        let setup = DeploymentSetup {
             layout: Layout::Mdns,
             patience: seconds(30),
             ..setup
@@ -383,7 +383,7 @@ fn crash_right_after_a_restart() {
 
 #[test]
 fn two_of_three_are_killed() {
-    let script = async |cluster: &Cluster| {
+    let script = async |cluster: &DeploymentChecker| {
         start(cluster).await?;
         cluster
             .perform(&Crash(leader_first(cluster, 2), seconds(1)))
@@ -419,7 +419,7 @@ fn two_of_three_are_evicted() {
 
 #[test]
 fn all_nodes_of_an_in_memory_group_restart() {
-    let kill_all = async |it: &Cluster| measure(it, Crash(hosts(0..3), seconds(5))).await;
+    let kill_all = async |it: &DeploymentChecker| measure(it, Crash(hosts(0..3), seconds(5))).await;
     let empty = |outage| within(START + outage).losing(Loss::All);
     row("All are killed", &memory(), empty(seconds(10)), kill_all);
     row(
@@ -446,7 +446,7 @@ fn one_node_stays_away_after_a_full_restart() {
         within(START + seconds(3)),
     ];
     for (setup, expected) in both().into_iter().zip(expected) {
-        let setup = Setup {
+        let setup = DeploymentSetup {
             layout: Layout::List,
             ..setup
         };
@@ -524,7 +524,7 @@ fn two_disks_of_three_are_lost() {
 
 #[test]
 fn the_old_disks_return_after_a_recovery() {
-    let setup = Setup {
+    let setup = DeploymentSetup {
         patience: seconds(20),
         ..durable()
     };
@@ -552,7 +552,7 @@ fn the_old_disks_return_after_a_recovery() {
 }
 
 /// Takes a backup, continues to write, and then loses all disks.
-async fn lose_all_disks(cluster: &Cluster) -> Measured {
+async fn lose_all_disks(cluster: &DeploymentChecker) -> Measured {
     cluster.shop.scale_to(3).await;
     cluster.check(operator(cluster, Remedy::Create)).await?;
     cluster.back_up(0).await?;
@@ -574,7 +574,7 @@ fn all_disks_are_lost() {
         expected,
         lose_all_disks,
     );
-    let join_only = Setup {
+    let join_only = DeploymentSetup {
         is_join_only: true,
         ..durable()
     };

@@ -11,7 +11,7 @@ use smalti_core::groups::Storage;
 use smalti_core::leases::Leases;
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Deployment, Replica, Simulation};
-use smalti_sim_tests::deployments::{Operation, Setup};
+use smalti_sim_tests::deployments::{DeploymentSetup, Operation};
 
 use crate::{durable, millis, page, run, run_with_log, seconds};
 
@@ -114,7 +114,7 @@ fn the_first_start_and_a_full_restart_are_fast() {
 
 #[test]
 fn a_planned_restart_pauses_writes_briefly() {
-    let setup = Setup {
+    let setup = DeploymentSetup {
         groups: vec![Storage::Durable, Storage::default()],
         ..durable()
     };

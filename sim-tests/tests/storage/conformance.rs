@@ -8,9 +8,9 @@ use smalti_consensus::{Storage, StorageError, Write};
 use smalti_sim::disk::SimDisk;
 use smalti_sim::rng::Streams;
 
-use crate::crashes::RECORD_AND_MARK;
+use crate::crashes::WRITES_PER_COMMIT;
 use crate::open;
-use crate::script::{Change, Model, Script};
+use crate::script::{Change, ChangeGenerator, Model};
 
 /// Runs `check` on an empty store of each kind.
 fn on_each(check: fn(&mut dyn Storage)) {
@@ -43,7 +43,7 @@ fn load_returns_synced_and_unsynced_writes() {
     on_each(|store| {
         for seed in 0..4 {
             let mut rng = ChaCha8Rng::seed_from_u64(seed);
-            let mut script = Script::new(ChaCha8Rng::seed_from_u64(seed + 100));
+            let mut script = ChangeGenerator::new(ChaCha8Rng::seed_from_u64(seed + 100));
             let mut model = Model::default();
             for group in ["a", "b", "c"] {
                 assert_eq!(store.forget(&GroupId::from(group)), Ok(()));
@@ -51,7 +51,7 @@ fn load_returns_synced_and_unsynced_writes() {
             for _ in 0..150 {
                 let change = script.change(&model);
                 assert_eq!(apply(store, &change), Ok(()));
-                model.carry_out(change);
+                model.apply(change);
                 if rng.random_ratio(1, 3) {
                     assert_eq!(store.sync(), Ok(()));
                 }
@@ -75,7 +75,7 @@ fn inconsistent_write_is_rejected() {
             ..Write::default()
         };
         let refused = store.write(&GroupId::from("new"), no_hard_state);
-        let is_refused = matches!(refused, Err(StorageError::Contradiction { .. }));
+        let is_refused = matches!(refused, Err(StorageError::Inconsistent { .. }));
         assert!(is_refused, "{refused:?}");
     });
 }
@@ -95,7 +95,7 @@ fn durable_store_closes_after_a_rejected_write() {
 #[test]
 fn durable_store_retains_its_contents_when_reopened() {
     let disk = SimDisk::new(&Streams::new(1));
-    let mut script = Script::new(ChaCha8Rng::seed_from_u64(1));
+    let mut script = ChangeGenerator::new(ChaCha8Rng::seed_from_u64(1));
     let mut model = Model::default();
     for _ in 0..5 {
         let mut store = open(&disk).unwrap();
@@ -103,15 +103,15 @@ fn durable_store_retains_its_contents_when_reopened() {
         for _ in 0..20 {
             let change = script.change(&model);
             assert_eq!(apply(&mut store, &change), Ok(()));
-            model.carry_out(change);
+            model.apply(change);
         }
         assert_eq!(store.sync(), Ok(()));
         // Unsynced writes are lost.
         let lost = script.change(&model);
         assert_eq!(apply(&mut store, &lost), Ok(()));
         assert_eq!(store.close(), Ok(()));
-        script.open_anew();
-        model.open_anew();
+        script.reopen();
+        model.reopen();
     }
 }
 
@@ -120,19 +120,19 @@ fn commit_costs_one_sync_and_usually_two_writes() {
     let disk = SimDisk::new(&Streams::new(1));
     let mut store = open(&disk).unwrap();
     let mut checkpoints = 0;
-    let mut script = Script::new(ChaCha8Rng::seed_from_u64(3));
+    let mut script = ChangeGenerator::new(ChaCha8Rng::seed_from_u64(3));
     let mut model = Model::default();
     for _ in 0..20 {
         for _ in 0..5 {
             let change = script.change(&model);
             assert_eq!(apply(&mut store, &change), Ok(()));
-            model.carry_out(change);
+            model.apply(change);
         }
         let before = disk.counts();
         assert_eq!(store.sync(), Ok(()));
         let after = disk.counts();
         assert_eq!(after.syncs - before.syncs, 1);
-        checkpoints += u32::from(after.writes - before.writes > RECORD_AND_MARK);
+        checkpoints += u32::from(after.writes - before.writes > WRITES_PER_COMMIT);
         assert_eq!(store.sync(), Ok(()));
         assert_eq!(disk.counts(), after, "there is nothing to sync");
     }

@@ -9,14 +9,14 @@ use smalti_consensus::{Storage, StorageError};
 use smalti_sim::disk::{DiskFaults, SimDisk};
 use smalti_sim::rng::Streams;
 
-use crate::script::{Change, Model, Script};
+use crate::script::{Change, ChangeGenerator, Model};
 use crate::{Contents, contents, open};
 
 /// A simulated disk, with a model of the writes to its store and of the part that must be durable.
-pub(crate) struct Run {
+pub(crate) struct StoreRun {
     pub(crate) disk: SimDisk,
     pub(crate) rng: ChaCha8Rng,
-    pub(crate) script: Script,
+    pub(crate) script: ChangeGenerator,
     /// The state that is guaranteed to be durable.
     durable: Model,
     /// The changes since the last sync, in order.
@@ -27,7 +27,7 @@ pub(crate) struct Run {
     checkpoints: u32,
 }
 
-impl Run {
+impl StoreRun {
     pub(crate) fn new(seed: u64) -> Self {
         let streams = Streams::new(seed);
         let disk = SimDisk::new(&streams);
@@ -40,7 +40,7 @@ impl Run {
         Self {
             disk,
             rng,
-            script: Script::new(ChaCha8Rng::seed_from_u64(seed)),
+            script: ChangeGenerator::new(ChaCha8Rng::seed_from_u64(seed)),
             durable: Model::default(),
             pending: Vec::new(),
             written: Model::default(),
@@ -56,7 +56,7 @@ impl Run {
     ) -> Result<(), StorageError> {
         for _ in 0..changes {
             let change = self.script.change(&self.written);
-            self.make(store, change)?;
+            self.apply(store, change)?;
             if self.rng.random_ratio(1, 4) {
                 self.sync(store)?;
             }
@@ -65,14 +65,14 @@ impl Run {
     }
 
     /// Applies one change.
-    pub(crate) fn make(
+    pub(crate) fn apply(
         &mut self,
         store: &mut RedbStorage,
         change: Change,
     ) -> Result<(), StorageError> {
         // Record the change first, because it may take effect even if the call fails.
         self.pending.push(change.clone());
-        self.written.carry_out(change.clone());
+        self.written.apply(change.clone());
         match change {
             Change::Write(group, write) => store.write(&group, *write),
             Change::Forget(group) => store.forget(&group),
@@ -82,7 +82,7 @@ impl Run {
     pub(crate) fn sync(&mut self, store: &mut RedbStorage) -> Result<(), StorageError> {
         let before = self.disk.counts().writes;
         store.sync()?;
-        self.checkpoints += u32::from(self.disk.counts().writes > before + RECORD_AND_MARK);
+        self.checkpoints += u32::from(self.disk.counts().writes > before + WRITES_PER_COMMIT);
         self.pending.clear();
         self.durable = self.written.clone();
         Ok(())
@@ -103,10 +103,10 @@ impl Run {
             let Some(change) = changes.next() else {
                 panic!("the recovered contents are not a prefix of the written changes");
             };
-            self.durable.carry_out(change);
+            self.durable.apply(change);
         }
-        self.durable.open_anew();
-        self.script.open_anew();
+        self.durable.reopen();
+        self.script.reopen();
         self.written = self.durable.clone();
         Ok(store)
     }
@@ -114,24 +114,24 @@ impl Run {
 
 /// The number of disk writes of a commit while the journal has room: the record and the commit
 /// marker.
-pub(crate) const RECORD_AND_MARK: u64 = 2;
+pub(crate) const WRITES_PER_COMMIT: u64 = 2;
 
 /// Runs several boots, each of which writes and then ends in a random way. Returns the number of
 /// checkpoints.
-fn live_and_die(seed: u64) -> u32 {
-    let mut run = Run::new(seed);
+fn run_boots(seed: u64) -> u32 {
+    let mut run = StoreRun::new(seed);
     for _ in 0..5 {
         let fuse: RangeInclusive<u64> = if run.rng.random_ratio(1, 3) {
             0..=40
         } else {
             20..=200
         };
-        let dies = run.rng.random_ratio(3, 4);
-        if dies {
+        let loses_power = run.rng.random_ratio(3, 4);
+        if loses_power {
             let changes = run.rng.random_range(fuse);
             run.disk.lose_power_after(changes);
         }
-        let lived = run.recover().and_then(|mut store| {
+        let result = run.recover().and_then(|mut store| {
             let changes = run.rng.random_range(1..60);
             run.work(&mut store, changes)?;
             if run.rng.random() {
@@ -145,11 +145,11 @@ fn live_and_die(seed: u64) -> u32 {
             }
             Ok(())
         });
-        match lived {
+        match result {
             // The process exits, with or without a loss of power.
             Ok(()) if run.rng.random() => run.disk.kill(),
             Ok(()) => run.disk.crash(),
-            Err(StorageError::Disk { .. }) if dies => run.disk.crash(),
+            Err(StorageError::Disk { .. }) if loses_power => run.disk.crash(),
             Err(error) => panic!("seed {seed}: {error}"),
         }
     }
@@ -159,7 +159,7 @@ fn live_and_die(seed: u64) -> u32 {
 
 #[test]
 fn synced_writes_survive_a_crash_between_any_two_operations() {
-    let checkpoints: u32 = (0..120).map(live_and_die).sum();
+    let checkpoints: u32 = (0..120).map(run_boots).sum();
     assert!(checkpoints > 100, "{checkpoints}");
 }
 
@@ -174,8 +174,8 @@ fn incompletely_created_store_is_recreated() {
     for operation in 0..operations {
         let disk = SimDisk::new(&Streams::new(operation));
         disk.lose_power_after(operation);
-        let made = open(&disk).and_then(RedbStorage::close);
-        let failed = made.unwrap_err();
+        let created = open(&disk).and_then(RedbStorage::close);
+        let failed = created.unwrap_err();
         assert!(matches!(failed, StorageError::Disk { .. }), "{failed}");
         disk.crash();
         let mut store = open(&disk).expect("an incomplete store is recreated");

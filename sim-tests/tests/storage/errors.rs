@@ -6,7 +6,7 @@ use smalti_base::id::GroupId;
 use smalti_consensus::{Index, Position, StagedChunk, Storage, StorageError, Term, Write};
 use smalti_sim::disk::DiskFaults;
 
-use crate::crashes::Run;
+use crate::crashes::StoreRun;
 use crate::open;
 use crate::script::Change;
 
@@ -26,7 +26,7 @@ fn assert_closed(store: &mut dyn Storage) {
 /// have all durable writes when it is reopened, with or without a loss of power. Returns the last
 /// error.
 fn fail(seed: u64, faults: &DiskFaults) -> Option<StorageError> {
-    let mut run = Run::new(seed);
+    let mut run = StoreRun::new(seed);
     let mut failure = None;
     for _ in 0..4 {
         run.disk.set_faults(DiskFaults::default());
@@ -34,7 +34,7 @@ fn fail(seed: u64, faults: &DiskFaults) -> Option<StorageError> {
             // Cut the power at a random point during recovery.
             let changes = run.rng.random_range(0..60);
             run.disk.lose_power_after(changes);
-            let _wherever = open(&run.disk);
+            let _interrupted = open(&run.disk);
             run.disk.crash();
         }
         let mut store = run.recover().expect("the disk is healthy now");
@@ -57,7 +57,7 @@ fn fail(seed: u64, faults: &DiskFaults) -> Option<StorageError> {
 }
 
 /// Asserts that more than half of about sixty stores have failed, each with a disk error.
-fn most_fail_for_the_disk(failures: impl Iterator<Item = StorageError>) {
+fn assert_most_are_disk_errors(failures: impl Iterator<Item = StorageError>) {
     let mut count = 0;
     for failure in failures {
         assert!(matches!(failure, StorageError::Disk { .. }), "{failure}");
@@ -70,7 +70,7 @@ fn most_fail_for_the_disk(failures: impl Iterator<Item = StorageError>) {
 fn sync_failure_closes_the_store_without_losing_durable_writes() {
     let faults = DiskFaults::default().with_sync_error_ppm(200_000);
     let failures = (0..60).filter_map(|seed| fail(seed, &faults));
-    most_fail_for_the_disk(failures);
+    assert_most_are_disk_errors(failures);
 }
 
 #[test]
@@ -80,12 +80,12 @@ fn intermittent_disk_errors_close_the_store_without_losing_durable_writes() {
         .with_write_error_ppm(20_000)
         .with_sync_error_ppm(20_000);
     let failures = (100..160).filter_map(|seed| fail(seed, &faults));
-    most_fail_for_the_disk(failures);
+    assert_most_are_disk_errors(failures);
 }
 
 #[test]
 fn full_disk_is_reported_without_losing_durable_writes() {
-    let mut run = Run::new(1);
+    let mut run = StoreRun::new(1);
     let mut store = run.recover().expect("the store is created");
     run.work(&mut store, 20).expect("there is room");
     let used = run.disk.contents(crate::FILE).map_or(0, |file| file.len());
@@ -107,7 +107,7 @@ fn full_disk_is_reported_without_losing_durable_writes() {
             staged: Some(staged),
             ..Write::default()
         };
-        run.make(
+        run.apply(
             &mut store,
             Change::Write(GroupId::from(GROUP), Box::new(write)),
         )?;

@@ -2,9 +2,9 @@
 //! disk that loses or tears writes, fails, fills up or corrupts data.
 
 mod conformance;
+mod corruption;
 mod crashes;
 mod errors;
-mod rot;
 mod script;
 
 use std::collections::BTreeMap;
@@ -59,10 +59,10 @@ fn store_is_bound_to_the_key_it_was_created_with() {
         let store = RedbStorage::open(mount, given, || SecretKey::from("fresh"));
         store.map(|store| store.secret_key().peer_id())
     };
-    let made = open(Some(&key()));
-    assert_eq!(made, Ok(key().peer_id()));
-    assert_eq!(open(None), made);
-    assert_eq!(open(Some(&key())), made);
+    let created = open(Some(&key()));
+    assert_eq!(created, Ok(key().peer_id()));
+    assert_eq!(open(None), created);
+    assert_eq!(open(Some(&key())), created);
     let refused = open(Some(&SecretKey::from("another")));
     assert!(matches!(refused, Err(StorageError::Foreign { .. })));
 
@@ -85,7 +85,7 @@ fn foreign_file_is_not_modified() {
         let refused = open(&disk).map(drop);
         let is_refused = match name {
             // An empty file could be a truncated store.
-            "nothing" => matches!(refused, Err(StorageError::Damaged { .. })),
+            "nothing" => matches!(refused, Err(StorageError::Corrupt { .. })),
             _ => matches!(refused, Err(StorageError::Foreign { .. })),
         };
         assert!(is_refused, "{name}: {refused:?}");

@@ -9,8 +9,8 @@ use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_consensus::raft::StoreImage;
 use smalti_consensus::{
     Batch, CommandsBuilder, Configuration, Entry, Generation, HardState, Index, Manifest, Member,
-    Owner, Payload, Position, Run, Runs, Seal, Sequence, SessionId, StagedChunk, Summary, Term,
-    Write,
+    Payload, Position, Run, Runs, Seal, Sequence, SessionId, SessionOwner, StagedChunk, Summary,
+    Term, Write,
 };
 
 use crate::Contents;
@@ -27,19 +27,19 @@ pub(crate) enum Change {
 pub(crate) struct Model(BTreeMap<GroupId, StoreImage>);
 
 impl Model {
-    pub(crate) fn carry_out(&mut self, change: Change) {
+    pub(crate) fn apply(&mut self, change: Change) {
         match change {
             Change::Write(group, write) => {
                 let image = self.0.entry(group).or_default();
-                assert_eq!(image.carry_out(*write), Ok(()));
+                assert_eq!(image.apply(*write), Ok(()));
             }
             Change::Forget(group) => drop(self.0.remove(&group)),
         }
     }
 
     /// Models reopening the store, which discards staged chunks.
-    pub(crate) fn open_anew(&mut self) {
-        self.0.values_mut().for_each(StoreImage::forget_staged);
+    pub(crate) fn reopen(&mut self) {
+        self.0.values_mut().for_each(StoreImage::discard_staged);
     }
 
     pub(crate) fn contents(&self) -> Contents {
@@ -49,14 +49,14 @@ impl Model {
 }
 
 /// Generates changes that are valid for the model's contents.
-pub(crate) struct Script {
+pub(crate) struct ChangeGenerator {
     rng: ChaCha8Rng,
     groups: Vec<GroupId>,
     /// The remaining chunks of the snapshot that is being staged, by group.
     staging: BTreeMap<GroupId, (Manifest, Vec<StagedChunk>)>,
 }
 
-impl Script {
+impl ChangeGenerator {
     pub(crate) fn new(rng: ChaCha8Rng) -> Self {
         let groups = ["a", "b", "c"].map(GroupId::from).to_vec();
         Self {
@@ -67,7 +67,7 @@ impl Script {
     }
 
     /// Abandons the staged snapshots, because the store is reopened.
-    pub(crate) fn open_anew(&mut self) {
+    pub(crate) fn reopen(&mut self) {
         self.staging.clear();
     }
 
@@ -84,8 +84,8 @@ impl Script {
 
     fn write(&mut self, group: GroupId, image: &StoreImage) -> Write {
         let mut write = Write::default();
-        let mut log = image.outline().log();
-        let mut snapshot = image.outline().snapshot().unwrap_or_default();
+        let mut log = image.metadata().log();
+        let mut snapshot = image.metadata().snapshot().unwrap_or_default();
         if image.recovered().is_none() || self.rng.random_ratio(1, 5) {
             write.hard_state = Some(self.hard_state());
         }
@@ -188,7 +188,7 @@ impl Script {
         let payload = match self.rng.random_range(0..6) {
             0 => Payload::Blank,
             1 => Payload::Configuration(self.configuration()),
-            2 => Payload::Open(Owner {
+            2 => Payload::Open(SessionOwner {
                 member: self.member(),
                 run: Run {
                     boot: self.rng.random(),

@@ -8,7 +8,7 @@ use rand::Rng;
 use serde::{Deserialize, Serialize};
 use zeroize::ZeroizeOnDrop;
 
-use super::remembered::{is_remembered, remember};
+use super::crypto_cache::{add_to_cache, is_cached};
 use super::{Digest, hex};
 
 /// The identity of a node, which is its Ed25519 public key.
@@ -61,7 +61,7 @@ impl PeerId {
     /// Returns [`InvalidSignature`] if the signature does not match, or if the peer id is not a
     /// valid public key.
     pub fn verify(&self, message: &[u8], signature: &Signature) -> Result<(), InvalidSignature> {
-        if is_remembered(self, message, signature) {
+        if is_cached(self, message, signature) {
             return Ok(());
         }
         let key = VerifyingKey::from_bytes(&self.0).map_err(|_| InvalidSignature)?;
@@ -70,7 +70,7 @@ impl PeerId {
         let checked = ed25519_dalek::Signature::from_bytes(&signature.to_bytes());
         key.verify_strict(message, &checked)
             .map_err(|_| InvalidSignature)?;
-        remember(self, message, signature);
+        add_to_cache(self, message, signature);
         Ok(())
     }
 }

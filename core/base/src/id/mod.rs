@@ -6,27 +6,27 @@
 //! kinds cannot be confused. A node is identified by its public key, the [`PeerId`].
 
 mod const_blake3;
+mod crypto_cache;
 #[doc(hidden)]
 pub mod hex;
 mod incarnation;
 mod keys;
 mod names;
 mod node_names;
-mod remembered;
 
 use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
 use std::marker::PhantomData;
 
+pub use crypto_cache::cache_signatures;
+#[doc(hidden)]
+pub(crate) use crypto_cache::derive_once;
 pub use hex::ParseIdError;
 pub use incarnation::Incarnation;
 pub use keys::{InvalidSignature, PeerId, SecretKey, Signature};
 #[doc(hidden)]
 pub use node_names::{is_valid_node_name, record_node_name};
 use rand::Rng;
-#[doc(hidden)]
-pub(crate) use remembered::derive_once;
-pub use remembered::remember_signatures;
 
 /// Compares two ids bytewise. Ids are the keys of most maps, and two integer comparisons are faster
 /// than a call to `memcmp`.
@@ -342,7 +342,7 @@ impl<K: Kind> From<&str> for Id<K> {
         match hex::decode(name.as_bytes()) {
             Some(bytes) => Self::from_bytes(bytes),
             None => Self {
-                name: names::keep(name),
+                name: names::intern(name),
                 ..Self::from_bytes(Digest::of(K::DOMAIN, &[name.as_bytes()]).0)
             },
         }

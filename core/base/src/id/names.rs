@@ -14,18 +14,18 @@ const NAME_LEN_MAX: usize = 100;
 static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
 
 /// Interns `name` for the lifetime of the process. Returns an empty string if a limit is exceeded.
-pub(super) fn keep(name: &str) -> &'static str {
+pub(super) fn intern(name: &str) -> &'static str {
     if name.len() > NAME_LEN_MAX {
         return "";
     }
     let mut names = NAMES.lock().ignore_poison();
-    if let Some(kept) = names.get(name) {
-        return kept;
+    if let Some(interned) = names.get(name) {
+        return interned;
     }
     if names.len() >= NAMES_MAX {
         return "";
     }
-    let kept = String::leak(name.to_owned());
-    names.insert(kept);
-    kept
+    let interned = String::leak(name.to_owned());
+    names.insert(interned);
+    interned
 }

@@ -18,7 +18,7 @@ const NAME_LEN_MAX: usize = 128;
 /// failed voters.
 const NODES_MAX: usize = 16_384;
 
-static TABLE: Mutex<Table> = Mutex::new(Table::new());
+static TABLE: Mutex<NameTable> = Mutex::new(NameTable::new());
 
 /// Returns whether `name` is a valid node name. Valid names are safe to print in a terminal, in
 /// HTML and in a metric label.
@@ -38,7 +38,7 @@ pub(super) fn label(peer: &PeerId) -> Option<String> {
     TABLE.lock().ignore_poison().label(peer)
 }
 
-struct Table {
+struct NameTable {
     names: BTreeMap<PeerId, Arc<str>>,
     /// For each name, the node that started last.
     holders: BTreeMap<Arc<str>, (WallTime, PeerId)>,
@@ -46,7 +46,7 @@ struct Table {
     order: VecDeque<PeerId>,
 }
 
-impl Table {
+impl NameTable {
     const fn new() -> Self {
         Self {
             names: BTreeMap::new(),
@@ -106,7 +106,7 @@ mod tests {
     #[test]
     fn the_node_that_started_last_has_the_plain_name() {
         let [old, new, other] = [1, 2, 3].map(|byte| PeerId::from_bytes([byte; 32]));
-        let mut table = Table::new();
+        let mut table = NameTable::new();
         table.insert(new, "shop-0", WallTime::from_micros(2));
         table.insert(old, "shop-0", WallTime::from_micros(1));
         table.insert(other, "\u{1b}[2J", WallTime::from_micros(3));
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn the_table_is_bounded() {
-        let mut table = Table::new();
+        let mut table = NameTable::new();
         for number in 0..NODES_MAX + 10 {
             let mut bytes = [0; 32];
             bytes[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());

@@ -14,11 +14,11 @@ use serde::ser::{
 use crate::wire::EncodeError;
 
 /// The cause of an encoding failure, if it is more precise than the codec's error.
-pub(super) type Reason = Cell<Option<Flaw>>;
+pub(super) type FailureReason = Cell<Option<UnsupportedFeature>>;
 
 /// A serde feature that the format cannot represent.
 #[derive(Clone, Copy)]
-pub(super) enum Flaw {
+pub(super) enum UnsupportedFeature {
     FieldLeftOut {
         of: &'static str,
         field: &'static str,
@@ -26,11 +26,14 @@ pub(super) enum Flaw {
     UnknownLength,
 }
 
-impl From<Flaw> for EncodeError {
-    fn from(flaw: Flaw) -> Self {
-        match flaw {
-            Flaw::FieldLeftOut { of, field } => Self::FieldLeftOut { of, field },
-            Flaw::UnknownLength => Self::UnknownLength,
+impl From<UnsupportedFeature> for EncodeError {
+    fn from(feature: UnsupportedFeature) -> Self {
+        match feature {
+            UnsupportedFeature::FieldLeftOut { of, field } => Self::SkippedField {
+                type_name: of,
+                field,
+            },
+            UnsupportedFeature::UnknownLength => Self::UnknownLength,
         }
     }
 }
@@ -38,7 +41,7 @@ impl From<Flaw> for EncodeError {
 /// A value that is serialized with these checks.
 pub(super) struct Checked<'a, T: ?Sized> {
     pub(super) value: &'a T,
-    pub(super) reason: &'a Reason,
+    pub(super) reason: &'a FailureReason,
 }
 
 impl<T: Serialize + ?Sized> Serialize for Checked<'_, T> {
@@ -54,13 +57,13 @@ impl<T: Serialize + ?Sized> Serialize for Checked<'_, T> {
 /// A serializer wrapper that performs the checks.
 struct CheckedSerializer<'a, S> {
     inner: S,
-    reason: &'a Reason,
+    reason: &'a FailureReason,
 }
 
 /// The wrapper for the serializer of a compound value.
 struct CheckedCompound<'a, S> {
     inner: S,
-    reason: &'a Reason,
+    reason: &'a FailureReason,
     /// The name of the struct or variant.
     name: &'static str,
 }
@@ -212,7 +215,7 @@ impl<S: Serializer> CheckedSerializer<'_, S> {
         match len {
             Some(_) => Ok(()),
             None => {
-                self.reason.set(Some(Flaw::UnknownLength));
+                self.reason.set(Some(UnsupportedFeature::UnknownLength));
                 Err(S::Error::custom("the length is unknown"))
             }
         }
@@ -223,7 +226,8 @@ impl<S> CheckedCompound<'_, S> {
     #[cold]
     fn skipped_field<E: serde::ser::Error>(&self, field: &'static str) -> E {
         let of = self.name;
-        self.reason.set(Some(Flaw::FieldLeftOut { of, field }));
+        self.reason
+            .set(Some(UnsupportedFeature::FieldLeftOut { of, field }));
         E::custom("a field is skipped")
     }
 }

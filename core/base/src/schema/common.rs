@@ -16,12 +16,12 @@ const COPIED_MAX: usize = 1 << 16;
 ///
 /// A value that is encoded with the result contains every field that the type of `schema` requires.
 pub fn common(schema: &Schema, filled: &[Field], other: &Schema) -> Schema {
-    let mut common = Common {
+    let mut common = SchemaIntersection {
         schema,
         filled: filled.iter().copied().collect(),
         other,
         pending: VecDeque::new(),
-        places: BTreeMap::new(),
+        indexes: BTreeMap::new(),
         copied: 0,
     };
     let root = common.shape(&schema.root, Some(&other.root));
@@ -33,21 +33,21 @@ pub fn common(schema: &Schema, filled: &[Field], other: &Schema) -> Schema {
     Schema::new(root, types)
 }
 
-struct Common<'s> {
+struct SchemaIntersection<'s> {
     schema: &'s Schema,
     filled: BTreeSet<Field>,
     other: &'s Schema,
     /// The types that remain to be copied, each with its counterpart, in the order of the result.
     pending: VecDeque<(usize, Option<&'s Shape>)>,
     /// The index in the result of each pair of a type and a counterpart.
-    places: BTreeMap<(usize, Option<*const Shape>), usize>,
+    indexes: BTreeMap<(usize, Option<*const Shape>), usize>,
     /// The number of shapes and names in the types that were queued.
     copied: usize,
 }
 
-impl<'s> Common<'s> {
+impl<'s> SchemaIntersection<'s> {
     /// Returns the content of a shape of the other schema.
-    fn beside(&self, other: Option<&'s Shape>) -> Option<Content<'s>> {
+    fn counterpart(&self, other: Option<&'s Shape>) -> Option<Content<'s>> {
         self.other
             .content(other?, 0)
             .ok()
@@ -59,16 +59,16 @@ impl<'s> Common<'s> {
     }
 
     fn shape(&mut self, shape: &'s Shape, other: Option<&'s Shape>) -> Shape {
-        match (shape, self.beside(other)) {
+        match (shape, self.counterpart(other)) {
             (Shape::Type(at), _) => self.named(*at, other),
             // Newtypes and options are transparent when shapes are matched.
             (Shape::Newtype(inner), _) => Shape::Newtype(self.boxed(inner, other)),
-            (Shape::Option(inner), Some(Content::Option(beside))) => {
-                Shape::Option(self.boxed(inner, Some(beside)))
+            (Shape::Option(inner), Some(Content::Option(counterpart))) => {
+                Shape::Option(self.boxed(inner, Some(counterpart)))
             }
             (Shape::Option(inner), _) => Shape::Option(self.boxed(inner, other)),
-            (Shape::Sequence(inner), Some(Content::Sequence(beside))) => {
-                Shape::Sequence(self.boxed(inner, Some(beside)))
+            (Shape::Sequence(inner), Some(Content::Sequence(counterpart))) => {
+                Shape::Sequence(self.boxed(inner, Some(counterpart)))
             }
             (Shape::Sequence(inner), _) => Shape::Sequence(self.boxed(inner, None)),
             (Shape::Map(key, value), Some(Content::Map(other_key, other_value))) => Shape::Map(
@@ -78,12 +78,12 @@ impl<'s> Common<'s> {
             (Shape::Map(key, value), _) => {
                 Shape::Map(self.boxed(key, None), self.boxed(value, None))
             }
-            (Shape::Array(len, inner), beside) => {
-                Shape::Array(*len, self.boxed(inner, part(&beside, 0)))
+            (Shape::Array(len, inner), counterpart) => {
+                Shape::Array(*len, self.boxed(inner, part(&counterpart, 0)))
             }
-            (Shape::Tuple(len, shapes), beside) => {
+            (Shape::Tuple(len, shapes), counterpart) => {
                 let shapes = shapes.iter().enumerate();
-                let shapes = shapes.map(|(i, shape)| self.shape(shape, part(&beside, i)));
+                let shapes = shapes.map(|(i, shape)| self.shape(shape, part(&counterpart, i)));
                 Shape::Tuple(*len, shapes.collect())
             }
             (Shape::Fields(names, shapes), _) => {
@@ -104,8 +104,8 @@ impl<'s> Common<'s> {
         shape: &'s Shape,
         other: Option<&'s Shape>,
     ) -> Shape {
-        let (Shape::Fields(names, shapes), Some(Content::Fields(others, beside))) =
-            (shape, self.beside(other))
+        let (Shape::Fields(names, shapes), Some(Content::Fields(others, counterpart))) =
+            (shape, self.counterpart(other))
         else {
             return self.shape(shape, other);
         };
@@ -118,7 +118,7 @@ impl<'s> Common<'s> {
             .filter_map(|(field, (name, shape))| {
                 let there = others.iter().position(|other| other == name);
                 let is_kept = there.is_some() || !is_filled(field);
-                is_kept.then(|| (name, shape, there.and_then(|at| beside.get(at))))
+                is_kept.then(|| (name, shape, there.and_then(|at| counterpart.get(at))))
             })
             .collect();
         let fields = kept.into_iter();
@@ -130,8 +130,8 @@ impl<'s> Common<'s> {
     /// Returns a reference to the copy of a named type, and queues the type if it is new.
     fn named(&mut self, at: usize, other: Option<&'s Shape>) -> Shape {
         let other = other.filter(|_| self.copied <= COPIED_MAX);
-        let next = self.places.len();
-        let index = *(self.places)
+        let next = self.indexes.len();
+        let index = *(self.indexes)
             .entry((at, other.map(std::ptr::from_ref)))
             .or_insert(next);
         if index == next {
@@ -146,12 +146,12 @@ impl<'s> Common<'s> {
         let body = match body {
             Body::Struct(shape) => Body::Struct(self.body((at, 0), shape, other)),
             Body::Enum(variants) => {
-                let beside = match self.beside(other) {
+                let counterpart = match self.counterpart(other) {
                     Some(Content::Enum(variants)) => variants,
                     _ => &[],
                 };
                 let variants = variants.iter().enumerate().map(|(variant, (name, shape))| {
-                    let other = beside.iter().find(|(other, _)| other == name);
+                    let other = counterpart.iter().find(|(other, _)| other == name);
                     let other = other.map(|(_, shape)| shape);
                     (name.clone(), self.body((at, variant), shape, other))
                 });
@@ -169,7 +169,7 @@ fn size(shape: &Shape) -> usize {
         Shape::Fields(names, _) => names.len(),
         _ => 0,
     };
-    1 + names + shape.inside().into_iter().map(size).sum::<usize>()
+    1 + names + shape.children().into_iter().map(size).sum::<usize>()
 }
 
 /// Returns the shape of a tuple element.

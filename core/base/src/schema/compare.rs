@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::difference::{Difference, ReadError, ResolveError, Step};
+use super::difference::{Difference, PathSegment, ReadError, ResolveError};
 use super::shape::{Body, Name, Schema, Shape};
 
 /// The maximum number of nested shapes that are compared. Two recursive types whose cycles have
@@ -20,7 +20,7 @@ pub fn difference(there: &Schema, here: &Schema, what: &str) -> Difference {
     };
     let root = there.name().unwrap_or(what);
     match comparison.compare(&there.root, &here.root) {
-        Err(trouble) => match trouble.told(root) {
+        Err(trouble) => match trouble.into_read_error(root) {
             ReadError::Differs(difference) => difference,
             error => unnamed(root, &error.to_string()),
         },
@@ -57,25 +57,31 @@ impl<'s> Comparison<'s> {
         match (there, here) {
             (Shape::Type(a), Shape::Type(b)) => self.compare_types(*a, *b),
             (Shape::Option(a), Shape::Option(b)) => self.compare(a, b),
-            (Shape::Newtype(a), Shape::Newtype(b)) => within(Step::Part(0), self.compare(a, b)),
-            (Shape::Sequence(a), Shape::Sequence(b)) => within(Step::Element, self.compare(a, b)),
+            (Shape::Newtype(a), Shape::Newtype(b)) => {
+                within(PathSegment::Part(0), self.compare(a, b))
+            }
+            (Shape::Sequence(a), Shape::Sequence(b)) => {
+                within(PathSegment::Element, self.compare(a, b))
+            }
             (Shape::Array(a_len, a), Shape::Array(b_len, b)) if a_len == b_len => {
-                within(Step::Element, self.compare(a, b))
+                within(PathSegment::Element, self.compare(a, b))
             }
             (Shape::Map(a_key, a), Shape::Map(b_key, b)) => {
                 let keys = self.compare(a_key, b_key);
-                within(Step::Element, keys.and_then(|()| self.compare(a, b)))
+                within(PathSegment::Element, keys.and_then(|()| self.compare(a, b)))
             }
             (Shape::Tuple(a_len, a), Shape::Tuple(b_len, b)) if a_len == b_len => {
                 let mut parts = a.iter().zip(b).enumerate();
-                parts.try_for_each(|(part, (a, b))| within(Step::Part(part), self.compare(a, b)))
+                parts.try_for_each(|(part, (a, b))| {
+                    within(PathSegment::Part(part), self.compare(a, b))
+                })
             }
             (Shape::Fields(a_names, a), Shape::Fields(b_names, b)) => {
                 let [a, b] = [(a_names, a), (b_names, b)].map(|(names, shapes)| {
                     let known = names.iter().zip(shapes);
                     known.collect::<Vec<(&Name, &Shape)>>()
                 });
-                self.compare_named(&a, &b, Step::Field)
+                self.compare_named(&a, &b, PathSegment::Field)
             }
             (a, b) if a == b => Ok(()),
             (a, b) => Err(ResolveError::differs(
@@ -102,7 +108,7 @@ impl<'s> Comparison<'s> {
                     let variants = variants.iter().map(|(name, shape)| (name, shape));
                     variants.collect::<Vec<_>>()
                 });
-                self.compare_named(&a, &b, Step::Variant)
+                self.compare_named(&a, &b, PathSegment::Variant)
             }
             (Body::Struct(_), Body::Enum(_)) => Err(ResolveError::differs("a struct", "an enum")),
             (Body::Enum(_), Body::Struct(_)) => Err(ResolveError::differs("an enum", "a struct")),
@@ -114,7 +120,7 @@ impl<'s> Comparison<'s> {
         &mut self,
         there: &[(&'s Name, &'s Shape)],
         here: &[(&'s Name, &'s Shape)],
-        step: fn(Name) -> Step,
+        step: fn(Name) -> PathSegment,
     ) -> Result<(), ResolveError> {
         let find = |among: &[(&'s Name, &'s Shape)], name: &Name| {
             among.iter().position(|(other, _)| *other == name)
@@ -158,7 +164,7 @@ impl<'s> Comparison<'s> {
     }
 }
 
-fn within(step: Step, compared: Result<(), ResolveError>) -> Result<(), ResolveError> {
+fn within(step: PathSegment, compared: Result<(), ResolveError>) -> Result<(), ResolveError> {
     compared.map_err(|trouble| trouble.within(step))
 }
 
@@ -185,7 +191,7 @@ mod tests {
         renamed { pub struct Id { id: u32 } }
     }
 
-    fn says<A, B>() -> String
+    fn difference_text<A, B>() -> String
     where
         A: Serialize + DeserializeOwned + 'static,
         B: Serialize + DeserializeOwned + 'static,
@@ -198,17 +204,17 @@ mod tests {
     #[test]
     fn the_first_difference_is_named() {
         let all = [
-            says::<u32, String>(),
-            says::<base::Key, retyped::Key>(),
-            says::<base::Key, added::Key>(),
-            says::<base::Key, longer::Key>(),
-            says::<base::Key, shorter::Key>(),
-            says::<base::Key, turned::Key>(),
-            says::<base::Key, deep::Key>(),
-            says::<base::Key, variant::Key>(),
-            says::<base::Key, renamed::Id>(),
-            says::<(u8, base::Key), (u8, String)>(),
-            says::<base::Chain, [u8; 3]>(),
+            difference_text::<u32, String>(),
+            difference_text::<base::Key, retyped::Key>(),
+            difference_text::<base::Key, added::Key>(),
+            difference_text::<base::Key, longer::Key>(),
+            difference_text::<base::Key, shorter::Key>(),
+            difference_text::<base::Key, turned::Key>(),
+            difference_text::<base::Key, deep::Key>(),
+            difference_text::<base::Key, variant::Key>(),
+            difference_text::<base::Key, renamed::Id>(),
+            difference_text::<(u8, base::Key), (u8, String)>(),
+            difference_text::<base::Chain, [u8; 3]>(),
         ];
         assert_eq!(
             all,

@@ -63,13 +63,13 @@ impl Copier {
         writer: &Schema,
         to: &mut BytesMut,
     ) -> Result<(), CopyError> {
-        let mut copy = Copy {
+        let mut copy = CopyState {
             schema: writer,
             to,
             empty_parts: self.empty_parts,
             is_undescribed: false,
         };
-        let copied = values.next_by(copy.place(&writer.root), depth);
+        let copied = values.next_with_seed(copy.place(&writer.root), depth);
         self.empty_parts = copy.empty_parts;
         copied.map_err(|error| match copy.is_undescribed {
             true => CopyError::SchemaRequired,
@@ -79,7 +79,7 @@ impl Copier {
 }
 
 /// The state of copying one value.
-struct Copy<'s, 'o> {
+struct CopyState<'s, 'o> {
     schema: &'s Schema,
     to: &'o mut BytesMut,
     empty_parts: usize,
@@ -87,14 +87,14 @@ struct Copy<'s, 'o> {
 }
 
 /// A position in the value that is being copied.
-struct Place<'c, 's, 'o> {
-    copy: &'c mut Copy<'s, 'o>,
+struct CopySeed<'c, 's, 'o> {
+    copy: &'c mut CopyState<'s, 'o>,
     shape: &'s Shape,
 }
 
-impl<'s, 'o> Copy<'s, 'o> {
-    const fn place(&mut self, shape: &'s Shape) -> Place<'_, 's, 'o> {
-        Place { copy: self, shape }
+impl<'s, 'o> CopyState<'s, 'o> {
+    const fn place(&mut self, shape: &'s Shape) -> CopySeed<'_, 's, 'o> {
+        CopySeed { copy: self, shape }
     }
 
     fn put<E: Error>(&mut self, value: &(impl Serialize + ?Sized)) -> Result<(), E> {
@@ -108,7 +108,7 @@ impl<'s, 'o> Copy<'s, 'o> {
     }
 }
 
-impl<'s> Place<'_, 's, '_> {
+impl<'s> CopySeed<'_, 's, '_> {
     /// Returns the number of elements or fields, if all of their shapes are known.
     const fn parts(&self) -> Option<usize> {
         match self.shape {
@@ -166,7 +166,7 @@ impl<'s> Place<'_, 's, '_> {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Place<'_, '_, '_> {
+impl<'de> DeserializeSeed<'de> for CopySeed<'_, '_, '_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
@@ -185,7 +185,7 @@ impl<'de> DeserializeSeed<'de> for Place<'_, '_, '_> {
     }
 }
 
-impl<'de> Visitor<'de> for Place<'_, '_, '_> {
+impl<'de> Visitor<'de> for CopySeed<'_, '_, '_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -355,7 +355,7 @@ mod tests {
         depth: u32,
     ) -> [Option<(usize, Vec<u8>)>; 2] {
         let mut values = Values::new(bytes);
-        let read = values.next_inside::<T>(depth).ok();
+        let read = values.next_nested::<T>(depth).ok();
         let typed = read.map(|read| (values.rest().len(), wire::encode(&read).unwrap()));
         let (mut values, mut to) = (Values::new(bytes), BytesMut::new());
         let copied = Copier::new().copy(&mut values, depth, Schema::of::<T>(), &mut to);
@@ -390,7 +390,7 @@ mod tests {
                 let [typed, copied] = both::<Tree>(&bytes, depth);
                 // Map entries may be unordered or duplicated. The schema does not show that the
                 // type sorts them.
-                let read = Values::new(&bytes).next_inside::<Tree>(depth);
+                let read = Values::new(&bytes).next_nested::<Tree>(depth);
                 let has_map = read.is_ok_and(|tree| format!("{tree:?}").contains("Named"));
                 if has_map {
                     prop_assert_eq!(typed.map(|it| it.0), copied.map(|it| it.0));

@@ -95,7 +95,7 @@ pub enum ReadError {
 
 /// One segment of a path into a value.
 #[derive(Clone, Debug)]
-pub(super) enum Step {
+pub(super) enum PathSegment {
     Field(Name),
     Variant(Name),
     /// An element of a sequence or map.
@@ -104,7 +104,7 @@ pub(super) enum Step {
     Part(usize),
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for PathSegment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Field(name) => write!(f, ".{name}"),
@@ -118,22 +118,22 @@ impl fmt::Display for Step {
 /// An error during schema resolution. It is boxed because the stack frame of every nesting level
 /// reserves space for one.
 #[derive(Debug)]
-pub(super) struct ResolveError(Box<Cause>);
+pub(super) struct ResolveError(Box<ResolveErrorInner>);
 
 #[derive(Debug)]
-struct Cause {
-    kind: Kind,
+struct ResolveErrorInner {
+    kind: ResolveErrorKind,
     /// The path segments, from the innermost to the outermost.
-    steps: Vec<Step>,
+    steps: Vec<PathSegment>,
 }
 
 #[derive(Debug)]
-enum Kind {
+enum ResolveErrorKind {
     /// The encoded type does not match the requested type.
     Type {
         there: Cow<'static, str>,
         here: Cow<'static, str>,
-        blame: Blame,
+        cause: MismatchCause,
     },
     Refused(String),
     Malformed(DecodeError),
@@ -141,7 +141,7 @@ enum Kind {
 
 /// The cause of a mismatch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Blame {
+enum MismatchCause {
     /// The types are incompatible, but the description of the encoded type has not been added yet.
     Unnamed,
     /// The number or the names of the elements differ. The enclosing deserializer decides whether
@@ -158,10 +158,10 @@ impl ResolveError {
         there: impl Into<Cow<'static, str>>,
         here: impl Into<Cow<'static, str>>,
     ) -> Self {
-        Self::from(Kind::Type {
+        Self::from(ResolveErrorKind::Type {
             there: there.into(),
             here: here.into(),
-            blame: Blame::Types,
+            cause: MismatchCause::Types,
         })
     }
 
@@ -175,63 +175,64 @@ impl ResolveError {
 
     /// Attributes the mismatch to the value, because another value of the same type could be
     /// decoded.
-    pub(super) fn of_value(mut self) -> Self {
-        if let Kind::Type { blame, .. } = &mut self.0.kind {
-            *blame = Blame::Value;
+    pub(super) fn caused_by_value(mut self) -> Self {
+        if let ResolveErrorKind::Type { cause, .. } = &mut self.0.kind {
+            *cause = MismatchCause::Value;
         }
         self
     }
 
     /// Attributes the mismatch to the number or the names of the elements.
-    fn of_parts(mut self) -> Self {
-        if let Kind::Type { blame, .. } = &mut self.0.kind {
-            *blame = Blame::Parts;
+    fn caused_by_parts(mut self) -> Self {
+        if let ResolveErrorKind::Type { cause, .. } = &mut self.0.kind {
+            *cause = MismatchCause::Parts;
         }
         self
     }
 
     /// Returns whether the types are incompatible, so that no value that contains this path can be
     /// decoded.
-    pub(super) fn is_of_types(&self) -> bool {
-        let is_of_types = |blame| matches!(blame, Blame::Unnamed | Blame::Types);
-        matches!(&self.0.kind, Kind::Type { blame, .. } if is_of_types(*blame))
+    pub(super) fn is_type_mismatch(&self) -> bool {
+        let is_type_mismatch =
+            |cause| matches!(cause, MismatchCause::Unnamed | MismatchCause::Types);
+        matches!(&self.0.kind, ResolveErrorKind::Type { cause, .. } if is_type_mismatch(*cause))
     }
 
     pub(super) fn malformed(error: DecodeError) -> Self {
-        Self::from(Kind::Malformed(error))
+        Self::from(ResolveErrorKind::Malformed(error))
     }
 
-    /// Completes a mismatch with descriptions of the encoded and requested types. `has_own_parts`
+    /// Completes a mismatch with descriptions of the encoded and requested types. `has_dynamic_parts`
     /// is true if the elements depend on the value, as in a sequence or a map.
-    pub(super) fn named(
+    pub(super) fn with_descriptions(
         mut self,
-        there_is: impl FnOnce() -> String,
-        asked: &'static str,
-        has_own_parts: bool,
+        describe_encoded: impl FnOnce() -> String,
+        requested: &'static str,
+        has_dynamic_parts: bool,
     ) -> Self {
-        if let Kind::Type { there, here, blame } = &mut self.0.kind {
-            match blame {
-                Blame::Unnamed => {
-                    *blame = Blame::Types;
-                    *there = there_is().into();
-                    if !asked.is_empty() {
-                        *here = asked.into();
+        if let ResolveErrorKind::Type { there, here, cause } = &mut self.0.kind {
+            match cause {
+                MismatchCause::Unnamed => {
+                    *cause = MismatchCause::Types;
+                    *there = describe_encoded().into();
+                    if !requested.is_empty() {
+                        *here = requested.into();
                     }
                 }
-                Blame::Parts if has_own_parts => *blame = Blame::Value,
-                Blame::Parts => *blame = Blame::Types,
-                Blame::Types | Blame::Value => {}
+                MismatchCause::Parts if has_dynamic_parts => *cause = MismatchCause::Value,
+                MismatchCause::Parts => *cause = MismatchCause::Types,
+                MismatchCause::Types | MismatchCause::Value => {}
             }
         }
         self
     }
 
     /// Prepends `step` to the path.
-    pub(super) fn within(mut self, step: Step) -> Self {
-        if let Kind::Type { blame, .. } = &mut self.0.kind
-            && *blame == Blame::Parts
+    pub(super) fn within(mut self, step: PathSegment) -> Self {
+        if let ResolveErrorKind::Type { cause, .. } = &mut self.0.kind
+            && *cause == MismatchCause::Parts
         {
-            *blame = Blame::Value;
+            *cause = MismatchCause::Value;
         }
         self.0.steps.push(step);
         self
@@ -239,14 +240,14 @@ impl ResolveError {
 
     /// Converts the error to a [`Difference`] if it is a type mismatch.
     pub(super) fn difference(self, root: &str) -> Option<Difference> {
-        match self.told(root) {
+        match self.into_read_error(root) {
             ReadError::Differs(difference) => Some(difference),
             ReadError::Refused { .. } | ReadError::Malformed(_) => None,
         }
     }
 
     /// Converts the error to a [`ReadError`] whose path starts with `root`.
-    pub(super) fn told(self, root: &str) -> ReadError {
+    pub(super) fn into_read_error(self, root: &str) -> ReadError {
         use fmt::Write as _;
 
         let mut path = root.to_owned();
@@ -255,22 +256,22 @@ impl ResolveError {
             let _ = write!(path, "{step}");
         }
         match self.0.kind {
-            Kind::Type { there, here, .. } => {
+            ResolveErrorKind::Type { there, here, .. } => {
                 ReadError::Differs(Difference::escaped(&path, &there, &here))
             }
-            Kind::Refused(reason) => ReadError::Refused {
+            ResolveErrorKind::Refused(reason) => ReadError::Refused {
                 path: text::escape(&path),
                 reason: text::escape(&reason),
             },
-            Kind::Malformed(error) => ReadError::Malformed(error),
+            ResolveErrorKind::Malformed(error) => ReadError::Malformed(error),
         }
     }
 }
 
-impl From<Kind> for ResolveError {
-    fn from(kind: Kind) -> Self {
+impl From<ResolveErrorKind> for ResolveError {
+    fn from(kind: ResolveErrorKind) -> Self {
         let steps = Vec::new();
-        Self(Box::new(Cause { kind, steps }))
+        Self(Box::new(ResolveErrorInner { kind, steps }))
     }
 }
 
@@ -285,7 +286,7 @@ impl std::error::Error for ResolveError {}
 /// The constructor that serde calls determines whether the type or the value causes the error.
 impl de::Error for ResolveError {
     fn custom<T: fmt::Display>(reason: T) -> Self {
-        Self::from(Kind::Refused(reason.to_string()))
+        Self::from(ResolveErrorKind::Refused(reason.to_string()))
     }
 
     fn invalid_type(there: Unexpected<'_>, here: &dyn Expected) -> Self {
@@ -293,34 +294,40 @@ impl de::Error for ResolveError {
         if let Unexpected::Other(_) = there {
             return Self::invalid_value(there, here);
         }
-        Self::from(Kind::Type {
+        Self::from(ResolveErrorKind::Type {
             there: there.to_string().into(),
             here: here.to_string().into(),
-            blame: Blame::Unnamed,
+            cause: MismatchCause::Unnamed,
         })
     }
 
     fn invalid_length(len: usize, here: &dyn Expected) -> Self {
-        Self::differs(format!("a length of {len}"), here.to_string()).of_parts()
+        Self::differs(format!("a length of {len}"), here.to_string()).caused_by_parts()
     }
 
     fn unknown_variant(variant: &str, _: &'static [&'static str]) -> Self {
-        let step = Step::Variant(variant.to_owned().into());
+        let step = PathSegment::Variant(variant.to_owned().into());
         Self::differs("a variant", "unknown").within(step)
     }
 
     fn unknown_field(field: &str, _: &'static [&'static str]) -> Self {
-        let step = Step::Field(field.to_owned().into());
-        Self::differs("a field", "unknown").within(step).of_parts()
+        let step = PathSegment::Field(field.to_owned().into());
+        Self::differs("a field", "unknown")
+            .within(step)
+            .caused_by_parts()
     }
 
     fn missing_field(field: &'static str) -> Self {
         let missing = Self::differs("missing", "needed");
-        missing.within(Step::Field(field.into())).of_parts()
+        missing
+            .within(PathSegment::Field(field.into()))
+            .caused_by_parts()
     }
 
     fn duplicate_field(field: &'static str) -> Self {
         let twice = Self::differs("there twice", "one field");
-        twice.within(Step::Field(field.into())).of_parts()
+        twice
+            .within(PathSegment::Field(field.into()))
+            .caused_by_parts()
     }
 }

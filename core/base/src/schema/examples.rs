@@ -13,67 +13,70 @@ const STEPS_MAX: usize = 1 << 18;
 
 /// A choice in a value: the variant of an enum, or whether an option, sequence or map is empty.
 struct Fork {
-    ways: Vec<Way>,
+    branches: Vec<Branch>,
     /// The index of the branch that the latest example takes. `bytes` is the range of its encoding.
     taken: usize,
     bytes: std::ops::Range<usize>,
 }
 
 /// One branch of a fork, with the forks nested in it.
-pub(super) struct Way {
+pub(super) struct Branch {
     /// The variant index, option tag or length that encodes this branch.
-    number: usize,
+    tag: usize,
     forks: Vec<Fork>,
     /// The number of `forks` that the latest example has passed.
     passed: usize,
     visits: usize,
     /// Whether the branch contains a position that has not been decoded yet.
     pub(super) is_open: bool,
-    is_refused: bool,
+    is_rejected: bool,
 }
 
-impl Way {
-    pub(super) const fn new(number: usize) -> Self {
+impl Branch {
+    pub(super) const fn new(tag: usize) -> Self {
         Self {
-            number,
+            tag,
             forks: Vec::new(),
             passed: 0,
             visits: 0,
             is_open: true,
-            is_refused: false,
+            is_rejected: false,
         }
     }
 
     /// Records that the latest example was decoded.
     pub(super) fn close(&mut self) {
-        let taken = |fork: &mut Fork| fork.ways[fork.taken].close();
+        let taken = |fork: &mut Fork| fork.branches[fork.taken].close();
         self.forks.iter_mut().for_each(taken);
-        let is_open = |way: &Self| way.is_open && !way.is_refused;
-        self.is_open = self.forks.iter().any(|fork| fork.ways.iter().any(is_open));
+        let is_open = |branch: &Self| branch.is_open && !branch.is_rejected;
+        self.is_open = self
+            .forks
+            .iter()
+            .any(|fork| fork.branches.iter().any(is_open));
     }
 
     /// Records that decoding the latest example failed at offset `read_to`, and rejects the
     /// innermost branch that contains that offset. Returns `false` if there is no such branch.
-    pub(super) fn refuse(&mut self, read_to: usize) -> bool {
+    pub(super) fn reject(&mut self, read_to: usize) -> bool {
         let is_there = |fork: &&mut Fork| fork.bytes.start < read_to && read_to <= fork.bytes.end;
         let Some(fork) = self.forks.iter_mut().find(is_there) else {
             return false;
         };
-        let way = &mut fork.ways[fork.taken];
-        let is_inside = way.refuse(read_to);
-        way.is_refused |= !is_inside;
+        let branch = &mut fork.branches[fork.taken];
+        let is_inside = branch.reject(read_to);
+        branch.is_rejected |= !is_inside;
         true
     }
 }
 
 impl Fork {
     /// Chooses the least visited open branch, or otherwise a branch that can be decoded.
-    fn choose(&mut self) -> Option<&mut Way> {
-        let ways = self.ways.iter().enumerate();
-        let left = ways.filter(|(_, way)| !way.is_refused);
-        let (taken, _) = left.min_by_key(|(_, way)| (!way.is_open, way.visits))?;
+    fn choose(&mut self) -> Option<&mut Branch> {
+        let branches = self.branches.iter().enumerate();
+        let left = branches.filter(|(_, branch)| !branch.is_rejected);
+        let (taken, _) = left.min_by_key(|(_, branch)| (!branch.is_open, branch.visits))?;
         self.taken = taken;
-        Some(&mut self.ways[taken])
+        Some(&mut self.branches[taken])
     }
 }
 
@@ -85,7 +88,7 @@ pub(super) struct Examples<'s> {
     smallest: Vec<Vec<usize>>,
     pub(super) example: Vec<u8>,
     /// The addresses of the forking shapes that enclose the current position.
-    around: Vec<*const ()>,
+    enclosing: Vec<*const ()>,
     pub(super) steps: usize,
 }
 
@@ -112,20 +115,20 @@ impl<'s> Examples<'s> {
             schema,
             smallest,
             example: Vec::new(),
-            around: Vec::new(),
+            enclosing: Vec::new(),
             steps: STEPS_MAX,
         }
     }
 
     /// Writes the next example. Returns `false` if there are no more examples.
-    pub(super) fn write_next(&mut self, value: &mut Way) -> bool {
+    pub(super) fn write_next(&mut self, value: &mut Branch) -> bool {
         self.example.clear();
         value.passed = 0;
         self.write(&self.schema.root, value, 0)
     }
 
     /// Appends a value of this shape. Returns `false` if there is no decodable value.
-    fn write(&mut self, shape: &'s Shape, way: &mut Way, depth: usize) -> bool {
+    fn write(&mut self, shape: &'s Shape, branch: &mut Branch, depth: usize) -> bool {
         if !self.spend(1) || depth > wire::DEPTH_MAX as usize {
             return false;
         }
@@ -138,61 +141,67 @@ impl<'s> Examples<'s> {
             }
             Shape::Option(_) | Shape::Sequence(_) | Shape::Map(..) => {
                 let of = std::ptr::from_ref(shape).cast();
-                let ways = match self.around.contains(&of) {
+                let branches = match self.enclosing.contains(&of) {
                     true => vec![0],
                     false => vec![0, 1],
                 };
-                let inside = |way| if way == 0 { Vec::new() } else { shape.inside() };
-                self.write_fork(of, ways, &inside, way, depth)
+                let inside = |branch| {
+                    if branch == 0 {
+                        Vec::new()
+                    } else {
+                        shape.children()
+                    }
+                };
+                self.write_fork(of, branches, &inside, branch, depth)
             }
-            Shape::Array(len, inner) => (0..*len).all(|_| self.write(inner, way, depth)),
+            Shape::Array(len, inner) => (0..*len).all(|_| self.write(inner, branch, depth)),
             Shape::Type(at) => {
                 let (named, smallest) = (&self.schema.types[*at], &self.smallest[*at]);
                 let of = std::ptr::from_ref(named).cast();
                 match &named.body {
                     _ if smallest.is_empty() => false,
-                    Body::Struct(shape) => self.write(shape, way, depth),
+                    Body::Struct(shape) => self.write(shape, branch, depth),
                     Body::Enum(variants) => {
-                        let ways = match self.around.contains(&of) {
+                        let branches = match self.enclosing.contains(&of) {
                             true => smallest.clone(),
                             false => (0..variants.len()).collect(),
                         };
-                        let inside = |way: usize| vec![&variants[way].1];
-                        self.write_fork(of, ways, &inside, way, depth)
+                        let inside = |branch: usize| vec![&variants[branch].1];
+                        self.write_fork(of, branches, &inside, branch, depth)
                     }
                 }
             }
             shape => {
-                let mut inside = shape.inside().into_iter();
-                inside.all(|shape| self.write(shape, way, depth))
+                let mut inside = shape.children().into_iter();
+                inside.all(|shape| self.write(shape, branch, depth))
             }
         }
     }
 
-    /// Writes one of the branches whose tags are in `ways`. `inside` returns the shapes in a
+    /// Writes one of the branches whose tags are in `branches`. `inside` returns the shapes in a
     /// branch.
     fn write_fork(
         &mut self,
         of: *const (),
-        ways: Vec<usize>,
+        branches: Vec<usize>,
         inside: &dyn Fn(usize) -> Vec<&'s Shape>,
-        way: &mut Way,
+        branch: &mut Branch,
         depth: usize,
     ) -> bool {
-        if !self.spend(ways.len()) {
+        if !self.spend(branches.len()) {
             return false;
         }
-        if way.forks.len() == way.passed {
-            way.forks.push(Fork {
-                ways: ways.into_iter().map(Way::new).collect(),
+        if branch.forks.len() == branch.passed {
+            branch.forks.push(Fork {
+                branches: branches.into_iter().map(Branch::new).collect(),
                 taken: 0,
                 bytes: 0..0,
             });
         }
-        let fork = &mut way.forks[way.passed];
-        way.passed += 1;
+        let fork = &mut branch.forks[branch.passed];
+        branch.passed += 1;
         let start = self.example.len();
-        self.around.push(of);
+        self.enclosing.push(of);
         let mut is_written = false;
         while !is_written && self.steps > 0 {
             let Some(next) = fork.choose() else {
@@ -200,12 +209,12 @@ impl<'s> Examples<'s> {
             };
             (next.visits, next.passed) = (next.visits + 1, 0);
             self.example.truncate(start);
-            put(&next.number, &mut self.example);
-            let mut shapes = inside(next.number).into_iter();
+            put(&next.tag, &mut self.example);
+            let mut shapes = inside(next.tag).into_iter();
             is_written = shapes.all(|shape| self.write(shape, next, depth));
-            next.is_refused |= !is_written;
+            next.is_rejected |= !is_written;
         }
-        self.around.pop();
+        self.enclosing.pop();
         fork.bytes = start..self.example.len();
         is_written
     }
@@ -224,7 +233,7 @@ fn has_value(shape: &Shape, smallest: &[Vec<usize>]) -> bool {
         Shape::Type(at) => !smallest[*at].is_empty(),
         Shape::Option(_) | Shape::Sequence(_) | Shape::Map(..) | Shape::Array(0, _) => true,
         shape => {
-            let mut inside = shape.inside().into_iter();
+            let mut inside = shape.children().into_iter();
             inside.all(|shape| has_value(shape, smallest))
         }
     }

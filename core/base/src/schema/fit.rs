@@ -8,7 +8,7 @@ use std::marker::PhantomData;
 use serde::de::DeserializeOwned;
 
 use super::difference::{Difference, ReadError, ResolveError};
-use super::examples::{Examples, Way};
+use super::examples::{Branch, Examples};
 use super::shape::Schema;
 use super::source::Source;
 
@@ -45,19 +45,19 @@ impl Compatibility {
 /// Checks whether `T` can decode values of the schema `writer`.
 #[must_use]
 pub fn fit<T: DeserializeOwned>(writer: &Schema) -> Compatibility {
-    fit_by(writer, &|source| {
+    fit_with(writer, &|source| {
         source.read_all(PhantomData::<T>).map(drop)
     })
 }
 
 /// Checks compatibility like [`fit`], using `read` to decode each example.
-pub(super) fn fit_by(
+pub(super) fn fit_with(
     writer: &Schema,
     read: &dyn Fn(&mut Source<'_, '_>) -> Result<(), ResolveError>,
 ) -> Compatibility {
     let (mut is_readable, mut differences) = (false, Vec::new());
     let mut note = |trouble: ResolveError| {
-        if let ReadError::Differs(difference) = trouble.told(writer.path_root())
+        if let ReadError::Differs(difference) = trouble.into_read_error(writer.path_root())
             && !differences.contains(&difference)
         {
             differences.push(difference);
@@ -65,19 +65,19 @@ pub(super) fn fit_by(
         differences.len()
     };
     let mut examples = Examples::new(writer);
-    let mut value = Way::new(0);
+    let mut value = Branch::new(0);
     let mut noted = 0;
     while value.is_open && examples.write_next(&mut value) {
         let mut source = Source::new(&examples.example, writer);
         source.compares_types = true;
         let outcome = read(&mut source);
         let read_to = examples.example.len() - source.rest.len();
-        let is_refused = outcome.as_ref().is_err_and(ResolveError::is_of_types);
+        let is_refused = outcome.as_ref().is_err_and(ResolveError::is_type_mismatch);
         noted = outcome.map_or_else(&mut note, |()| noted);
         if !is_refused {
             is_readable = true;
             value.close();
-        } else if !value.refuse(read_to) {
+        } else if !value.reject(read_to) {
             break;
         }
         if is_readable && noted >= DIFFERENCES_MAX {
@@ -132,7 +132,7 @@ mod tests {
         }
     }
 
-    fn told(fit: &Compatibility) -> Vec<String> {
+    fn messages(fit: &Compatibility) -> Vec<String> {
         fit.differences.iter().map(ToString::to_string).collect()
     }
 
@@ -151,22 +151,25 @@ mod tests {
         // variants can be decoded.
         let back = fit::<old::Line>(Schema::of::<grown::Line>());
         assert!(!back.is_readable);
-        assert_eq!(told(&back), ["`Line.item`: missing there, needed here"]);
+        assert_eq!(messages(&back), ["`Line.item`: missing there, needed here"]);
         let back = fit::<old::Kind>(Schema::of::<grown::Kind>());
         assert!(back.is_readable);
-        assert_eq!(told(&back), ["`Kind::Stop`: a variant there, unknown here"]);
+        assert_eq!(
+            messages(&back),
+            ["`Kind::Stop`: a variant there, unknown here"]
+        );
     }
 
     #[test]
     fn incompatibilities_are_reported_with_their_paths() {
-        let fit_of = |fit: Compatibility| (fit.is_readable, told(&fit).join("; "));
+        let fit_of = |fit: Compatibility| (fit.is_readable, messages(&fit).join("; "));
         let retyped = fit_of(fit::<changed::Order>(Schema::of::<old::Order>()));
-        let says = "`Order.price`: u32 there, String here".to_owned();
-        assert_eq!(retyped, (false, says));
+        let expected = "`Order.price`: u32 there, String here".to_owned();
+        assert_eq!(retyped, (false, expected));
         // Orders without lines can be decoded.
         let missing = fit_of(fit::<needy::Order>(Schema::of::<old::Order>()));
-        let says = "`Order.lines[].weight`: missing there, needed here".to_owned();
-        assert_eq!(missing, (true, says));
+        let expected = "`Order.lines[].weight`: missing there, needed here".to_owned();
+        assert_eq!(missing, (true, expected));
         let other = fit_of(fit::<BTreeMap<u8, u8>>(Schema::of::<Vec<u8>>()));
         assert_eq!(
             other,
@@ -177,12 +180,15 @@ mod tests {
     #[test]
     fn examples_cover_nested_variants() {
         let schema = Schema::of::<recursive::Tree>();
-        assert_eq!(told(&fit::<recursive::Tree>(schema)), Vec::<String>::new());
+        assert_eq!(
+            messages(&fit::<recursive::Tree>(schema)),
+            Vec::<String>::new()
+        );
         let pruned = fit::<pruned::Tree>(schema);
         assert!(pruned.is_readable);
-        let says = "::Named`: a variant there, unknown here";
+        let expected = "::Named`: a variant there, unknown here";
         assert!(
-            told(&pruned).iter().any(|it| it.ends_with(says)),
+            messages(&pruned).iter().any(|it| it.ends_with(expected)),
             "{pruned:?}"
         );
     }

@@ -182,7 +182,7 @@ impl<'s> Converter<'_, 's> {
                 let value: &[u8] = self.source.take()?;
                 self.write(format_args!("\"{}\"", STANDARD.encode(value)))
             }
-            integer => match self.source.whole_number(integer)? {
+            integer => match self.source.integer(integer)? {
                 Some(Integer::NonNegative(value)) => self.write(value),
                 Some(Integer::Negative(value)) => self.write(value),
                 None => Err(ResolveError::unknown()),

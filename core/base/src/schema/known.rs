@@ -11,11 +11,11 @@ use bytes::BytesMut;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::checked::{Checked, Reason};
+use super::checked::{Checked, FailureReason};
 use super::filled::{self, Field};
-use super::labels::Shifted;
+use super::labels::ShiftedVariant;
 use super::shape::{Primitive, Schema, Shape};
-use super::tracer::{self, Traced};
+use super::tracer::{self, TraceResult};
 use crate::sync::IgnorePoison;
 use crate::wire::{self, DecodeError, EncodeError};
 
@@ -23,18 +23,18 @@ use crate::wire::{self, DecodeError, EncodeError};
 const READ_BACK_FIRST: u32 = 8;
 
 /// The number of slots in the thread-local cache.
-const RECENT: usize = 16;
+const CACHE_SLOTS: usize = 16;
 
 /// The cached information about one type.
-struct Known {
+struct TypeRecord {
     schema: Schema,
     /// A variant that would be decoded as a different variant.
-    shifted: Option<Shifted>,
+    shifted: Option<ShiftedVariant>,
     /// Whether a traced value failed to round-trip, so that every value must be compared after
     /// decoding.
-    is_flawed: bool,
+    compares_values: bool,
     /// Whether a value failed to decode, so that every value must be decoded again.
-    is_doubtful: AtomicBool,
+    checks_all_values: AtomicBool,
     /// The remaining number of values that are decoded again unconditionally.
     to_read_back: AtomicU32,
     /// The fields that have defaults, computed on first use.
@@ -42,19 +42,19 @@ struct Known {
 }
 
 /// A slot of the thread-local cache.
-type Recent = Option<(TypeId, &'static Known)>;
+type CacheSlot = Option<(TypeId, &'static TypeRecord)>;
 
-static ALL: RwLock<BTreeMap<TypeId, &'static Known>> = RwLock::new(BTreeMap::new());
+static GLOBAL_CACHE: RwLock<BTreeMap<TypeId, &'static TypeRecord>> = RwLock::new(BTreeMap::new());
 
 thread_local! {
-    static LATEST: [Cell<Recent>; RECENT] = const { [const { Cell::new(None) }; RECENT] };
+    static LOCAL_CACHE: [Cell<CacheSlot>; CACHE_SLOTS] = const { [const { Cell::new(None) }; CACHE_SLOTS] };
 }
 
 /// A hasher that extracts the hash value of a [`TypeId`].
 #[derive(Default)]
-struct Low(u64);
+struct TypeIdHasher(u64);
 
-impl Hasher for Low {
+impl Hasher for TypeIdHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -78,7 +78,7 @@ impl Schema {
     /// cached result in a few nanoseconds.
     #[must_use]
     pub fn of<T: Serialize + DeserializeOwned + 'static>() -> &'static Self {
-        &known::<T>().schema
+        &type_record::<T>().schema
     }
 }
 
@@ -86,10 +86,10 @@ impl Schema {
 ///
 /// The first call for a type takes a few microseconds per field.
 pub fn filled<T: Serialize + DeserializeOwned + 'static>() -> &'static [Field] {
-    let known = known::<T>();
-    known
+    let type_record = type_record::<T>();
+    type_record
         .filled
-        .get_or_init(|| filled::find::<T>(&known.schema))
+        .get_or_init(|| filled::find::<T>(&type_record.schema))
 }
 
 /// The information that a peer requires to encode values for a type.
@@ -115,51 +115,52 @@ impl TypeInfo {
 }
 
 #[inline]
-fn known<T: Serialize + DeserializeOwned + 'static>() -> &'static Known {
+fn type_record<T: Serialize + DeserializeOwned + 'static>() -> &'static TypeRecord {
     let id = TypeId::of::<T>();
-    let mut low = Low::default();
-    id.hash(&mut low);
-    let place = low.finish() as usize % RECENT;
-    let latest = LATEST.with(|latest| latest[place].get());
+    let mut hasher = TypeIdHasher::default();
+    id.hash(&mut hasher);
+    let slot = hasher.finish() as usize % CACHE_SLOTS;
+    let latest = LOCAL_CACHE.with(|latest| latest[slot].get());
     match latest {
-        Some((of, known)) if of == id => known,
+        Some((of, type_record)) if of == id => type_record,
         _ => {
-            let known = look_up(id, find_out::<T>);
-            LATEST.with(|latest| latest[place].set(Some((id, known))));
-            known
+            let type_record = look_up(id, analyze::<T>);
+            LOCAL_CACHE.with(|latest| latest[slot].set(Some((id, type_record))));
+            type_record
         }
     }
 }
 
 /// Looks up a type in the global cache. Entries are never freed, because a binary has a fixed
 /// number of types.
-fn look_up(id: TypeId, find_out: fn() -> Known) -> &'static Known {
-    let all = ALL.read().ignore_poison();
-    if let Some(known) = all.get(&id) {
-        return known;
+fn look_up(id: TypeId, analyze: fn() -> TypeRecord) -> &'static TypeRecord {
+    let all = GLOBAL_CACHE.read().ignore_poison();
+    if let Some(type_record) = all.get(&id) {
+        return type_record;
     }
     drop(all);
     // Another thread may trace the same type concurrently, with the same result.
-    let known = find_out();
-    let mut all = ALL.write().ignore_poison();
-    all.entry(id).or_insert_with(|| Box::leak(Box::new(known)))
+    let type_record = analyze();
+    let mut all = GLOBAL_CACHE.write().ignore_poison();
+    all.entry(id)
+        .or_insert_with(|| Box::leak(Box::new(type_record)))
 }
 
-fn find_out<T: Serialize + DeserializeOwned + 'static>() -> Known {
-    let Traced {
+fn analyze<T: Serialize + DeserializeOwned + 'static>() -> TypeRecord {
+    let TraceResult {
         schema,
-        comes_back,
+        round_trips: comes_back,
         shifted,
     } = tracer::trace::<T>(|value| {
         let mut encoded = BytesMut::new();
         // A value that cannot be encoded is always rejected, so it requires no round-trip check.
         encode_checked(value, &mut encoded).is_err() || read_back::<T>(&encoded, true).is_ok()
     });
-    Known {
+    TypeRecord {
         schema,
         shifted,
-        is_flawed: !comes_back,
-        is_doubtful: AtomicBool::new(!comes_back),
+        compares_values: !comes_back,
+        checks_all_values: AtomicBool::new(!comes_back),
         to_read_back: AtomicU32::new(READ_BACK_FIRST),
         filled: OnceLock::new(),
     }
@@ -180,9 +181,11 @@ pub fn encode_into<T: Serialize + DeserializeOwned + 'static>(
 ) -> Result<(), EncodeError> {
     let start = out.len();
     encode_checked(value, out)?;
-    let known = known::<T>();
-    if known.is_doubtful.load(Ordering::Relaxed) || known.to_read_back.load(Ordering::Relaxed) > 0 {
-        return known.look_at::<T>(&out[start..]);
+    let type_record = type_record::<T>();
+    if type_record.checks_all_values.load(Ordering::Relaxed)
+        || type_record.to_read_back.load(Ordering::Relaxed) > 0
+    {
+        return type_record.check_round_trip::<T>(&out[start..]);
     }
     Ok(())
 }
@@ -202,7 +205,7 @@ pub fn encode_readable<T: Serialize + DeserializeOwned + 'static>(
     encode_into(value, out)?;
     match wire::decode_bounded::<T>(&out[start..]) {
         Ok(_) => Ok(()),
-        Err(error) => Err(known::<T>().explain(Some(error))),
+        Err(error) => Err(type_record::<T>().explain(Some(error))),
     }
 }
 
@@ -221,23 +224,26 @@ pub fn encode_exactly<T: Serialize + DeserializeOwned + 'static>(
     encode_checked(value, out)?;
     let encoded = &out[start..];
     let read: T =
-        wire::decode_bounded(encoded).map_err(|error| known::<T>().explain(Some(error)))?;
+        wire::decode_bounded(encoded).map_err(|error| type_record::<T>().explain(Some(error)))?;
     if wire::is_encoded_as(&read, encoded) {
         Ok(())
     } else {
-        Err(known::<T>().explain(None))
+        Err(type_record::<T>().explain(None))
     }
 }
 
-impl Known {
+impl TypeRecord {
     #[cold]
-    fn look_at<T: Serialize + DeserializeOwned>(&self, encoded: &[u8]) -> Result<(), EncodeError> {
+    fn check_round_trip<T: Serialize + DeserializeOwned>(
+        &self,
+        encoded: &[u8],
+    ) -> Result<(), EncodeError> {
         // The decrement is not atomic. A race only causes one additional value to be checked.
         let left = self.to_read_back.load(Ordering::Relaxed);
         self.to_read_back
             .store(left.saturating_sub(1), Ordering::Relaxed);
-        read_back::<T>(encoded, self.is_flawed).map_err(|error| {
-            self.is_doubtful.store(true, Ordering::Relaxed);
+        read_back::<T>(encoded, self.compares_values).map_err(|error| {
+            self.checks_all_values.store(true, Ordering::Relaxed);
             self.explain(error)
         })
     }
@@ -246,17 +252,23 @@ impl Known {
     fn explain(&self, error: Option<DecodeError>) -> EncodeError {
         let of = self.schema.name().unwrap_or("the value").into();
         match (self.shifted, error) {
-            _ if self.schema.is_self_describing() => EncodeError::SelfDescribing { of },
-            (Some(Shifted { of, variant }), _) => EncodeError::VariantShifted { of, variant },
-            (None, Some(error)) => EncodeError::Unreadable { of, error },
-            (None, None) => EncodeError::OtherValue { of },
+            _ if self.schema.is_self_describing() => EncodeError::SelfDescribing { type_name: of },
+            (Some(ShiftedVariant { of, variant }), _) => EncodeError::VariantShifted {
+                type_name: of,
+                variant,
+            },
+            (None, Some(error)) => EncodeError::Unreadable {
+                type_name: of,
+                error,
+            },
+            (None, None) => EncodeError::RoundTripMismatch { type_name: of },
         }
     }
 }
 
 #[inline]
 fn encode_checked<T: Serialize>(value: &T, out: &mut BytesMut) -> Result<(), EncodeError> {
-    let reason = Reason::default();
+    let reason = FailureReason::default();
     let checked = Checked {
         value,
         reason: &reason,
@@ -297,10 +309,14 @@ pub fn is_same(one: &[u8], other: &[u8]) -> bool {
 impl Schema {
     /// Returns whether the type requires a self-describing format, which the wire format is not.
     fn is_self_describing(&self) -> bool {
-        fn asks(shape: &Shape) -> bool {
+        fn needs_type_tags(shape: &Shape) -> bool {
             matches!(shape, Shape::Primitive(Primitive::Any | Primitive::Ignored))
-                || shape.inside().into_iter().any(asks)
+                || shape.children().into_iter().any(needs_type_tags)
         }
-        asks(&self.root) || self.types.iter().any(|it| it.body.shapes().any(asks))
+        needs_type_tags(&self.root)
+            || self
+                .types
+                .iter()
+                .any(|it| it.body.shapes().any(needs_type_tags))
     }
 }

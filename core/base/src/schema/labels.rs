@@ -14,7 +14,7 @@ use serde::ser::{
 };
 
 use super::shape::{Body, Name, Shape, Type};
-use super::tracer::Node;
+use super::tracer::TracedType;
 
 /// The names in one body of a named type. A struct has one body, and an enum has one per variant.
 #[derive(Debug, Default)]
@@ -28,24 +28,24 @@ struct Label {
 pub(super) struct Labels {
     bodies: BTreeMap<(usize, usize), Label>,
     /// A variant that follows a skipped variant, if one was found.
-    shifted: Option<Shifted>,
+    shifted: Option<ShiftedVariant>,
 }
 
 /// A variant that is serialized and deserialized with different indexes, because an earlier variant
 /// has `#[serde(skip)]`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Shifted {
+pub(super) struct ShiftedVariant {
     pub(super) of: &'static str,
     pub(super) variant: &'static str,
 }
 
 impl Labels {
     /// Records the names in a value that was traced as `root`.
-    pub(super) fn record<T: Serialize>(&mut self, value: &T, root: &Shape, nodes: &[Node]) {
+    pub(super) fn record<T: Serialize>(&mut self, value: &T, root: &Shape, nodes: &[TracedType]) {
         let found = RefCell::new(std::mem::take(self));
-        let writer = Writer {
+        let writer = NameRecorder {
             shape: root,
-            notes: Notes {
+            context: RecorderContext {
                 nodes,
                 found: &found,
             },
@@ -56,17 +56,17 @@ impl Labels {
     }
 
     /// Returns a variant that would be decoded as a different variant, if there is one.
-    pub(super) const fn shifted(&self) -> Option<Shifted> {
+    pub(super) const fn shifted(&self) -> Option<ShiftedVariant> {
         self.shifted
     }
 
     /// Converts the traced nodes to named types, using the serialized names.
-    pub(super) fn apply(&self, nodes: Vec<Node>) -> Vec<Type> {
+    pub(super) fn apply(&self, nodes: Vec<TracedType>) -> Vec<Type> {
         let types = nodes.into_iter().enumerate();
         types.map(|(at, node)| self.name(at, node)).collect()
     }
 
-    fn name(&self, at: usize, node: Node) -> Type {
+    fn name(&self, at: usize, node: TracedType) -> Type {
         let bodies = node.bodies.into_iter().enumerate();
         let mut bodies = bodies.map(|(body, shape)| self.named_body(at, body, shape));
         let body = match node.variants {
@@ -115,21 +115,21 @@ impl Labels {
 
 /// The traced nodes, and the labels recorded for them.
 #[derive(Clone, Copy)]
-struct Notes<'a> {
-    nodes: &'a [Node],
+struct RecorderContext<'a> {
+    nodes: &'a [TracedType],
     found: &'a RefCell<Labels>,
 }
 
 /// A serializer that traverses a value together with its traced shape.
 #[derive(Clone, Copy)]
-struct Writer<'a> {
+struct NameRecorder<'a> {
     shape: &'a Shape,
-    notes: Notes<'a>,
+    context: RecorderContext<'a>,
 }
 
-const NOWHERE: &Shape = &Shape::Unknown;
+const UNKNOWN_SHAPE: &Shape = &Shape::Unknown;
 
-impl<'a> Writer<'a> {
+impl<'a> NameRecorder<'a> {
     fn at(self, shape: &'a Shape) -> Self {
         Self { shape, ..self }
     }
@@ -137,9 +137,9 @@ impl<'a> Writer<'a> {
     /// Returns the indexes and the shape of the struct body at this position.
     fn body(self) -> (Option<(usize, usize)>, &'a Shape) {
         match self.shape {
-            Shape::Type(at) => match self.notes.nodes.get(*at) {
+            Shape::Type(at) => match self.context.nodes.get(*at) {
                 Some(node) if node.variants.is_none() => (Some((*at, 0)), &node.bodies[0]),
-                _ => (None, NOWHERE),
+                _ => (None, UNKNOWN_SHAPE),
             },
             shape => (None, shape),
         }
@@ -148,20 +148,20 @@ impl<'a> Writer<'a> {
     /// Records the name of a variant, and returns the indexes and the shape of its body.
     fn variant(self, index: u32, name: &'static str) -> (Option<(usize, usize)>, &'a Shape) {
         let Shape::Type(at) = self.shape else {
-            return (None, NOWHERE);
+            return (None, UNKNOWN_SHAPE);
         };
-        let (Some(node), index) = (self.notes.nodes.get(*at), index as usize) else {
-            return (None, NOWHERE);
+        let (Some(node), index) = (self.context.nodes.get(*at), index as usize) else {
+            return (None, UNKNOWN_SHAPE);
         };
-        let mut found = self.notes.found.borrow_mut();
+        let mut found = self.context.found.borrow_mut();
         let read_by = node.variants.unwrap_or_default();
         // Each variant has at least one name, so aliases can only move a name to a later position.
         if read_by.iter().position(|it| *it == name) < Some(index) {
             let of = node.name;
-            found.shifted = Some(Shifted { of, variant: name });
+            found.shifted = Some(ShiftedVariant { of, variant: name });
         }
         let Some(body) = node.bodies.get(index) else {
-            return (None, NOWHERE);
+            return (None, UNKNOWN_SHAPE);
         };
         let place = (*at, index);
         found.bodies.entry(place).or_default().variant = Some(name);
@@ -184,14 +184,14 @@ impl<'a> Writer<'a> {
     fn newtype<T: Serialize + ?Sized>(self, shape: &'a Shape, value: &T) -> Result<(), Error> {
         match shape {
             Shape::Newtype(inner) => value.serialize(self.at(inner)),
-            _ => value.serialize(self.at(NOWHERE)),
+            _ => value.serialize(self.at(UNKNOWN_SHAPE)),
         }
     }
 }
 
 /// Records the fields of a struct or the elements of a tuple.
 struct FieldRecorder<'a> {
-    writer: Writer<'a>,
+    writer: NameRecorder<'a>,
     place: Option<(usize, usize)>,
     shapes: &'a [Shape],
     names: Vec<&'static str>,
@@ -199,14 +199,14 @@ struct FieldRecorder<'a> {
 
 impl FieldRecorder<'_> {
     fn part<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), Error> {
-        let shape = self.shapes.get(self.names.len()).unwrap_or(NOWHERE);
+        let shape = self.shapes.get(self.names.len()).unwrap_or(UNKNOWN_SHAPE);
         self.names.push(name);
         value.serialize(self.writer.at(shape))
     }
 
     fn record(self) {
         if let Some(place) = self.place {
-            let mut found = self.writer.notes.found.borrow_mut();
+            let mut found = self.writer.context.found.borrow_mut();
             let label = found.bodies.entry(place).or_default();
             if label.fields.len() < self.names.len() {
                 label.fields = self.names;
@@ -216,8 +216,8 @@ impl FieldRecorder<'_> {
 }
 
 /// Visits the elements of a sequence or map, which all have the same shape.
-struct Elements<'a> {
-    writer: Writer<'a>,
+struct ElementRecorder<'a> {
+    writer: NameRecorder<'a>,
     key: &'a Shape,
     value: &'a Shape,
 }
@@ -230,14 +230,14 @@ macro_rules! plain {
     )*};
 }
 
-impl<'a> Serializer for Writer<'a> {
+impl<'a> Serializer for NameRecorder<'a> {
     type Ok = ();
     type Error = Error;
-    type SerializeSeq = Elements<'a>;
+    type SerializeSeq = ElementRecorder<'a>;
     type SerializeTuple = FieldRecorder<'a>;
     type SerializeTupleStruct = FieldRecorder<'a>;
     type SerializeTupleVariant = FieldRecorder<'a>;
-    type SerializeMap = Elements<'a>;
+    type SerializeMap = ElementRecorder<'a>;
     type SerializeStruct = FieldRecorder<'a>;
     type SerializeStructVariant = FieldRecorder<'a>;
 
@@ -262,7 +262,7 @@ impl<'a> Serializer for Writer<'a> {
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Error> {
         let inner = match self.shape {
             Shape::Option(inner) => inner,
-            _ => NOWHERE,
+            _ => UNKNOWN_SHAPE,
         };
         value.serialize(self.at(inner))
     }
@@ -295,24 +295,24 @@ impl<'a> Serializer for Writer<'a> {
         self.newtype(self.variant(index, name).1, value)
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Elements<'a>, Error> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<ElementRecorder<'a>, Error> {
         let value = match self.shape {
             Shape::Sequence(inner) => inner,
-            _ => NOWHERE,
+            _ => UNKNOWN_SHAPE,
         };
-        Ok(Elements {
+        Ok(ElementRecorder {
             writer: self,
-            key: NOWHERE,
+            key: UNKNOWN_SHAPE,
             value,
         })
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Elements<'a>, Error> {
+    fn serialize_map(self, _: Option<usize>) -> Result<ElementRecorder<'a>, Error> {
         let (key, value): (&Shape, &Shape) = match self.shape {
             Shape::Map(key, value) => (key, value),
-            _ => (NOWHERE, NOWHERE),
+            _ => (UNKNOWN_SHAPE, UNKNOWN_SHAPE),
         };
-        Ok(Elements {
+        Ok(ElementRecorder {
             writer: self,
             key,
             value,
@@ -406,7 +406,7 @@ macro_rules! named {
 
 named!(SerializeStruct SerializeStructVariant);
 
-impl SerializeSeq for Elements<'_> {
+impl SerializeSeq for ElementRecorder<'_> {
     type Ok = ();
     type Error = Error;
 
@@ -419,7 +419,7 @@ impl SerializeSeq for Elements<'_> {
     }
 }
 
-impl SerializeMap for Elements<'_> {
+impl SerializeMap for ElementRecorder<'_> {
     type Ok = ();
     type Error = Error;
 

@@ -1,14 +1,14 @@
 //! Detects data loss in a round trip through another schema.
 
 use super::content::{Content, Parts};
-use super::difference::{Difference, ResolveError, Step};
+use super::difference::{Difference, PathSegment, ResolveError};
 use super::shape::{Name, Schema, Shape};
 use super::source::Source;
 
 /// Compares a value before (`sent`) and after (`back`) a round trip through another schema. Returns
 /// the first difference, or `None` if the values are equal.
 pub fn lost(schema: &Schema, sent: &[u8], back: &[u8]) -> Option<Difference> {
-    let mut pair = Pair {
+    let mut pair = ValuePair {
         sent: Source::new(sent, schema),
         back: Source::new(back, schema),
         steps: Vec::new(),
@@ -22,14 +22,14 @@ pub fn lost(schema: &Schema, sent: &[u8], back: &[u8]) -> Option<Difference> {
 }
 
 /// Two encoded values that are read in lockstep.
-struct Pair<'a, 's> {
+struct ValuePair<'a, 's> {
     sent: Source<'a, 's>,
     back: Source<'a, 's>,
     /// The path to the current position.
-    steps: Vec<Step>,
+    steps: Vec<PathSegment>,
 }
 
-impl<'s> Pair<'_, 's> {
+impl<'s> ValuePair<'_, 's> {
     /// Returns the shape of the first nested value that differs.
     fn compare(&mut self, shape: &'s Shape, depth: u32) -> Result<Option<&'s Shape>, ResolveError> {
         let (content, inside) = self.sent.open(shape, depth)?;
@@ -66,7 +66,9 @@ impl<'s> Pair<'_, 's> {
         depth: u32,
     ) -> Result<Option<&'s Shape>, ResolveError> {
         for part in 0..parts.len() {
-            let step = names.map_or(Step::Part(part), |names| Step::Field(names[part].clone()));
+            let step = names.map_or(PathSegment::Part(part), |names| {
+                PathSegment::Field(names[part].clone())
+            });
             if let Some(found) = self.compare_child(step, parts.get(part), depth)? {
                 return Ok(Some(found));
             }
@@ -84,7 +86,7 @@ impl<'s> Pair<'_, 's> {
         if self.back.variant(variants)?.name != variant.name {
             return Ok(Some(whole));
         }
-        let step = Step::Variant(variant.name.clone());
+        let step = PathSegment::Variant(variant.name.clone());
         match variant.content {
             Some(inner) => self.compare_child(step, inner, depth),
             None => Ok(None),
@@ -97,8 +99,8 @@ impl<'s> Pair<'_, 's> {
         depth: u32,
     ) -> Result<Option<&'s Shape>, ResolveError> {
         let (sent, back) = (self.sent.rest, self.back.rest);
-        self.sent.place(shape, depth).pass_over()?;
-        self.back.place(shape, depth).pass_over()?;
+        self.sent.place(shape, depth).skip()?;
+        self.back.place(shape, depth).skip()?;
         let sent = &sent[..sent.len() - self.sent.rest.len()];
         let back = &back[..back.len() - self.back.rest.len()];
         Ok((sent != back).then_some(shape))
@@ -107,7 +109,7 @@ impl<'s> Pair<'_, 's> {
     /// Compares a child value. If it differs, `step` remains on the path.
     fn compare_child(
         &mut self,
-        step: Step,
+        step: PathSegment,
         shape: &'s Shape,
         depth: u32,
     ) -> Result<Option<&'s Shape>, ResolveError> {
@@ -133,7 +135,7 @@ impl<'s> Pair<'_, 's> {
         for _ in 0..lens.0 {
             self.sent.spend(1)?;
             for shape in shapes {
-                if let Some(found) = self.compare_child(Step::Element, shape, depth)? {
+                if let Some(found) = self.compare_child(PathSegment::Element, shape, depth)? {
                     return Ok(Some(found));
                 }
             }

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::content::{Content, Parts};
-use super::difference::{ReadError, ResolveError, Step};
+use super::difference::{PathSegment, ReadError, ResolveError};
 use super::shape::{Name, Primitive, Schema, Shape};
 use super::source::{Integer, Source, Variant};
 use crate::wire;
@@ -21,23 +21,23 @@ const NAMES_PER_STEP: usize = 8;
 /// Returns a [`ReadError`] with the path of the value that `to` cannot represent.
 pub fn recast(bytes: &[u8], from: &Schema, to: &Schema) -> Result<Vec<u8>, ReadError> {
     let mut source = Source::new(bytes, from);
-    let mut writer = Writer {
+    let mut writer = Recaster {
         schema: to,
         out: Vec::with_capacity(bytes.len()),
     };
     let written = writer.write(&mut source, &from.root, &to.root, 0);
     let written = written.and_then(|()| source.end());
-    written.map_err(|trouble| trouble.told(from.path_root()))?;
+    written.map_err(|trouble| trouble.into_read_error(from.path_root()))?;
     Ok(writer.out)
 }
 
 /// The target schema and the output buffer.
-struct Writer<'s> {
+struct Recaster<'s> {
     schema: &'s Schema,
     out: Vec<u8>,
 }
 
-impl<'t> Writer<'t> {
+impl<'t> Recaster<'t> {
     fn put(&mut self, value: &(impl Serialize + ?Sized)) {
         // Encoding a number or a string cannot fail.
         self.out.extend(wire::encode(value).unwrap_or_default());
@@ -103,13 +103,13 @@ impl<'t> Writer<'t> {
         match (there, here) {
             (Content::Primitive(there), Content::Primitive(here)) if there == here => {
                 let before = source.rest;
-                source.pass_primitive(there)?;
+                source.skip_primitive(there)?;
                 let len = before.len() - source.rest.len();
                 self.out.extend_from_slice(&before[..len]);
                 return Ok(());
             }
             (Content::Primitive(there), Content::Primitive(here)) => {
-                let number = source.whole_number(there)?;
+                let number = source.integer(there)?;
                 if number.is_some_and(|it| self.put_number(&it, here)) {
                     return Ok(());
                 }
@@ -158,7 +158,7 @@ impl<'t> Writer<'t> {
         for _ in 0..len {
             for (from, to) in shapes {
                 let written = self.write(source, from, to, depth);
-                written.map_err(|trouble| trouble.within(Step::Element))?;
+                written.map_err(|trouble| trouble.within(PathSegment::Element))?;
             }
         }
         Ok(())
@@ -173,7 +173,7 @@ impl<'t> Writer<'t> {
     ) -> Result<(), ResolveError> {
         for part in 0..there.len() {
             let written = self.write(source, there.get(part), here.get(part), depth);
-            written.map_err(|trouble| trouble.within(Step::Part(part)))?;
+            written.map_err(|trouble| trouble.within(PathSegment::Part(part)))?;
         }
         Ok(())
     }
@@ -190,7 +190,7 @@ impl<'t> Writer<'t> {
             Ok(Some((from, to))) => self.write(source, from, to, depth),
             other => other.map(drop),
         };
-        written.map_err(|trouble| trouble.within(Step::Variant(there.name.clone())))
+        written.map_err(|trouble| trouble.within(PathSegment::Variant(there.name.clone())))
     }
 
     /// Writes the index of the variant with the same name, and returns the shapes of its content.
@@ -226,27 +226,27 @@ impl<'t> Writer<'t> {
         depth: u32,
     ) -> Result<(), ResolveError> {
         // The start of each source field that has been reached so far.
-        let mut begins = Vec::new();
+        let mut starts = Vec::new();
         for (name, to) in to.0.iter().zip(to.1) {
             // The matching field is usually the next one.
-            let next = begins.len();
+            let next = starts.len();
             let mut in_turn = (next..names.len()).chain(0..next).enumerate();
             let found = in_turn.find(|(_, at)| names[*at] == *name);
             let compared = found.map_or(names.len(), |(compared, _)| compared);
             source.spend(1 + compared / NAMES_PER_STEP)?;
             let written = match found {
                 Some((_, at)) if at < next => {
-                    let rest = std::mem::replace(&mut source.rest, begins[at]);
+                    let rest = std::mem::replace(&mut source.rest, starts[at]);
                     let written = self.write(source, &shapes[at], to, depth);
                     source.rest = rest;
                     written
                 }
                 Some((_, at)) => {
                     for shape in &shapes[next..at] {
-                        begins.push(source.rest);
-                        source.place(shape, depth).pass_over()?;
+                        starts.push(source.rest);
+                        source.place(shape, depth).skip()?;
                     }
-                    begins.push(source.rest);
+                    starts.push(source.rest);
                     self.write(source, &shapes[at], to, depth)
                 }
                 // Options are the only fields that serde fills without an attribute.
@@ -256,10 +256,10 @@ impl<'t> Writer<'t> {
                 }
                 None => Err(ResolveError::differs("missing", "needed")),
             };
-            written.map_err(|trouble| trouble.within(Step::Field(name.clone())))?;
+            written.map_err(|trouble| trouble.within(PathSegment::Field(name.clone())))?;
         }
-        let mut left = shapes[begins.len()..].iter();
-        left.try_for_each(|shape| source.place(shape, depth).pass_over())
+        let mut left = shapes[starts.len()..].iter();
+        left.try_for_each(|shape| source.place(shape, depth).skip())
     }
 
     /// Writes an integer as the primitive `kind`. Returns `false` if it is out of range.
@@ -338,17 +338,17 @@ mod tests {
         let market = older(&order(new::Kind::Market, 5));
         let kind = old::Kind::Market;
         assert_eq!(market, Ok(old::Order { id: 5, kind }));
-        let says = |order| older(&order).unwrap_err();
+        let error_for = |order| older(&order).unwrap_err();
         assert_eq!(
-            says(order(new::Kind::Stop { at: 1 }, 5)),
+            error_for(order(new::Kind::Stop { at: 1 }, 5)),
             "`Order.kind::Stop`: a variant there, unknown here"
         );
         assert_eq!(
-            says(order(new::Kind::Market, 1 << 40)),
+            error_for(order(new::Kind::Market, 1 << 40)),
             "`Order.id`: u64 there, u32 here"
         );
         assert_eq!(
-            says(order(new::Kind::Limit(1 << 20), 5)),
+            error_for(order(new::Kind::Limit(1 << 20), 5)),
             "`Order.kind::Limit`: i64 there, i16 here"
         );
     }

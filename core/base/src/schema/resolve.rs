@@ -18,7 +18,7 @@ use serde::de::{
 };
 
 use super::content::{Content, Parts};
-use super::difference::{ReadError, ResolveError, Step};
+use super::difference::{PathSegment, ReadError, ResolveError};
 use super::shape::{Name, Primitive, Schema, Shape};
 use super::source::{Integer, STEPS_PER_BYTE, Source, Variant};
 use crate::wire::{DEPTH_MAX, DecodeError};
@@ -31,17 +31,17 @@ use crate::wire::{DEPTH_MAX, DecodeError};
 /// or if the bytes are malformed.
 pub fn decode_as<T: DeserializeOwned>(bytes: &[u8], writer: &Schema) -> Result<T, ReadError> {
     let value = Source::new(bytes, writer).read_all(PhantomData::<T>);
-    value.map_err(|trouble| trouble.told(writer.path_root()))
+    value.map_err(|trouble| trouble.into_read_error(writer.path_root()))
 }
 
 /// A deserializer for the next value in the input.
-pub(super) struct Place<'a, 'de, 's> {
+pub(super) struct ValueDeserializer<'a, 'de, 's> {
     source: &'a mut Source<'de, 's>,
     shape: &'s Shape,
     depth: u32,
 }
 
-impl<'de, 's> Place<'_, 'de, 's> {
+impl<'de, 's> ValueDeserializer<'_, 'de, 's> {
     /// Returns the content of the shape, and advances the depth to that of its children.
     #[inline]
     fn open(&mut self) -> Result<Content<'s>, ResolveError> {
@@ -67,38 +67,39 @@ impl<'de, 's> Place<'_, 'de, 's> {
 
     /// Fails during a compatibility check, because decoding depends on the length, keys or string
     /// of the individual value.
-    fn depends(&self, here: &dyn Expected) -> Result<(), ResolveError> {
+    fn depends_on_value(&self, here: &dyn Expected) -> Result<(), ResolveError> {
         match self.source.compares_types {
             false => Ok(()),
             true => {
                 let there = self.source.schema.describe(self.shape);
-                Err(ResolveError::differs(there, here.to_string()).of_value())
+                Err(ResolveError::differs(there, here.to_string()).caused_by_value())
             }
         }
     }
 
     /// Skips the value.
-    pub(super) fn pass_over(mut self) -> Result<(), ResolveError> {
+    pub(super) fn skip(mut self) -> Result<(), ResolveError> {
         let content = self.open()?;
         let depth = self.depth;
         let source = self.source;
-        let mut pass = |shape| source.place(shape, depth).pass_over();
+        let mut pass = |shape| source.place(shape, depth).skip();
         match content {
-            Content::Primitive(primitive) => source.pass_primitive(primitive),
+            Content::Primitive(primitive) => source.skip_primitive(primitive),
             Content::Option(inner) => match source.take()? {
-                true => source.place(inner, depth).pass_over(),
+                true => source.place(inner, depth).skip(),
                 false => Ok(()),
             },
-            Content::Sequence(inner) => (0..source.take::<usize>()?)
-                .try_for_each(|_| source.place(inner, depth).pass_over()),
+            Content::Sequence(inner) => {
+                (0..source.take::<usize>()?).try_for_each(|_| source.place(inner, depth).skip())
+            }
             Content::Map(key, value) => (0..source.take::<usize>()?).try_for_each(|_| {
-                source.place(key, depth).pass_over()?;
-                source.place(value, depth).pass_over()
+                source.place(key, depth).skip()?;
+                source.place(value, depth).skip()
             }),
             Content::Parts(parts) => (0..parts.len()).try_for_each(|part| pass(parts.get(part))),
             Content::Fields(_, shapes) => shapes.iter().try_for_each(pass),
             Content::Enum(variants) => match source.variant(variants)?.content {
-                Some(shape) => source.place(shape, depth).pass_over(),
+                Some(shape) => source.place(shape, depth).skip(),
                 None => Ok(()),
             },
             Content::Unknown => Err(ResolveError::unknown()),
@@ -112,10 +113,10 @@ impl<'de, 's> Place<'_, 'de, 's> {
         asked: &'static str,
     ) -> Result<V::Value, ResolveError> {
         let content = self.open()?;
-        self.show_content(content, visitor, asked)
+        self.visit_content(content, visitor, asked)
     }
 
-    fn show_content<V: Visitor<'de>>(
+    fn visit_content<V: Visitor<'de>>(
         self,
         content: Content<'s>,
         visitor: V,
@@ -128,26 +129,27 @@ impl<'de, 's> Place<'_, 'de, 's> {
         } = self;
         let schema = source.schema;
         let has_own_parts = matches!(content, Content::Sequence(_) | Content::Map(..));
-        let shown = match content {
-            Content::Primitive(primitive) => source.show_primitive(primitive, visitor),
+        let visited = match content {
+            Content::Primitive(primitive) => source.visit_primitive(primitive, visitor),
             Content::Option(inner) => match source.take()? {
                 true => return source.place(inner, depth).visit(visitor, asked),
                 false => {
-                    let shown: Result<_, ResolveError> = visitor.visit_unit();
-                    return shown.map_err(|it| it.named(|| "nothing".to_owned(), asked, false));
+                    let visited: Result<_, ResolveError> = visitor.visit_unit();
+                    return visited
+                        .map_err(|it| it.with_descriptions(|| "nothing".to_owned(), asked, false));
                 }
             },
             Content::Sequence(inner) => {
                 let len = source.take()?;
-                source.show_parts(Parts::Same(len, inner), true, depth, visitor)
+                source.visit_parts(Parts::Same(len, inner), true, depth, visitor)
             }
-            Content::Parts(parts) => source.show_parts(parts, false, depth, visitor),
+            Content::Parts(parts) => source.visit_parts(parts, false, depth, visitor),
             Content::Map(key, value) => {
                 let left = source.take()?;
-                source.show_entries(Entries::Keys { key, value, left }, depth, visitor)
+                source.visit_entries(Entries::Keys { key, value, left }, depth, visitor)
             }
             Content::Fields(names, shapes) => {
-                source.show_entries(Entries::Named { names, shapes }, depth, visitor)
+                source.visit_entries(Entries::Named { names, shapes }, depth, visitor)
             }
             Content::Enum(variants) => {
                 let Variant { name, content } = source.variant(variants)?;
@@ -156,17 +158,17 @@ impl<'de, 's> Place<'_, 'de, 's> {
                     Some(shape) => {
                         let (names, shapes) =
                             (std::slice::from_ref(name), std::slice::from_ref(shape));
-                        source.show_entries(Entries::Named { names, shapes }, depth, visitor)
+                        source.visit_entries(Entries::Named { names, shapes }, depth, visitor)
                     }
                 }
             }
             Content::Unknown => Err(ResolveError::unknown()),
         };
-        shown.map_err(|it| it.named(|| schema.describe(shape), asked, has_own_parts))
+        visited.map_err(|it| it.with_descriptions(|| schema.describe(shape), asked, has_own_parts))
     }
 
     /// Passes the value to a visitor that expects a sequence. A byte string is a sequence of `u8`.
-    fn show_sequence<V: Visitor<'de>>(
+    fn visit_sequence<V: Visitor<'de>>(
         self,
         content: Content<'s>,
         visitor: V,
@@ -174,31 +176,31 @@ impl<'de, 's> Place<'_, 'de, 's> {
         if let Content::Primitive(Primitive::Bytes) = content {
             let len = self.source.take()?;
             let parts = Parts::Same(len, &Shape::Primitive(Primitive::U8));
-            return self.source.show_parts(parts, true, self.depth, visitor);
+            return self.source.visit_parts(parts, true, self.depth, visitor);
         }
-        self.show_content(content, visitor, "a sequence")
+        self.visit_content(content, visitor, "a sequence")
     }
 
     /// Passes a number to a visitor that expects a float, if the conversion is lossless.
-    fn show_float<V: Visitor<'de>>(
+    fn visit_float<V: Visitor<'de>>(
         mut self,
         visitor: V,
         asked: &'static str,
-        is_kept: fn(f64) -> bool,
+        is_lossless: fn(f64) -> bool,
     ) -> Result<V::Value, ResolveError> {
         let content = self.open_options(asked)?;
         let Content::Primitive(primitive) = content else {
-            return self.show_content(content, visitor, asked);
+            return self.visit_content(content, visitor, asked);
         };
-        let (number, size) = match self.source.whole_number(primitive)? {
+        let (number, size) = match self.source.integer(primitive)? {
             Some(Integer::NonNegative(number)) => (number as f64, number),
             Some(Integer::Negative(number)) => (number as f64, number.unsigned_abs()),
             None if primitive == Primitive::F64 => (self.source.take()?, 0),
-            None => return self.show_content(content, visitor, asked),
+            None => return self.visit_content(content, visitor, asked),
         };
         // An `f64` has 53 significant bits, which may be followed by zeros.
         let digits = size.checked_shr(size.trailing_zeros()).unwrap_or(0);
-        if number.is_nan() || (digits >> 53 == 0 && is_kept(number)) {
+        if number.is_nan() || (digits >> 53 == 0 && is_lossless(number)) {
             visitor.visit_f64(number)
         } else {
             Err(ResolveError::custom(format_args!(
@@ -219,15 +221,19 @@ impl<'de, 's> Source<'de, 's> {
         self.end().map(|()| value)
     }
 
-    pub(super) const fn place(&mut self, shape: &'s Shape, depth: u32) -> Place<'_, 'de, 's> {
-        Place {
+    pub(super) const fn place(
+        &mut self,
+        shape: &'s Shape,
+        depth: u32,
+    ) -> ValueDeserializer<'_, 'de, 's> {
+        ValueDeserializer {
             source: self,
             shape,
             depth,
         }
     }
 
-    fn show_primitive<V: Visitor<'de>>(
+    fn visit_primitive<V: Visitor<'de>>(
         &mut self,
         primitive: Primitive,
         visitor: V,
@@ -242,10 +248,7 @@ impl<'de, 's> Source<'de, 's> {
             Primitive::Unit => visitor.visit_unit(),
             // Non-negative integers are visited as unsigned, so that every integer type accepts
             // them.
-            whole => match self
-                .whole_number(whole)?
-                .ok_or_else(ResolveError::unknown)?
-            {
+            whole => match self.integer(whole)?.ok_or_else(ResolveError::unknown)? {
                 Integer::NonNegative(number) => match u64::try_from(number) {
                     Ok(number) => visitor.visit_u64(number),
                     Err(_) => visitor.visit_u128(number),
@@ -258,47 +261,47 @@ impl<'de, 's> Source<'de, 's> {
         }
     }
 
-    fn show_parts<V: Visitor<'de>>(
+    fn visit_parts<V: Visitor<'de>>(
         &mut self,
         parts: Parts<'s>,
         are_elements: bool,
         depth: u32,
         visitor: V,
     ) -> Result<V::Value, ResolveError> {
-        let mut shown = ShownParts {
+        let mut visited = PartsAccess {
             source: self,
             parts,
             are_elements,
             next: 0,
             depth,
         };
-        let value = visitor.visit_seq(&mut shown)?;
-        if shown.next < parts.len() {
+        let value = visitor.visit_seq(&mut visited)?;
+        if visited.next < parts.len() {
             return Err(ResolveError::invalid_length(parts.len(), &"less"));
         }
         Ok(value)
     }
 
-    fn show_entries<V: Visitor<'de>>(
+    fn visit_entries<V: Visitor<'de>>(
         &mut self,
         entries: Entries<'s>,
         depth: u32,
         visitor: V,
     ) -> Result<V::Value, ResolveError> {
-        let mut shown = ShownEntries {
+        let mut visited = EntriesAccess {
             source: self,
             entries,
             depth,
         };
-        let value = visitor.visit_map(&mut shown)?;
-        match shown.entries.len() {
+        let value = visitor.visit_map(&mut visited)?;
+        match visited.entries.len() {
             0 => Ok(value),
             left => Err(ResolveError::invalid_length(left, &"less")),
         }
     }
 }
 
-struct ShownParts<'a, 'de, 's> {
+struct PartsAccess<'a, 'de, 's> {
     source: &'a mut Source<'de, 's>,
     parts: Parts<'s>,
     /// Whether the elements belong to a sequence instead of a tuple.
@@ -307,7 +310,7 @@ struct ShownParts<'a, 'de, 's> {
     depth: u32,
 }
 
-impl<'de> SeqAccess<'de> for &mut ShownParts<'_, 'de, '_> {
+impl<'de> SeqAccess<'de> for &mut PartsAccess<'_, 'de, '_> {
     type Error = ResolveError;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(
@@ -321,8 +324,8 @@ impl<'de> SeqAccess<'de> for &mut ShownParts<'_, 'de, '_> {
         self.next += 1;
         let place = self.source.place(self.parts.get(part), self.depth);
         let step = || match self.are_elements {
-            true => Step::Element,
-            false => Step::Part(part),
+            true => PathSegment::Element,
+            false => PathSegment::Part(part),
         };
         let value = seed.deserialize(place);
         let value = value.map_err(|trouble| trouble.within(step()))?;
@@ -361,13 +364,13 @@ impl Entries<'_> {
     }
 }
 
-struct ShownEntries<'a, 'de, 's> {
+struct EntriesAccess<'a, 'de, 's> {
     source: &'a mut Source<'de, 's>,
     entries: Entries<'s>,
     depth: u32,
 }
 
-impl<'de> MapAccess<'de> for &mut ShownEntries<'_, 'de, '_> {
+impl<'de> MapAccess<'de> for &mut EntriesAccess<'_, 'de, '_> {
     type Error = ResolveError;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(
@@ -380,7 +383,7 @@ impl<'de> MapAccess<'de> for &mut ShownEntries<'_, 'de, '_> {
                 let key = seed.deserialize(self.source.place(key, self.depth));
                 return key
                     .map(Some)
-                    .map_err(|trouble| trouble.within(Step::Element));
+                    .map_err(|trouble| trouble.within(PathSegment::Element));
             }
             Entries::Named { names, .. } => names.first(),
         };
@@ -398,7 +401,7 @@ impl<'de> MapAccess<'de> for &mut ShownEntries<'_, 'de, '_> {
         let (shape, step) = match &mut self.entries {
             Entries::Keys { value, left, .. } => {
                 *left = left.saturating_sub(1);
-                (*value, Step::Element)
+                (*value, PathSegment::Element)
             }
             Entries::Named { names, shapes } => {
                 let (Some((name, later)), Some((shape, others))) =
@@ -407,7 +410,7 @@ impl<'de> MapAccess<'de> for &mut ShownEntries<'_, 'de, '_> {
                     return Err(ResolveError::unknown());
                 };
                 (*names, *shapes) = (later, others);
-                (shape, Step::Field(name.clone()))
+                (shape, PathSegment::Field(name.clone()))
             }
         };
         let value = seed.deserialize(self.source.place(shape, self.depth));
@@ -420,13 +423,13 @@ impl<'de> MapAccess<'de> for &mut ShownEntries<'_, 'de, '_> {
 }
 
 /// An enum variant that is identified by name.
-struct ShownVariant<'n, 'a, 'de, 's> {
+struct NamedVariantAccess<'n, 'a, 'de, 's> {
     name: &'n str,
     /// The content of the variant, or `None` for a unit variant.
-    content: Option<Place<'a, 'de, 's>>,
+    content: Option<ValueDeserializer<'a, 'de, 's>>,
 }
 
-impl<'de> EnumAccess<'de> for ShownVariant<'_, '_, 'de, '_> {
+impl<'de> EnumAccess<'de> for NamedVariantAccess<'_, '_, 'de, '_> {
     type Error = ResolveError;
     type Variant = Self;
 
@@ -439,21 +442,21 @@ impl<'de> EnumAccess<'de> for ShownVariant<'_, '_, 'de, '_> {
     }
 }
 
-impl<'a, 'de, 's> ShownVariant<'_, 'a, 'de, 's> {
+impl<'a, 'de, 's> NamedVariantAccess<'_, 'a, 'de, 's> {
     /// Decodes the content of the variant.
     fn read<T>(
         self,
         asked: &'static str,
-        read: impl FnOnce(Place<'a, 'de, 's>) -> Result<T, ResolveError>,
+        read: impl FnOnce(ValueDeserializer<'a, 'de, 's>) -> Result<T, ResolveError>,
     ) -> Result<T, ResolveError> {
         let content = self.content;
         let content = content.ok_or_else(|| ResolveError::differs("a unit variant", asked));
         let read = content.and_then(read);
-        read.map_err(|trouble| trouble.within(Step::Variant(self.name.to_owned().into())))
+        read.map_err(|trouble| trouble.within(PathSegment::Variant(self.name.to_owned().into())))
     }
 }
 
-impl<'de> VariantAccess<'de> for ShownVariant<'_, '_, 'de, '_> {
+impl<'de> VariantAccess<'de> for NamedVariantAccess<'_, '_, 'de, '_> {
     type Error = ResolveError;
 
     fn unit_variant(self) -> Result<(), ResolveError> {
@@ -500,7 +503,7 @@ macro_rules! asked {
     )*};
 }
 
-impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
+impl<'de> Deserializer<'de> for ValueDeserializer<'_, 'de, '_> {
     type Error = ResolveError;
 
     fn is_human_readable(&self) -> bool {
@@ -515,20 +518,20 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
     }
 
     fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ResolveError> {
-        let is_kept = |number: f64| f64::from(number as f32) == number;
-        self.show_float(visitor, "f32", is_kept)
+        let is_lossless = |number: f64| f64::from(number as f32) == number;
+        self.visit_float(visitor, "f32", is_lossless)
     }
 
     fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ResolveError> {
-        self.show_float(visitor, "f64", |_| true)
+        self.visit_float(visitor, "f64", |_| true)
     }
 
     fn deserialize_char<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, ResolveError> {
         let content = self.open_options("char")?;
         if let Content::Primitive(Primitive::Text) | Content::Enum(_) = content {
-            self.depends(&visitor)?;
+            self.depends_on_value(&visitor)?;
         }
-        self.show_content(content, visitor, "char")
+        self.visit_content(content, visitor, "char")
     }
 
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, ResolveError> {
@@ -545,7 +548,7 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
 
     fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, ResolveError> {
         let content = self.open_options("a sequence")?;
-        self.show_sequence(content, visitor)
+        self.visit_sequence(content, visitor)
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(
@@ -555,9 +558,9 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
     ) -> Result<V::Value, ResolveError> {
         let content = self.open_options("a tuple")?;
         if let Content::Sequence(_) | Content::Primitive(Primitive::Bytes) = content {
-            self.depends(&visitor)?;
+            self.depends_on_value(&visitor)?;
         }
-        self.show_sequence(content, visitor)
+        self.visit_sequence(content, visitor)
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, ResolveError> {
@@ -565,7 +568,7 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
             Content::Sequence(Shape::Primitive(Primitive::U8)) => {
                 visitor.visit_borrowed_bytes(self.source.take()?)
             }
-            content => self.show_content(content, visitor, "bytes"),
+            content => self.visit_content(content, visitor, "bytes"),
         }
     }
 
@@ -615,9 +618,9 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
     ) -> Result<V::Value, ResolveError> {
         let content = self.open_options(name)?;
         if let Content::Sequence(_) | Content::Map(..) = content {
-            self.depends(&visitor)?;
+            self.depends_on_value(&visitor)?;
         }
-        self.show_content(content, visitor, name)
+        self.visit_content(content, visitor, name)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -635,28 +638,28 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
             // In formats without enums, serde represents a variant as its name, or as its name with
             // its content. The codec encodes a `char` as a string.
             Content::Primitive(Primitive::Text | Primitive::Char) => {
-                self.depends(&visitor)?;
+                self.depends_on_value(&visitor)?;
                 (self.source.take()?, None)
             }
             Content::Fields([name], [shape]) => (name, Some(shape)),
             Content::Map(Shape::Primitive(Primitive::Text), shape) => {
-                self.depends(&visitor)?;
+                self.depends_on_value(&visitor)?;
                 match self.source.take()? {
                     1 => (self.source.take()?, Some(shape)),
                     len => return Err(ResolveError::invalid_length(len, &visitor)),
                 }
             }
-            content => return self.show_content(content, visitor, name),
+            content => return self.visit_content(content, visitor, name),
         };
         let content = shape.map(|shape| self.source.place(shape, self.depth));
-        visitor.visit_enum(ShownVariant { name, content })
+        visitor.visit_enum(NamedVariantAccess { name, content })
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(
         self,
         visitor: V,
     ) -> Result<V::Value, ResolveError> {
-        self.pass_over()?;
+        self.skip()?;
         visitor.visit_unit()
     }
 }

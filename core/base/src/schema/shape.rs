@@ -172,7 +172,7 @@ impl Schema {
     /// [`from_bytes`](Self::from_bytes) accepts.
     #[must_use]
     pub fn to_bytes(&self) -> Option<Vec<u8>> {
-        if !is_whole(&self.root, &self.types) || !is_shallow(&self.root, &self.types) {
+        if !is_well_formed(&self.root, &self.types) || !is_shallow(&self.root, &self.types) {
             return None;
         }
         let encoded = wire::encode(&(&self.root, &self.types)).ok()?;
@@ -190,9 +190,9 @@ impl Schema {
             return Err(DecodeError::Unbounded);
         }
         let mut values = Values::new(bytes);
-        let (root, types): (Shape, Vec<Type>) = values.next_inside(DEPTH_MAX - DECODED_LEVELS)?;
+        let (root, types): (Shape, Vec<Type>) = values.next_nested(DEPTH_MAX - DECODED_LEVELS)?;
         values.end()?;
-        if !is_whole(&root, &types) {
+        if !is_well_formed(&root, &types) {
             return Err(DecodeError::Malformed(postcard::Error::SerdeDeCustom));
         }
         if !is_shallow(&root, &types) {
@@ -204,7 +204,7 @@ impl Schema {
     /// Returns whether every shape in the schema is known.
     pub(super) fn is_known(&self) -> bool {
         fn is_known(shape: &Shape) -> bool {
-            shape.is_known() && shape.inside().into_iter().all(is_known)
+            shape.is_known() && shape.children().into_iter().all(is_known)
         }
         is_known(&self.root) && self.types.iter().all(|it| it.body.shapes().all(is_known))
     }
@@ -323,7 +323,7 @@ impl Shape {
     }
 
     /// Returns the direct children of this shape.
-    pub(super) fn inside(&self) -> Vec<&Self> {
+    pub(super) fn children(&self) -> Vec<&Self> {
         match self {
             Self::Unknown | Self::Primitive(_) | Self::Type(_) => Vec::new(),
             Self::Option(inner)
@@ -342,20 +342,23 @@ impl Shape {
     pub(super) fn any_type(&self, holds: &impl Fn(usize) -> bool) -> bool {
         match self {
             Self::Type(at) => holds(*at),
-            _ => self.inside().iter().any(|shape| shape.any_type(holds)),
+            _ => self.children().iter().any(|shape| shape.any_type(holds)),
         }
     }
 
     /// Returns whether all type indexes are below `len`, no list of shapes exceeds its declared
     /// length, and all names are within the length limit.
-    fn is_whole(&self, len: usize) -> bool {
+    fn is_well_formed(&self, len: usize) -> bool {
         let fits = match self {
             Self::Type(at) => *at < len,
             Self::Tuple(parts, known) => known.len() <= *parts,
             Self::Fields(names, known) => known.len() <= names.len() && names.iter().all(is_short),
             _ => true,
         };
-        fits && self.inside().iter().all(|shape| shape.is_whole(len))
+        fits && self
+            .children()
+            .iter()
+            .all(|shape| shape.is_well_formed(len))
     }
 
     /// Replaces each tuple whose elements have equal shapes with an array.
@@ -426,7 +429,7 @@ impl Shape {
             }
             _ => {}
         }
-        for shape in self.inside() {
+        for shape in self.children() {
             shape.write(types, out);
         }
     }
@@ -434,19 +437,19 @@ impl Shape {
 
 /// Returns whether all type indexes are valid, and the number of types and the names are within
 /// their limits.
-fn is_whole(root: &Shape, types: &[Type]) -> bool {
-    let is_whole = |shape: &Shape| shape.is_whole(types.len());
-    let is_type_whole = |it: &Type| {
+fn is_well_formed(root: &Shape, types: &[Type]) -> bool {
+    let is_well_formed = |shape: &Shape| shape.is_well_formed(types.len());
+    let is_type_well_formed = |it: &Type| {
         let are_short = match &it.body {
             Body::Struct(_) => true,
             Body::Enum(variants) => variants.iter().all(|(name, _)| is_short(name)),
         };
-        is_short(&it.name) && are_short && it.body.shapes().all(is_whole)
+        is_short(&it.name) && are_short && it.body.shapes().all(is_well_formed)
     };
-    types.len() <= TYPES_MAX && is_whole(root) && types.iter().all(is_type_whole)
+    types.len() <= TYPES_MAX && is_well_formed(root) && types.iter().all(is_type_well_formed)
 }
 
-/// Returns whether a [well-formed](is_whole) schema is within the depth limits.
+/// Returns whether a [well-formed](is_well_formed) schema is within the depth limits.
 ///
 /// [`NESTING_MAX`] bounds the stack of all code that stays within one type. The depth of a named
 /// type is the length of its shortest path from the root, because no value can contain a type that
@@ -454,7 +457,7 @@ fn is_whole(root: &Shape, types: &[Type]) -> bool {
 /// named types must also count its depth or use a queue.
 fn is_shallow(root: &Shape, types: &[Type]) -> bool {
     fn nesting(shape: &Shape) -> u32 {
-        1 + shape.inside().into_iter().map(nesting).max().unwrap_or(0)
+        1 + shape.children().into_iter().map(nesting).max().unwrap_or(0)
     }
     let bodies = types.iter().flat_map(|it| it.body.shapes());
     if bodies.chain([root]).any(|it| nesting(it) > NESTING_MAX) {
@@ -465,7 +468,7 @@ fn is_shallow(root: &Shape, types: &[Type]) -> bool {
         for shape in std::mem::take(&mut level) {
             match shape {
                 Shape::Type(at) if seen.insert(*at) => level.extend(types[*at].body.shapes()),
-                shape => level.extend(shape.inside()),
+                shape => level.extend(shape.children()),
             }
         }
     }

@@ -100,7 +100,7 @@ impl<'de, 's> Source<'de, 's> {
     }
 
     /// Decodes the next integer. Returns `None` if `primitive` is not an integer type.
-    pub(super) fn whole_number(
+    pub(super) fn integer(
         &mut self,
         primitive: Primitive,
     ) -> Result<Option<Integer>, ResolveError> {
@@ -133,7 +133,7 @@ impl<'de, 's> Source<'de, 's> {
             })
     }
 
-    pub(super) fn pass_primitive(&mut self, primitive: Primitive) -> Result<(), ResolveError> {
+    pub(super) fn skip_primitive(&mut self, primitive: Primitive) -> Result<(), ResolveError> {
         match primitive {
             Primitive::Bool => self.take::<bool>().map(drop),
             Primitive::F32 => self.take::<f32>().map(drop),
@@ -142,7 +142,7 @@ impl<'de, 's> Source<'de, 's> {
             Primitive::Text => self.take::<&str>().map(drop),
             Primitive::Bytes => self.take::<&[u8]>().map(drop),
             Primitive::Unit => Ok(()),
-            whole => match self.whole_number(whole)? {
+            integer => match self.integer(integer)? {
                 Some(_) => Ok(()),
                 None => Err(ResolveError::unknown()),
             },

@@ -38,12 +38,12 @@ fn has_unknown(shape: &Shape) -> bool {
         Shape::Unknown => true,
         Shape::Tuple(len, shapes) if shapes.len() < *len => true,
         Shape::Fields(names, shapes) if shapes.len() < names.len() => true,
-        shape => shape.inside().into_iter().any(has_unknown),
+        shape => shape.children().into_iter().any(has_unknown),
     }
 }
 
 /// Returns whether `T` was traced completely.
-fn is_whole<T: Serialize + serde::de::DeserializeOwned + 'static>() -> bool {
+fn is_fully_traced<T: Serialize + serde::de::DeserializeOwned + 'static>() -> bool {
     let schema = Schema::of::<T>();
     let mut types = schema.types.iter();
     !has_unknown(&schema.root) && !types.any(|it| it.body.shapes().any(has_unknown))
@@ -212,7 +212,7 @@ fn generic_types_are_distinguished_by_their_contents() {
         fingerprint::<generic::Nested>(),
         fingerprint::<generic_changed::Nested>()
     );
-    assert!(is_whole::<generic::Nested>());
+    assert!(is_fully_traced::<generic::Nested>());
     // A type parameter without serialized data is not part of the shape.
     assert_eq!(
         fingerprint::<generic::Marked<u8>>(),
@@ -251,10 +251,10 @@ types! {
 
 #[test]
 fn recursive_types_are_traced_completely() {
-    assert!(is_whole::<recursive::List>());
-    assert!(is_whole::<recursive::Tree>());
-    assert!(is_whole::<recursive::Expression>());
-    assert!(is_whole::<recursive::Function>());
+    assert!(is_fully_traced::<recursive::List>());
+    assert!(is_fully_traced::<recursive::Tree>());
+    assert!(is_fully_traced::<recursive::Expression>());
+    assert!(is_fully_traced::<recursive::Function>());
     assert_ne!(
         fingerprint::<recursive::Expression>(),
         fingerprint::<recursive_changed::Expression>()
@@ -263,9 +263,9 @@ fn recursive_types_are_traced_completely() {
 
 #[test]
 fn tracing_uninhabited_types_terminates() {
-    assert!(is_whole::<recursive::Endless>());
-    assert!(is_whole::<recursive::Ping>());
-    assert!(!is_whole::<recursive::Before>());
+    assert!(is_fully_traced::<recursive::Endless>());
+    assert!(is_fully_traced::<recursive::Ping>());
+    assert!(!is_fully_traced::<recursive::Before>());
     // A field after an uninhabited type is still traced if that type is optional.
     let shape = body(Schema::of::<recursive::MaybeNever>(), "MaybeNever");
     let Shape::Fields(_, shapes) = shape else {
@@ -352,12 +352,12 @@ impl TryFrom<refusing::Range> for refusing::Ordered {
 
 #[test]
 fn tracer_tries_other_samples_after_a_rejection() {
-    assert!(is_whole::<Email>());
-    assert!(is_whole::<refusing::Contact>());
-    assert!(is_whole::<refusing::With>());
-    assert!(is_whole::<refusing::Holder>());
-    assert!(is_whole::<NonZeroU64>());
-    assert!(is_whole::<(IpAddr, SocketAddr, Duration)>());
+    assert!(is_fully_traced::<Email>());
+    assert!(is_fully_traced::<refusing::Contact>());
+    assert!(is_fully_traced::<refusing::With>());
+    assert!(is_fully_traced::<refusing::Holder>());
+    assert!(is_fully_traced::<NonZeroU64>());
+    assert!(is_fully_traced::<(IpAddr, SocketAddr, Duration)>());
 }
 
 #[test]
@@ -373,8 +373,8 @@ fn fields_after_a_type_that_rejects_all_samples_are_unknown() {
         fingerprint::<refusing::Behind>()
     );
     // Tracing is complete if the rejecting type is optional or is one of several variants.
-    assert!(is_whole::<refusing::Optional>());
-    assert!(is_whole::<refusing::Choice>());
+    assert!(is_fully_traced::<refusing::Optional>());
+    assert!(is_fully_traced::<refusing::Choice>());
 }
 
 types! {
@@ -425,9 +425,9 @@ types! {
 
 #[test]
 fn all_variants_of_mutually_recursive_types_are_traced() {
-    assert!(is_whole::<wide::Wide>());
-    assert!(is_whole::<late::E>());
-    assert!(is_whole::<Vec<late::F>>());
+    assert!(is_fully_traced::<wide::Wide>());
+    assert!(is_fully_traced::<late::E>());
+    assert!(is_fully_traced::<Vec<late::F>>());
 }
 
 types! {
@@ -444,7 +444,7 @@ types! {
 #[test]
 fn aliases_are_not_part_of_the_schema() {
     assert_eq!(Schema::of::<aliased::T>(), Schema::of::<plain::T>());
-    assert!(is_whole::<aliased::T>());
+    assert!(is_fully_traced::<aliased::T>());
 }
 
 #[test]
@@ -518,8 +518,8 @@ fn value_that_does_not_round_trip_fails_to_encode() {
     // Every value of a type is checked, not only the first few.
     for _ in 0..100 {
         assert!(encoded(&order(Some("now"))).is_ok());
-        let left_out = EncodeError::FieldLeftOut {
-            of: "Order",
+        let left_out = EncodeError::SkippedField {
+            type_name: "Order",
             field: "note",
         };
         assert_eq!(encoded(&order(None)), Err(left_out.clone()));
@@ -532,14 +532,17 @@ fn value_that_does_not_round_trip_fails_to_encode() {
         );
         for kind in [Kind::C, Kind::D] {
             let error = encoded(&kind).unwrap_err();
-            let EncodeError::VariantShifted { of, .. } = error else {
+            let EncodeError::VariantShifted { type_name: of, .. } = error else {
                 panic!("{error}");
             };
             assert_eq!(of, "Kind");
         }
         for either in [Either::Number(1), Either::Text("a".to_owned())] {
-            let of = "the value".into();
-            assert_eq!(encoded(&either), Err(EncodeError::SelfDescribing { of }));
+            let type_name = "the value".into();
+            assert_eq!(
+                encoded(&either),
+                Err(EncodeError::SelfDescribing { type_name })
+            );
         }
         assert!(matches!(
             encoded(&Tagged::A { x: 1 }),

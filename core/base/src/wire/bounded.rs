@@ -103,7 +103,7 @@ impl<'a> Values<'a> {
     /// Fails if the value is malformed or exceeds the limits. No bytes are consumed in that case.
     #[expect(clippy::should_implement_trait, reason = "each value has its own type")]
     pub fn next<T: DeserializeOwned>(&mut self) -> Result<T, DecodeError> {
-        self.next_inside(0)
+        self.next_nested(0)
     }
 
     /// Decodes the next value, which is nested `depth` levels deep in a value that the caller is
@@ -111,21 +111,21 @@ impl<'a> Values<'a> {
     ///
     /// # Errors
     /// Fails if the value is malformed or exceeds the limits. No bytes are consumed in that case.
-    pub fn next_inside<T: DeserializeOwned>(&mut self, depth: u32) -> Result<T, DecodeError> {
-        self.next_by(PhantomData, depth)
+    pub fn next_nested<T: DeserializeOwned>(&mut self, depth: u32) -> Result<T, DecodeError> {
+        self.next_with_seed(PhantomData, depth)
     }
 
     /// Decodes the next value with `seed`, starting at the nesting level `depth`.
     ///
     /// # Errors
     /// Fails if the value is malformed or exceeds the limits. No bytes are consumed in that case.
-    pub(crate) fn next_by<S: DeserializeSeed<'a>>(
+    pub(crate) fn next_with_seed<S: DeserializeSeed<'a>>(
         &mut self,
         seed: S,
         depth: u32,
     ) -> Result<S::Value, DecodeError> {
         let mut deserializer = postcard::Deserializer::from_bytes(self.rest);
-        let seed = Guard {
+        let seed = DepthGuard {
             inner: seed,
             depth,
             counts: false,
@@ -177,7 +177,7 @@ impl Bounds {
 }
 
 /// A wrapper for serde's deserializers, visitors and accessors that tracks the nesting depth.
-struct Guard<'b, X> {
+struct DepthGuard<'b, X> {
     inner: X,
     depth: u32,
     /// Whether elements are counted, because the input and not the type determines their number.
@@ -185,11 +185,11 @@ struct Guard<'b, X> {
     bounds: &'b Bounds,
 }
 
-impl<'b, X> Guard<'b, X> {
+impl<'b, X> DepthGuard<'b, X> {
     /// Wraps `inner` at the same depth.
     #[inline(always)]
-    const fn wrap<Y>(&self, inner: Y) -> Guard<'b, Y> {
-        Guard {
+    const fn wrap<Y>(&self, inner: Y) -> DepthGuard<'b, Y> {
+        DepthGuard {
             inner,
             depth: self.depth,
             counts: false,
@@ -199,12 +199,12 @@ impl<'b, X> Guard<'b, X> {
 
     /// Wraps `inner` one level deeper. Fails if that exceeds the depth limit.
     #[inline(always)]
-    fn wrap_nested<Y, E: Error>(&self, inner: Y) -> Result<Guard<'b, Y>, E> {
+    fn wrap_nested<Y, E: Error>(&self, inner: Y) -> Result<DepthGuard<'b, Y>, E> {
         if self.depth >= self.bounds.levels {
             return Err(self.bounds.exceeded());
         }
         let depth = self.depth + 1;
-        Ok(Guard {
+        Ok(DepthGuard {
             depth,
             ..self.wrap(inner)
         })
@@ -230,7 +230,7 @@ macro_rules! plain {
     )*};
 }
 
-impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guard<'_, D> {
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for DepthGuard<'_, D> {
     type Error = D::Error;
 
     plain! {
@@ -268,7 +268,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guard<'_, D> {
 
     #[inline(always)]
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        let visitor = Guard {
+        let visitor = DepthGuard {
             counts: true,
             ..self.wrap(visitor)
         };
@@ -277,7 +277,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guard<'_, D> {
 
     #[inline(always)]
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        let visitor = Guard {
+        let visitor = DepthGuard {
             counts: true,
             ..self.wrap(visitor)
         };
@@ -334,7 +334,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guard<'_, D> {
 }
 
 /// Implements only the methods that the codec calls for compound values.
-impl<'de, V: Visitor<'de>> Visitor<'de> for Guard<'_, V> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for DepthGuard<'_, V> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -362,14 +362,14 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Guard<'_, V> {
     fn visit_seq<A: SeqAccess<'de>>(self, elements: A) -> Result<V::Value, A::Error> {
         let counts = self.counts;
         let elements = self.wrap_nested(elements)?;
-        self.inner.visit_seq(Guard { counts, ..elements })
+        self.inner.visit_seq(DepthGuard { counts, ..elements })
     }
 
     #[inline(always)]
     fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<V::Value, A::Error> {
         let counts = self.counts;
         let entries = self.wrap_nested(entries)?;
-        self.inner.visit_map(Guard { counts, ..entries })
+        self.inner.visit_map(DepthGuard { counts, ..entries })
     }
 
     #[inline(always)]
@@ -379,7 +379,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Guard<'_, V> {
     }
 }
 
-impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Guard<'_, S> {
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for DepthGuard<'_, S> {
     type Value = S::Value;
 
     #[inline(always)]
@@ -389,7 +389,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Guard<'_, S> {
     }
 }
 
-impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Guard<'_, A> {
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for DepthGuard<'_, A> {
     type Error = A::Error;
 
     #[inline(always)]
@@ -409,7 +409,7 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Guard<'_, A> {
     }
 }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Guard<'_, A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for DepthGuard<'_, A> {
     type Error = A::Error;
 
     #[inline(always)]
@@ -435,9 +435,9 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Guard<'_, A> {
     }
 }
 
-impl<'de, 'b, A: EnumAccess<'de>> EnumAccess<'de> for Guard<'b, A> {
+impl<'de, 'b, A: EnumAccess<'de>> EnumAccess<'de> for DepthGuard<'b, A> {
     type Error = A::Error;
-    type Variant = Guard<'b, A::Variant>;
+    type Variant = DepthGuard<'b, A::Variant>;
 
     #[inline(always)]
     fn variant_seed<S: DeserializeSeed<'de>>(
@@ -450,7 +450,7 @@ impl<'de, 'b, A: EnumAccess<'de>> EnumAccess<'de> for Guard<'b, A> {
     }
 }
 
-impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Guard<'_, A> {
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for DepthGuard<'_, A> {
     type Error = A::Error;
 
     #[inline(always)]

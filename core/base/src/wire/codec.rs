@@ -16,12 +16,12 @@ pub enum EncodeError {
     Failed(postcard::Error),
     /// The value omits a field because of `#[serde(skip_serializing_if)]`.
     #[error(
-        "field `{field}` of `{of}` is skipped, which the format does not support; remove \
+        "field `{field}` of `{type_name}` is skipped, which the format does not support; remove \
          `skip_serializing_if`"
     )]
-    FieldLeftOut {
+    SkippedField {
         /// The name of the struct or variant.
-        of: &'static str,
+        type_name: &'static str,
         /// The name of the field.
         field: &'static str,
     },
@@ -35,39 +35,41 @@ pub enum EncodeError {
     /// The type requires a self-describing format, as with `#[serde(untagged)]`,
     /// `#[serde(tag = "..")]` and `#[serde(flatten)]`.
     #[error(
-        "`{of}` cannot be read back, because the format is not self-describing; remove \
+        "`{type_name}` cannot be read back, because the format is not self-describing; remove \
          `untagged`, `tag` or `flatten`"
     )]
     SelfDescribing {
         /// The name of the type, or of a type that contains it.
-        of: Box<str>,
+        type_name: Box<str>,
     },
     /// A variant would be decoded as a different variant, because an earlier variant has
     /// `#[serde(skip)]`.
     #[error(
-        "`{of}::{variant}` would be decoded as another variant; move variants with `skip` to the \
+        "`{type_name}::{variant}` would be decoded as another variant; move variants with `skip` to the \
          end of the enum"
     )]
     VariantShifted {
         /// The name of the enum.
-        of: &'static str,
+        type_name: &'static str,
         /// The name of an affected variant.
         variant: &'static str,
     },
     /// The type's `Deserialize` implementation rejects the output of its `Serialize`
     /// implementation.
-    #[error("`{of}` cannot be read back: {error}")]
+    #[error("`{type_name}` cannot be read back: {error}")]
     Unreadable {
         /// The name of the type.
-        of: Box<str>,
+        type_name: Box<str>,
         /// The decoding error.
         error: DecodeError,
     },
     /// Decoding the encoded value produces a different value.
-    #[error("`{of}` is read back as another value: its `Serialize` and `Deserialize` do not match")]
-    OtherValue {
+    #[error(
+        "`{type_name}` is read back as another value: its `Serialize` and `Deserialize` do not match"
+    )]
+    RoundTripMismatch {
         /// The name of the type.
-        of: Box<str>,
+        type_name: Box<str>,
     },
     /// The type's `Serialize` or `Deserialize` implementation panicked.
     #[error("the value's `Serialize` or `Deserialize` implementation panicked")]

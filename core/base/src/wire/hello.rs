@@ -126,7 +126,7 @@ impl Hello {
     /// # Errors
     /// [`HelloError::NotAdmitted`] if the proof is wrong, and otherwise
     /// [`HelloError::WrongVersion`] if the nodes have no wire version in common.
-    pub fn judge<'a>(
+    pub fn verify<'a>(
         &self,
         peer_side: Side,
         context: &HelloContext,
@@ -154,7 +154,7 @@ impl Hello {
 /// or sent.
 ///
 /// Only a slow hash of the secret string is stored. An observed proof allows an offline guessing
-/// attack, in which each guess costs [`STRETCH_ROUNDS`](Self::STRETCH_ROUNDS) rounds. The string
+/// attack, in which each guess costs [`KDF_ROUNDS`](Self::KDF_ROUNDS) rounds. The string
 /// must nevertheless be hard to guess.
 #[derive(Clone, Zeroize, ZeroizeOnDrop)]
 pub struct NetworkSecret([u8; 32]);
@@ -162,7 +162,7 @@ pub struct NetworkSecret([u8; 32]);
 impl NetworkSecret {
     /// The number of PBKDF2-HMAC-SHA256 rounds (RFC 8018, section 5.2), which take tens of
     /// milliseconds at startup.
-    pub const STRETCH_ROUNDS: u32 = 100_000;
+    pub const KDF_ROUNDS: u32 = 100_000;
 
     /// Derives the key of `network` from `text`. This takes tens of milliseconds of CPU time.
     #[must_use]
@@ -172,7 +172,7 @@ impl NetworkSecret {
             pbkdf2::pbkdf2_hmac::<Sha256>(
                 text.as_bytes(),
                 network.as_bytes(),
-                Self::STRETCH_ROUNDS,
+                Self::KDF_ROUNDS,
                 &mut key,
             );
             key
@@ -247,13 +247,13 @@ mod tests {
     }
 
     /// Verifies a hello, and returns whether it proved a secret.
-    fn judged(
+    fn verified(
         hello: &Hello,
         side: Side,
         context: &HelloContext,
         secrets: &[NetworkSecret],
     ) -> Result<bool, HelloError> {
-        let proved = hello.judge(side, context, secrets);
+        let proved = hello.verify(side, context, secrets);
         proved.map(|secret| secret.is_some())
     }
 
@@ -261,14 +261,14 @@ mod tests {
     fn equal_networks_and_secrets_are_admitted() {
         let secret = NetworkSecret::new("s", context().network);
         assert_eq!(
-            judged(&hello(None, Side::Dialer), Side::Dialer, &context(), &[]),
+            verified(&hello(None, Side::Dialer), Side::Dialer, &context(), &[]),
             Ok(false)
         );
         let other = NetworkSecret::new("t", context().network);
         for side in [Side::Dialer, Side::Acceptor] {
             let hello = hello(Some(&secret), side);
             let accepted = [other.clone(), secret.clone()];
-            let proved = hello.judge(side, &context(), &accepted).unwrap();
+            let proved = hello.verify(side, &context(), &accepted).unwrap();
             assert_eq!(proved.map(|it| it.0), Some(secret.0));
         }
     }
@@ -280,7 +280,7 @@ mod tests {
         let hello = hello(Some(&secret), Side::Dialer);
         let refused = Err(HelloError::NotAdmitted);
         assert_eq!(
-            judged(
+            verified(
                 &hello,
                 Side::Dialer,
                 &context(),
@@ -290,7 +290,7 @@ mod tests {
             "another secret"
         );
         assert_eq!(
-            judged(
+            verified(
                 &hello,
                 Side::Acceptor,
                 &context(),
@@ -304,7 +304,7 @@ mod tests {
             ..context()
         };
         assert_eq!(
-            judged(
+            verified(
                 &hello,
                 Side::Dialer,
                 &replayed,
@@ -319,7 +319,7 @@ mod tests {
             ..context()
         };
         assert_eq!(
-            judged(
+            verified(
                 &hello,
                 Side::Dialer,
                 &swapped,
@@ -336,9 +336,9 @@ mod tests {
         let refused = Err(HelloError::NotAdmitted);
         let with = hello(Some(&secret), Side::Dialer);
         let without = hello(None, Side::Dialer);
-        assert_eq!(judged(&with, Side::Dialer, &context(), &[]), refused);
+        assert_eq!(verified(&with, Side::Dialer, &context(), &[]), refused);
         assert_eq!(
-            judged(
+            verified(
                 &without,
                 Side::Dialer,
                 &context(),
@@ -356,11 +356,11 @@ mod tests {
         };
         let mut stranger = hello(None, Side::Dialer);
         stranger.versions = VersionRange { min: 90, max: 92 };
-        let error = stranger.judge(Side::Dialer, &elsewhere, &[]).unwrap_err();
+        let error = stranger.verify(Side::Dialer, &elsewhere, &[]).unwrap_err();
         assert_eq!(error.close_code(), CloseCode::NOT_ADMITTED);
         let mut future = hello(None, Side::Dialer);
         future.versions = VersionRange { min: 90, max: 92 };
-        let error = future.judge(Side::Dialer, &context(), &[]).unwrap_err();
+        let error = future.verify(Side::Dialer, &context(), &[]).unwrap_err();
         assert_eq!(error.close_code(), CloseCode::WRONG_VERSION);
     }
 

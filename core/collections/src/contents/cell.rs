@@ -3,32 +3,40 @@
 use smalti_consensus::RestoreError;
 
 use super::AnyChange;
-use super::kind::Kind;
+use super::kind::ContentsKind;
 use crate::Reply;
-use crate::caller::Caller;
+use crate::caller::CommandCaller;
 use crate::codec::{
-    Decode, Decoder, Encode, Encoder, Unreadable, Unwritable, field, only, unknown,
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, field, only_field,
+    unknown_variant,
 };
-use crate::command::Failure;
-use crate::history::Noted;
+use crate::command::OperationFailure;
+use crate::history::ChangeCollector;
 use crate::snapshot::malformed;
-use crate::value::{AnyValue, Expected, ValueType};
+use crate::value::{AnyValue, ExpectedValue, ValueType};
 
 /// The type-erased contents of a cell.
 #[derive(Clone)]
 pub struct Cell {
     /// The current value.
     pub value: Option<AnyValue>,
-    of: ValueType,
+    value_type: ValueType,
 }
 
 impl Cell {
     /// Creates an empty collection.
-    pub const fn new(of: ValueType) -> Self {
-        Self { value: None, of }
+    pub const fn new(value_type: ValueType) -> Self {
+        Self {
+            value: None,
+            value_type,
+        }
     }
 
-    fn write(&mut self, new: Option<AnyValue>, changes: &mut Noted<AnyChange>) -> Option<AnyValue> {
+    fn write(
+        &mut self,
+        new: Option<AnyValue>,
+        changes: &mut ChangeCollector<AnyChange>,
+    ) -> Option<AnyValue> {
         if self.value.is_some() || new.is_some() {
             changes.push(|| AnyChange::Cell(new.clone()));
         }
@@ -49,14 +57,14 @@ pub enum CellOperation {
     /// Sets or clears the value if the current value equals `expected`.
     CompareExchange {
         /// The expected current value.
-        expected: Option<Expected>,
+        expected: Option<ExpectedValue>,
         /// The new value.
         new: Option<AnyValue>,
     },
 }
 
 impl Encode for CellOperation {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         match self {
             Self::Write(new) => (0_u32, new).encode(to),
             Self::CompareExchange { expected, new } => (1_u32, expected, new).encode(to),
@@ -67,36 +75,40 @@ impl Encode for CellOperation {
 impl Decode for CellOperation {
     type Types = ValueType;
 
-    fn decode(from: &mut Decoder<'_>, of: ValueType, _depth: u32) -> Result<Self, Unreadable> {
+    fn decode(
+        from: &mut Decoder<'_>,
+        value_type: ValueType,
+        _depth: u32,
+    ) -> Result<Self, ElementDecodeError> {
         Ok(match from.next()? {
-            0_u32 => Self::Write(only(from, of)?),
+            0_u32 => Self::Write(only_field(from, value_type)?),
             1 => Self::CompareExchange {
-                expected: field(from, of)?,
-                new: field(from, of)?,
+                expected: field(from, value_type)?,
+                new: field(from, value_type)?,
             },
-            _ => return Err(unknown()),
+            _ => return Err(unknown_variant()),
         })
     }
 }
 
-impl Kind for Cell {
+impl ContentsKind for Cell {
     type Operation = CellOperation;
     type Item = AnyValue;
 
     fn types(&self) -> (ValueType, ValueType) {
-        (self.of, self.of)
+        (self.value_type, self.value_type)
     }
 
-    fn carry_out(
+    fn execute_operation(
         &mut self,
         operation: CellOperation,
-        caller: &mut Caller,
-        changes: &mut Noted<AnyChange>,
-    ) -> Result<Reply, Failure> {
+        caller: &mut CommandCaller,
+        changes: &mut ChangeCollector<AnyChange>,
+    ) -> Result<Reply, OperationFailure> {
         Ok(match operation {
             CellOperation::Write(new) => caller.reply(&self.write(new, changes)),
             CellOperation::CompareExchange { expected, new } => {
-                let result = if caller.expects_at(expected.as_ref(), self.value.as_ref()) {
+                let result = if caller.expects_optional(expected.as_ref(), self.value.as_ref()) {
                     Ok(self.write(new, changes))
                 } else {
                     Err(&self.value)
@@ -110,7 +122,7 @@ impl Kind for Cell {
         self.value.iter()
     }
 
-    fn put_item(&mut self, item: AnyValue) -> Result<(), RestoreError> {
+    fn restore_item(&mut self, item: AnyValue) -> Result<(), RestoreError> {
         match self.value.replace(item) {
             None => Ok(()),
             Some(_) => Err(malformed("the cell has more than one value")),

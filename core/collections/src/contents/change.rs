@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{Encode, Encoder, Purpose};
+use crate::codec::{Encode, EncodePurpose, Encoder};
 use crate::element::AnyKey;
 use crate::value::AnyValue;
 
@@ -28,11 +28,11 @@ impl AnyChange {
     ///
     /// Only a queue change contains data that its command may lack: the key of the affected entry
     /// and the parts of the entry that did not change.
-    pub(crate) fn weight(&self) -> usize {
+    pub(crate) fn retained_size(&self) -> usize {
         let Self::Queue(change) = self else {
             return 0;
         };
-        let mut encoded = Encoder::new(Purpose::Weight);
+        let mut encoded = Encoder::new(EncodePurpose::Size);
         let appended = match change {
             QueueChange::Inserted(priority, key, value) => {
                 (priority, key, value).encode(&mut encoded)

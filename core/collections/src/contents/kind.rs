@@ -8,14 +8,14 @@ use smalti_consensus::RestoreError;
 
 use super::AnyChange;
 use crate::Reply;
-use crate::caller::Caller;
-use crate::codec::{Decode, Decoder, Encode, Unreadable, unknown};
-use crate::command::{Command, Failure, Outcome, RESULTS_LEN_MAX};
-use crate::element::{AnyKey, mixed};
+use crate::caller::CommandCaller;
+use crate::codec::{Decode, Decoder, ElementDecodeError, Encode, unknown_variant};
+use crate::command::{Command, OperationFailure, Outcome, RESULTS_LEN_MAX};
+use crate::element::{AnyKey, type_mismatch};
 use crate::fingerprint::Fingerprint;
-use crate::history::Noted;
-use crate::order::Order;
-use crate::schemas::{Schemas, Written};
+use crate::history::ChangeCollector;
+use crate::order::KeyOrderCheck;
+use crate::schemas::{Schemas, ValueSchema};
 
 /// The contents of a collection of any kind and any element types.
 ///
@@ -32,50 +32,50 @@ pub trait Contents: Any + Send + Sync {
     fn apply(
         &mut self,
         command: &Command,
-        by: By<'_>,
-        changes: &mut Noted<AnyChange>,
+        context: SchemaContext<'_>,
+        changes: &mut ChangeCollector<AnyChange>,
     ) -> Result<Outcome, ReadError>;
 
     /// Visits all snapshot items, in an order that depends only on the contents.
-    fn each_item(&self, take: &mut dyn FnMut(&dyn Encode));
+    fn for_each_item(&self, visit: &mut dyn FnMut(&dyn Encode));
 
-    /// Decodes and adds the next [snapshot item](Self::each_item).
+    /// Decodes and adds the next [snapshot item](Self::for_each_item).
     ///
     /// # Errors
     /// Fails if the item is malformed, is out of order, or is rejected by the local types.
-    fn put(&mut self, from: &mut Decoder<'_>) -> Result<(), PutError>;
+    fn restore_next(&mut self, from: &mut Decoder<'_>) -> Result<(), RestoreItemError>;
 
     /// Returns the lowest key of the key type with the given index.
-    fn lowest(&self, place: u8) -> Option<&AnyKey>;
+    fn lowest(&self, key_type: u8) -> Option<&AnyKey>;
 }
 
 /// The schemas that are needed to apply a command: the collection's, the writer's and the local
 /// one.
 #[derive(Clone, Copy)]
-pub struct By<'a> {
+pub struct SchemaContext<'a> {
     pub(crate) schemas: &'a Schemas,
-    pub(crate) writer: &'a Arc<Written>,
+    pub(crate) writer: &'a Arc<ValueSchema>,
     pub(crate) ours: Fingerprint,
     /// Whether values that the local type cannot decode are accepted.
     pub(crate) is_lenient: bool,
 }
 
 /// The reason why a snapshot item cannot be restored.
-pub enum PutError {
+pub enum RestoreItemError {
     /// The item is malformed or out of order.
     Malformed(RestoreError),
     /// The local types reject the item.
     Refused(ReadError),
 }
 
-impl From<RestoreError> for PutError {
+impl From<RestoreError> for RestoreItemError {
     fn from(error: RestoreError) -> Self {
         Self::Malformed(error)
     }
 }
 
 /// The contents of one kind of collection.
-pub(crate) trait Kind: Clone + Send + Sync + 'static {
+pub(crate) trait ContentsKind: Clone + Send + Sync + 'static {
     /// An operation that a writer submits.
     type Operation: Decode;
     /// A snapshot item.
@@ -90,8 +90,8 @@ pub(crate) trait Kind: Clone + Send + Sync + 'static {
     );
 
     /// See [`Contents::lowest`]. The default is for kinds without keys.
-    fn lowest_key(&self, place: u8) -> Option<&AnyKey> {
-        let _ = place;
+    fn lowest_key(&self, key_type: u8) -> Option<&AnyKey> {
+        let _ = key_type;
         None
     }
 
@@ -99,24 +99,24 @@ pub(crate) trait Kind: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails without a change if the operation aborts the whole command.
-    fn carry_out(
+    fn execute_operation(
         &mut self,
         operation: Self::Operation,
-        caller: &mut Caller,
-        changes: &mut Noted<AnyChange>,
-    ) -> Result<Reply, Failure>;
+        caller: &mut CommandCaller,
+        changes: &mut ChangeCollector<AnyChange>,
+    ) -> Result<Reply, OperationFailure>;
 
-    /// See [`Contents::each_item`].
+    /// See [`Contents::for_each_item`].
     fn items(&self) -> impl Iterator<Item = impl Encode>;
 
-    /// See [`Contents::put`].
+    /// See [`Contents::restore_next`].
     ///
     /// # Errors
     /// Fails if the item is out of order.
-    fn put_item(&mut self, item: Self::Item) -> Result<(), RestoreError>;
+    fn restore_item(&mut self, item: Self::Item) -> Result<(), RestoreError>;
 }
 
-impl<K: Kind> Contents for K {
+impl<K: ContentsKind> Contents for K {
     fn copy(&self) -> Arc<dyn Contents> {
         Arc::new(self.clone())
     }
@@ -124,23 +124,23 @@ impl<K: Kind> Contents for K {
     fn apply(
         &mut self,
         command: &Command,
-        by: By<'_>,
-        changes: &mut Noted<AnyChange>,
+        context: SchemaContext<'_>,
+        changes: &mut ChangeCollector<AnyChange>,
     ) -> Result<Outcome, ReadError> {
-        let operations = match operations::<K::Operation>(command, by, self.types().0, self) {
+        let operations = match operations::<K::Operation>(command, context, self.types().0, self) {
             Ok(operations) => operations,
-            Err(Unreadable::Malformed(_)) => return Ok(Outcome::Malformed),
-            Err(Unreadable::Unordered) => return Ok(Outcome::Unordered),
-            Err(Unreadable::Refused(error)) => return Err(error),
+            Err(ElementDecodeError::Malformed(_)) => return Ok(Outcome::Malformed),
+            Err(ElementDecodeError::Unordered) => return Ok(Outcome::Unordered),
+            Err(ElementDecodeError::Refused(error)) => return Err(error),
         };
-        let mut caller = Caller::new(command, by.ours);
+        let mut caller = CommandCaller::new(command, context.ours);
         // A single operation fails before it changes anything. A longer batch needs a copy for
         // rollback, which is cheap because the contents are a persistent data structure.
         let before = (operations.len() > 1).then(|| self.clone());
         let mut replies = Vec::with_capacity(operations.len());
         let mut replies_len = 0;
         for operation in operations {
-            let failed = match self.carry_out(operation, &mut caller, changes) {
+            let failed = match self.execute_operation(operation, &mut caller, changes) {
                 Ok(reply) => {
                     replies_len += reply.encoded.len();
                     replies.push(reply);
@@ -154,39 +154,41 @@ impl<K: Kind> Contents for K {
                     *self = before;
                 }
                 // The outcome may differ once the writer has resolved the pending comparisons.
-                return Ok(match caller.unjudged.is_empty() {
+                return Ok(match caller.pending_comparisons.is_empty() {
                     true => failed,
-                    false => Outcome::Unjudged(caller.unjudged),
+                    false => Outcome::PendingComparison(caller.pending_comparisons),
                 });
             }
         }
-        if caller.unjudged.is_empty() {
+        if caller.pending_comparisons.is_empty() {
             return Ok(Outcome::Applied(replies));
         }
         // A single operation needs no rollback, because a pending comparison counts as a mismatch.
         if let Some(before) = before {
             *self = before;
         }
-        Ok(Outcome::Unjudged(caller.unjudged))
+        Ok(Outcome::PendingComparison(caller.pending_comparisons))
     }
 
-    fn each_item(&self, take: &mut dyn FnMut(&dyn Encode)) {
-        self.items().for_each(|item| take(&item));
+    fn for_each_item(&self, visit: &mut dyn FnMut(&dyn Encode)) {
+        self.items().for_each(|item| visit(&item));
     }
 
-    fn put(&mut self, from: &mut Decoder<'_>) -> Result<(), PutError> {
+    fn restore_next(&mut self, from: &mut Decoder<'_>) -> Result<(), RestoreItemError> {
         let item = K::Item::decode(from, self.types().1, 0).map_err(|error| match error {
-            Unreadable::Refused(error) => PutError::Refused(error),
-            Unreadable::Malformed(error) => PutError::Malformed(RestoreError(error.to_string())),
-            Unreadable::Unordered => {
-                PutError::Malformed(RestoreError("the keys cannot be ordered".to_owned()))
+            ElementDecodeError::Refused(error) => RestoreItemError::Refused(error),
+            ElementDecodeError::Malformed(error) => {
+                RestoreItemError::Malformed(RestoreError(error.to_string()))
+            }
+            ElementDecodeError::Unordered => {
+                RestoreItemError::Malformed(RestoreError("the keys cannot be ordered".to_owned()))
             }
         })?;
-        Ok(self.put_item(item)?)
+        Ok(self.restore_item(item)?)
     }
 
-    fn lowest(&self, place: u8) -> Option<&AnyKey> {
-        self.lowest_key(place)
+    fn lowest(&self, key_type: u8) -> Option<&AnyKey> {
+        self.lowest_key(key_type)
     }
 }
 
@@ -197,15 +199,15 @@ impl<K: Kind> Contents for K {
 /// reject produce a different error.
 fn operations<O: Decode>(
     command: &Command,
-    by: By<'_>,
+    context: SchemaContext<'_>,
     types: O::Types,
     contents: &dyn Contents,
-) -> Result<Vec<O>, Unreadable> {
-    let decode = |is_measured| {
-        let mut from = Decoder::new(&command.operations, by.schemas, Some(by.writer));
-        from.is_measured = is_measured;
-        from.is_lenient = by.is_lenient;
-        from.order = (!is_measured).then(|| Order::of(contents));
+) -> Result<Vec<O>, ElementDecodeError> {
+    let decode = |is_skipping| {
+        let mut from = Decoder::new(&command.operations, context.schemas, Some(context.writer));
+        from.is_skipping = is_skipping;
+        from.is_lenient = context.is_lenient;
+        from.order = (!is_skipping).then(|| KeyOrderCheck::of(contents));
         // Each operation consumes at least one byte, so the input size bounds this loop.
         let mut operations = Vec::new();
         while !from.values.is_empty() {
@@ -213,17 +215,18 @@ fn operations<O: Decode>(
         }
         match operations.len() == command.count as usize {
             true => Ok(operations),
-            false => Err(unknown()),
+            false => Err(unknown_variant()),
         }
     };
     decode(false).map_err(|error| match (error, decode(true)) {
-        (error @ Unreadable::Malformed(_), _) | (_, Err(error @ Unreadable::Malformed(_))) => error,
+        (error @ ElementDecodeError::Malformed(_), _)
+        | (_, Err(error @ ElementDecodeError::Malformed(_))) => error,
         (error, _) => error,
     })
 }
 
 /// Downcasts contents to their concrete kind.
-pub fn shared<K: Contents>(contents: Arc<dyn Contents>) -> Arc<K> {
+pub fn downcast_contents<K: Contents>(contents: Arc<dyn Contents>) -> Arc<K> {
     let contents: Arc<dyn Any + Send + Sync> = contents;
-    contents.downcast().unwrap_or_else(|_| mixed())
+    contents.downcast().unwrap_or_else(|_| type_mismatch())
 }

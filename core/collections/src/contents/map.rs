@@ -4,21 +4,22 @@ use std::ops::Bound;
 
 use smalti_consensus::RestoreError;
 
-use super::kind::Kind;
+use super::kind::ContentsKind;
 use super::{AnyChange, Probe};
-use crate::caller::Caller;
+use crate::caller::CommandCaller;
 use crate::codec::{
-    Decode, Decoder, Encode, Encoder, Unreadable, Unwritable, field, only, unknown,
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, field, only_field,
+    unknown_variant,
 };
-use crate::command::Failure;
+use crate::command::OperationFailure;
 use crate::element::{AnyKey, KeyType};
-use crate::history::Noted;
+use crate::history::ChangeCollector;
 use crate::snapshot::malformed;
-use crate::value::{AnyValue, Expected, ValueType};
+use crate::value::{AnyValue, ExpectedValue, ValueType};
 use crate::{MapChange, Reply};
 
 /// The collector of changes.
-type Changes = Noted<AnyChange>;
+type MapChanges = ChangeCollector<AnyChange>;
 
 /// The element types of a map.
 type MapTypes = (KeyType, ValueType);
@@ -75,27 +76,32 @@ impl Map {
         Box::new(self.entries.into_iter())
     }
 
-    fn insert(&mut self, key: AnyKey, value: AnyValue, changes: &mut Changes) -> Option<AnyValue> {
+    fn insert(
+        &mut self,
+        key: AnyKey,
+        value: AnyValue,
+        changes: &mut MapChanges,
+    ) -> Option<AnyValue> {
         changes.push(|| AnyChange::Map(MapChange::Inserted(key.clone(), value.clone())));
         self.entries.insert(key, value)
     }
 
-    fn remove(&mut self, key: AnyKey, changes: &mut Changes) -> Option<AnyValue> {
-        let former = self.entries.remove(&key)?;
+    fn remove(&mut self, key: AnyKey, changes: &mut MapChanges) -> Option<AnyValue> {
+        let previous = self.entries.remove(&key)?;
         changes.push(|| AnyChange::Map(MapChange::Removed(key)));
-        Some(former)
+        Some(previous)
     }
 
     fn compare_exchange(
         &mut self,
         key: AnyKey,
-        expected: Option<&Expected>,
+        expected: Option<&ExpectedValue>,
         new: Option<AnyValue>,
-        caller: &mut Caller,
-        changes: &mut Changes,
+        caller: &mut CommandCaller,
+        changes: &mut MapChanges,
     ) -> Result<Option<AnyValue>, Option<AnyValue>> {
         let present = self.entries.get(&key);
-        if !caller.expects_at(expected, present) {
+        if !caller.expects_optional(expected, present) {
             return Err(present.cloned());
         }
         Ok(match new {
@@ -122,7 +128,7 @@ pub enum MapOperation {
         /// The key.
         key: AnyKey,
         /// The expected current value.
-        expected: Option<Expected>,
+        expected: Option<ExpectedValue>,
         /// The new value, or `None` to remove the key.
         new: Option<AnyValue>,
     },
@@ -137,12 +143,12 @@ pub enum MapOperation {
         /// The key.
         key: AnyKey,
         /// The expected current value.
-        expected: Option<Expected>,
+        expected: Option<ExpectedValue>,
     },
 }
 
 impl Encode for MapOperation {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         match self {
             Self::Insert(key, value) => (0_u32, key, value).encode(to),
             Self::Extend(entries) => (1_u32, entries).encode(to),
@@ -162,28 +168,28 @@ impl Decode for MapOperation {
         from: &mut Decoder<'_>,
         (key, value): MapTypes,
         _depth: u32,
-    ) -> Result<Self, Unreadable> {
+    ) -> Result<Self, ElementDecodeError> {
         Ok(match from.next()? {
             0_u32 => Self::Insert(field(from, key)?, field(from, value)?),
-            1 => Self::Extend(only(from, (key, value))?),
+            1 => Self::Extend(only_field(from, (key, value))?),
             2 => Self::CompareExchange {
                 key: field(from, key)?,
                 expected: field(from, value)?,
                 new: field(from, value)?,
             },
-            3 => Self::Remove(only(from, key)?),
-            4 => Self::RemoveMany(only(from, key)?),
+            3 => Self::Remove(only_field(from, key)?),
+            4 => Self::RemoveMany(only_field(from, key)?),
             5 => Self::Clear,
             6 => Self::Require {
                 key: field(from, key)?,
                 expected: field(from, value)?,
             },
-            _ => return Err(unknown()),
+            _ => return Err(unknown_variant()),
         })
     }
 }
 
-impl Kind for Map {
+impl ContentsKind for Map {
     type Operation = MapOperation;
     type Item = (AnyKey, AnyValue);
 
@@ -195,12 +201,12 @@ impl Kind for Map {
         self.entries.get_min().map(|(key, _)| key)
     }
 
-    fn carry_out(
+    fn execute_operation(
         &mut self,
         operation: MapOperation,
-        caller: &mut Caller,
-        changes: &mut Changes,
-    ) -> Result<Reply, Failure> {
+        caller: &mut CommandCaller,
+        changes: &mut MapChanges,
+    ) -> Result<Reply, OperationFailure> {
         Ok(match operation {
             MapOperation::Insert(key, value) => caller.reply(&self.insert(key, value, changes)),
             MapOperation::Extend(entries) => {
@@ -233,7 +239,7 @@ impl Kind for Map {
             }
             MapOperation::Require { key, expected } => {
                 if !caller.may_hold(expected.as_ref(), self.entries.get(&key)) {
-                    return Err(Failure::Unmet);
+                    return Err(OperationFailure::ConditionFailed);
                 }
                 caller.reply(&())
             }
@@ -244,7 +250,7 @@ impl Kind for Map {
         self.entries.iter()
     }
 
-    fn put_item(&mut self, (key, value): (AnyKey, AnyValue)) -> Result<(), RestoreError> {
+    fn restore_item(&mut self, (key, value): (AnyKey, AnyValue)) -> Result<(), RestoreError> {
         if (self.entries.get_max()).is_some_and(|(last, _)| *last >= key) {
             return Err(malformed("keys are not in ascending order"));
         }

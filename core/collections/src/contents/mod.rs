@@ -19,11 +19,11 @@ mod vec;
 
 pub use cell::{Cell, CellOperation};
 pub use change::{AnyChange, AnyEntry, Inserted, MapChange, QueueChange, SetChange, VecChange};
-pub(crate) use kind::Kind;
-pub use kind::{By, Contents, PutError, shared};
+pub(crate) use kind::ContentsKind;
+pub use kind::{Contents, RestoreItemError, SchemaContext, downcast_contents};
 pub use map::{Entries, Map, MapOperation};
 pub use once::{Once, OnceOperation};
-pub use probe::{Probe, beside, is_ordered};
-pub use queue::{PRIORITIES, PriorityQueue, QueueOperation};
+pub use probe::{Probe, comparator, is_ordered};
+pub use queue::{PRIORITY_KEY_TYPE, PriorityQueue, QueueOperation};
 pub use set::{Set, SetOperation};
 pub use vec::{Vec, VecOperation};

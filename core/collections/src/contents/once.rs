@@ -2,13 +2,16 @@
 
 use smalti_consensus::RestoreError;
 
-use super::kind::Kind;
+use super::kind::ContentsKind;
 use super::{AnyChange, Cell};
 use crate::Reply;
-use crate::caller::Caller;
-use crate::codec::{Decode, Decoder, Encode, Encoder, Unreadable, Unwritable, only, unknown};
-use crate::command::Failure;
-use crate::history::Noted;
+use crate::caller::CommandCaller;
+use crate::codec::{
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, only_field,
+    unknown_variant,
+};
+use crate::command::OperationFailure;
+use crate::history::ChangeCollector;
 use crate::value::{AnyValue, ValueType};
 
 /// The type-erased contents of a cell that can be written only once.
@@ -34,7 +37,7 @@ pub enum OnceOperation {
 }
 
 impl Encode for OnceOperation {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         let Self::Write(value) = self;
         (0_u32, value).encode(to)
     }
@@ -43,15 +46,19 @@ impl Encode for OnceOperation {
 impl Decode for OnceOperation {
     type Types = ValueType;
 
-    fn decode(from: &mut Decoder<'_>, of: ValueType, _depth: u32) -> Result<Self, Unreadable> {
+    fn decode(
+        from: &mut Decoder<'_>,
+        of: ValueType,
+        _depth: u32,
+    ) -> Result<Self, ElementDecodeError> {
         match from.next()? {
-            0_u32 => Ok(Self::Write(only(from, of)?)),
-            _ => Err(unknown()),
+            0_u32 => Ok(Self::Write(only_field(from, of)?)),
+            _ => Err(unknown_variant()),
         }
     }
 }
 
-impl Kind for Once {
+impl ContentsKind for Once {
     type Operation = OnceOperation;
     type Item = AnyValue;
 
@@ -59,12 +66,12 @@ impl Kind for Once {
         self.0.types()
     }
 
-    fn carry_out(
+    fn execute_operation(
         &mut self,
         OnceOperation::Write(value): OnceOperation,
-        caller: &mut Caller,
-        changes: &mut Noted<AnyChange>,
-    ) -> Result<Reply, Failure> {
+        caller: &mut CommandCaller,
+        changes: &mut ChangeCollector<AnyChange>,
+    ) -> Result<Reply, OperationFailure> {
         let written = match &self.0.value {
             Some(winner) => Err(winner),
             None => {
@@ -80,7 +87,7 @@ impl Kind for Once {
         self.0.items()
     }
 
-    fn put_item(&mut self, item: AnyValue) -> Result<(), RestoreError> {
-        self.0.put_item(item)
+    fn restore_item(&mut self, item: AnyValue) -> Result<(), RestoreError> {
+        self.0.restore_item(item)
     }
 }

@@ -32,7 +32,7 @@ impl Comparable<AnyKey> for Probe<'_> {
 }
 
 /// Returns a function that compares `key` with a stored key of type `K`.
-pub fn beside<K, Q>(key: &Q) -> impl Fn(&AnyKey) -> Ordering
+pub fn comparator<K, Q>(key: &Q) -> impl Fn(&AnyKey) -> Ordering
 where
     K: Key + Borrow<Q>,
     Q: Ord + ?Sized,

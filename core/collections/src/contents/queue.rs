@@ -6,22 +6,23 @@ use std::ops::Bound;
 use equivalent::{Comparable, Equivalent};
 use smalti_consensus::RestoreError;
 
-use super::kind::Kind;
+use super::kind::ContentsKind;
 use super::map::Entries;
 use super::{AnyChange, Probe, is_ordered};
-use crate::caller::Caller;
+use crate::caller::CommandCaller;
 use crate::codec::{
-    Decode, Decoder, Encode, Encoder, Unreadable, Unwritable, field, only, unknown,
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, field, only_field,
+    unknown_variant,
 };
-use crate::command::Failure;
+use crate::command::OperationFailure;
 use crate::element::{AnyKey, KeyType};
-use crate::history::Noted;
+use crate::history::ChangeCollector;
 use crate::snapshot::malformed;
-use crate::value::{AnyValue, Expected, ValueType};
+use crate::value::{AnyValue, ExpectedValue, ValueType};
 use crate::{QueueChange, Reply};
 
 /// The collector of changes.
-type Changes = Noted<AnyChange>;
+type QueueChanges = ChangeCollector<AnyChange>;
 
 /// A priority, a key, and its value.
 type Entry = (AnyKey, AnyKey, AnyValue);
@@ -30,7 +31,7 @@ type Entry = (AnyKey, AnyKey, AnyValue);
 type QueueTypes = (KeyType, KeyType, ValueType);
 
 /// The index of the priority type among the key types.
-pub const PRIORITIES: u8 = 0;
+pub const PRIORITY_KEY_TYPE: u8 = 0;
 
 /// The type-erased contents of a priority queue.
 #[derive(Clone)]
@@ -112,7 +113,7 @@ impl PriorityQueue {
         priority: AnyKey,
         key: AnyKey,
         value: AnyValue,
-        changes: &mut Changes,
+        changes: &mut QueueChanges,
     ) -> Option<(AnyKey, AnyValue)> {
         changes.push(|| inserted(&priority, &key, &value));
         self.put_entry(priority, key, value)
@@ -124,12 +125,12 @@ impl PriorityQueue {
         key: AnyKey,
         value: AnyValue,
     ) -> Option<(AnyKey, AnyValue)> {
-        let former = self.entries.insert(key.clone(), (priority.clone(), value));
-        if let Some((former, _)) = &former {
-            self.order.remove(&(former.clone(), key.clone()));
+        let previous = self.entries.insert(key.clone(), (priority.clone(), value));
+        if let Some((previous, _)) = &previous {
+            self.order.remove(&(previous.clone(), key.clone()));
         }
         self.order.insert((priority, key));
-        former
+        previous
     }
 
     /// Changes the priority of a key and returns the previous priority.
@@ -137,14 +138,14 @@ impl PriorityQueue {
         &mut self,
         key: AnyKey,
         priority: AnyKey,
-        changes: &mut Changes,
+        changes: &mut QueueChanges,
     ) -> Option<AnyKey> {
-        let (former, value) = self.entries.remove(&key)?;
-        let place = (former, key);
+        let (previous, value) = self.entries.remove(&key)?;
+        let place = (previous, key);
         self.order.remove(&place);
-        let (former, key) = place;
+        let (previous, key) = place;
         self.insert(priority, key, value, changes);
-        Some(former)
+        Some(previous)
     }
 
     /// Changes the value of a key and returns the previous value.
@@ -152,48 +153,48 @@ impl PriorityQueue {
         &mut self,
         key: &AnyKey,
         new: AnyValue,
-        changes: &mut Changes,
+        changes: &mut QueueChanges,
     ) -> Option<AnyValue> {
         let (priority, value) = self.entries.get_mut(key)?;
         changes.push(|| inserted(priority, key, &new));
         Some(std::mem::replace(value, new))
     }
 
-    fn remove(&mut self, key: &AnyKey, changes: &mut Changes) -> Option<(AnyKey, AnyValue)> {
+    fn remove(&mut self, key: &AnyKey, changes: &mut QueueChanges) -> Option<(AnyKey, AnyValue)> {
         let (priority, value) = self.entries.remove(key)?;
         self.order.remove(&(priority.clone(), key.clone()));
         changes.push(|| AnyChange::Queue(QueueChange::Removed(key.clone())));
         Some((priority, value))
     }
 
-    fn pop(&mut self, end: Option<(AnyKey, AnyKey)>, changes: &mut Changes) -> Option<Entry> {
+    fn pop(&mut self, end: Option<(AnyKey, AnyKey)>, changes: &mut QueueChanges) -> Option<Entry> {
         let (_, key) = end?;
         let (priority, value) = self.remove(&key, changes)?;
         Some((priority, key, value))
     }
 
-    fn pop_min(&mut self, changes: &mut Changes) -> Option<Entry> {
+    fn pop_min(&mut self, changes: &mut QueueChanges) -> Option<Entry> {
         self.pop(self.order.get_min().cloned(), changes)
     }
 
     /// Evicts the entry with the lowest priority if the queue exceeds its capacity.
-    fn evict(&mut self, changes: &mut Changes) -> Option<Entry> {
-        let is_over = self.capacity.is_some_and(|most| self.len() as u64 > most);
+    fn evict(&mut self, changes: &mut QueueChanges) -> Option<Entry> {
+        let is_over = self.capacity.is_some_and(|limit| self.len() as u64 > limit);
         if is_over { self.pop_min(changes) } else { None }
     }
 
     /// Evicts entries until the queue is within its capacity, and returns their number.
-    fn evict_all(&mut self, changes: &mut Changes) -> u64 {
+    fn evict_all(&mut self, changes: &mut QueueChanges) -> u64 {
         std::iter::from_fn(|| self.evict(changes)).count() as u64
     }
 
     fn compare_exchange_value(
         &mut self,
         key: &AnyKey,
-        expected: &Expected,
+        expected: &ExpectedValue,
         new: Option<AnyValue>,
-        caller: &mut Caller,
-        changes: &mut Changes,
+        caller: &mut CommandCaller,
+        changes: &mut QueueChanges,
     ) -> Result<(), Option<AnyValue>> {
         match self.entries.get(key) {
             Some((_, present)) if caller.expects(expected, present) => {
@@ -210,13 +211,16 @@ impl PriorityQueue {
     fn remove_range(
         &mut self,
         range: (Bound<AnyKey>, Bound<AnyKey>),
-        changes: &mut Changes,
+        changes: &mut QueueChanges,
     ) -> u64 {
         if !is_ordered(&range) {
             return 0;
         }
         let (start, end) = &range;
-        let range = (edge(start, Ordering::Greater), edge(end, Ordering::Less));
+        let range = (
+            boundary(start, Ordering::Greater),
+            boundary(end, Ordering::Less),
+        );
         let places = self.order.range(range);
         let keys: Vec<AnyKey> = places.map(|(_, key)| key.clone()).collect();
         for key in &keys {
@@ -242,7 +246,7 @@ fn inserted(priority: &AnyKey, key: &AnyKey, value: &AnyValue) -> AnyChange {
 }
 
 /// A search position immediately before or after all keys of one priority.
-struct Edge<'a> {
+struct PriorityBoundary<'a> {
     priority: &'a AnyKey,
     /// Whether the position is before (`Less`) or after (`Greater`) the keys of this priority.
     side: Ordering,
@@ -250,13 +254,13 @@ struct Edge<'a> {
 
 /// Converts a priority bound into a search position. `excluding` is the side on which an exclusive
 /// bound lies.
-fn edge(bound: &Bound<AnyKey>, excluding: Ordering) -> Bound<Edge<'_>> {
+fn boundary(bound: &Bound<AnyKey>, excluding: Ordering) -> Bound<PriorityBoundary<'_>> {
     match bound {
-        Bound::Included(priority) => Bound::Included(Edge {
+        Bound::Included(priority) => Bound::Included(PriorityBoundary {
             priority,
             side: excluding.reverse(),
         }),
-        Bound::Excluded(priority) => Bound::Included(Edge {
+        Bound::Excluded(priority) => Bound::Included(PriorityBoundary {
             priority,
             side: excluding,
         }),
@@ -264,13 +268,13 @@ fn edge(bound: &Bound<AnyKey>, excluding: Ordering) -> Bound<Edge<'_>> {
     }
 }
 
-impl Equivalent<(AnyKey, AnyKey)> for Edge<'_> {
+impl Equivalent<(AnyKey, AnyKey)> for PriorityBoundary<'_> {
     fn equivalent(&self, _place: &(AnyKey, AnyKey)) -> bool {
         false
     }
 }
 
-impl Comparable<(AnyKey, AnyKey)> for Edge<'_> {
+impl Comparable<(AnyKey, AnyKey)> for PriorityBoundary<'_> {
     fn compare(&self, (priority, _): &(AnyKey, AnyKey)) -> Ordering {
         self.priority.cmp(priority).then(self.side)
     }
@@ -291,7 +295,7 @@ pub enum QueueOperation {
         /// The key.
         key: AnyKey,
         /// The expected current value.
-        expected: Expected,
+        expected: ExpectedValue,
         /// The new value, or `None` to remove the key.
         new: Option<AnyValue>,
     },
@@ -314,7 +318,7 @@ pub enum QueueOperation {
 }
 
 impl Encode for QueueOperation {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         match self {
             Self::Insert(priority, key, value) => (0_u32, priority, key, value).encode(to),
             Self::Extend(entries) => (1_u32, entries).encode(to),
@@ -338,7 +342,11 @@ impl Encode for QueueOperation {
 impl Decode for QueueOperation {
     type Types = QueueTypes;
 
-    fn decode(from: &mut Decoder<'_>, types: QueueTypes, _depth: u32) -> Result<Self, Unreadable> {
+    fn decode(
+        from: &mut Decoder<'_>,
+        types: QueueTypes,
+        _depth: u32,
+    ) -> Result<Self, ElementDecodeError> {
         let (priority, key, value) = types;
         Ok(match from.next()? {
             0_u32 => Self::Insert(
@@ -346,7 +354,7 @@ impl Decode for QueueOperation {
                 field(from, key)?,
                 field(from, value)?,
             ),
-            1 => Self::Extend(only(from, types)?),
+            1 => Self::Extend(only_field(from, types)?),
             2 => Self::UpdatePriority(field(from, key)?, field(from, priority)?),
             3 => Self::UpdateValue(field(from, key)?, field(from, value)?),
             4 => Self::CompareExchangeValue {
@@ -354,19 +362,19 @@ impl Decode for QueueOperation {
                 expected: field(from, value)?,
                 new: field(from, value)?,
             },
-            5 => Self::Remove(only(from, key)?),
-            6 => Self::RemoveKeys(only(from, key)?),
+            5 => Self::Remove(only_field(from, key)?),
+            6 => Self::RemoveKeys(only_field(from, key)?),
             7 => Self::RemoveRange(field(from, priority)?, field(from, priority)?),
             8 => Self::PopMin,
             9 => Self::PopMax,
-            10 => Self::SetCapacity(only(from, ())?),
+            10 => Self::SetCapacity(only_field(from, ())?),
             11 => Self::Clear,
             12 => Self::InsertIfAbsent(
                 field(from, priority)?,
                 field(from, key)?,
                 field(from, value)?,
             ),
-            _ => return Err(unknown()),
+            _ => return Err(unknown_variant()),
         })
     }
 }
@@ -386,7 +394,7 @@ impl Decode for QueueItem {
         from: &mut Decoder<'_>,
         (priority, key, value): QueueTypes,
         _depth: u32,
-    ) -> Result<Self, Unreadable> {
+    ) -> Result<Self, ElementDecodeError> {
         Ok(match from.next()? {
             0_u32 => Self::Capacity(from.next()?),
             1 => Self::Entry(
@@ -394,13 +402,13 @@ impl Decode for QueueItem {
                 field(from, key)?,
                 field(from, value)?,
             ),
-            _ => return Err(unknown()),
+            _ => return Err(unknown_variant()),
         })
     }
 }
 
 impl Encode for QueueItem {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         match self {
             Self::Capacity(capacity) => (0_u32, capacity).encode(to),
             Self::Entry(priority, key, value) => (1_u32, priority, key, value).encode(to),
@@ -408,7 +416,7 @@ impl Encode for QueueItem {
     }
 }
 
-impl Kind for PriorityQueue {
+impl ContentsKind for PriorityQueue {
     type Operation = QueueOperation;
     type Item = QueueItem;
 
@@ -418,22 +426,22 @@ impl Kind for PriorityQueue {
 
     fn lowest_key(&self, place: u8) -> Option<&AnyKey> {
         match place {
-            PRIORITIES => self.order.get_min().map(|(priority, _)| priority),
+            PRIORITY_KEY_TYPE => self.order.get_min().map(|(priority, _)| priority),
             _ => self.entries.get_min().map(|(key, _)| key),
         }
     }
 
-    fn carry_out(
+    fn execute_operation(
         &mut self,
         operation: QueueOperation,
-        caller: &mut Caller,
-        changes: &mut Changes,
-    ) -> Result<Reply, Failure> {
+        caller: &mut CommandCaller,
+        changes: &mut QueueChanges,
+    ) -> Result<Reply, OperationFailure> {
         Ok(match operation {
             QueueOperation::Insert(priority, key, value) => {
-                let former = self.insert(priority, key, value, changes);
+                let previous = self.insert(priority, key, value, changes);
                 // This tuple has the same encoding as `Inserted`.
-                caller.reply(&(former, self.evict(changes)))
+                caller.reply(&(previous, self.evict(changes)))
             }
             QueueOperation::InsertIfAbsent(priority, key, value) => {
                 if let Some(present) = self.entries.get(&key) {
@@ -495,7 +503,7 @@ impl Kind for PriorityQueue {
         capacity.into_iter().chain(entries)
     }
 
-    fn put_item(&mut self, item: QueueItem) -> Result<(), RestoreError> {
+    fn restore_item(&mut self, item: QueueItem) -> Result<(), RestoreError> {
         match item {
             QueueItem::Capacity(capacity) => {
                 if self.capacity.is_some() || !self.is_empty() {
@@ -504,7 +512,10 @@ impl Kind for PriorityQueue {
                 self.capacity = Some(capacity);
             }
             QueueItem::Entry(priority, key, value) => {
-                if self.capacity.is_some_and(|most| self.len() as u64 >= most) {
+                if self
+                    .capacity
+                    .is_some_and(|limit| self.len() as u64 >= limit)
+                {
                     return Err(malformed("the number of entries exceeds the capacity"));
                 }
                 let last = self.order.get_max();

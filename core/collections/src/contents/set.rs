@@ -2,19 +2,22 @@
 
 use smalti_consensus::RestoreError;
 
-use super::kind::Kind;
+use super::kind::ContentsKind;
 use super::map::Entries;
 use super::{AnyChange, Probe};
-use crate::caller::Caller;
-use crate::codec::{Decode, Decoder, Encode, Encoder, Unreadable, Unwritable, only, unknown};
-use crate::command::Failure;
+use crate::caller::CommandCaller;
+use crate::codec::{
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, only_field,
+    unknown_variant,
+};
+use crate::command::OperationFailure;
 use crate::element::{AnyKey, KeyType};
-use crate::history::Noted;
+use crate::history::ChangeCollector;
 use crate::snapshot::malformed;
 use crate::{Reply, SetChange};
 
 /// The collector of changes.
-type Changes = Noted<AnyChange>;
+type SetChanges = ChangeCollector<AnyChange>;
 
 /// The type-erased contents of a set.
 #[derive(Clone)]
@@ -60,7 +63,7 @@ impl Set {
         Box::new(self.items.into_iter())
     }
 
-    fn insert(&mut self, item: AnyKey, changes: &mut Changes) -> bool {
+    fn insert(&mut self, item: AnyKey, changes: &mut SetChanges) -> bool {
         let is_new = self.items.insert(item.clone()).is_none();
         if is_new {
             changes.push(|| AnyChange::Set(SetChange::Inserted(item)));
@@ -68,12 +71,12 @@ impl Set {
         is_new
     }
 
-    fn remove(&mut self, item: AnyKey, changes: &mut Changes) -> bool {
-        let was_there = self.items.remove(&item).is_some();
-        if was_there {
+    fn remove(&mut self, item: AnyKey, changes: &mut SetChanges) -> bool {
+        let was_present = self.items.remove(&item).is_some();
+        if was_present {
             changes.push(|| AnyChange::Set(SetChange::Removed(item)));
         }
-        was_there
+        was_present
     }
 }
 
@@ -98,7 +101,7 @@ pub enum SetOperation {
 }
 
 impl Encode for SetOperation {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         match self {
             Self::Insert(item) => (0_u32, item).encode(to),
             Self::Extend(items) => (1_u32, items).encode(to),
@@ -112,19 +115,23 @@ impl Encode for SetOperation {
 impl Decode for SetOperation {
     type Types = KeyType;
 
-    fn decode(from: &mut Decoder<'_>, item: KeyType, _depth: u32) -> Result<Self, Unreadable> {
+    fn decode(
+        from: &mut Decoder<'_>,
+        item: KeyType,
+        _depth: u32,
+    ) -> Result<Self, ElementDecodeError> {
         Ok(match from.next()? {
-            0_u32 => Self::Insert(only(from, item)?),
-            1 => Self::Extend(only(from, item)?),
-            2 => Self::Remove(only(from, item)?),
-            3 => Self::RemoveMany(only(from, item)?),
+            0_u32 => Self::Insert(only_field(from, item)?),
+            1 => Self::Extend(only_field(from, item)?),
+            2 => Self::Remove(only_field(from, item)?),
+            3 => Self::RemoveMany(only_field(from, item)?),
             4 => Self::Clear,
-            _ => return Err(unknown()),
+            _ => return Err(unknown_variant()),
         })
     }
 }
 
-impl Kind for Set {
+impl ContentsKind for Set {
     type Operation = SetOperation;
     type Item = AnyKey;
 
@@ -136,17 +143,18 @@ impl Kind for Set {
         self.items.get_min()
     }
 
-    fn carry_out(
+    fn execute_operation(
         &mut self,
         operation: SetOperation,
-        caller: &mut Caller,
-        changes: &mut Changes,
-    ) -> Result<Reply, Failure> {
-        let mut count = |items: Vec<AnyKey>, one: fn(&mut Self, AnyKey, &mut Changes) -> bool| {
-            let items = items.into_iter();
-            let changed = items.filter_map(|item| one(self, item, changes).then_some(()));
-            caller.reply(&(changed.count() as u64))
-        };
+        caller: &mut CommandCaller,
+        changes: &mut SetChanges,
+    ) -> Result<Reply, OperationFailure> {
+        let mut count =
+            |items: Vec<AnyKey>, one: fn(&mut Self, AnyKey, &mut SetChanges) -> bool| {
+                let items = items.into_iter();
+                let changed = items.filter_map(|item| one(self, item, changes).then_some(()));
+                caller.reply(&(changed.count() as u64))
+            };
         Ok(match operation {
             SetOperation::Extend(items) => count(items, Self::insert),
             SetOperation::RemoveMany(items) => count(items, Self::remove),
@@ -167,7 +175,7 @@ impl Kind for Set {
         self.items.iter()
     }
 
-    fn put_item(&mut self, item: AnyKey) -> Result<(), RestoreError> {
+    fn restore_item(&mut self, item: AnyKey) -> Result<(), RestoreError> {
         if self.items.get_max().is_some_and(|last| *last >= item) {
             return Err(malformed("items are not in ascending order"));
         }

@@ -5,19 +5,20 @@ use std::vec::Vec as StdVec;
 use smalti_consensus::RestoreError;
 
 use super::AnyChange;
-use super::kind::Kind;
+use super::kind::ContentsKind;
 use super::map::Entries;
-use crate::caller::Caller;
+use crate::caller::CommandCaller;
 use crate::codec::{
-    Decode, Decoder, Encode, Encoder, Unreadable, Unwritable, field, only, unknown,
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, field, only_field,
+    unknown_variant,
 };
-use crate::command::Failure;
-use crate::history::Noted;
+use crate::command::OperationFailure;
+use crate::history::ChangeCollector;
 use crate::value::{AnyValue, ValueType};
 use crate::{OutOfBounds, Reply, VecChange};
 
 /// The collector of changes.
-type Changes = Noted<AnyChange>;
+type VecChanges = ChangeCollector<AnyChange>;
 
 /// The type-erased contents of a vector.
 #[derive(Clone)]
@@ -59,25 +60,31 @@ impl Vec {
     }
 
     /// Converts `index` to `usize` after checking that it is below `end`.
-    fn place(&self, index: u64, end: usize) -> Result<usize, OutOfBounds> {
-        let place = usize::try_from(index).ok().filter(|place| *place < end);
+    fn position(&self, index: u64, end: usize) -> Result<usize, OutOfBounds> {
+        let position = usize::try_from(index)
+            .ok()
+            .filter(|position| *position < end);
         let len = self.len() as u64;
-        place.ok_or(OutOfBounds { index, len })
+        position.ok_or(OutOfBounds { index, len })
     }
 
     /// Appends items and returns the index of the first appended item.
-    fn extend(&mut self, items: impl IntoIterator<Item = AnyValue>, changes: &mut Changes) -> u64 {
+    fn extend(
+        &mut self,
+        items: impl IntoIterator<Item = AnyValue>,
+        changes: &mut VecChanges,
+    ) -> u64 {
         let first = self.len() as u64;
         for item in items {
-            let place = self.len();
-            changes.push(|| AnyChange::Vec(VecChange::Inserted(place, item.clone())));
+            let position = self.len();
+            changes.push(|| AnyChange::Vec(VecChange::Inserted(position, item.clone())));
             self.items.push_back(item);
         }
         first
     }
 
     /// Shortens the vec to `len` and returns the number of removed items.
-    fn truncate(&mut self, len: u64, changes: &mut Changes) -> u64 {
+    fn truncate(&mut self, len: u64, changes: &mut VecChanges) -> u64 {
         let before = self.len() as u64;
         if len < before {
             // The cast is lossless, because `len` is below the current length.
@@ -119,7 +126,7 @@ pub enum VecOperation {
 }
 
 impl Encode for VecOperation {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         match self {
             Self::PushBack(item) => (0_u32, item).encode(to),
             Self::PushFront(item) => (1_u32, item).encode(to),
@@ -138,24 +145,28 @@ impl Encode for VecOperation {
 impl Decode for VecOperation {
     type Types = ValueType;
 
-    fn decode(from: &mut Decoder<'_>, item: ValueType, _depth: u32) -> Result<Self, Unreadable> {
+    fn decode(
+        from: &mut Decoder<'_>,
+        item: ValueType,
+        _depth: u32,
+    ) -> Result<Self, ElementDecodeError> {
         Ok(match from.next()? {
-            0_u32 => Self::PushBack(only(from, item)?),
-            1 => Self::PushFront(only(from, item)?),
+            0_u32 => Self::PushBack(only_field(from, item)?),
+            1 => Self::PushFront(only_field(from, item)?),
             2 => Self::PopBack,
             3 => Self::PopFront,
             4 => Self::Insert(from.next()?, field(from, item)?),
             5 => Self::Remove(from.next()?),
             6 => Self::Swap(from.next()?, from.next()?),
             7 => Self::Truncate(from.next()?),
-            8 => Self::Extend(only(from, item)?),
+            8 => Self::Extend(only_field(from, item)?),
             9 => Self::Clear,
-            _ => return Err(unknown()),
+            _ => return Err(unknown_variant()),
         })
     }
 }
 
-impl Kind for Vec {
+impl ContentsKind for Vec {
     type Operation = VecOperation;
     type Item = AnyValue;
 
@@ -163,12 +174,12 @@ impl Kind for Vec {
         (self.item, self.item)
     }
 
-    fn carry_out(
+    fn execute_operation(
         &mut self,
         operation: VecOperation,
-        caller: &mut Caller,
-        changes: &mut Changes,
-    ) -> Result<Reply, Failure> {
+        caller: &mut CommandCaller,
+        changes: &mut VecChanges,
+    ) -> Result<Reply, OperationFailure> {
         let len = self.len();
         let removed = |index| move || AnyChange::Vec(VecChange::Removed(index));
         // Check every index before changing anything, because `im::Vector` panics on an index that
@@ -196,21 +207,21 @@ impl Kind for Vec {
                 caller.reply(&popped)
             }
             VecOperation::Insert(index, item) => {
-                let place = self.place(index, len.saturating_add(1))?;
-                changes.push(|| AnyChange::Vec(VecChange::Inserted(place, item.clone())));
-                self.items.insert(place, item);
+                let position = self.position(index, len.saturating_add(1))?;
+                changes.push(|| AnyChange::Vec(VecChange::Inserted(position, item.clone())));
+                self.items.insert(position, item);
                 caller.reply(&())
             }
             VecOperation::Remove(index) => {
-                let place = self.place(index, len)?;
-                changes.push(removed(place));
-                caller.reply(&self.items.remove(place))
+                let position = self.position(index, len)?;
+                changes.push(removed(position));
+                caller.reply(&self.items.remove(position))
             }
             VecOperation::Swap(a, b) => {
-                let (place_a, place_b) = (self.place(a, len)?, self.place(b, len)?);
-                if place_a != place_b {
-                    changes.push(|| AnyChange::Vec(VecChange::Swapped(place_a, place_b)));
-                    self.items.swap(place_a, place_b);
+                let (position_a, position_b) = (self.position(a, len)?, self.position(b, len)?);
+                if position_a != position_b {
+                    changes.push(|| AnyChange::Vec(VecChange::Swapped(position_a, position_b)));
+                    self.items.swap(position_a, position_b);
                 }
                 caller.reply(&())
             }
@@ -223,7 +234,7 @@ impl Kind for Vec {
         self.items.iter()
     }
 
-    fn put_item(&mut self, item: AnyValue) -> Result<(), RestoreError> {
+    fn restore_item(&mut self, item: AnyValue) -> Result<(), RestoreError> {
         self.items.push_back(item);
         Ok(())
     }

@@ -10,7 +10,7 @@ use smalti_base::time::{Duration, Instant, WallTime};
 
 use super::expiry::Expiry;
 use super::table::{
-    ClaimId, Header, LeaseOperation, LeaseTable, Request, SessionId, Update, UpdateReply,
+    ClaimId, Header, LeaseOperation, LeaseRequest, LeaseTable, SessionId, Update, UpdateReply,
 };
 
 /// The maximum size of the requests in one command, in bytes, unless there is only one.
@@ -75,7 +75,7 @@ enum InFlight {
 }
 
 /// A request and its encoded size.
-type SizedRequest = (Request, usize);
+type SizedRequest = (LeaseRequest, usize);
 
 /// The lease state machine of one node. See the [module documentation](super).
 ///
@@ -153,7 +153,7 @@ impl Client {
     }
 
     /// Requests a key. `len` is the encoded size of the request.
-    pub fn acquire(&mut self, request: Request, len: usize) {
+    pub fn acquire(&mut self, request: LeaseRequest, len: usize) {
         match self.is_closed {
             true => self.events.push_back(Event::Failed(request.id)),
             false => drop(self.unsent.insert(request.id, (request, len))),

@@ -6,34 +6,37 @@ use smalti_base::id::PeerId;
 use smalti_consensus::RestoreError;
 
 use super::table::{
-    Claim, ClaimId, LeaseOperation, LeaseTable, Request, Session, SessionId, Update,
+    Claim, ClaimId, LeaseOperation, LeaseRequest, LeaseTable, Session, SessionId, Update,
 };
-use crate::caller::Caller;
-use crate::codec::{Decode, Decoder, Encode, Encoder, Unreadable, Unwritable, field, put, unknown};
-use crate::command::Failure;
-use crate::contents::Kind;
+use crate::caller::CommandCaller;
+use crate::codec::{
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, field, put,
+    unknown_variant,
+};
+use crate::command::OperationFailure;
+use crate::contents::ContentsKind;
 use crate::element::{AnyKey, KeyType};
-use crate::history::Noted;
+use crate::history::ChangeCollector;
 use crate::snapshot::malformed;
 use crate::value::{AnyValue, ValueType};
 use crate::{AnyChange, Reply};
 
 type LeaseTypes = (KeyType, ValueType);
 
-impl Encode for Request {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+impl Encode for LeaseRequest {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         (self.id, self.may_wait, &self.key, &self.value).encode(to)
     }
 }
 
-impl Decode for Request {
+impl Decode for LeaseRequest {
     type Types = LeaseTypes;
 
     fn decode(
         from: &mut Decoder<'_>,
         (key, value): LeaseTypes,
         _: u32,
-    ) -> Result<Self, Unreadable> {
+    ) -> Result<Self, ElementDecodeError> {
         let (id, may_wait) = from.next()?;
         Ok(Self {
             id,
@@ -45,7 +48,7 @@ impl Decode for Request {
 }
 
 impl Encode for LeaseOperation {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         match self {
             Self::Update(update) => {
                 put(&(0_u32, &update.header), to)?;
@@ -59,14 +62,18 @@ impl Encode for LeaseOperation {
 impl Decode for LeaseOperation {
     type Types = LeaseTypes;
 
-    fn decode(from: &mut Decoder<'_>, types: LeaseTypes, _: u32) -> Result<Self, Unreadable> {
+    fn decode(
+        from: &mut Decoder<'_>,
+        types: LeaseTypes,
+        _: u32,
+    ) -> Result<Self, ElementDecodeError> {
         match from.next()? {
             0_u32 => Ok(Self::Update(Update {
                 header: from.next()?,
                 requests: field(from, types)?,
             })),
             1 => Ok(Self::Expire(from.next()?)),
-            _ => Err(unknown()),
+            _ => Err(unknown_variant()),
         }
     }
 }
@@ -81,7 +88,7 @@ pub(crate) enum Item {
 }
 
 impl Encode for Item {
-    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         match self {
             Self::LastToken(token) => put(&(0_u32, token), to),
             Self::Session(session) => put(&(1_u32, session), to),
@@ -97,7 +104,7 @@ impl Decode for Item {
         from: &mut Decoder<'_>,
         (key, value): LeaseTypes,
         _: u32,
-    ) -> Result<Self, Unreadable> {
+    ) -> Result<Self, ElementDecodeError> {
         match from.next()? {
             0_u32 => Ok(Self::LastToken(from.next()?)),
             1 => Ok(Self::Session(from.next()?)),
@@ -106,12 +113,12 @@ impl Decode for Item {
                 field(from, key)?,
                 field(from, value)?,
             )),
-            _ => Err(unknown()),
+            _ => Err(unknown_variant()),
         }
     }
 }
 
-impl Kind for LeaseTable {
+impl ContentsKind for LeaseTable {
     type Operation = LeaseOperation;
     type Item = Item;
 
@@ -123,12 +130,12 @@ impl Kind for LeaseTable {
         self.queues.get_min().map(|(key, _)| key)
     }
 
-    fn carry_out(
+    fn execute_operation(
         &mut self,
         operation: LeaseOperation,
-        caller: &mut Caller,
-        changes: &mut Noted<AnyChange>,
-    ) -> Result<Reply, Failure> {
+        caller: &mut CommandCaller,
+        changes: &mut ChangeCollector<AnyChange>,
+    ) -> Result<Reply, OperationFailure> {
         Ok(caller.reply(&self.execute(operation, changes)))
     }
 
@@ -146,7 +153,7 @@ impl Kind for LeaseTable {
         last_token.into_iter().chain(sessions).chain(claims)
     }
 
-    fn put_item(&mut self, item: Item) -> Result<(), RestoreError> {
+    fn restore_item(&mut self, item: Item) -> Result<(), RestoreError> {
         let is_valid = match item {
             Item::LastToken(token) => std::mem::replace(&mut self.last_token, token) == 0,
             Item::Session((id, owner, ttl_ms, sequence)) => {

@@ -22,4 +22,4 @@ mod table;
 mod tests;
 
 pub use client::{Client, Event, Moment, Settings};
-pub use table::{ClaimId, Holder, LeaseOperation, LeaseTable, Request, Update, UpdateReply};
+pub use table::{ClaimId, Holder, LeaseOperation, LeaseRequest, LeaseTable, Update, UpdateReply};

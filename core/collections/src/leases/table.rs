@@ -11,7 +11,7 @@ use smalti_base::mutant;
 
 use crate::contents::Probe;
 use crate::element::{AnyKey, KeyType};
-use crate::history::Noted;
+use crate::history::ChangeCollector;
 use crate::value::{AnyValue, ValueType};
 use crate::{AnyChange, QueueChange};
 
@@ -38,7 +38,7 @@ pub struct Holder {
 
 /// A request for a key.
 #[derive(Clone, Debug)]
-pub struct Request {
+pub struct LeaseRequest {
     /// The identifier of the resulting claim.
     pub id: ClaimId,
     /// Whether the request is queued if the key is held. Otherwise it is denied.
@@ -68,7 +68,7 @@ pub(super) struct Header {
 #[derive(Clone, Debug)]
 pub struct Update {
     pub(super) header: Header,
-    pub(super) requests: Vec<Request>,
+    pub(super) requests: Vec<LeaseRequest>,
 }
 
 /// A command for a [`LeaseTable`].
@@ -184,7 +184,7 @@ impl LeaseTable {
     pub(super) fn execute(
         &mut self,
         operation: LeaseOperation,
-        changes: &mut Noted<AnyChange>,
+        changes: &mut ChangeCollector<AnyChange>,
     ) -> UpdateReply {
         match operation {
             LeaseOperation::Update(update) => self.update(update, changes),
@@ -207,7 +207,7 @@ impl LeaseTable {
     fn update(
         &mut self,
         Update { header, requests }: Update,
-        changes: &mut Noted<AnyChange>,
+        changes: &mut ChangeCollector<AnyChange>,
     ) -> UpdateReply {
         let id = header.session;
         if let Some((owner, ttl_ms)) = header.opens {
@@ -246,8 +246,13 @@ impl LeaseTable {
         Some((is_open, denied))
     }
 
-    fn enqueue(&mut self, session: SessionId, request: Request, changes: &mut Noted<AnyChange>) {
-        let Request { id, key, value, .. } = request;
+    fn enqueue(
+        &mut self,
+        session: SessionId,
+        request: LeaseRequest,
+        changes: &mut ChangeCollector<AnyChange>,
+    ) {
+        let LeaseRequest { id, key, value, .. } = request;
         let Some(owner) = self
             .sessions
             .get_mut(&session)
@@ -277,7 +282,12 @@ impl LeaseTable {
         }
     }
 
-    fn release(&mut self, session: SessionId, claim: ClaimId, changes: &mut Noted<AnyChange>) {
+    fn release(
+        &mut self,
+        session: SessionId,
+        claim: ClaimId,
+        changes: &mut ChangeCollector<AnyChange>,
+    ) {
         let claims = self.sessions.get_mut(&session).map(|it| &mut it.claims);
         let Some((key, token)) = claims.and_then(|claims| claims.remove(&claim)) else {
             return;
@@ -295,7 +305,7 @@ impl LeaseTable {
         }
     }
 
-    fn close(&mut self, id: SessionId, changes: &mut Noted<AnyChange>) {
+    fn close(&mut self, id: SessionId, changes: &mut ChangeCollector<AnyChange>) {
         let claims = self.sessions.get(&id).map(|it| it.claims.clone());
         // The newest claim goes first, so that no waiter of this session briefly holds a key.
         for claim in claims.unwrap_or_default().keys().rev() {

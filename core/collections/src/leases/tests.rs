@@ -6,8 +6,8 @@ use smalti_base::{Mutant, MutantTest, assert_noticed};
 
 use super::client::REQUEST_BYTES_MAX;
 use super::*;
-use crate::element::TypeOf;
-use crate::history::Noted;
+use crate::element::ElementDecoder;
+use crate::history::ChangeCollector;
 use crate::{AnyChange, AnyKey, AnyValue};
 
 const TTL: Duration = Duration::from_secs(12);
@@ -20,7 +20,8 @@ struct Cluster {
 
 impl Cluster {
     fn new(mutant: Option<Mutant>) -> Self {
-        let mut table = LeaseTable::new((TypeOf::key::<u32>(1), TypeOf::value::<()>()));
+        let mut table =
+            LeaseTable::new((ElementDecoder::key::<u32>(1), ElementDecoder::value::<()>()));
         table.mutant = mutant;
         let client = |node: u8| {
             let settings = Settings {
@@ -47,7 +48,7 @@ impl Cluster {
     }
 
     fn request(&mut self, node: usize, id: ClaimId, key: u32, len: usize) {
-        let request = Request {
+        let request = LeaseRequest {
             id,
             may_wait: true,
             key: AnyKey::new(key),
@@ -62,8 +63,10 @@ impl Cluster {
     }
 
     fn apply(&mut self, operation: LeaseOperation) -> UpdateReply {
-        self.table
-            .execute(operation, &mut Noted::new(AnyChange::weight))
+        self.table.execute(
+            operation,
+            &mut ChangeCollector::new(AnyChange::retained_size),
+        )
     }
 
     fn events(&mut self, node: usize) -> Vec<Event> {

@@ -90,20 +90,20 @@ impl Default for Config {
 #[non_exhaustive]
 pub enum ConfigError {
     /// A duration that must be positive is zero.
-    #[error("{what} must be greater than zero")]
+    #[error("{field} must be greater than zero")]
     Zero {
         /// The name of the setting.
-        what: &'static str,
+        field: &'static str,
     },
     /// The link timeout is shorter than two heartbeat intervals including jitter, so links to
     /// healthy peers could time out.
     #[error(
-        "the link timeout of {silence:?} is too short for heartbeats that are up to {longest:?} \
+        "the link timeout of {link_timeout:?} is too short for heartbeats that are up to {longest:?} \
          apart; raise max_missed_heartbeats or lower heartbeat_jitter"
     )]
     ElectionTimeoutTooShort {
         /// The link timeout, which is `heartbeat_interval` times `max_missed_heartbeats`.
-        silence: Duration,
+        link_timeout: Duration,
         /// The longest time between two heartbeats, which is `heartbeat_interval` plus
         /// `heartbeat_jitter`.
         longest: Duration,
@@ -145,26 +145,29 @@ impl Config {
             ("heartbeat_interval", self.heartbeat_interval),
             ("handshake_timeout", self.handshake_timeout),
         ];
-        if let Some((what, _)) = times.into_iter().find(|(_, time)| time.is_zero()) {
-            return Err(ConfigError::Zero { what });
+        if let Some((field, _)) = times.into_iter().find(|(_, time)| time.is_zero()) {
+            return Err(ConfigError::Zero { field });
         }
-        let (silence, longest) = (
-            self.silence(),
+        let (link_timeout, longest) = (
+            self.link_timeout(),
             self.heartbeat_interval + self.heartbeat_jitter,
         );
-        if silence < 2 * longest {
-            return Err(ConfigError::ElectionTimeoutTooShort { silence, longest });
+        if link_timeout < 2 * longest {
+            return Err(ConfigError::ElectionTimeoutTooShort {
+                link_timeout,
+                longest,
+            });
         }
         Ok(())
     }
 
     /// Returns how early a ping may be sent in order to accompany other traffic.
-    pub(super) fn earliest_ping(&self) -> Duration {
+    pub(super) fn max_ping_advance(&self) -> Duration {
         self.heartbeat_interval / 2
     }
 
     /// Returns the time without progress after which a link is closed.
-    pub(super) fn silence(&self) -> Duration {
+    pub(super) fn link_timeout(&self) -> Duration {
         self.heartbeat_interval
             .saturating_mul(self.max_missed_heartbeats)
     }
@@ -182,8 +185,8 @@ mod tests {
             heartbeat_interval: Duration::ZERO,
             ..config.clone()
         };
-        let what = "heartbeat_interval";
-        assert_eq!(zero.validate(), Err(ConfigError::Zero { what }));
+        let field = "heartbeat_interval";
+        assert_eq!(zero.validate(), Err(ConfigError::Zero { field }));
         let impatient = Config {
             max_missed_heartbeats: 2,
             ..config

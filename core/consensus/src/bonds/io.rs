@@ -37,9 +37,9 @@ pub enum Input {
         /// The group's write policy and this node's write access.
         access: WriteAccess,
         /// Whether bonds are restricted to [admitted](Self::Admitted) peers.
-        by_ticket: bool,
+        requires_ticket: bool,
     },
-    /// The response to [`Output::Judge`], which the driver sends again whenever the result changes.
+    /// The response to [`Output::ValidateTickets`], which the driver sends again whenever the result changes.
     /// Ignored if the group requires no tickets.
     Admitted {
         /// The group.
@@ -53,7 +53,7 @@ pub enum Input {
     Left(GroupId),
     /// This node has left the group and answers as a departed member. The node accepts bond offers
     /// but sends none, until it rejoins the group or receives [`Left`](Self::Left) again.
-    Former {
+    Departed {
         /// The group.
         group: GroupId,
         /// The group key.
@@ -71,7 +71,7 @@ pub enum Input {
     },
     /// Ends the bond with a peer that needs no more answers from this departed node. Ignored if
     /// this node is a member of the group.
-    Part {
+    Unbond {
         /// The group.
         group: GroupId,
         /// The peer.
@@ -126,7 +126,7 @@ pub enum Input {
     },
     /// A bonded member has sent a message that cannot be decoded. Its link is closed, which ends
     /// all its bonds.
-    Garbled {
+    Undecodable {
         /// The group.
         group: GroupId,
         /// The member.
@@ -134,7 +134,7 @@ pub enum Input {
     },
     /// A bonded read-only member has sent a message that only writers may send. This is a protocol
     /// violation, so its link is closed, which ends all its bonds.
-    Overstepped {
+    WriteViolation {
         /// The group.
         group: GroupId,
         /// The member.
@@ -156,9 +156,9 @@ impl fmt::Debug for Input {
                 is_admitted,
             } => write!(f, "Admitted({group:?}, {peer:?}, {is_admitted:?})"),
             Self::Left(group) => write!(f, "Left({group:?})"),
-            Self::Former { group, .. } => write!(f, "Former({group:?})"),
+            Self::Departed { group, .. } => write!(f, "Former({group:?})"),
             Self::Seek { group, peers } => write!(f, "Seek({group:?}, {peers:?})"),
-            Self::Part { group, peer } => write!(f, "Part({group:?}, {peer:?})"),
+            Self::Unbond { group, peer } => write!(f, "Part({group:?}, {peer:?})"),
             Self::LinkOpened {
                 link,
                 peer,
@@ -183,8 +183,8 @@ impl fmt::Debug for Input {
             } => {
                 write!(f, "Send({group:?}, {peer:?}, {} bytes)", payload.len())
             }
-            Self::Garbled { group, peer } => write!(f, "Garbled({group:?}, {peer:?})"),
-            Self::Overstepped { group, peer } => write!(f, "Overstepped({group:?}, {peer:?})"),
+            Self::Undecodable { group, peer } => write!(f, "Garbled({group:?}, {peer:?})"),
+            Self::WriteViolation { group, peer } => write!(f, "Overstepped({group:?}, {peer:?})"),
             Self::Close => f.write_str("Close"),
         }
     }
@@ -197,7 +197,7 @@ pub enum Output {
     /// [`Input::DialFailed`].
     Dial(PeerId),
     /// Validate the peer's tickets for the group. The driver responds with [`Input::Admitted`].
-    Judge {
+    ValidateTickets {
         /// The group.
         group: GroupId,
         /// The peer.
@@ -219,7 +219,7 @@ pub enum Output {
         code: CloseCode,
         /// Whether to close the whole connection with the code and discard unsent data. Otherwise,
         /// only the link ends, after its frames have been sent or a few seconds have passed.
-        at_once: bool,
+        immediate: bool,
     },
     /// Deliver a message from a bonded member to its group.
     Message {
@@ -255,7 +255,7 @@ pub enum Event {
         /// The member.
         peer: PeerId,
         /// The reason why the bond has ended.
-        why: Loss,
+        why: UnbondReason,
     },
     /// The bond could not be established. The event is not repeated while the reason stays the
     /// same.
@@ -286,7 +286,7 @@ pub enum BondRefusal {
     /// The peer's proof of the group key is invalid. The offer is retried when the peer's catalog
     /// entry changes.
     #[error("the peer's proof of the group key is invalid")]
-    NotProved,
+    InvalidProof,
     /// The peer rejected this node's proof of the write key. The offer is retried when the peer's
     /// catalog entry changes.
     #[error("the peer rejected this node's proof of the write key")]
@@ -294,7 +294,7 @@ pub enum BondRefusal {
     /// The peer claims write access, but its proof of the write key is invalid. The offer is
     /// retried when the peer's catalog entry changes.
     #[error("the peer's proof of the write key is invalid")]
-    WriteNotProved,
+    InvalidWriteProof,
     /// The peer does not accept, or no longer accepts, any of this node's tickets. The offer is
     /// retried with backoff.
     #[error("the peer rejected this node's tickets")]
@@ -305,7 +305,7 @@ pub enum BondRefusal {
     NoTicket,
     /// The peer did not answer within the handshake timeout. The offer is retried with backoff.
     #[error("the peer did not answer")]
-    NoAnswer,
+    NoResponse,
     /// The peer refused the bond with a code that this version does not know. The offer is retried
     /// with backoff.
     #[error("the peer refused the bond: {0}")]
@@ -328,13 +328,13 @@ impl BondRefusal {
     pub(super) const fn is_final(self) -> bool {
         match self {
             Self::ProofRejected
-            | Self::NotProved
+            | Self::InvalidProof
             | Self::WriteProofRejected
-            | Self::WriteNotProved => true,
+            | Self::InvalidWriteProof => true,
             Self::NotMember
             | Self::TicketRejected
             | Self::NoTicket
-            | Self::NoAnswer
+            | Self::NoResponse
             | Self::Other(_) => false,
         }
     }
@@ -342,7 +342,7 @@ impl BondRefusal {
 
 /// The reason why a bond has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Loss {
+pub enum UnbondReason {
     /// The peer has announced that it left the group.
     #[error("the peer has left the group")]
     Departed,

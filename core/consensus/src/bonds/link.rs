@@ -3,33 +3,33 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use smalti_base::crossing::Candidate;
 use smalti_base::id::{GroupId, PeerId, Signature};
 use smalti_base::mutant;
+use smalti_base::tie_break::Candidate;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, Side};
 
-use super::io::{BondRefusal, BondState, Event, LinkId, Loss, Output};
-use super::line::Line;
+use super::io::{BondRefusal, BondState, Event, LinkId, Output, UnbondReason};
 use super::messages::Item;
-use super::outbox::Said;
-use super::peer::{Interest, Shared};
-use super::proof::{Ends, Proof};
+use super::outbox::QueuedItem;
+use super::peer::{BondsContext, Interest};
+use super::proof::{ChannelBinding, Proof};
+use super::transmitter::Transmitter;
 
 /// The maximum number of redundant or rejected offers within one link timeout. Exceeding the limit
 /// is a protocol violation.
-pub(super) const IDLE_OFFERS_MAX: u32 = 4_096;
+pub(super) const WASTED_OFFERS_MAX: u32 = 4_096;
 
 /// The cost of an offer with a write proof, relative to other offers. Verifying the signature takes
 /// much longer than verifying a proof of the group key.
-pub(super) const WRITE_PROOF_WEIGHT: u32 = 16;
+pub(super) const WRITE_PROOF_COST: u32 = 16;
 
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct BondLink {
     pub(super) id: LinkId,
     pub(super) candidate: Candidate,
     peer: PeerId,
-    ends: Ends,
+    ends: ChannelBinding,
     /// The state of each group in which either end has offered a bond. An entry outlasts the
     /// membership, so that messages which the peer sent before it learned of the end are not
     /// treated as violations.
@@ -38,18 +38,18 @@ pub(super) struct Link {
     held: BTreeMap<GroupId, (Proof, Option<Signature>)>,
     /// The number of established bonds.
     bonded: usize,
-    line: Line,
+    transmitter: Transmitter,
     /// The time since which no bond has been established or wanted.
     unused_since: Option<Instant>,
     /// A lower bound of the bonds' deadlines.
     bonds_due_at: Instant,
-    idle_offers: u32,
-    idle_offers_since: Instant,
+    wasted_offers: u32,
+    wasted_offers_since: Instant,
 }
 
 #[derive(Debug)]
 struct Bond {
-    phase: Phase,
+    phase: BondPhase,
     own: OwnProof,
     /// This node's cached write proof, which is deterministic and expensive to compute.
     own_write: Option<Signature>,
@@ -63,14 +63,14 @@ struct Bond {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum BondPhase {
     /// This node waits for the peer's proof.
     Offered { until: Instant },
     /// Both proofs have been exchanged.
     Bonded { since: Instant },
     /// The bond was refused, or the peer has left (`None`). If the bond is still wanted, it is
     /// offered again at `retry_at`.
-    Apart {
+    Backoff {
         why: Option<BondRefusal>,
         retry_at: Instant,
     },
@@ -84,61 +84,61 @@ enum OwnProof {
     /// The proof was never sent on this link.
     Unsent,
     /// The proof is valid.
-    Stands,
+    Active,
     /// The proof was withdrawn.
     Withdrawn,
 }
 
 /// The reason why this node closes a link, and how it closes the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Closing {
+pub(super) struct LinkClosure {
     pub(super) code: CloseCode,
-    pub(super) loss: Loss,
-    pub(super) at_once: bool,
+    pub(super) loss: UnbondReason,
+    pub(super) immediate: bool,
 }
 
-impl Closing {
+impl LinkClosure {
     pub(super) const fn violation(code: CloseCode) -> Self {
         Self {
             code,
-            loss: Loss::Violation(code),
-            at_once: true,
+            loss: UnbondReason::Violation(code),
+            immediate: true,
         }
     }
 
     /// Closes the link immediately, because the peer is unresponsive.
-    pub(super) const fn timed_out(loss: Loss) -> Self {
+    pub(super) const fn timed_out(loss: UnbondReason) -> Self {
         Self {
             code: CloseCode::TIMED_OUT,
             loss,
-            at_once: true,
+            immediate: true,
         }
     }
 
-    pub(super) const fn orderly(code: CloseCode, loss: Loss) -> Self {
+    pub(super) const fn graceful(code: CloseCode, loss: UnbondReason) -> Self {
         Self {
             code,
             loss,
-            at_once: false,
+            immediate: false,
         }
     }
 }
 
-impl Link {
+impl BondLink {
     pub(super) fn new(
         now: Instant,
         id: LinkId,
         peer: PeerId,
         candidate: Candidate,
         exporter: [u8; 32],
-        shared: &mut Shared,
+        shared: &mut BondsContext,
     ) -> Self {
         let (dialer, acceptor) = match candidate.side {
             Side::Dialer => (shared.local, peer),
             Side::Acceptor => (peer, shared.local),
         };
         let is_unbound = mutant!(shared.config, ProofOfAnyLink);
-        let ends = Ends {
+        let ends = ChannelBinding {
             // The exporter prevents the replay of a proof from an earlier connection.
             exporter: if is_unbound { [0; 32] } else { exporter },
             dialer,
@@ -152,20 +152,20 @@ impl Link {
             bonds: BTreeMap::new(),
             held: BTreeMap::new(),
             bonded: 0,
-            line: Line::new(now, id, shared),
+            transmitter: Transmitter::new(now, id, shared),
             unused_since: Some(now),
             bonds_due_at: Instant::FAR_FUTURE,
-            idle_offers: 0,
-            idle_offers_since: now,
+            wasted_offers: 0,
+            wasted_offers_since: now,
         }
     }
 
-    pub(super) const fn line(&self) -> &Line {
-        &self.line
+    pub(super) const fn transmitter(&self) -> &Transmitter {
+        &self.transmitter
     }
 
-    pub(super) const fn line_mut(&mut self) -> &mut Line {
-        &mut self.line
+    pub(super) const fn transmitter_mut(&mut self) -> &mut Transmitter {
+        &mut self.transmitter
     }
 
     pub(super) const fn bonded(&self) -> usize {
@@ -173,35 +173,40 @@ impl Link {
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        self.line.deadline().min(self.bonds_due_at)
+        self.transmitter.deadline().min(self.bonds_due_at)
     }
 
     /// Returns the state of the bond in `group`, or `None` if none was offered or this node has
     /// left.
     pub(super) fn state(&self, group: GroupId) -> Option<BondState> {
         Some(match self.bonds.get(&group)?.phase {
-            Phase::Offered { .. } => BondState::Proving,
-            Phase::Bonded { since } => BondState::Bonded { since },
-            Phase::Apart { why, .. } => BondState::Refused(why),
-            Phase::Left => return None,
+            BondPhase::Offered { .. } => BondState::Proving,
+            BondPhase::Bonded { since } => BondState::Bonded { since },
+            BondPhase::Backoff { why, .. } => BondState::Refused(why),
+            BondPhase::Left => return None,
         })
     }
 
     /// Returns whether a bond is established in `group` and the peer may write.
     pub(super) fn may_write(&self, group: GroupId) -> bool {
         let bond = self.bonds.get(&group);
-        bond.is_some_and(|bond| bond.may_write && matches!(bond.phase, Phase::Bonded { .. }))
+        bond.is_some_and(|bond| bond.may_write && matches!(bond.phase, BondPhase::Bonded { .. }))
     }
 
     /// Offers each wanted bond that is not established, pending or backing off.
-    pub(super) fn offer_wanted(&mut self, now: Instant, interest: &Interest, shared: &mut Shared) {
+    pub(super) fn offer_wanted(
+        &mut self,
+        now: Instant,
+        interest: &Interest,
+        shared: &mut BondsContext,
+    ) {
         for &group in interest.wanted() {
             let is_due = match self.bonds.get(&group).map(|bond| bond.phase) {
-                None | Some(Phase::Left) => true,
-                Some(Phase::Apart { retry_at, .. }) => {
+                None | Some(BondPhase::Left) => true,
+                Some(BondPhase::Backoff { retry_at, .. }) => {
                     retry_at <= now || retry_at == Instant::FAR_FUTURE
                 }
-                Some(Phase::Offered { .. } | Phase::Bonded { .. }) => false,
+                Some(BondPhase::Offered { .. } | BondPhase::Bonded { .. }) => false,
             };
             if is_due {
                 self.offer(now, group, shared);
@@ -209,16 +214,16 @@ impl Link {
         }
     }
 
-    fn offer(&mut self, now: Instant, group: GroupId, shared: &mut Shared) {
+    fn offer(&mut self, now: Instant, group: GroupId, shared: &mut BondsContext) {
         let until = now + shared.config.handshake_timeout;
         if self.send_proof(group, false, shared) {
-            self.bond(group).phase = Phase::Offered { until };
+            self.bond(group).phase = BondPhase::Offered { until };
             self.bonds_due_at = self.bonds_due_at.min(until);
         }
     }
 
     /// Sends this node's proof. Returns `false` if this node is not in the group.
-    fn send_proof(&mut self, group: GroupId, reply: bool, shared: &mut Shared) -> bool {
+    fn send_proof(&mut self, group: GroupId, reply: bool, shared: &mut BondsContext) -> bool {
         let Some(keys) = shared.groups.get(&group) else {
             return false;
         };
@@ -227,19 +232,19 @@ impl Link {
         let known = self.bonds.get(&group).and_then(|bond| bond.own_write);
         let write = known.or_else(|| keys.write.prove(side, group, &self.ends));
         let bond = self.bond(group);
-        (bond.own, bond.own_write) = (OwnProof::Stands, write);
-        let offer = Said::Offer {
+        (bond.own, bond.own_write) = (OwnProof::Active, write);
+        let offer = QueuedItem::Offer {
             proof,
             reply,
             write,
         };
-        self.say(group, offer, shared);
+        self.enqueue(group, offer, shared);
         true
     }
 
     fn bond(&mut self, group: GroupId) -> &mut Bond {
         self.bonds.entry(group).or_insert(Bond {
-            phase: Phase::Left,
+            phase: BondPhase::Left,
             own: OwnProof::Unsent,
             own_write: None,
             write: None,
@@ -249,13 +254,13 @@ impl Link {
         })
     }
 
-    fn say(&mut self, group: GroupId, said: Said, shared: &mut Shared) {
-        shared.stats.dropped += self.line.say(group, said);
+    fn enqueue(&mut self, group: GroupId, item: QueuedItem, shared: &mut BondsContext) {
+        shared.stats.dropped += self.transmitter.enqueue(group, item);
     }
 
     /// Records that a frame from the peer has arrived.
-    pub(super) fn heard(&mut self, now: Instant, shared: &mut Shared) {
-        self.line.heard(now, &shared.config);
+    pub(super) fn record_received(&mut self, now: Instant, shared: &mut BondsContext) {
+        self.transmitter.record_received(now, &shared.config);
     }
 
     /// Queues a message. Returns `false` if there is no bond.
@@ -265,19 +270,19 @@ impl Link {
         group: GroupId,
         payload: Bytes,
         can_wait: bool,
-        shared: &mut Shared,
+        shared: &mut BondsContext,
     ) -> bool {
         let phase = self.bonds.get(&group).map(|bond| bond.phase);
-        let is_bonded = matches!(phase, Some(Phase::Bonded { .. }));
+        let is_bonded = matches!(phase, Some(BondPhase::Bonded { .. }));
         if is_bonded {
-            let said = Said::Message(payload);
+            let item = QueuedItem::Message(payload);
             shared.stats.dropped += if can_wait {
-                self.line
-                    .say_by(now + shared.config.batch_delay, group, said)
+                self.transmitter
+                    .enqueue_by(now + shared.config.batch_delay, group, item)
             } else {
                 // Piggyback the next ping, so that a busy link needs no separate frames for pings.
-                self.ping_early(now, now + shared.config.earliest_ping(), shared);
-                self.line.say(group, said)
+                self.ping_early(now, now + shared.config.max_ping_advance(), shared);
+                self.transmitter.enqueue(group, item)
             };
         }
         is_bonded
@@ -288,26 +293,26 @@ impl Link {
         &mut self,
         now: Instant,
         due_by: Instant,
-        shared: &mut Shared,
+        shared: &mut BondsContext,
     ) -> Option<Duration> {
         // A link without bonds waits for its own timer, which also checks the idle timeout.
         if self.bonded == 0 {
             return None;
         }
-        self.line.ping_early(now, due_by, shared)
+        self.transmitter.ping_early(now, due_by, shared)
     }
 
     /// Handles an item from the peer.
-    pub(super) fn take(
+    pub(super) fn on_item(
         &mut self,
         now: Instant,
         item: Item,
         interest: &mut Interest,
-        shared: &mut Shared,
-    ) -> Result<(), Closing> {
+        shared: &mut BondsContext,
+    ) -> Result<(), LinkClosure> {
         match item {
-            Item::Ping(number) => self.line.take_ping(now, number),
-            Item::Pong(number) => self.line.take_pong(now, number),
+            Item::Ping(number) => self.transmitter.on_ping(now, number),
+            Item::Pong(number) => self.transmitter.on_pong(now, number),
             Item::Offer {
                 group,
                 proof,
@@ -315,40 +320,44 @@ impl Link {
                 write,
             } => {
                 let proofs = (&proof, write);
-                return self.take_offer(now, group, proofs, reply, interest, shared);
+                return self.on_offer(now, group, proofs, reply, interest, shared);
             }
             Item::Refuse { group, code } => {
-                self.take_refusal(now, group, BondRefusal::of(code), interest, shared);
+                self.on_refusal(now, group, BondRefusal::of(code), interest, shared);
             }
             Item::Depart(group) => {
                 self.held.remove(&group);
                 let phase = self.bonds.get(&group).map(|bond| bond.phase);
-                if let Some(Phase::Offered { .. } | Phase::Bonded { .. }) = phase {
-                    self.unbond(group, Loss::Departed, shared);
-                    self.part(now, group, None, shared);
+                if let Some(BondPhase::Offered { .. } | BondPhase::Bonded { .. }) = phase {
+                    self.unbond(group, UnbondReason::Departed, shared);
+                    self.back_off(now, group, None, shared);
                 }
             }
-            Item::Message { group, payload } => return self.take_message(group, payload, shared),
+            Item::Message { group, payload } => return self.on_message(group, payload, shared),
         }
         Ok(())
     }
 
-    fn take_offer(
+    fn on_offer(
         &mut self,
         now: Instant,
         group: GroupId,
         (proof, write): (&Proof, Option<Signature>),
         reply: bool,
         interest: &mut Interest,
-        shared: &mut Shared,
-    ) -> Result<(), Closing> {
+        shared: &mut BondsContext,
+    ) -> Result<(), LinkClosure> {
         let Some(keys) = shared.groups.get(&group) else {
             shared.stats.not_member += 1;
             // A reply comes from a peer that does not know yet that this node has left.
             if !reply {
-                self.say(group, Said::Refuse(CloseCode::GROUP_NOT_MEMBER), shared);
+                self.enqueue(
+                    group,
+                    QueuedItem::Refuse(CloseCode::GROUP_NOT_MEMBER),
+                    shared,
+                );
             }
-            return self.count_idle_offer(now, 1, shared);
+            return self.count_wasted_offer(now, 1, shared);
         };
         let peer_side = match self.candidate.side {
             Side::Dialer => Side::Acceptor,
@@ -356,14 +365,14 @@ impl Link {
         };
         // Reject a reflection of this node's own proof, which only shows that the peer has received
         // it.
-        let is_reflected_taken = mutant!(shared.config, ProofOfEitherEnd);
+        let accepts_reflected = mutant!(shared.config, ProofOfEitherEnd);
         let is_proved = keys.key.verify(peer_side, group, &self.ends, proof)
-            || (is_reflected_taken
+            || (accepts_reflected
                 && keys
                     .key
                     .verify(self.candidate.side, group, &self.ends, proof));
         if !is_proved {
-            return self.take_wrong_proof(now, group, BondRefusal::NotProved, interest, shared);
+            return self.on_invalid_proof(now, group, BondRefusal::InvalidProof, interest, shared);
         }
         // If the group requires tickets, a peer without one is not a member, even if it knows the
         // keys.
@@ -374,20 +383,22 @@ impl Link {
             Some(false) => {
                 if !reply {
                     let code = CloseCode::GROUP_TICKET_REJECTED;
-                    self.say(group, Said::Refuse(code), shared);
+                    self.enqueue(group, QueuedItem::Refuse(code), shared);
                 }
-                return self.count_idle_offer(now, 1, shared);
+                return self.count_wasted_offer(now, 1, shared);
             }
             None => {
                 // A reply belongs to an offer that has since been withdrawn.
                 if !reply {
                     self.held.insert(group, (*proof, write));
                 }
-                if interest.judge(group, shared) {
+                if interest.request_validation(group, shared) {
                     let peer = self.peer;
-                    shared.outputs.push_back(Output::Judge { group, peer });
+                    shared
+                        .outputs
+                        .push_back(Output::ValidateTickets { group, peer });
                 }
-                return self.count_idle_offer(now, 1, shared);
+                return self.count_wasted_offer(now, 1, shared);
             }
         }
         let Some(keys) = shared.groups.get(&group) else {
@@ -395,43 +406,43 @@ impl Link {
         };
         let (phase, own, known) = match self.bonds.get(&group) {
             Some(bond) => (bond.phase, bond.own, bond.write),
-            None => (Phase::Left, OwnProof::Unsent, None),
+            None => (BondPhase::Left, OwnProof::Unsent, None),
         };
-        if let Phase::Bonded { .. } = phase {
+        if let BondPhase::Bonded { .. } = phase {
             // The write access of a bond is fixed. A peer that gains write access departs first and
             // offers a new bond. The signature, which is much more expensive than the proof of the
             // group key, is therefore verified only once for each bond.
             if write != known {
-                return Err(Closing::violation(CloseCode::GROUP_WRITE_NOT_PROVED));
+                return Err(LinkClosure::violation(CloseCode::GROUP_WRITE_NOT_PROVED));
             }
         } else if !(keys.write).verify(peer_side, group, &self.ends, write.as_ref()) {
-            self.take_wrong_proof(now, group, BondRefusal::WriteNotProved, interest, shared)?;
-            return self.count_idle_offer(now, WRITE_PROOF_WEIGHT, shared);
+            self.on_invalid_proof(now, group, BondRefusal::InvalidWriteProof, interest, shared)?;
+            return self.count_wasted_offer(now, WRITE_PROOF_COST, shared);
         }
-        let weight = write.map_or(1, |_| WRITE_PROOF_WEIGHT);
+        let cost = write.map_or(1, |_| WRITE_PROOF_COST);
         interest.trust(group, shared);
         match phase {
             // Links preserve order, so the peer receives this node's proof before any message.
-            Phase::Offered { .. } => self.make_bond(now, group, write, shared),
-            Phase::Bonded { .. } if reply => {}
-            Phase::Bonded { .. } => {
+            BondPhase::Offered { .. } => self.establish_bond(now, group, write, shared),
+            BondPhase::Bonded { .. } if reply => {}
+            BondPhase::Bonded { .. } => {
                 self.send_proof(group, true, shared);
-                return self.count_idle_offer(now, 1, shared);
+                return self.count_wasted_offer(now, 1, shared);
             }
-            Phase::Apart { .. } | Phase::Left if reply => {
+            BondPhase::Backoff { .. } | BondPhase::Left if reply => {
                 // This is a late reply to an offer that has timed out. If the offer was withdrawn
                 // instead, the peer will learn of that.
-                if own == OwnProof::Stands {
-                    self.make_bond(now, group, write, shared);
+                if own == OwnProof::Active {
+                    self.establish_bond(now, group, write, shared);
                 } else {
-                    return self.count_idle_offer(now, weight, shared);
+                    return self.count_wasted_offer(now, cost, shared);
                 }
             }
-            Phase::Apart { .. } | Phase::Left => {
+            BondPhase::Backoff { .. } | BondPhase::Left => {
                 self.send_proof(group, true, shared);
-                self.make_bond(now, group, write, shared);
+                self.establish_bond(now, group, write, shared);
                 if own != OwnProof::Unsent {
-                    return self.count_idle_offer(now, weight, shared);
+                    return self.count_wasted_offer(now, cost, shared);
                 }
             }
         }
@@ -445,101 +456,101 @@ impl Link {
         now: Instant,
         group: GroupId,
         interest: &mut Interest,
-        shared: &mut Shared,
-    ) -> Result<(), Closing> {
+        shared: &mut BondsContext,
+    ) -> Result<(), LinkClosure> {
         if let Some(bond) = self.bonds.get_mut(&group)
-            && let Phase::Apart { retry_at, .. } = &mut bond.phase
+            && let BondPhase::Backoff { retry_at, .. } = &mut bond.phase
         {
             *retry_at = Instant::FAR_FUTURE;
         }
         match self.held.remove(&group) {
             Some((proof, write)) => {
-                self.take_offer(now, group, (&proof, write), false, interest, shared)
+                self.on_offer(now, group, (&proof, write), false, interest, shared)
             }
             None => Ok(()),
         }
     }
 
     /// Handles the rejection or expiry of the peer's tickets.
-    pub(super) fn rejected(&mut self, now: Instant, group: GroupId, shared: &mut Shared) {
+    pub(super) fn rejected(&mut self, now: Instant, group: GroupId, shared: &mut BondsContext) {
         let is_held = self.held.remove(&group).is_some();
         let bond = self.bonds.get(&group);
         let phase = bond.map(|bond| bond.phase);
         // The peer can still accept an offer that has timed out locally, which would leave a
         // half-open bond.
-        let proof_stands = bond.is_some_and(|bond| bond.own == OwnProof::Stands);
-        if is_held || proof_stands {
+        let is_proof_active = bond.is_some_and(|bond| bond.own == OwnProof::Active);
+        if is_held || is_proof_active {
             let code = CloseCode::GROUP_TICKET_REJECTED;
-            self.say(group, Said::Refuse(code), shared);
+            self.enqueue(group, QueuedItem::Refuse(code), shared);
         }
-        if let Some(Phase::Offered { .. } | Phase::Bonded { .. }) = phase {
+        if let Some(BondPhase::Offered { .. } | BondPhase::Bonded { .. }) = phase {
             let why = BondRefusal::NoTicket;
-            self.unbond(group, Loss::Refused(why), shared);
-            self.part(now, group, Some(why), shared);
+            self.unbond(group, UnbondReason::Refused(why), shared);
+            self.back_off(now, group, Some(why), shared);
         }
-        if proof_stands {
+        if is_proof_active {
             // The peer discards this node's proof when it receives the refusal.
             self.bond(group).own = OwnProof::Withdrawn;
         }
     }
 
-    fn take_wrong_proof(
+    fn on_invalid_proof(
         &mut self,
         now: Instant,
         group: GroupId,
         why: BondRefusal,
         interest: &mut Interest,
-        shared: &mut Shared,
-    ) -> Result<(), Closing> {
+        shared: &mut BondsContext,
+    ) -> Result<(), LinkClosure> {
         shared.stats.wrong_proofs += 1;
         let code = match why {
-            BondRefusal::WriteNotProved => CloseCode::GROUP_WRITE_NOT_PROVED,
+            BondRefusal::InvalidWriteProof => CloseCode::GROUP_WRITE_NOT_PROVED,
             _ => CloseCode::GROUP_NOT_PROVED,
         };
         let phase = self.bond(group).phase;
-        if let Phase::Apart {
-            why: Some(BondRefusal::NotProved | BondRefusal::WriteNotProved),
+        if let BondPhase::Backoff {
+            why: Some(BondRefusal::InvalidProof | BondRefusal::InvalidWriteProof),
             ..
         } = phase
         {
-            return Err(Closing::violation(code));
+            return Err(LinkClosure::violation(code));
         }
-        self.say(group, Said::Refuse(code), shared);
-        self.unbond(group, Loss::Refused(why), shared);
+        self.enqueue(group, QueuedItem::Refuse(code), shared);
+        self.unbond(group, UnbondReason::Refused(why), shared);
         interest.distrust(group, shared);
-        self.part(now, group, Some(why), shared);
+        self.back_off(now, group, Some(why), shared);
         Ok(())
     }
 
-    fn take_refusal(
+    fn on_refusal(
         &mut self,
         now: Instant,
         group: GroupId,
         why: BondRefusal,
         interest: &mut Interest,
-        shared: &mut Shared,
+        shared: &mut BondsContext,
     ) {
         // A refusal withdraws the peer's earlier offer.
         self.held.remove(&group);
         let phase = self.bonds.get(&group).map(|bond| bond.phase);
-        if let Some(Phase::Offered { .. } | Phase::Bonded { .. }) = phase {
-            self.unbond(group, Loss::Refused(why), shared);
+        if let Some(BondPhase::Offered { .. } | BondPhase::Bonded { .. }) = phase {
+            self.unbond(group, UnbondReason::Refused(why), shared);
             if why.is_final() {
                 interest.distrust(group, shared);
             }
-            self.part(now, group, Some(why), shared);
+            self.back_off(now, group, Some(why), shared);
         }
     }
 
-    fn take_message(
+    fn on_message(
         &mut self,
         group: GroupId,
         payload: Bytes,
-        shared: &mut Shared,
-    ) -> Result<(), Closing> {
+        shared: &mut BondsContext,
+    ) -> Result<(), LinkClosure> {
         let peer = self.peer;
         match self.bonds.get(&group) {
-            Some(bond) if matches!(bond.phase, Phase::Bonded { .. }) => {
+            Some(bond) if matches!(bond.phase, BondPhase::Bonded { .. }) => {
                 shared.outputs.push_back(Output::Message {
                     group,
                     peer,
@@ -549,39 +560,39 @@ impl Link {
             }
             // The peer sent the message before it learned that the bond had ended.
             Some(bond) if bond.own != OwnProof::Unsent => shared.stats.stray += 1,
-            Some(_) | None => return Err(Closing::violation(CloseCode::GROUP_NOT_BONDED)),
+            Some(_) | None => return Err(LinkClosure::violation(CloseCode::GROUP_NOT_BONDED)),
         }
         Ok(())
     }
 
-    fn count_idle_offer(
+    fn count_wasted_offer(
         &mut self,
         now: Instant,
-        weight: u32,
-        shared: &Shared,
-    ) -> Result<(), Closing> {
-        if now.since(self.idle_offers_since) >= shared.config.silence() {
-            self.idle_offers = 0;
-            self.idle_offers_since = now;
+        cost: u32,
+        shared: &BondsContext,
+    ) -> Result<(), LinkClosure> {
+        if now.since(self.wasted_offers_since) >= shared.config.link_timeout() {
+            self.wasted_offers = 0;
+            self.wasted_offers_since = now;
         }
-        self.idle_offers += weight;
-        if self.idle_offers > IDLE_OFFERS_MAX {
-            return Err(Closing::violation(CloseCode::TOO_MANY));
+        self.wasted_offers += cost;
+        if self.wasted_offers > WASTED_OFFERS_MAX {
+            return Err(LinkClosure::violation(CloseCode::TOO_MANY));
         }
         Ok(())
     }
 
-    fn make_bond(
+    fn establish_bond(
         &mut self,
         now: Instant,
         group: GroupId,
         write: Option<Signature>,
-        shared: &mut Shared,
+        shared: &mut BondsContext,
     ) {
         let keys = shared.groups.get(&group);
         let may_write = keys.is_some_and(|keys| keys.write.admits(write.as_ref()));
         let bond = self.bond(group);
-        bond.phase = Phase::Bonded { since: now };
+        bond.phase = BondPhase::Bonded { since: now };
         (bond.write, bond.may_write) = (write, may_write);
         bond.reported = None;
         self.bonded += 1;
@@ -594,32 +605,32 @@ impl Link {
     }
 
     /// Ends the bond in `group` if there is one, and discards its queued messages.
-    fn unbond(&mut self, group: GroupId, why: Loss, shared: &mut Shared) {
+    fn unbond(&mut self, group: GroupId, why: UnbondReason, shared: &mut BondsContext) {
         let peer = self.peer;
-        if matches!(self.bond(group).phase, Phase::Bonded { .. }) {
+        if matches!(self.bond(group).phase, BondPhase::Bonded { .. }) {
             self.bonded -= 1;
             // A leaving member's last messages are still sent, ahead of its departure notice.
-            if why != Loss::Left {
-                shared.stats.dropped += self.line.drop_messages(group);
+            if why != UnbondReason::Left {
+                shared.stats.dropped += self.transmitter.drop_messages(group);
             }
             shared.event(Event::Unbonded { group, peer, why });
         }
     }
 
     /// Records that the bond has failed, and schedules the next offer.
-    fn part(
+    fn back_off(
         &mut self,
         now: Instant,
         group: GroupId,
         why: Option<BondRefusal>,
-        shared: &mut Shared,
+        shared: &mut BondsContext,
     ) {
         let peer = self.peer;
-        let patience = shared.config.silence();
+        let stable_after = shared.config.link_timeout();
         let bond = self.bond(group);
         // Only a long-lived bond resets the backoff, so a flapping bond is offered less and less
         // often.
-        if matches!(bond.phase, Phase::Bonded { since } if now.since(since) >= patience) {
+        if matches!(bond.phase, BondPhase::Bonded { since } if now.since(since) >= stable_after) {
             bond.failures = 0;
         }
         bond.failures = bond.failures.saturating_add(1);
@@ -631,7 +642,7 @@ impl Link {
                 .offer_backoff
                 .delay(bond.failures, &mut shared.rng)
         };
-        bond.phase = Phase::Apart { why, retry_at };
+        bond.phase = BondPhase::Backoff { why, retry_at };
         if let Some(why) = why
             && bond.reported != Some(why)
         {
@@ -642,37 +653,41 @@ impl Link {
     }
 
     /// Ends the bond in `group` and withdraws this node's offer, because this node has left.
-    pub(super) fn leave(&mut self, group: GroupId, shared: &mut Shared) {
+    pub(super) fn leave(&mut self, group: GroupId, shared: &mut BondsContext) {
         // Treat a held offer as if it arrived now. Without a refusal, the peer would assume that
         // this node has its proof.
         if !shared.groups.contains_key(&group) && self.held.remove(&group).is_some() {
-            self.say(group, Said::Refuse(CloseCode::GROUP_NOT_MEMBER), shared);
+            self.enqueue(
+                group,
+                QueuedItem::Refuse(CloseCode::GROUP_NOT_MEMBER),
+                shared,
+            );
         }
         if !self.bonds.contains_key(&group) {
             return;
         }
-        self.unbond(group, Loss::Left, shared);
+        self.unbond(group, UnbondReason::Left, shared);
         let bond = self.bond(group);
-        bond.phase = Phase::Left;
+        bond.phase = BondPhase::Left;
         bond.reported = None;
         bond.own_write = None;
-        if bond.own == OwnProof::Stands {
+        if bond.own == OwnProof::Active {
             bond.own = OwnProof::Withdrawn;
-            self.say(group, Said::Depart, shared);
+            self.enqueue(group, QueuedItem::Depart, shared);
         }
     }
 
     /// Ends all bonds, because the link is closing.
-    pub(super) fn unbond_all(&mut self, why: Loss, shared: &mut Shared) {
+    pub(super) fn unbond_all(&mut self, why: UnbondReason, shared: &mut BondsContext) {
         let groups: Vec<GroupId> = self.bonds.keys().copied().collect();
         for group in groups {
             self.unbond(group, why, shared);
-            self.bond(group).phase = Phase::Left;
+            self.bond(group).phase = BondPhase::Left;
         }
     }
 
     /// Starts or stops the idle timeout, depending on whether any bond is established or wanted.
-    pub(super) fn note_use(&mut self, now: Instant, interest: &Interest) {
+    pub(super) fn update_idle_timer(&mut self, now: Instant, interest: &Interest) {
         if self.bonded > 0 || !interest.wanted().is_empty() {
             self.unused_since = None;
         } else if self.unused_since.is_none() {
@@ -685,53 +700,61 @@ impl Link {
         &mut self,
         now: Instant,
         interest: &Interest,
-        shared: &mut Shared,
-    ) -> Result<(), Closing> {
+        shared: &mut BondsContext,
+    ) -> Result<(), LinkClosure> {
         if self.bonds_due_at <= now {
-            self.look_after_bonds(now, interest, shared);
+            self.handle_bond_timeouts(now, interest, shared);
         }
-        if self.line.is_beat_due(now) {
+        if self.transmitter.is_heartbeat_due(now) {
             let unused = self.unused_since.map(|since| now.since(since));
             if unused.is_some_and(|time| time >= shared.config.handshake_timeout) {
-                return Err(Closing::orderly(CloseCode::IDLE, Loss::Closed(None)));
+                return Err(LinkClosure::graceful(
+                    CloseCode::IDLE,
+                    UnbondReason::Closed(None),
+                ));
             }
         }
-        self.line.handle_timeout(now, shared)
+        self.transmitter.handle_timeout(now, shared)
     }
 
-    fn look_after_bonds(&mut self, now: Instant, interest: &Interest, shared: &mut Shared) {
+    fn handle_bond_timeouts(
+        &mut self,
+        now: Instant,
+        interest: &Interest,
+        shared: &mut BondsContext,
+    ) {
         self.bonds_due_at = Instant::FAR_FUTURE;
         let mut unanswered = Vec::new();
         for (&group, bond) in &mut self.bonds {
             match &mut bond.phase {
-                Phase::Offered { until } if *until <= now => unanswered.push(group),
-                Phase::Offered { until } => self.bonds_due_at = self.bonds_due_at.min(*until),
+                BondPhase::Offered { until } if *until <= now => unanswered.push(group),
+                BondPhase::Offered { until } => self.bonds_due_at = self.bonds_due_at.min(*until),
                 // The bond is offered below, or as soon as it is wanted.
-                Phase::Apart { retry_at, .. } if *retry_at <= now => {
+                BondPhase::Backoff { retry_at, .. } if *retry_at <= now => {
                     *retry_at = Instant::FAR_FUTURE;
                 }
-                Phase::Apart { retry_at, .. } => {
+                BondPhase::Backoff { retry_at, .. } => {
                     self.bonds_due_at = self.bonds_due_at.min(*retry_at);
                 }
-                Phase::Bonded { .. } | Phase::Left => {}
+                BondPhase::Bonded { .. } | BondPhase::Left => {}
             }
         }
         for group in unanswered {
-            self.part(now, group, Some(BondRefusal::NoAnswer), shared);
+            self.back_off(now, group, Some(BondRefusal::NoResponse), shared);
         }
         self.offer_wanted(now, interest, shared);
     }
 
-    pub(super) fn check_invariants(&self, interest: &Interest, shared: &Shared) {
-        self.line.check_invariants();
+    pub(super) fn check_invariants(&self, interest: &Interest, shared: &BondsContext) {
+        self.transmitter.check_invariants();
         let mut bonded = 0;
         for (group, bond) in &self.bonds {
             let deadline = match bond.phase {
-                Phase::Bonded { .. } => {
+                BondPhase::Bonded { .. } => {
                     bonded += 1;
                     assert_eq!(
                         bond.own,
-                        OwnProof::Stands,
+                        OwnProof::Active,
                         "a bond is established without the local proof"
                     );
                     assert!(
@@ -740,10 +763,10 @@ impl Link {
                     );
                     continue;
                 }
-                Phase::Offered { until } => {
+                BondPhase::Offered { until } => {
                     assert_eq!(
                         bond.own,
-                        OwnProof::Stands,
+                        OwnProof::Active,
                         "an offer is pending without the local proof"
                     );
                     assert!(
@@ -752,11 +775,11 @@ impl Link {
                     );
                     until
                 }
-                Phase::Apart { retry_at, .. } => retry_at,
-                Phase::Left => {
+                BondPhase::Backoff { retry_at, .. } => retry_at,
+                BondPhase::Left => {
                     assert_ne!(
                         bond.own,
-                        OwnProof::Stands,
+                        OwnProof::Active,
                         "the offer was not withdrawn after leaving"
                     );
                     continue;

@@ -6,19 +6,19 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
-use smalti_base::crossing::{Candidate, Verdict};
 use smalti_base::id::{GroupId, PeerId};
+use smalti_base::tie_break::{Candidate, Resolution};
 use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
-use smalti_base::{Machine, crossing};
+use smalti_base::{Machine, tie_break};
 
 use super::config::Config;
-use super::io::{BondInfo, BondState, Input, LinkId, Loss, Output, Stats};
-use super::link::{Closing, Link};
+use super::io::{BondInfo, BondState, Input, LinkId, Output, Stats, UnbondReason};
+use super::link::{BondLink, LinkClosure};
 use super::messages::{Item, PAYLOAD_LEN_MAX, decode};
-use super::peer::{Dial, Keys, Membership, Peer, Shared};
+use super::peer::{BondKeys, BondPeer, BondsContext, Dial, Membership};
+use super::ping_sync::PingSync;
 use super::proof::{ProofKey, WriteGuard};
-use super::together::Together;
 use crate::keys::{GroupKey, WriteAccess};
 
 /// The maximum number of links to peers with which this node shares no known group. Further such
@@ -30,13 +30,13 @@ const FULL_CHECK_EVERY: u32 = 64;
 
 /// The sans-IO state machine for all bonds of one node. See the [module documentation](super).
 pub struct Bonds {
-    shared: Shared,
-    peers: BTreeMap<PeerId, Peer>,
+    shared: BondsContext,
+    peers: BTreeMap<PeerId, BondPeer>,
     /// The peer of each open link. Each peer has at most one link.
     links: BTreeMap<LinkId, PeerId>,
     /// The next deadline of each peer.
     deadlines: BTreeSet<(Instant, PeerId)>,
-    together: Together,
+    ping_sync: PingSync,
     closed: bool,
     /// The peer that the last step affected.
     touched: Option<PeerId>,
@@ -49,7 +49,7 @@ impl Bonds {
     #[must_use]
     pub const fn new(local: PeerId, config: Config, rng: ChaCha8Rng) -> Self {
         Self {
-            shared: Shared {
+            shared: BondsContext {
                 local,
                 config,
                 rng,
@@ -66,7 +66,7 @@ impl Bonds {
             peers: BTreeMap::new(),
             links: BTreeMap::new(),
             deadlines: BTreeSet::new(),
-            together: Together::new(),
+            ping_sync: PingSync::new(),
             closed: false,
             touched: None,
             checks: Cell::new(0),
@@ -83,7 +83,7 @@ impl Bonds {
                 None if wanted() => BondState::Unlinked {
                     until: match peer.dial {
                         Dial::Waiting(until) => Some(until),
-                        Dial::Idle | Dial::UnderWay => None,
+                        Dial::Idle | Dial::InProgress => None,
                     },
                 },
                 None => return None,
@@ -92,8 +92,8 @@ impl Bonds {
                 peer: peer.id,
                 state,
                 may_write: link.is_some_and(|link| link.may_write(group)),
-                rtt: link.and_then(|link| link.line().rtt()),
-                waiting: link.map_or(0, |link| link.line().waiting(group)),
+                rtt: link.and_then(|link| link.transmitter().rtt()),
+                waiting: link.map_or(0, |link| link.transmitter().queued_bytes(group)),
             })
         })
     }
@@ -115,13 +115,13 @@ impl Bonds {
         &mut self,
         now: Instant,
         id: PeerId,
-        change: impl FnOnce(&mut Peer, &mut Shared) -> R,
+        change: impl FnOnce(&mut BondPeer, &mut BondsContext) -> R,
     ) -> R {
         self.touched = Some(id);
-        let peer = self.peers.entry(id).or_insert_with(|| Peer::new(id));
+        let peer = self.peers.entry(id).or_insert_with(|| BondPeer::new(id));
         let link_before = peer.link.as_ref().map(|link| link.id);
         let result = change(peer, &mut self.shared);
-        peer.settle(now, &mut self.shared);
+        peer.reconcile(now, &mut self.shared);
         let link = peer.link.as_ref().map(|link| link.id);
         if link != link_before {
             if let Some(before) = link_before {
@@ -131,8 +131,8 @@ impl Bonds {
                 self.links.insert(link, id);
             }
         }
-        note_deadline(peer, &mut self.deadlines);
-        if peer.is_forgotten() {
+        update_deadline(peer, &mut self.deadlines);
+        if peer.is_unused() {
             self.peers.remove(&id);
         }
         result
@@ -156,7 +156,7 @@ impl Bonds {
         kind: Membership,
     ) {
         if let Entry::Vacant(entry) = self.shared.groups.entry(group) {
-            entry.insert(Keys {
+            entry.insert(BondKeys {
                 key: ProofKey::new(key),
                 write: WriteGuard::new(access),
                 kind,
@@ -200,17 +200,17 @@ impl Bonds {
             if new.side == Side::Dialer {
                 peer.dial = Dial::Idle;
             }
-            let replaced = Closing::orderly(CloseCode::REPLACED, Loss::Replaced);
+            let replaced = LinkClosure::graceful(CloseCode::REPLACED, UnbondReason::Replaced);
             let old = peer.link.as_ref().map(|link| link.candidate);
-            match old.map(|old| crossing::decide(local, peer.id, old, new)) {
-                Some(Verdict::RetireNew) => shared.outputs.push_back(Output::Close {
+            match old.map(|old| tie_break::decide(local, peer.id, old, new)) {
+                Some(Resolution::RetireNew) => shared.outputs.push_back(Output::Close {
                     link: id,
                     code: replaced.code,
-                    at_once: false,
+                    immediate: false,
                 }),
-                Some(Verdict::RetireOld | Verdict::CloseOld) | None => {
+                Some(Resolution::RetireOld | Resolution::CloseOld) | None => {
                     peer.close_link(replaced, shared);
-                    let link = Link::new(now, id, peer.id, new, exporter, shared);
+                    let link = BondLink::new(now, id, peer.id, new, exporter, shared);
                     peer.set_link(link);
                 }
             }
@@ -230,7 +230,7 @@ impl Bonds {
         self.shared.outputs.push_back(Output::Close {
             link,
             code,
-            at_once: true,
+            immediate: true,
         });
     }
 
@@ -246,41 +246,44 @@ impl Bonds {
             };
             let result = match items {
                 Ok(items) => {
-                    link.heard(now, shared);
+                    link.record_received(now, shared);
                     items
                         .into_iter()
-                        .try_for_each(|item| link.take(now, item, &mut peer.interest, shared))
+                        .try_for_each(|item| link.on_item(now, item, &mut peer.interest, shared))
                 }
-                Err(_) => Err(Closing::violation(CloseCode::PROTOCOL_VIOLATION)),
+                Err(_) => Err(LinkClosure::violation(CloseCode::PROTOCOL_VIOLATION)),
             };
             if let Err(closing) = result {
                 peer.close_link(closing, shared);
             } else if is_heartbeat {
                 // This ping also carries the transport's acknowledgement of the received frame.
-                link.ping_early(now, now + shared.config.earliest_ping(), shared);
+                link.ping_early(now, now + shared.config.max_ping_advance(), shared);
             }
         });
         if is_heartbeat {
             // Other peers may have been pinged too. The node with the smaller id pings and the
             // other one responds, so that their pings do not cross.
             let local = self.shared.local;
-            self.ping_together(now, |peer| local < peer);
+            self.synchronize_pings(now, |peer| local < peer);
         }
     }
 
-    /// Sends the pings that are due soon to the peers that `is_among` selects.
-    fn ping_together(&mut self, now: Instant, is_among: impl Fn(PeerId) -> bool) {
-        let Some(due_by) = self.together.due_by(now, &self.shared.config) else {
+    /// Sends the pings that are due soon to the peers that `is_selected` selects.
+    fn synchronize_pings(&mut self, now: Instant, is_selected: impl Fn(PeerId) -> bool) {
+        let Some(due_by) = self.ping_sync.due_by(now, &self.shared.config) else {
             return;
         };
         let due = self.deadlines.iter().take_while(|(at, _)| *at <= due_by);
-        let due: Vec<PeerId> = due.map(|(_, id)| *id).filter(|id| is_among(*id)).collect();
+        let due: Vec<PeerId> = due
+            .map(|(_, id)| *id)
+            .filter(|id| is_selected(*id))
+            .collect();
         for id in due {
             let early = self.with_peer(now, id, |peer, shared| {
                 peer.link.as_mut()?.ping_early(now, due_by, shared)
             });
             if let Some(early) = early {
-                self.together.pinged(now, early, &self.shared.config);
+                self.ping_sync.pinged(now, early, &self.shared.config);
             }
         }
     }
@@ -295,8 +298,8 @@ impl Bonds {
             && let Some(link) = &mut peer.link
         {
             is_queued = link.send(now, group, payload, can_wait, &mut self.shared);
-            link.line_mut().flush(now, &mut self.shared);
-            note_deadline(peer, &mut self.deadlines);
+            link.transmitter_mut().flush(now, &mut self.shared);
+            update_deadline(peer, &mut self.deadlines);
         }
         if !is_queued {
             self.shared.stats.dropped += 1;
@@ -311,19 +314,19 @@ impl Bonds {
         if let Some(peer) = self.peers.get_mut(id)
             && let Some(link) = &mut peer.link
         {
-            link.line_mut().sent();
-            link.line_mut().flush(now, &mut self.shared);
-            note_deadline(peer, &mut self.deadlines);
+            link.transmitter_mut().sent();
+            link.transmitter_mut().flush(now, &mut self.shared);
+            update_deadline(peer, &mut self.deadlines);
         }
     }
 
     /// Closes the link of a member that has sent an undecodable or unauthorized message, unless the
     /// bond has ended since.
-    fn violated(&mut self, now: Instant, group: GroupId, id: PeerId, code: CloseCode) {
+    fn on_violation(&mut self, now: Instant, group: GroupId, id: PeerId, code: CloseCode) {
         let link = self.peers.get(&id).and_then(|peer| peer.link.as_ref());
         let state = link.and_then(|link| link.state(group));
         if matches!(state, Some(BondState::Bonded { .. })) {
-            let closing = Closing::violation(code);
+            let closing = LinkClosure::violation(code);
             self.with_peer(now, id, |peer, shared| peer.close_link(closing, shared));
         }
     }
@@ -336,9 +339,9 @@ impl Bonds {
                 peer.membership_changed(group, &mut self.shared);
             }
             if let Some(link) = &mut peer.link {
-                link.line_mut().flush_all(now, &mut self.shared);
+                link.transmitter_mut().flush_all(now, &mut self.shared);
             }
-            let closing = Closing::orderly(CloseCode::GRACEFUL_SHUTDOWN, Loss::Left);
+            let closing = LinkClosure::graceful(CloseCode::GRACEFUL_SHUTDOWN, UnbondReason::Left);
             peer.close_link(closing, &mut self.shared);
         }
         self.links.clear();
@@ -354,7 +357,7 @@ fn is_heartbeat(items: &[Item]) -> bool {
 }
 
 /// Updates the entry of `peer` in `deadlines`.
-fn note_deadline(peer: &mut Peer, deadlines: &mut BTreeSet<(Instant, PeerId)>) {
+fn update_deadline(peer: &mut BondPeer, deadlines: &mut BTreeSet<(Instant, PeerId)>) {
     let due_at = peer.due_at();
     if due_at != peer.deadline {
         deadlines.remove(&(peer.deadline, peer.id));
@@ -386,13 +389,13 @@ impl Machine for Bonds {
                 group,
                 key,
                 access,
-                by_ticket,
+                requires_ticket,
             } => {
                 let present = self.shared.groups.get(&group);
-                if present.is_some_and(Keys::is_former) {
+                if present.is_some_and(BondKeys::is_departed) {
                     self.leave(now, group);
                 }
-                let kind = match by_ticket {
+                let kind = match requires_ticket {
                     true => Membership::ByTicket,
                     false => Membership::Open,
                 };
@@ -404,24 +407,24 @@ impl Machine for Bonds {
                 is_admitted,
             } => {
                 let keys = self.shared.groups.get(&group);
-                if keys.is_some_and(Keys::asks_for_tickets) && self.peers.contains_key(&peer) {
+                if keys.is_some_and(BondKeys::requires_tickets) && self.peers.contains_key(&peer) {
                     self.with_peer(now, peer, |peer, shared| {
                         peer.admit(now, group, is_admitted, shared);
                     });
                 }
             }
-            Input::Former { group, key, access } => {
-                self.enter(now, group, &key, &access, Membership::Former);
+            Input::Departed { group, key, access } => {
+                self.enter(now, group, &key, &access, Membership::Departed);
             }
             Input::Left(group) => {
                 self.seek(now, group, &BTreeSet::new());
                 self.leave(now, group);
             }
             Input::Seek { group, peers } => self.seek(now, group, &peers),
-            Input::Part { group, peer } => {
+            Input::Unbond { group, peer } => {
                 let keys = self.shared.groups.get(&group);
-                if keys.is_some_and(Keys::is_former) && self.peers.contains_key(&peer) {
-                    self.with_peer(now, peer, |peer, shared| peer.part(group, shared));
+                if keys.is_some_and(BondKeys::is_departed) && self.peers.contains_key(&peer) {
+                    self.with_peer(now, peer, |peer, shared| peer.end_bond(group, shared));
                 }
             }
             Input::LinkOpened {
@@ -439,7 +442,7 @@ impl Machine for Bonds {
             }
             Input::LinkClosed { link, code } => {
                 if let Some(&peer) = self.links.get(&link) {
-                    let why = Loss::Closed(code);
+                    let why = UnbondReason::Closed(code);
                     self.with_peer(now, peer, |peer, shared| peer.link_lost(why, shared));
                 }
             }
@@ -451,11 +454,11 @@ impl Machine for Bonds {
                 payload,
                 can_wait,
             } => self.send(now, group, peer, payload, can_wait),
-            Input::Garbled { group, peer } => {
-                self.violated(now, group, peer, CloseCode::PROTOCOL_VIOLATION);
+            Input::Undecodable { group, peer } => {
+                self.on_violation(now, group, peer, CloseCode::PROTOCOL_VIOLATION);
             }
-            Input::Overstepped { group, peer } => {
-                self.violated(now, group, peer, CloseCode::GROUP_NOT_WRITER);
+            Input::WriteViolation { group, peer } => {
+                self.on_violation(now, group, peer, CloseCode::GROUP_NOT_WRITER);
             }
             Input::Close => self.close(now),
         }
@@ -468,12 +471,12 @@ impl Machine for Bonds {
         {
             self.with_peer(now, peer, |peer, shared| {
                 let link = peer.link.as_ref();
-                has_pinged |= link.is_some_and(|link| link.line().is_beat_due(now));
+                has_pinged |= link.is_some_and(|link| link.transmitter().is_heartbeat_due(now));
                 peer.handle_timeout(now, shared);
             });
         }
         if has_pinged {
-            self.ping_together(now, |_| true);
+            self.synchronize_pings(now, |_| true);
         }
     }
 
@@ -497,7 +500,7 @@ impl Machine for Bonds {
         for peer in self.peers.values() {
             peer.check_invariants(&self.shared);
         }
-        let up = |peer: &&Peer| peer.link.is_some();
+        let up = |peer: &&BondPeer| peer.link.is_some();
         assert_eq!(self.peers.values().filter(up).count(), self.links.len());
         for (id, peer) in &self.links {
             let link = self.peers.get(peer).and_then(|peer| peer.link.as_ref());
@@ -507,7 +510,7 @@ impl Machine for Bonds {
                 "a link does not belong to its peer"
             );
         }
-        let due = |peer: &&Peer| peer.deadline < Instant::FAR_FUTURE;
+        let due = |peer: &&BondPeer| peer.deadline < Instant::FAR_FUTURE;
         assert_eq!(
             self.peers.values().filter(due).count(),
             self.deadlines.len()

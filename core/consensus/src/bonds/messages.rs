@@ -20,13 +20,13 @@ pub const GROUPS_EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-groups";
 pub const PAYLOAD_LEN_MAX: usize = (16 << 20) + (128 << 10);
 
 /// The length in bytes at which no further item is added to a frame.
-pub(super) const FRAME_LEN_AIM: usize = 64 << 10;
+pub(super) const FRAME_LEN_TARGET: usize = 64 << 10;
 
 /// An upper bound of an item's length without its payload, in bytes.
 const HEADER_LEN_MAX: usize = 144;
 
 /// The maximum length of a frame without its length prefix, in bytes.
-pub const FRAME_LEN_MAX: usize = FRAME_LEN_AIM + HEADER_LEN_MAX + PAYLOAD_LEN_MAX;
+pub const FRAME_LEN_MAX: usize = FRAME_LEN_TARGET + HEADER_LEN_MAX + PAYLOAD_LEN_MAX;
 
 /// The maximum number of items in one frame.
 pub const ITEMS_MAX: usize = 1_024;
@@ -74,7 +74,7 @@ pub enum Item {
 
 /// The encoding of an item. A message's payload follows the header.
 #[derive(Serialize, Deserialize)]
-enum Header {
+enum ItemHeader {
     Ping(u64),
     Pong(u64),
     Offer {
@@ -136,9 +136,9 @@ pub fn decode(frame: &Bytes) -> Result<Vec<Item>, ItemError> {
         let (header, after) = postcard::take_from_bytes(rest).map_err(|_| ItemError::Malformed)?;
         rest = after;
         items.push(match header {
-            Header::Ping(number) => Item::Ping(number),
-            Header::Pong(number) => Item::Pong(number),
-            Header::Offer {
+            ItemHeader::Ping(number) => Item::Ping(number),
+            ItemHeader::Pong(number) => Item::Pong(number),
+            ItemHeader::Offer {
                 group,
                 proof,
                 reply,
@@ -148,7 +148,7 @@ pub fn decode(frame: &Bytes) -> Result<Vec<Item>, ItemError> {
                 reply,
                 write: None,
             },
-            Header::OfferToWrite {
+            ItemHeader::OfferToWrite {
                 group,
                 proof,
                 reply,
@@ -159,9 +159,9 @@ pub fn decode(frame: &Bytes) -> Result<Vec<Item>, ItemError> {
                 reply,
                 write: Some(write),
             },
-            Header::Refuse { group, code } => Item::Refuse { group, code },
-            Header::Depart(group) => Item::Depart(group),
-            Header::Message { group, len } => {
+            ItemHeader::Refuse { group, code } => Item::Refuse { group, code },
+            ItemHeader::Depart(group) => Item::Depart(group),
+            ItemHeader::Message { group, len } => {
                 let left = rest.len();
                 let split = usize::try_from(len)
                     .ok()
@@ -210,8 +210,8 @@ pub(super) struct FrameBuilder {
     /// The frame's bytes, except for the payloads that are not copied.
     buffer: BytesMut,
     /// The payloads that are not copied, each with its offset in `buffer`.
-    apart: Vec<(usize, Bytes)>,
-    apart_len: usize,
+    uncopied: Vec<(usize, Bytes)>,
+    uncopied_len: usize,
     items: usize,
 }
 
@@ -221,8 +221,8 @@ impl FrameBuilder {
         buffer.put_bytes(0, FRAME_HEADER_LEN);
         Self {
             buffer,
-            apart: Vec::new(),
-            apart_len: 0,
+            uncopied: Vec::new(),
+            uncopied_len: 0,
             items: 0,
         }
     }
@@ -233,18 +233,18 @@ impl FrameBuilder {
 
     /// Returns whether the frame has reached its item limit or its target length.
     pub(super) fn is_full(&self) -> bool {
-        self.items == ITEMS_MAX || self.len() >= FRAME_LEN_AIM
+        self.items == ITEMS_MAX || self.len() >= FRAME_LEN_TARGET
     }
 
     fn len(&self) -> usize {
-        self.buffer.len() - FRAME_HEADER_LEN + self.apart_len
+        self.buffer.len() - FRAME_HEADER_LEN + self.uncopied_len
     }
 
     /// Adds an item. A payload must not exceed [`PAYLOAD_LEN_MAX`] bytes.
     pub(super) fn push(&mut self, item: Item) {
         let (header, payload) = match item {
-            Item::Ping(number) => (Header::Ping(number), Bytes::new()),
-            Item::Pong(number) => (Header::Pong(number), Bytes::new()),
+            Item::Ping(number) => (ItemHeader::Ping(number), Bytes::new()),
+            Item::Pong(number) => (ItemHeader::Pong(number), Bytes::new()),
             Item::Offer {
                 group,
                 proof,
@@ -252,12 +252,12 @@ impl FrameBuilder {
                 write,
             } => {
                 let header = match write {
-                    None => Header::Offer {
+                    None => ItemHeader::Offer {
                         group,
                         proof,
                         reply,
                     },
-                    Some(write) => Header::OfferToWrite {
+                    Some(write) => ItemHeader::OfferToWrite {
                         group,
                         proof,
                         reply,
@@ -266,17 +266,17 @@ impl FrameBuilder {
                 };
                 (header, Bytes::new())
             }
-            Item::Refuse { group, code } => (Header::Refuse { group, code }, Bytes::new()),
-            Item::Depart(group) => (Header::Depart(group), Bytes::new()),
+            Item::Refuse { group, code } => (ItemHeader::Refuse { group, code }, Bytes::new()),
+            Item::Depart(group) => (ItemHeader::Depart(group), Bytes::new()),
             Item::Message { group, payload } => {
                 let len = u32::try_from(payload.len()).expect("payloads are bounded");
-                (Header::Message { group, len }, payload)
+                (ItemHeader::Message { group, len }, payload)
             }
         };
         encode_into(&header, &mut self.buffer).expect("numbers and arrays can be encoded");
         if payload.len() > COPIED_LEN_MAX {
-            self.apart_len += payload.len();
-            self.apart.push((self.buffer.len(), payload));
+            self.uncopied_len += payload.len();
+            self.uncopied.push((self.buffer.len(), payload));
         } else {
             self.buffer.extend_from_slice(&payload);
         }
@@ -286,9 +286,9 @@ impl FrameBuilder {
     pub(super) fn finish(mut self) -> Frame {
         let len = u32::try_from(self.len()).expect("frames are bounded");
         self.buffer[..FRAME_HEADER_LEN].copy_from_slice(&len.to_le_bytes());
-        let mut chunks = Vec::with_capacity(2 * self.apart.len() + 1);
+        let mut chunks = Vec::with_capacity(2 * self.uncopied.len() + 1);
         let mut start = 0;
-        for (at, payload) in self.apart {
+        for (at, payload) in self.uncopied {
             chunks.push(self.buffer.split_to(at - start).freeze());
             chunks.push(payload);
             start = at;
@@ -431,7 +431,7 @@ mod tests {
         let mut bytes = BytesMut::new();
         let group = GroupId::from("group");
         encode_into(
-            &Header::Message {
+            &ItemHeader::Message {
                 group,
                 len: u32::MAX,
             },

@@ -11,17 +11,17 @@
 
 mod config;
 mod io;
-mod line;
 mod link;
 mod machine;
 mod messages;
 mod outbox;
 mod peer;
+mod ping_sync;
 mod proof;
-mod together;
+mod transmitter;
 
 pub use config::{Config, ConfigError};
-pub use io::{BondInfo, BondRefusal, BondState, Event, Input, LinkId, Loss, Output, Stats};
+pub use io::{BondInfo, BondRefusal, BondState, Event, Input, LinkId, Output, Stats, UnbondReason};
 pub use machine::Bonds;
 pub use messages::{
     FRAME_LEN_MAX, Frame, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, ITEMS_MAX, Item, ItemError,

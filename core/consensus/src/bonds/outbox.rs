@@ -11,14 +11,14 @@ use super::messages::{Frame, FrameBuilder, Item};
 use super::proof::Proof;
 
 /// The maximum total size of the queued messages of one link, in bytes.
-pub(super) const WEIGHT_MAX: usize = 32 << 20;
+pub(super) const QUEUED_BYTES_MAX: usize = 32 << 20;
 
 /// The size that is added for each message, so that the number of empty messages is bounded too.
-const MESSAGE_WEIGHT: usize = 256;
+const MESSAGE_OVERHEAD: usize = 256;
 
 /// A queued item of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Said {
+pub(super) enum QueuedItem {
     Offer {
         proof: Proof,
         reply: bool,
@@ -29,10 +29,10 @@ pub(super) enum Said {
     Message(Bytes),
 }
 
-impl Said {
-    fn weight(&self) -> usize {
+impl QueuedItem {
+    fn size(&self) -> usize {
         match self {
-            Self::Message(payload) => payload.len() + MESSAGE_WEIGHT,
+            Self::Message(payload) => payload.len() + MESSAGE_OVERHEAD,
             Self::Offer { .. } | Self::Refuse(_) | Self::Depart => 0,
         }
     }
@@ -58,8 +58,8 @@ impl Said {
 
 #[derive(Debug, Default)]
 struct SendQueue {
-    said: VecDeque<Said>,
-    weight: usize,
+    queued: VecDeque<QueuedItem>,
+    size: usize,
 }
 
 /// The outgoing items of one link: a FIFO queue for each group, one ping and one pong.
@@ -67,12 +67,12 @@ struct SendQueue {
 /// The queues are served round-robin, one item at a time, so that one group's backlog does not
 /// block other groups.
 ///
-/// While the total size exceeds [`WEIGHT_MAX`], the largest queue drops its oldest message.
+/// While the total size exceeds [`QUEUED_BYTES_MAX`], the largest queue drops its oldest message.
 /// Overload therefore affects only the group that causes it. Handshake items are never dropped.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     send_queues: BTreeMap<GroupId, SendQueue>,
-    weight: usize,
+    size: usize,
     /// The group that was served last.
     last: Option<GroupId>,
     ping: Option<u64>,
@@ -85,46 +85,47 @@ impl Outbox {
     }
 
     /// Returns the total size of the queued messages of `group`.
-    pub(super) fn waiting(&self, group: GroupId) -> usize {
-        self.send_queues.get(&group).map_or(0, |queue| queue.weight)
+    pub(super) fn queued_bytes(&self, group: GroupId) -> usize {
+        self.send_queues.get(&group).map_or(0, |queue| queue.size)
     }
 
     /// Queues an item for `group`. Returns the number of messages that were dropped to make room.
-    pub(super) fn push(&mut self, group: GroupId, said: Said) -> u64 {
-        let weight = said.weight();
+    pub(super) fn push(&mut self, group: GroupId, queued: QueuedItem) -> u64 {
+        let size = queued.size();
         let send_queue = self.send_queues.entry(group).or_default();
-        send_queue.weight += weight;
-        send_queue.said.push_back(said);
-        self.weight += weight;
+        send_queue.size += size;
+        send_queue.queued.push_back(queued);
+        self.size += size;
         let mut dropped = 0;
-        while self.weight > WEIGHT_MAX && self.drop_oldest() {
+        while self.size > QUEUED_BYTES_MAX && self.drop_oldest() {
             dropped += 1;
         }
         dropped
     }
 
     fn drop_oldest(&mut self) -> bool {
-        let heaviest = self
-            .send_queues
-            .iter()
-            .max_by_key(|(_, queue)| queue.weight);
-        let Some((&group, _)) = heaviest else {
+        let largest = self.send_queues.iter().max_by_key(|(_, queue)| queue.size);
+        let Some((&group, _)) = largest else {
             return false;
         };
-        self.remove_first(group, |said| matches!(said, Said::Message(_)))
+        self.remove_first(group, |queued| matches!(queued, QueuedItem::Message(_)))
             .is_some()
     }
 
-    fn remove_first(&mut self, group: GroupId, which: impl Fn(&Said) -> bool) -> Option<Said> {
+    fn remove_first(
+        &mut self,
+        group: GroupId,
+        which: impl Fn(&QueuedItem) -> bool,
+    ) -> Option<QueuedItem> {
         let send_queue = self.send_queues.get_mut(&group)?;
-        let at = send_queue.said.iter().position(which)?;
-        let said = send_queue.said.remove(at)?;
-        send_queue.weight -= said.weight();
-        self.weight -= said.weight();
-        if send_queue.said.is_empty() {
+        let at = send_queue.queued.iter().position(which)?;
+        let queued = send_queue.queued.remove(at)?;
+        send_queue.size -= queued.size();
+        self.size -= queued.size();
+        if send_queue.queued.is_empty() {
             self.send_queues.remove(&group);
         }
-        Some(said)
+        Some(queued)
     }
 
     /// Discards the queued messages of `group`, and returns their number.
@@ -132,14 +133,14 @@ impl Outbox {
         let Some(send_queue) = self.send_queues.get_mut(&group) else {
             return 0;
         };
-        let before = send_queue.said.len();
+        let before = send_queue.queued.len();
         send_queue
-            .said
-            .retain(|said| !matches!(said, Said::Message(_)));
-        let dropped = before - send_queue.said.len();
-        self.weight -= send_queue.weight;
-        send_queue.weight = 0;
-        if send_queue.said.is_empty() {
+            .queued
+            .retain(|queued| !matches!(queued, QueuedItem::Message(_)));
+        let dropped = before - send_queue.queued.len();
+        self.size -= send_queue.size;
+        send_queue.size = 0;
+        if send_queue.queued.is_empty() {
             self.send_queues.remove(&group);
         }
         dropped as u64
@@ -166,45 +167,45 @@ impl Outbox {
             frame.push(Item::Ping(number));
         }
         while !frame.is_full() {
-            let Some((group, said)) = self.next() else {
+            let Some((group, queued)) = self.next() else {
                 break;
             };
-            frame.push(said.into_item(group));
+            frame.push(queued.into_item(group));
         }
         (!frame.is_empty()).then(|| (frame.finish(), ping))
     }
 
-    fn next(&mut self) -> Option<(GroupId, Said)> {
+    fn next(&mut self) -> Option<(GroupId, QueuedItem)> {
         let after = self.last.map_or(Bound::Unbounded, Bound::Excluded);
         let mut later = self.send_queues.range((after, Bound::Unbounded));
         let (&group, _) = later
             .next()
             .or_else(|| self.send_queues.first_key_value())?;
         self.last = Some(group);
-        let said = self.remove_first(group, |_| true)?;
-        Some((group, said))
+        let queued = self.remove_first(group, |_| true)?;
+        Some((group, queued))
     }
 
     pub(super) fn check_invariants(&self) {
-        let mut weight = 0;
+        let mut size = 0;
         for send_queue in self.send_queues.values() {
             assert!(
-                !send_queue.said.is_empty(),
+                !send_queue.queued.is_empty(),
                 "an empty send queue was not removed"
             );
-            let of_send_queue: usize = send_queue.said.iter().map(Said::weight).sum();
+            let of_send_queue: usize = send_queue.queued.iter().map(QueuedItem::size).sum();
             assert_eq!(
-                send_queue.weight, of_send_queue,
+                send_queue.size, of_send_queue,
                 "the size of a send queue is wrong"
             );
-            weight += of_send_queue;
+            size += of_send_queue;
         }
         assert_eq!(
-            self.weight, weight,
+            self.size, size,
             "the total size of the send queues is wrong"
         );
         assert!(
-            weight <= WEIGHT_MAX,
+            size <= QUEUED_BYTES_MAX,
             "the send queues exceed their size limit"
         );
     }
@@ -212,15 +213,15 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
-    use super::super::messages::{FRAME_LEN_AIM, FRAME_LEN_MAX, PAYLOAD_LEN_MAX, decode};
+    use super::super::messages::{FRAME_LEN_MAX, FRAME_LEN_TARGET, PAYLOAD_LEN_MAX, decode};
     use super::*;
 
     fn group(number: u8) -> GroupId {
         GroupId::from_bytes([number; 32])
     }
 
-    fn message(len: usize, byte: u8) -> Said {
-        Said::Message(vec![byte; len].into())
+    fn message(len: usize, byte: u8) -> QueuedItem {
+        QueuedItem::Message(vec![byte; len].into())
     }
 
     fn next_items(outbox: &mut Outbox) -> Vec<Item> {
@@ -235,7 +236,7 @@ mod tests {
         for byte in 0..3 {
             outbox.push(group(1), message(1, byte));
         }
-        outbox.push(group(2), Said::Depart);
+        outbox.push(group(2), QueuedItem::Depart);
         outbox.push(group(3), message(1, 9));
         let order: Vec<_> = next_items(&mut outbox)
             .into_iter()
@@ -253,18 +254,18 @@ mod tests {
     #[test]
     fn overflow_drops_messages_of_the_largest_queue() {
         let mut outbox = Outbox::default();
-        outbox.push(group(1), Said::Depart);
+        outbox.push(group(1), QueuedItem::Depart);
         outbox.push(group(1), message(1 << 20, 0));
         let mut dropped = 0;
-        outbox.push(group(2), Said::Depart);
+        outbox.push(group(2), QueuedItem::Depart);
         for byte in 0..40 {
             dropped += outbox.push(group(2), message(1 << 20, byte));
             outbox.check_invariants();
         }
         assert_eq!(dropped, 10);
-        assert_eq!(outbox.waiting(group(1)), (1 << 20) + MESSAGE_WEIGHT);
-        assert!(outbox.waiting(group(2)) <= WEIGHT_MAX - outbox.waiting(group(1)));
-        assert_eq!(outbox.waiting(group(3)), 0);
+        assert_eq!(outbox.queued_bytes(group(1)), (1 << 20) + MESSAGE_OVERHEAD);
+        assert!(outbox.queued_bytes(group(2)) <= QUEUED_BYTES_MAX - outbox.queued_bytes(group(1)));
+        assert_eq!(outbox.queued_bytes(group(3)), 0);
         let mut kept = Vec::new();
         let mut departs = 0;
         while !outbox.is_empty() {
@@ -298,7 +299,7 @@ mod tests {
         for _ in 0..100 {
             outbox.push(group(1), message(2_000, 1));
         }
-        outbox.push(group(2), message(FRAME_LEN_AIM - 4_000, 1));
+        outbox.push(group(2), message(FRAME_LEN_TARGET - 4_000, 1));
         outbox.push(group(3), message(PAYLOAD_LEN_MAX, 1));
         let mut frames = 0;
         while let Some((frame, _)) = outbox.next_frame() {
@@ -311,7 +312,7 @@ mod tests {
     #[test]
     fn pings_and_pongs_come_first_and_once() {
         let mut outbox = Outbox::default();
-        outbox.push(group(1), Said::Depart);
+        outbox.push(group(1), QueuedItem::Depart);
         for number in 1..=3 {
             outbox.ping(number);
             outbox.pong(10 + number);
@@ -327,7 +328,7 @@ mod tests {
     fn ending_a_bond_drops_only_its_messages() {
         let mut outbox = Outbox::default();
         outbox.push(group(1), message(10, 1));
-        outbox.push(group(1), Said::Depart);
+        outbox.push(group(1), QueuedItem::Depart);
         outbox.push(group(2), message(10, 2));
         assert_eq!(outbox.drop_messages(group(1)), 1);
         outbox.check_invariants();

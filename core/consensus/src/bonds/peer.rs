@@ -8,23 +8,23 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::{Duration, Instant};
 
 use super::config::Config;
-use super::io::{Event, LinkId, Loss, Output, Stats};
-use super::link::{Closing, Link};
+use super::io::{Event, LinkId, Output, Stats, UnbondReason};
+use super::link::{BondLink, LinkClosure};
 use super::proof::{ProofKey, WriteGuard};
 
 /// The state that all peers of [`Bonds`](super::Bonds) share.
-pub(super) struct Shared {
+pub(super) struct BondsContext {
     pub(super) local: PeerId,
     pub(super) config: Config,
     pub(super) rng: ChaCha8Rng,
     /// The groups that this node is in.
-    pub(super) groups: BTreeMap<GroupId, Keys>,
+    pub(super) groups: BTreeMap<GroupId, BondKeys>,
     pub(super) outputs: VecDeque<Output>,
     pub(super) stats: Stats,
 }
 
 /// The keys with which this node creates and verifies proofs in one group.
-pub(super) struct Keys {
+pub(super) struct BondKeys {
     pub(super) key: ProofKey,
     pub(super) write: WriteGuard,
     pub(super) kind: Membership,
@@ -38,27 +38,31 @@ pub(super) enum Membership {
     /// The node bonds only with peers that also have a valid ticket.
     ByTicket,
     /// The node has left the group, and only accepts offers.
-    Former,
+    Departed,
 }
 
-impl Keys {
-    pub(super) fn is_former(&self) -> bool {
-        self.kind == Membership::Former
+impl BondKeys {
+    pub(super) fn is_departed(&self) -> bool {
+        self.kind == Membership::Departed
     }
 
-    pub(super) fn asks_for_tickets(&self) -> bool {
+    pub(super) fn requires_tickets(&self) -> bool {
         self.kind == Membership::ByTicket
     }
 }
 
-impl Shared {
+impl BondsContext {
     /// Returns whether this node is a current member, and therefore offers bonds in the group.
     fn is_member(&self, group: &GroupId) -> bool {
-        self.groups.get(group).is_some_and(|keys| !keys.is_former())
+        self.groups
+            .get(group)
+            .is_some_and(|keys| !keys.is_departed())
     }
 
-    fn asks_for_tickets(&self, group: &GroupId) -> bool {
-        self.groups.get(group).is_some_and(Keys::asks_for_tickets)
+    fn requires_tickets(&self, group: &GroupId) -> bool {
+        self.groups
+            .get(group)
+            .is_some_and(BondKeys::requires_tickets)
     }
 
     pub(super) fn event(&mut self, event: Event) {
@@ -90,7 +94,7 @@ impl Interest {
         &self.wanted
     }
 
-    fn set_named(&mut self, named: BTreeSet<GroupId>, shared: &Shared) {
+    fn set_named(&mut self, named: BTreeSet<GroupId>, shared: &BondsContext) {
         self.named = named;
         self.distrusted.clear();
         let all = self.named.union(&self.sought).copied();
@@ -99,8 +103,8 @@ impl Interest {
 
     /// Returns whether the peer is admitted to the group, or `None` if its tickets have not been
     /// validated yet.
-    pub(super) fn is_admitted(&self, group: &GroupId, shared: &Shared) -> Option<bool> {
-        match shared.asks_for_tickets(group) {
+    pub(super) fn is_admitted(&self, group: &GroupId, shared: &BondsContext) -> Option<bool> {
+        match shared.requires_tickets(group) {
             true => self.admitted.get(group).copied().flatten(),
             false => Some(true),
         }
@@ -108,8 +112,8 @@ impl Interest {
 
     /// Marks the peer's tickets for `group` as pending validation. Returns whether a validation
     /// must be requested.
-    pub(super) fn judge(&mut self, group: GroupId, shared: &Shared) -> bool {
-        let is_new = shared.asks_for_tickets(&group) && !self.admitted.contains_key(&group);
+    pub(super) fn request_validation(&mut self, group: GroupId, shared: &BondsContext) -> bool {
+        let is_new = shared.requires_tickets(&group) && !self.admitted.contains_key(&group);
         if is_new {
             self.admitted.insert(group, None);
         }
@@ -121,24 +125,24 @@ impl Interest {
     }
 
     /// Resets the state of `group` after this node has joined or left it.
-    fn membership_changed(&mut self, group: GroupId, shared: &Shared) {
+    fn membership_changed(&mut self, group: GroupId, shared: &BondsContext) {
         self.distrusted.remove(&group);
         self.admitted.remove(&group);
         self.update(group, shared);
     }
 
-    pub(super) fn distrust(&mut self, group: GroupId, shared: &Shared) {
+    pub(super) fn distrust(&mut self, group: GroupId, shared: &BondsContext) {
         self.distrusted.insert(group);
         self.update(group, shared);
     }
 
-    pub(super) fn trust(&mut self, group: GroupId, shared: &Shared) {
+    pub(super) fn trust(&mut self, group: GroupId, shared: &BondsContext) {
         if self.distrusted.remove(&group) {
             self.update(group, shared);
         }
     }
 
-    fn update(&mut self, group: GroupId, shared: &Shared) {
+    fn update(&mut self, group: GroupId, shared: &BondsContext) {
         if self.is_wanted(&group, shared) {
             self.wanted.insert(group);
         } else {
@@ -146,7 +150,7 @@ impl Interest {
         }
     }
 
-    fn is_wanted(&self, group: &GroupId, shared: &Shared) -> bool {
+    fn is_wanted(&self, group: &GroupId, shared: &BondsContext) -> bool {
         (self.named.contains(group) || self.sought.contains(group))
             && shared.is_member(group)
             && !self.distrusted.contains(group)
@@ -161,13 +165,13 @@ pub(super) enum Dial {
     /// The peer is dialed at this time.
     Waiting(Instant),
     /// A dial is in progress.
-    UnderWay,
+    InProgress,
 }
 
-pub(super) struct Peer {
+pub(super) struct BondPeer {
     pub(super) id: PeerId,
     pub(super) interest: Interest,
-    pub(super) link: Option<Link>,
+    pub(super) link: Option<BondLink>,
     pub(super) dial: Dial,
     /// The number of consecutive failed dials and links.
     failures: u32,
@@ -178,7 +182,7 @@ pub(super) struct Peer {
     pub(super) deadline: Instant,
 }
 
-impl Peer {
+impl BondPeer {
     pub(super) fn new(id: PeerId) -> Self {
         Self {
             id,
@@ -192,10 +196,10 @@ impl Peer {
     }
 
     /// Returns whether this peer has no state worth retaining.
-    pub(super) fn is_forgotten(&self) -> bool {
+    pub(super) fn is_unused(&self) -> bool {
         let Interest { named, sought, .. } = &self.interest;
-        let is_asked = !named.is_empty() || !sought.is_empty();
-        !is_asked && self.link.is_none() && self.dial == Dial::Idle
+        let is_listed = !named.is_empty() || !sought.is_empty();
+        !is_listed && self.link.is_none() && self.dial == Dial::Idle
     }
 
     /// Returns whether the peer has a link on which no bond is established or wanted.
@@ -204,13 +208,13 @@ impl Peer {
         self.interest.wanted.is_empty() && link.is_some_and(|link| link.bonded() == 0)
     }
 
-    pub(super) fn set_named(&mut self, named: BTreeSet<GroupId>, shared: &Shared) {
+    pub(super) fn set_named(&mut self, named: BTreeSet<GroupId>, shared: &BondsContext) {
         self.interest.set_named(named, shared);
         self.offers_due = true;
     }
 
     /// Updates the bond in `group` after this node has joined or left the group.
-    pub(super) fn membership_changed(&mut self, group: GroupId, shared: &mut Shared) {
+    pub(super) fn membership_changed(&mut self, group: GroupId, shared: &mut BondsContext) {
         self.offers_due = true;
         self.interest.membership_changed(group, shared);
         if let Some(link) = &mut self.link
@@ -221,7 +225,7 @@ impl Peer {
     }
 
     /// Sets whether a bond in `group` is wanted regardless of the catalog.
-    pub(super) fn seek(&mut self, group: GroupId, is_sought: bool, shared: &mut Shared) {
+    pub(super) fn seek(&mut self, group: GroupId, is_sought: bool, shared: &mut BondsContext) {
         let has_changed = if is_sought {
             self.interest.sought.insert(group)
         } else {
@@ -234,7 +238,7 @@ impl Peer {
         // A member whose catalog entry is late offers a new bond immediately, and a departed member
         // offers none.
         if has_changed && !is_sought && !self.interest.named.contains(&group) {
-            self.part(group, shared);
+            self.end_bond(group, shared);
         }
     }
 
@@ -244,7 +248,7 @@ impl Peer {
         now: Instant,
         group: GroupId,
         is_admitted: Option<bool>,
-        shared: &mut Shared,
+        shared: &mut BondsContext,
     ) {
         self.offers_due = true;
         match is_admitted {
@@ -269,67 +273,73 @@ impl Peer {
     }
 
     /// Requests the validation of the peer's tickets in each group that requires them.
-    fn judge(&mut self, shared: &mut Shared) {
+    fn request_validation(&mut self, shared: &mut BondsContext) {
         let peer = self.id;
         let all = self.interest.named.union(&self.interest.sought).copied();
-        let all: Vec<GroupId> = all.filter(|it| shared.asks_for_tickets(it)).collect();
+        let all: Vec<GroupId> = all.filter(|it| shared.requires_tickets(it)).collect();
         for group in all {
-            if self.interest.judge(group, shared) {
-                shared.outputs.push_back(Output::Judge { group, peer });
+            if self.interest.request_validation(group, shared) {
+                shared
+                    .outputs
+                    .push_back(Output::ValidateTickets { group, peer });
             }
         }
     }
 
     /// Ends the bond in `group`.
-    pub(super) fn part(&mut self, group: GroupId, shared: &mut Shared) {
+    pub(super) fn end_bond(&mut self, group: GroupId, shared: &mut BondsContext) {
         self.offers_due = true;
         if let Some(link) = &mut self.link {
             link.leave(group, shared);
         }
     }
 
-    pub(super) fn set_link(&mut self, link: Link) {
+    pub(super) fn set_link(&mut self, link: BondLink) {
         self.link = Some(link);
         self.offers_due = true;
     }
 
     pub(super) fn dial_failed(&mut self) {
-        if self.dial == Dial::UnderWay {
+        if self.dial == Dial::InProgress {
             self.dial = Dial::Idle;
             self.failures = self.failures.saturating_add(1);
         }
     }
 
     /// Ends all bonds of the link, and returns the link's id.
-    pub(super) fn link_lost(&mut self, why: Loss, shared: &mut Shared) -> Option<LinkId> {
+    pub(super) fn link_lost(
+        &mut self,
+        why: UnbondReason,
+        shared: &mut BondsContext,
+    ) -> Option<LinkId> {
         let mut link = self.link.take()?;
         link.unbond_all(why, shared);
-        if matches!(why, Loss::Violation(_)) {
+        if matches!(why, UnbondReason::Violation(_)) {
             shared.stats.violations += 1;
         }
-        if why != Loss::Replaced {
+        if why != UnbondReason::Replaced {
             self.failures = self.failures.saturating_add(1);
         }
         Some(link.id)
     }
 
     /// Closes the link, if there is one.
-    pub(super) fn close_link(&mut self, closing: Closing, shared: &mut Shared) {
-        let Closing {
+    pub(super) fn close_link(&mut self, closing: LinkClosure, shared: &mut BondsContext) {
+        let LinkClosure {
             code,
             loss,
-            at_once,
+            immediate,
         } = closing;
         if let Some(link) = self.link_lost(loss, shared) {
             shared.outputs.push_back(Output::Close {
                 link,
                 code,
-                at_once,
+                immediate,
             });
         }
     }
 
-    pub(super) fn handle_timeout(&mut self, now: Instant, shared: &mut Shared) {
+    pub(super) fn handle_timeout(&mut self, now: Instant, shared: &mut BondsContext) {
         if let Some(link) = &mut self.link {
             let result = link.handle_timeout(now, &self.interest, shared);
             if let Err(closing) = result {
@@ -343,16 +353,16 @@ impl Peer {
         }
     }
 
-    fn dial(&mut self, shared: &mut Shared) {
-        self.dial = Dial::UnderWay;
+    fn dial(&mut self, shared: &mut BondsContext) {
+        self.dial = Dial::InProgress;
         shared.outputs.push_back(Output::Dial(self.id));
     }
 
     /// Sends the offers and schedules the dial that the wanted bonds require.
-    pub(super) fn settle(&mut self, now: Instant, shared: &mut Shared) {
+    pub(super) fn reconcile(&mut self, now: Instant, shared: &mut BondsContext) {
         let offers_due = std::mem::take(&mut self.offers_due);
         if offers_due {
-            self.judge(shared);
+            self.request_validation(shared);
         }
         if let Some(link) = &mut self.link {
             if link.bonded() > 0 {
@@ -361,8 +371,8 @@ impl Peer {
             if offers_due {
                 link.offer_wanted(now, &self.interest, shared);
             }
-            link.note_use(now, &self.interest);
-            link.line_mut().flush(now, shared);
+            link.update_idle_timer(now, &self.interest);
+            link.transmitter_mut().flush(now, shared);
         }
         let needs_link = self.link.is_none() && !self.interest.wanted.is_empty();
         match self.dial {
@@ -381,28 +391,28 @@ impl Peer {
                 }
             }
             Dial::Waiting(_) if !needs_link => self.dial = Dial::Idle,
-            Dial::Idle | Dial::Waiting(_) | Dial::UnderWay => {}
+            Dial::Idle | Dial::Waiting(_) | Dial::InProgress => {}
         }
     }
 
     /// Returns the next deadline of the link or the dial.
     pub(super) fn due_at(&self) -> Instant {
-        let link = self.link.as_ref().map(Link::deadline);
+        let link = self.link.as_ref().map(BondLink::deadline);
         let dial = match self.dial {
             Dial::Waiting(at) => Some(at),
-            Dial::Idle | Dial::UnderWay => None,
+            Dial::Idle | Dial::InProgress => None,
         };
         let deadlines = link.into_iter().chain(dial);
         deadlines.min().unwrap_or(Instant::FAR_FUTURE)
     }
 
-    pub(super) fn check_invariants(&self, shared: &Shared) {
+    pub(super) fn check_invariants(&self, shared: &BondsContext) {
         assert_eq!(
             self.deadline,
             self.due_at(),
             "the registered deadline is stale"
         );
-        assert!(!self.is_forgotten(), "an unused peer was not removed");
+        assert!(!self.is_unused(), "an unused peer was not removed");
         let all = self.interest.named.union(&self.interest.sought).copied();
         let wanted: BTreeSet<_> = all
             .filter(|group| self.interest.is_wanted(group, shared))

@@ -13,7 +13,7 @@ pub type Proof = [u8; 32];
 
 /// The channel binding of a link, which both ends know and every proof includes.
 #[derive(Clone, Copy)]
-pub(super) struct Ends {
+pub(super) struct ChannelBinding {
     /// The connection's TLS keying material, exported with
     /// [`GROUPS_EXPORTER_LABEL`](super::GROUPS_EXPORTER_LABEL).
     pub(super) exporter: [u8; 32],
@@ -23,7 +23,7 @@ pub(super) struct Ends {
     pub(super) acceptor: PeerId,
 }
 
-impl std::fmt::Debug for Ends {
+impl std::fmt::Debug for ChannelBinding {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // Omit the keying material.
         write!(f, "Ends({:?} to {:?})", self.dialer, self.acceptor)
@@ -39,16 +39,22 @@ impl ProofKey {
     }
 
     /// Returns the proof that the `side` end of the link knows the key of `group`.
-    pub(super) fn prove(&self, side: Side, group: GroupId, ends: &Ends) -> Proof {
+    pub(super) fn prove(&self, side: Side, group: GroupId, ends: &ChannelBinding) -> Proof {
         self.mac(side, group, ends).finalize().into_bytes().into()
     }
 
     /// Returns whether `proof` is valid for the `side` end. The comparison takes constant time.
-    pub(super) fn verify(&self, side: Side, group: GroupId, ends: &Ends, proof: &Proof) -> bool {
+    pub(super) fn verify(
+        &self,
+        side: Side,
+        group: GroupId,
+        ends: &ChannelBinding,
+        proof: &Proof,
+    ) -> bool {
         self.mac(side, group, ends).verify_slice(proof).is_ok()
     }
 
-    fn mac(&self, side: Side, group: GroupId, ends: &Ends) -> Hmac<Sha256> {
+    fn mac(&self, side: Side, group: GroupId, ends: &ChannelBinding) -> Hmac<Sha256> {
         let mut mac =
             Hmac::<Sha256>::new_from_slice(&self.0[..]).expect("HMAC accepts keys of any length");
         for part in bound_to(b"smalti group bond 1", side, &group, ends) {
@@ -64,7 +70,7 @@ fn bound_to<'a>(
     purpose: &'a [u8],
     side: Side,
     group: &'a GroupId,
-    ends: &'a Ends,
+    ends: &'a ChannelBinding,
 ) -> [&'a [u8]; 6] {
     [
         purpose,
@@ -98,7 +104,12 @@ impl WriteGuard {
 
     /// Returns the proof that the `side` end of the link may write to `group`, or `None` if this
     /// node is a reader or the group has no write key.
-    pub(super) fn prove(&self, side: Side, group: GroupId, ends: &Ends) -> Option<Signature> {
+    pub(super) fn prove(
+        &self,
+        side: Side,
+        group: GroupId,
+        ends: &ChannelBinding,
+    ) -> Option<Signature> {
         let signer = self.signer.as_ref()?;
         Some(signer.sign(&Self::message(side, group, ends)))
     }
@@ -109,7 +120,7 @@ impl WriteGuard {
         &self,
         side: Side,
         group: GroupId,
-        ends: &Ends,
+        ends: &ChannelBinding,
         proof: Option<&Signature>,
     ) -> bool {
         match (&self.verifier, proof) {
@@ -129,7 +140,7 @@ impl WriteGuard {
 
     /// Returns the message to sign. Its label differs from that of a group key proof, so neither
     /// proof can be used as the other.
-    fn message(side: Side, group: GroupId, ends: &Ends) -> Vec<u8> {
+    fn message(side: Side, group: GroupId, ends: &ChannelBinding) -> Vec<u8> {
         bound_to(b"smalti group write proof 1", side, &group, ends).concat()
     }
 }
@@ -139,18 +150,18 @@ mod tests {
     use super::*;
     use crate::keys::WriteKey;
 
-    const ENDS: Ends = Ends {
+    const ENDS: ChannelBinding = ChannelBinding {
         exporter: [7; 32],
         dialer: PeerId::from_bytes([1; 32]),
         acceptor: PeerId::from_bytes([2; 32]),
     };
 
     /// Asserts that `verify` accepts a proof only for the dialer of `ENDS` in the group "group".
-    fn assert_worth_nothing_elsewhere(verify: impl Fn(Side, GroupId, &Ends) -> bool) {
+    fn assert_bound_to_link(verify: impl Fn(Side, GroupId, &ChannelBinding) -> bool) {
         let group = GroupId::from("group");
         assert!(verify(Side::Dialer, group, &ENDS));
         let (dialer, acceptor) = (ENDS.dialer, ENDS.acceptor);
-        let crossed = Ends {
+        let crossed = ChannelBinding {
             dialer: acceptor,
             acceptor: dialer,
             ..ENDS
@@ -171,22 +182,22 @@ mod tests {
             "another group"
         );
         assert!(
-            !verify(Side::Dialer, group, &Ends { exporter, ..ENDS }),
+            !verify(Side::Dialer, group, &ChannelBinding { exporter, ..ENDS }),
             "replayed"
         );
-        let passed_on = Ends {
+        let forwarded = ChannelBinding {
             acceptor: third,
             ..ENDS
         };
         assert!(
-            !verify(Side::Dialer, group, &passed_on),
+            !verify(Side::Dialer, group, &forwarded),
             "forwarded to a third node"
         );
-        let posed = Ends {
+        let impersonated = ChannelBinding {
             dialer: third,
             ..ENDS
         };
-        assert!(!verify(Side::Dialer, group, &posed), "another's");
+        assert!(!verify(Side::Dialer, group, &impersonated), "another's");
     }
 
     #[test]
@@ -195,7 +206,7 @@ mod tests {
         let other = ProofKey::new(&GroupKey::from_bytes([2; 32]));
         let group = GroupId::from("group");
         let proof = key.prove(Side::Dialer, group, &ENDS);
-        assert_worth_nothing_elsewhere(|side, group, ends| key.verify(side, group, ends, &proof));
+        assert_bound_to_link(|side, group, ends| key.verify(side, group, ends, &proof));
         assert!(
             !other.verify(Side::Dialer, group, &ENDS, &proof),
             "another key"
@@ -211,7 +222,7 @@ mod tests {
         let proof = writer.prove(Side::Dialer, group, &ENDS);
         assert!(proof.is_some());
         for guard in [&writer, &reader] {
-            assert_worth_nothing_elsewhere(|side, group, ends| {
+            assert_bound_to_link(|side, group, ends| {
                 guard.verify(side, group, ends, proof.as_ref())
             });
         }

@@ -6,16 +6,16 @@
 //! their messages about themselves are accepted. An honest read-only member sends nothing else, so
 //! any other message is a protocol violation that ends the bond.
 
-use super::certificate::Kept;
+use super::certificate::CertifiedMessage;
 use super::config::LeadershipPreference;
 use super::messages::{Hello, Message};
 use super::types::Index;
 
 /// Returns whether a read-only member may send `message`.
-pub(crate) const fn may_say(message: &Message) -> bool {
+pub(crate) const fn reader_may_send(message: &Message) -> bool {
     match message {
         // The sender describes itself.
-        Message::Hello(_) | Message::Schema(_) | Message::Holds { .. } => true,
+        Message::Hello(_) | Message::Schema(_) | Message::StateDigest { .. } => true,
         // The sender's progress determines the entries that it receives next. Only the progress of
         // voters counts towards a quorum.
         Message::AppendReply(_) => true,
@@ -26,11 +26,13 @@ pub(crate) const fn may_say(message: &Message) -> bool {
         | Message::FetchState { .. }
         | Message::FetchChunk { .. } => true,
         // The sender has left or wants to stop.
-        Message::Farewell | Message::AskToStop => true,
+        Message::Leave | Message::RequestStop => true,
         // Retained state is not trusted, but verified against a certificate.
-        Message::Kept(kept) => matches!(
+        Message::Certified(kept) => matches!(
             **kept,
-            Kept::Offer(_) | Kept::Chunks { .. } | Kept::Entries { .. }
+            CertifiedMessage::Offer(_)
+                | CertifiedMessage::Chunks { .. }
+                | CertifiedMessage::Entries { .. }
         ),
         // Commands.
         Message::Forward { .. } | Message::OpenSession { .. } => false,
@@ -39,7 +41,7 @@ pub(crate) const fn may_say(message: &Message) -> bool {
         | Message::RequestVote(_)
         | Message::Vote(_)
         | Message::TimeoutNow { .. }
-        | Message::Sleep { .. }
+        | Message::Quiesce { .. }
         | Message::NotLeader { .. }
         | Message::Cleared(_)
         | Message::MayStop => false,
@@ -47,7 +49,7 @@ pub(crate) const fn may_say(message: &Message) -> bool {
         Message::Append(_)
         | Message::ReadIndexReply { .. }
         | Message::Fetched { .. }
-        | Message::Gone { .. }
+        | Message::EntriesUnavailable { .. }
         | Message::Manifest(_)
         | Message::Chunk { .. } => false,
         // Generation changes.
@@ -56,10 +58,10 @@ pub(crate) const fn may_say(message: &Message) -> bool {
 }
 
 /// Sanitizes a message from a read-only member. Returns `None` if the member may not send it.
-pub(crate) fn heard(message: Message) -> Option<Message> {
+pub(crate) fn sanitize(message: Message) -> Option<Message> {
     match message {
-        Message::Hello(hello) => Some(Message::Hello(Box::new(of_itself(&hello)))),
-        message => may_say(&message).then_some(message),
+        Message::Hello(hello) => Some(Message::Hello(Box::new(sanitize_hello(&hello)))),
+        message => reader_may_send(&message).then_some(message),
     }
 }
 
@@ -68,15 +70,15 @@ pub(crate) fn heard(message: Message) -> Option<Message> {
 /// The sender is treated as an observer regardless of its stated preference. Its claims about the
 /// group are dropped, because they could direct members to a nonexistent generation or away from an
 /// existing one.
-const fn of_itself(hello: &Hello) -> Hello {
+const fn sanitize_hello(hello: &Hello) -> Hello {
     Hello {
-        terms: hello.terms,
-        patience: hello.patience,
+        options: hello.options,
+        leader_timeout: hello.leader_timeout,
         preference: LeadershipPreference::Observer,
         intent: hello.intent,
         ping: hello.ping,
         pong: hello.pong,
-        awaits_answer: hello.awaits_answer,
+        awaits_ack: hello.awaits_ack,
         runs: hello.runs,
         recovered: hello.recovered,
         leader: None,

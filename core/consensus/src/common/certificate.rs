@@ -26,14 +26,14 @@ pub struct Certificate {
     /// The last entry that the certificate covers.
     pub at: Position,
     /// Log segments that end at that entry. Each one suffices to rebuild the state.
-    pub stretches: Vec<Stretch>,
+    pub segments: Vec<LogSegment>,
     /// A MAC over the other fields and the group id, computed with the write key.
     pub proof: Digest,
 }
 
 /// A log segment that starts at the first entry or after a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Stretch {
+pub struct LogSegment {
     /// The position and manifest digest of the preceding snapshot, or `None` if the segment starts
     /// at entry 1.
     pub after: Option<(Position, Digest)>,
@@ -43,7 +43,7 @@ pub struct Stretch {
     pub bytes: u64,
 }
 
-impl Stretch {
+impl LogSegment {
     /// Creates an empty segment.
     pub(crate) fn new(after: Option<(Position, Digest)>) -> Self {
         Self {
@@ -75,20 +75,20 @@ impl Certificate {
         group: &GroupId,
         generation: Generation,
         at: Position,
-        stretches: Vec<Stretch>,
+        segments: Vec<LogSegment>,
     ) -> Self {
-        let proof = prove(key, group, generation, at, &stretches);
+        let proof = prove(key, group, generation, at, &segments);
         Self {
             generation,
             at,
-            stretches,
+            segments,
             proof,
         }
     }
 
     /// Returns whether a holder of `key` has created this certificate for `group`.
-    pub(crate) fn is_genuine(&self, key: &WriteKey, group: &GroupId) -> bool {
-        let expected = prove(key, group, self.generation, self.at, &self.stretches);
+    pub(crate) fn is_authentic(&self, key: &WriteKey, group: &GroupId) -> bool {
+        let expected = prove(key, group, self.generation, self.at, &self.segments);
         // The comparison runs in constant time, so that timing does not leak the MAC.
         blake3::Hash::from_bytes(*expected.as_bytes()) == *self.proof.as_bytes()
     }
@@ -99,19 +99,19 @@ fn prove(
     group: &GroupId,
     generation: Generation,
     at: Position,
-    stretches: &[Stretch],
+    segments: &[LogSegment],
 ) -> Digest {
-    let covered = wire::encode(&(group, generation, at, stretches));
+    let covered = wire::encode(&(group, generation, at, segments));
     key.authenticate(&covered.expect("numbers and digests can be encoded"))
 }
 
 /// A message about the certified state that read-only members retain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Kept {
+pub enum CertifiedMessage {
     /// A certificate that the leader sends to a reader to store.
     Certificate(Box<Certificate>),
     /// A writer that is looking for the group requests a reader's offer.
-    Ask,
+    RequestOffer,
     /// The reader's response, or `None` if it has no certified state.
     Offer(Option<Box<Offer>>),
     /// Requests snapshot chunks.
@@ -150,19 +150,19 @@ pub struct Offer {
     /// The certificate that covers the state.
     pub certificate: Certificate,
     /// The index of the certificate's segment that the member holds.
-    pub stretch: u32,
+    pub segment: u32,
     /// The manifest of the snapshot that precedes the segment, if any.
     pub manifest: Option<Manifest>,
 }
 
 impl Offer {
     /// Returns the offered segment if the offer is consistent and was certified with `key`.
-    pub(crate) fn check(&self, key: &WriteKey, group: &GroupId) -> Option<Stretch> {
+    pub(crate) fn check(&self, key: &WriteKey, group: &GroupId) -> Option<LogSegment> {
         let certificate = &self.certificate;
-        let stretch = certificate.stretches.get(self.stretch as usize)?;
+        let segment = certificate.segments.get(self.segment as usize)?;
         let named = self.manifest.as_ref().map(Manifest::name);
-        let is_whole = named == stretch.after && stretch.start() <= certificate.at.index;
-        (is_whole && certificate.is_genuine(key, group)).then_some(*stretch)
+        let is_consistent = named == segment.after && segment.start() <= certificate.at.index;
+        (is_consistent && certificate.is_authentic(key, group)).then_some(*segment)
     }
 }
 
@@ -186,39 +186,39 @@ mod tests {
 
     fn certificate() -> (WriteKey, Certificate) {
         let key = WriteKey::from_bytes([7; 32]);
-        let mut stretch = Stretch::new(None);
+        let mut segment = LogSegment::new(None);
         let at = Position {
             term: Term(2),
             index: Index(1),
         };
-        stretch.push(&Entry {
+        segment.push(&Entry {
             term: at.term,
             index: at.index,
             payload: Payload::Blank,
         });
         let generation = Generation(Digest::from_bytes([3; 32]));
-        let certificate = Certificate::new(&key, &GROUP, generation, at, vec![stretch]);
+        let certificate = Certificate::new(&key, &GROUP, generation, at, vec![segment]);
         (key, certificate)
     }
 
     #[test]
     fn modified_certificate_fails_verification() {
         let (key, genuine) = certificate();
-        assert!(genuine.is_genuine(&key, &GROUP));
-        assert!(!genuine.is_genuine(&WriteKey::from_bytes([8; 32]), &GROUP));
-        assert!(!genuine.is_genuine(&key, &GroupId::from_bytes([2; 32])));
+        assert!(genuine.is_authentic(&key, &GROUP));
+        assert!(!genuine.is_authentic(&WriteKey::from_bytes([8; 32]), &GROUP));
+        assert!(!genuine.is_authentic(&key, &GroupId::from_bytes([2; 32])));
         let changes: [fn(&mut Certificate); 6] = [
             |it| it.generation = Generation(Digest::from_bytes([4; 32])),
             |it| it.at.index = Index(2),
             |it| it.at.term = Term(3),
-            |it| it.stretches[0].bytes += 1,
-            |it| it.stretches[0].digest = Digest::from_bytes([5; 32]),
-            |it| it.stretches.clear(),
+            |it| it.segments[0].bytes += 1,
+            |it| it.segments[0].digest = Digest::from_bytes([5; 32]),
+            |it| it.segments.clear(),
         ];
         for change in changes {
             let mut forged = genuine.clone();
             change(&mut forged);
-            assert!(!forged.is_genuine(&key, &GROUP), "{forged:?}");
+            assert!(!forged.is_authentic(&key, &GROUP), "{forged:?}");
         }
     }
 
@@ -232,13 +232,13 @@ mod tests {
             configured_at: Index(1),
             chunks: Vec::new(),
         };
-        let mut stretches = certificate.stretches.clone();
-        stretches.push(Stretch::new(Some(manifest.name())));
+        let mut segments = certificate.segments.clone();
+        segments.push(LogSegment::new(Some(manifest.name())));
         let (generation, at) = (certificate.generation, certificate.at);
-        let certificate = Certificate::new(&key, &GROUP, generation, at, stretches.clone());
-        let offer = |stretch, manifest: Option<&Manifest>| Offer {
+        let certificate = Certificate::new(&key, &GROUP, generation, at, segments.clone());
+        let offer = |segment, manifest: Option<&Manifest>| Offer {
             certificate: certificate.clone(),
-            stretch,
+            segment,
             manifest: manifest.cloned(),
         };
         let other = Manifest {
@@ -246,8 +246,8 @@ mod tests {
             ..manifest.clone()
         };
         for (offer, expected) in [
-            (offer(0, None), Some(stretches[0])),
-            (offer(1, Some(&manifest)), Some(stretches[1])),
+            (offer(0, None), Some(segments[0])),
+            (offer(1, Some(&manifest)), Some(segments[1])),
             (offer(0, Some(&manifest)), None),
             (offer(1, None), None),
             (offer(1, Some(&other)), None),

@@ -249,7 +249,7 @@ impl Config {
 
     /// Returns the minimum time that followers must wait for this member's heartbeats. It covers
     /// four heartbeat intervals, and two intervals with maximum jitter.
-    pub(crate) fn patience(&self) -> Duration {
+    pub(crate) fn min_leader_timeout(&self) -> Duration {
         let longest = self
             .heartbeat_interval
             .saturating_add(self.heartbeat_jitter);
@@ -290,20 +290,20 @@ impl Config {
             ("snapshot_request_timeout", self.snapshot_request_timeout),
             ("snapshot_ttl", self.snapshot_ttl),
         ];
-        if let Some((what, _)) = zero.into_iter().find(|(_, value)| value.is_zero()) {
-            return Err(ConfigError::Zero { what });
+        if let Some((field, _)) = zero.into_iter().find(|(_, value)| value.is_zero()) {
+            return Err(ConfigError::Zero { field });
         }
         let long = [
             ("heartbeat_jitter", self.heartbeat_jitter),
             ("election_timeout_jitter", self.election_timeout_jitter),
         ];
         let mut all = zero.into_iter().chain(long);
-        if let Some((what, _)) = all.find(|(_, value)| *value > TIME_MAX) {
-            return Err(ConfigError::TooLong { what });
+        if let Some((field, _)) = all.find(|(_, value)| *value > TIME_MAX) {
+            return Err(ConfigError::TooLong { field });
         }
         if self.recover_after.is_some_and(|after| after.is_zero()) {
             return Err(ConfigError::Zero {
-                what: "recover_after",
+                field: "recover_after",
             });
         }
         if self.election_timeout < 2 * (self.heartbeat_interval + self.heartbeat_jitter) {
@@ -325,8 +325,8 @@ impl Config {
             ("snapshot_bytes", self.snapshot_bytes),
             ("sessions_max", u64::from(self.sessions_max)),
         ];
-        if let Some((what, _)) = counts.into_iter().find(|(_, count)| *count == 0) {
-            return Err(ConfigError::Zero { what });
+        if let Some((field, _)) = counts.into_iter().find(|(_, count)| *count == 0) {
+            return Err(ConfigError::Zero { field });
         }
         Ok(())
     }
@@ -337,16 +337,16 @@ impl Config {
 #[non_exhaustive]
 pub enum ConfigError {
     /// A setting that must be positive is zero.
-    #[error("{what} must be greater than zero")]
+    #[error("{field} must be greater than zero")]
     Zero {
         /// The name of the setting.
-        what: &'static str,
+        field: &'static str,
     },
     /// A configured duration is longer than one year.
-    #[error("{what} exceeds the maximum of one year")]
+    #[error("{field} exceeds the maximum of one year")]
     TooLong {
         /// The name of the setting.
-        what: &'static str,
+        field: &'static str,
     },
     /// The election timeout is so short that elections could start between two heartbeats.
     #[error(

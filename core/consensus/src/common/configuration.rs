@@ -136,13 +136,13 @@ impl Configuration {
             demotions: self.demotions.clone(),
         };
         for member in &self.change.demoted {
-            next.note_demotion(member.peer);
+            next.record_demotion(member.peer);
         }
         next
     }
 
     /// Returns whether a leader could have created this configuration.
-    pub(crate) fn is_sound(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         let change = &self.change;
         let sizes = [self.old_voters().count(), self.new_voters().count()];
         sizes.iter().all(|size| (1..=VOTERS_MAX).contains(size))
@@ -158,7 +158,7 @@ impl Configuration {
     }
 
     /// Records a demotion of `peer`.
-    pub(crate) fn note_demotion(&mut self, peer: PeerId) {
+    pub(crate) fn record_demotion(&mut self, peer: PeerId) {
         let demotions = self.demotions.entry(peer).or_default();
         *demotions = demotions.saturating_add(1);
         // Without a limit, peers that restart with a new key each time would bloat the log.
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn a_joint_quorum_requires_a_majority_of_both_halves() {
         let joint = of(&[1, 2, 3]).joint(&members(&[3, 4, 5]), |_| false);
-        assert!(joint.is_joint() && joint.is_sound());
+        assert!(joint.is_joint() && joint.is_valid());
         for (agree, is_quorum) in [
             (&[1, 2, 3][..], false),
             (&[3, 4, 5], false),
@@ -261,10 +261,10 @@ mod tests {
         let peer = |n: u8| PeerId::from_bytes([n; 32]);
         let mut configuration = Configuration::default();
         for _ in 0..3 {
-            configuration.note_demotion(peer(0));
+            configuration.record_demotion(peer(0));
         }
         for n in 1..200 {
-            configuration.note_demotion(peer(n));
+            configuration.record_demotion(peer(n));
         }
         let demotions = &configuration.demotions;
         assert_eq!(demotions.len(), DEMOTIONS_MAX);

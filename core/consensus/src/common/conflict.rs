@@ -20,7 +20,7 @@ pub struct Ancestor {
     pub at: Position,
     /// The digest of the members that promised to stop participating in the generation, or `None`
     /// if the recovery was forced.
-    pub word: Option<Digest>,
+    pub promise_digest: Option<Digest>,
 }
 
 /// The log entry of a write.
@@ -58,7 +58,7 @@ pub struct Summary {
 
 /// The effect of a conflict on one of the two generations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum ConflictDecision {
     /// The generation stays available.
     Stay,
     /// Its members switch to the other generation.
@@ -123,26 +123,26 @@ impl Summary {
     }
 
     /// Returns the action that this generation must take if it meets `other`.
-    pub(crate) fn verdict(&self, other: &Self, config: &Config) -> Verdict {
+    pub(crate) fn decision(&self, other: &Self, config: &Config) -> ConflictDecision {
         if self.generation == other.generation {
-            return Verdict::Stay;
+            return ConflictDecision::Stay;
         }
         let is_outranked = self.rank() < other.rank();
         if is_outranked && other.overrules == Some(self.generation) {
-            return Verdict::Switch;
+            return ConflictDecision::Switch;
         }
         if !is_outranked && self.overrules == Some(other.generation) {
-            return Verdict::Stay;
+            return ConflictDecision::Stay;
         }
         // Only an operator may discard durable writes.
         let is_protected =
             config.storage == StorageClass::Durable && !mutant!(config, DurableLoserDiscarded);
         match (other.includes(self, config), self.includes(other, config)) {
-            (true, false) => Verdict::Switch,
-            (false, true) => Verdict::Stay,
-            _ if !is_outranked => Verdict::Stay,
-            (false, false) if is_protected => Verdict::AwaitOperator,
-            _ => Verdict::Switch,
+            (true, false) => ConflictDecision::Switch,
+            (false, true) => ConflictDecision::Stay,
+            _ if !is_outranked => ConflictDecision::Stay,
+            (false, false) if is_protected => ConflictDecision::AwaitOperator,
+            _ => ConflictDecision::Switch,
         }
     }
 }
@@ -179,7 +179,7 @@ pub struct Winner {
 
 /// Whether a generation accepts commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Phase {
+pub enum GenerationPhase {
     /// The generation accepts commands.
     #[default]
     Open,
@@ -189,7 +189,7 @@ pub enum Phase {
     Conflicted(Winner),
 }
 
-impl Phase {
+impl GenerationPhase {
     /// Returns the seal if the members are switching to another generation.
     #[must_use]
     pub const fn seal(&self) -> Option<Seal> {
@@ -244,7 +244,7 @@ pub type Seals = [Option<Seal>; SEALS];
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{AwaitOperator, Stay, Switch};
+    use super::ConflictDecision::{AwaitOperator, Stay, Switch};
     use super::*;
     use crate::{Index, Term};
 
@@ -280,66 +280,69 @@ mod tests {
         }
     }
 
-    fn verdicts(one: Summary, other: Summary) -> (Verdict, Verdict) {
+    fn decisions(one: Summary, other: Summary) -> (ConflictDecision, ConflictDecision) {
         let config = Config {
             storage: StorageClass::Durable,
             ..Config::default()
         };
-        (one.verdict(&other, &config), other.verdict(&one, &config))
+        (one.decision(&other, &config), other.decision(&one, &config))
     }
 
     #[test]
     fn the_epoch_decides_first_then_establishment_then_age() {
         let (mut old, mut young) = (created(1, at(1, 5)), created(2, at(1, 900)));
-        assert_eq!(verdicts(old, young), (Stay, AwaitOperator));
-        assert_eq!(young.verdict(&old, &Config::default()), Switch);
+        assert_eq!(decisions(old, young), (Stay, AwaitOperator));
+        assert_eq!(young.decision(&old, &Config::default()), Switch);
         young.is_established = true;
-        assert_eq!(verdicts(old, young), (AwaitOperator, Stay));
+        assert_eq!(decisions(old, young), (AwaitOperator, Stay));
         old.epoch = 1;
-        assert_eq!(verdicts(old, young), (Stay, AwaitOperator));
+        assert_eq!(decisions(old, young), (Stay, AwaitOperator));
     }
 
     #[test]
     fn a_generation_without_writes_yields_regardless_of_its_rank() {
         let empty = created(1, Position::ZERO);
-        assert_eq!(verdicts(empty, created(2, at(1, 5))), (Switch, Stay));
-        assert_eq!(verdicts(empty, created(2, Position::ZERO)), (Stay, Switch));
+        assert_eq!(decisions(empty, created(2, at(1, 5))), (Switch, Stay));
+        assert_eq!(decisions(empty, created(2, Position::ZERO)), (Stay, Switch));
     }
 
     #[test]
     fn a_parent_yields_to_its_recovery_unless_it_has_late_writes() {
         let child = recovered(created(1, at(2, 7)), at(3, 12));
-        for (last_write, verdict) in [
+        for (last_write, decision) in [
             (at(2, 6), Switch),
             (at(2, 7), Switch),
             (at(2, 8), AwaitOperator),
             // Another leader has replaced the entry that the child has inherited.
             (at(3, 7), AwaitOperator),
         ] {
-            assert_eq!(verdicts(created(1, last_write), child), (verdict, Stay));
+            assert_eq!(decisions(created(1, last_write), child), (decision, Stay));
         }
     }
 
     #[test]
     fn a_recovery_without_writes_yields_to_a_parent_that_has_continued() {
         let child = recovered(created(1, at(2, 7)), Position::ZERO);
-        assert_eq!(verdicts(created(1, at(4, 20)), child), (Stay, Switch));
-        assert_eq!(verdicts(created(1, at(2, 7)), child), (Switch, Stay));
+        assert_eq!(decisions(created(1, at(4, 20)), child), (Stay, Switch));
+        assert_eq!(decisions(created(1, at(2, 7)), child), (Switch, Stay));
     }
 
     #[test]
     fn a_parent_outranks_its_automatic_recovery() {
         let mut child = recovered(created(1, at(2, 7)), at(3, 12));
         child.epoch = 0;
-        assert_eq!(verdicts(created(1, at(2, 8)), child), (Stay, AwaitOperator));
+        assert_eq!(
+            decisions(created(1, at(2, 8)), child),
+            (Stay, AwaitOperator)
+        );
     }
 
     #[test]
     fn the_rank_decides_between_contradicting_operators() {
         let (mut old, mut young) = (created(1, at(1, 5)), created(2, at(1, 5)));
         (young.epoch, young.overrules) = (1, Some(old.generation));
-        assert_eq!(verdicts(old, young), (Switch, Stay));
+        assert_eq!(decisions(old, young), (Switch, Stay));
         (old.epoch, old.overrules) = (1, Some(young.generation));
-        assert_eq!(verdicts(old, young), (Stay, Switch));
+        assert_eq!(decisions(old, young), (Stay, Switch));
     }
 }

@@ -67,7 +67,7 @@ pub enum Payload {
     Configuration(Configuration),
     /// Opens a session for this run, unless it already has one. The entry's index becomes the
     /// session id. Earlier sessions of the same peer are closed.
-    Open(Owner),
+    Open(SessionOwner),
     /// Commands of one session.
     Commands(Batch),
     /// Makes all members take a snapshot at this entry.
@@ -110,7 +110,7 @@ pub struct SessionId(pub Index);
 /// A durable member retains its incarnation across a restart, but knows nothing of the commands of
 /// its previous run that are still in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Owner {
+pub struct SessionOwner {
     /// The member.
     pub member: Member,
     /// The member's run.
@@ -135,7 +135,7 @@ impl Batch {
     /// Returns whether the batch is non-empty and well formed. Every batch from another member must
     /// pass this check before it is used.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         let numbers = Sequence(1)..=SEQUENCE_MAX;
         numbers.contains(&self.first) && !self.commands.is_empty() && self.commands.is_well_formed()
     }
@@ -357,7 +357,7 @@ impl CommandsBuilder {
     }
 
     /// Adds a placeholder for a cancelled command.
-    pub fn push_given_up(&mut self) {
+    pub fn push_cancelled(&mut self) {
         self.bytes.put_u32_le(0);
         self.count += 1;
     }

@@ -10,9 +10,9 @@ use super::creation::{Claim, Creation};
 use super::entry::{Commands, SessionId};
 use super::messages::Envelope;
 use super::outputs::Outputs;
-use super::remains::Stalled;
 use super::rules::Difference;
 use super::store::{StorageError, Write};
+use super::surviving_state::QuorumLoss;
 use super::types::{Generation, Index, Member, Position, Sequence, Term, Version};
 
 /// An input to a group's state machine.
@@ -27,11 +27,11 @@ pub enum Input {
     /// The bond with the peer has ended.
     Unbonded(PeerId),
     /// The failure detector reports a bonded peer as reachable. A later failure will be reported,
-    /// either [explicitly](Self::Silent) or by the end of the bond. An idle group can quiesce if
+    /// either [explicitly](Self::Unreachable) or by the end of the bond. An idle group can quiesce if
     /// this holds for all members.
-    Heard(PeerId),
+    Reachable(PeerId),
     /// The failure detector reports a bonded peer as unreachable. The peer may have failed.
-    Silent(PeerId),
+    Unreachable(PeerId),
     /// A message from a bonded peer.
     Message(PeerId, Envelope),
     /// All writes up to this one are durable.
@@ -56,7 +56,7 @@ pub enum Input {
     /// and only while it leads this term. Otherwise they end with [`Rejection::NotLeader`].
     ExecuteInTerm(Term, CallId, Commands),
     /// Cancels a command, unless it has already been applied.
-    GiveUp(CallId),
+    Cancel(CallId),
     /// Starts a linearizable read.
     Read(ReadId),
     /// Transfers leadership to this voter, or to the most preferred one. The result is reported by
@@ -76,7 +76,7 @@ pub enum Input {
     /// leadership, and its vote if a learner can take it. An in-memory member leaves the group.
     ShutDownBy(Instant),
     /// Requests [permission to stop](crate::Status::may_stop) from the leader.
-    AskToStop,
+    RequestStop,
     /// The node is exiting and will never return as the same member. This is the last input.
     Depart,
     /// An operator forces the recovery of a group that [has lost its quorum](Event::Stalled),
@@ -114,7 +114,7 @@ pub enum Output {
     ReadFailed(ReadId, ReadError),
     /// A read-only peer has sent a message that only writers may send. End the bond, because this
     /// is a protocol violation.
-    Overstepped(PeerId),
+    AccessViolation(PeerId),
     /// The state machine has stopped permanently.
     Stopped(StopReason),
 }
@@ -158,7 +158,7 @@ pub enum Outcome {
         sequence: Sequence,
     },
     /// The command was cancelled and will never be applied.
-    GivenUp,
+    Cancelled,
     /// The command was rejected and had no effect.
     Rejected(Rejection),
     /// The command may or may not have been applied, because the session ended or the node stopped.
@@ -185,9 +185,9 @@ impl Outcome {
 
     /// Splits this outcome into one outcome per command.
     pub fn each(&self) -> impl Iterator<Item = Self> {
-        (0..self.count()).map(move |place| match self {
+        (0..self.count()).map(move |offset| match self {
             Self::Applied(version, outputs) => {
-                Self::Applied(*version, outputs.slice(place..place + 1))
+                Self::Applied(*version, outputs.slice(offset..offset + 1))
             }
             outcome => outcome.clone(),
         })
@@ -341,7 +341,7 @@ pub enum Event {
     /// The group has lost its quorum. Too many voters are unreachable to elect a leader, and there
     /// is no proof that they have failed permanently. Reported once, although the set of missing
     /// voters may change.
-    Stalled(Box<Stalled>),
+    QuorumLost(Box<QuorumLoss>),
     /// The group has recovered into a new generation from the surviving state of the previous one.
     /// Calls that were already sent end as unknown, and reads are retried.
     Recovered(Box<Recovery>),

@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, Incarnation, PeerId};
 use smalti_base::time::Duration;
 
-use super::certificate::Kept;
+use super::certificate::CertifiedMessage;
 use super::config::LeadershipPreference;
 use super::conflict::{Seal, Summary, Winner};
 use super::entry::{Batch, Entry};
 use super::name::NodeName;
-use super::remains::Remains;
-use super::rules::Terms;
+use super::rules::SharedOptions;
 use super::store::Manifest;
+use super::surviving_state::SurvivingState;
 use super::types::{Generation, Index, Member, Position, Run, Runs, Term};
 
 /// A message together with its sender and addressee.
@@ -70,8 +70,8 @@ impl Envelope {
             Message::Append(append) => append.can_wait,
             Message::AppendReply(reply) => reply.can_wait,
             // These two accompany an append. An urgent append flushes the messages before it.
-            Message::Sleep { .. } => true,
-            Message::Kept(kept) => matches!(**kept, Kept::Certificate(_)),
+            Message::Quiesce { .. } => true,
+            Message::Certified(kept) => matches!(**kept, CertifiedMessage::Certificate(_)),
             _ => false,
         }
     }
@@ -87,7 +87,7 @@ pub enum Message {
     /// The schema of a member's commands. Processed in any generation and incarnation.
     Schema(Box<CommandSchema>),
     /// A digest of the sender's state at a log index. Processed in any incarnation.
-    Holds {
+    StateDigest {
         /// The index of the last entry that the state includes.
         index: Index,
         /// The digest of the state.
@@ -155,7 +155,7 @@ pub enum Message {
         commit: Index,
     },
     /// The requested entries were compacted or are not committed yet.
-    Gone {
+    EntriesUnavailable {
         /// The index of the first requested entry.
         first: Index,
         /// The source's first retained index. It exceeds the last index if the log is empty.
@@ -193,37 +193,37 @@ pub enum Message {
         above: Option<Box<Summary>>,
     },
     /// A recovery probe or its response. Processed in any generation.
-    Recovery(Box<Inquiry>),
+    Recovery(Box<ProbeMessage>),
     /// The voters no longer have to change before the addressee carries out this intent. Sent by
     /// the leader, and repeated with each heartbeat.
     Cleared(Intent),
     /// Requests the leader's permission to stop.
-    AskToStop,
+    RequestStop,
     /// Grants permission to stop, which is valid for 15 s.
     MayStop,
     /// The leave message, which ends the sender's incarnation. The sender neither votes nor
     /// acknowledges entries afterwards.
-    Farewell,
+    Leave,
     /// A message about the certified state of read-only members. Processed in any generation.
-    Kept(Box<Kept>),
+    Certified(Box<CertifiedMessage>),
     /// The group is idle, so the leader suspends its regular heartbeats. Sent only if the failure
     /// detector monitors all members.
-    Sleep {
+    Quiesce {
         /// The leader's term. The message is ignored in any other term.
         term: Term,
         /// The leader's latest round. A message from a later round ends the quiescence.
         round: u64,
         /// The minimum time for which the addressee waits for the next heartbeat.
-        patience: Duration,
+        leader_timeout: Duration,
     },
 }
 
 /// A message that probes the surviving state of a generation without a leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "a message boxes the inquiry")]
-pub enum Inquiry {
+pub enum ProbeMessage {
     /// Requests the addressee's surviving state.
-    Ask {
+    Request {
         /// The generation.
         of: Generation,
         /// The probe round, which the response echoes.
@@ -231,18 +231,18 @@ pub enum Inquiry {
         /// An entry that is known to be committed. The addressee reports whether it has it.
         floor: Position,
         /// Set if the group must recover without proof.
-        forced: Option<Forced>,
+        forced: Option<ForceReason>,
         /// The promise that the addressee must make if it is a participant.
         promise: Option<RecoveryPromise>,
     },
     /// The response to a probe.
-    Answer {
+    Response {
         /// The probed generation.
         of: Generation,
         /// The probe round.
         round: u64,
         /// The sender's knowledge of the generation.
-        remains: Remains,
+        surviving: SurvivingState,
     },
 }
 
@@ -257,7 +257,7 @@ pub struct RecoveryPromise {
 
 impl RecoveryPromise {
     /// Returns the digest of the participants, which identifies their joint promise.
-    pub(crate) fn word(&self) -> Digest {
+    pub(crate) fn digest(&self) -> Digest {
         let parts = self.participants.iter();
         let parts = parts.flat_map(|it| [&it.peer.as_bytes()[..], &it.incarnation.as_bytes()[..]]);
         Digest::of("smalti recover word", &parts.collect::<Vec<_>>())
@@ -266,7 +266,7 @@ impl RecoveryPromise {
 
 /// The cause of a recovery without proof.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Forced {
+pub enum ForceReason {
     /// [`recover_after`](crate::Config::recover_after) has elapsed.
     Timeout,
     /// An operator has requested the recovery, which increments the epoch.
@@ -277,7 +277,7 @@ pub enum Forced {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Merge {
     /// A leader requests the summary of the addressee's generation.
-    Ask {
+    Request {
         /// The number of the request.
         round: u64,
     },
@@ -310,22 +310,22 @@ impl Message {
             Self::Vote(Vote { term, seen, .. }) => Some(*term.max(seen)),
             Self::Append(append) => Some(append.term),
             Self::AppendReply(reply) => Some(reply.term),
-            Self::TimeoutNow { term } | Self::NotLeader { term, .. } | Self::Sleep { term, .. } => {
-                Some(*term)
-            }
+            Self::TimeoutNow { term }
+            | Self::NotLeader { term, .. }
+            | Self::Quiesce { term, .. } => Some(*term),
             Self::Fetched { entries, .. } => Some(of_last(entries)),
             Self::Manifest(Some(manifest)) => Some(manifest.position.term),
             Self::Recovery(recover) => match &**recover {
-                Inquiry::Ask { floor, .. } => Some(floor.term),
-                Inquiry::Answer { remains, .. } => {
-                    let part = remains.part.as_ref();
+                ProbeMessage::Request { floor, .. } => Some(floor.term),
+                ProbeMessage::Response { surviving, .. } => {
+                    let part = surviving.log.as_ref();
                     part.map(|part| part.last.term.max(part.commit.term))
                 }
             },
-            Self::Kept(kept) => match &**kept {
-                Kept::Certificate(certificate) => Some(certificate.at.term),
-                Kept::Offer(Some(offer)) => Some(offer.certificate.at.term),
-                Kept::Entries { entries, .. } => Some(of_last(entries)),
+            Self::Certified(kept) => match &**kept {
+                CertifiedMessage::Certificate(certificate) => Some(certificate.at.term),
+                CertifiedMessage::Offer(Some(offer)) => Some(offer.certificate.at.term),
+                CertifiedMessage::Entries { entries, .. } => Some(of_last(entries)),
                 _ => None,
             },
             _ => None,
@@ -335,7 +335,7 @@ impl Message {
 
 impl Message {
     /// Returns whether the message is a successful append reply.
-    pub(crate) const fn is_level(&self) -> bool {
+    pub(crate) const fn is_append_ack(&self) -> bool {
         matches!(
             self,
             Self::AppendReply(AppendReply {
@@ -388,9 +388,9 @@ impl Intent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The options that members must share.
-    pub terms: Terms,
+    pub options: SharedOptions,
     /// The minimum time that followers wait for a heartbeat while this member leads.
-    pub patience: Duration,
+    pub leader_timeout: Duration,
     /// The sender's leadership preference.
     pub preference: LeadershipPreference,
     /// Whether the sender is starting, running or stopping.
@@ -401,7 +401,7 @@ pub struct Hello {
     /// distinguishes a response from a hello that was sent before the request.
     pub pong: u64,
     /// Whether the addressee has yet to acknowledge this hello.
-    pub awaits_answer: bool,
+    pub awaits_ack: bool,
     /// The recent runs of the sender's store.
     pub runs: Runs,
     /// The last log index when the sender's store was opened.
@@ -494,7 +494,7 @@ pub enum AppendOutcome {
     /// The follower's log does not contain the append's previous entry.
     Conflict {
         /// The previous index of the rejected append.
-        refused: Index,
+        rejected: Index,
         /// The highest position at which the logs may match.
         hint: Position,
         /// Whether the follower is fetching the missing entries from other members. If so, the

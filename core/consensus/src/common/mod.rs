@@ -11,48 +11,50 @@ mod io;
 mod messages;
 mod name;
 mod outputs;
-mod remains;
 mod restoring;
 mod rules;
 mod state_machine;
 mod status;
 mod store;
+mod surviving_state;
 mod types;
 
-pub use certificate::{Certificate, Kept, Offer, Stretch};
+pub use certificate::{Certificate, CertifiedMessage, LogSegment, Offer};
 pub(crate) use config::TIME_MAX;
 pub use config::{Config, ConfigError, LeadershipPreference, StorageClass, VOTERS_MAX};
 pub(crate) use configuration::is_majority;
 pub use configuration::{Configuration, VoterChange};
-pub(crate) use conflict::Verdict;
-pub use conflict::{Ancestor, Conflict, LastWrite, Phase, SEALS, Seal, Seals, Summary, Winner};
+pub(crate) use conflict::ConflictDecision;
+pub use conflict::{
+    Ancestor, Conflict, GenerationPhase, LastWrite, SEALS, Seal, Seals, Summary, Winner,
+};
 pub use creation::{Claim, Creation, Registration, Unconfirmed};
 pub(crate) use entry::SEQUENCE_MAX;
 pub use entry::{
-    Batch, COMMAND_LEN_MAX, Commands, CommandsBuilder, CommandsIter, Entry, Owner, Payload,
-    SessionId,
+    Batch, COMMAND_LEN_MAX, Commands, CommandsBuilder, CommandsIter, Entry, Payload, SessionId,
+    SessionOwner,
 };
 pub use io::{
     CallId, Discarded, Event, Input, LeaveRefusal, Outcome, Output, ReadError, ReadId, Recovery,
     Rejection, Replaced, StopReason, TransferError, WriteId,
 };
 pub use messages::{
-    Append, AppendOutcome, AppendReply, CommandSchema, Envelope, Forced, Hello, Inquiry, Intent,
-    Merge, Message, RecoveryPromise, Relay, Vote, VoteRequest,
+    Append, AppendOutcome, AppendReply, CommandSchema, Envelope, ForceReason, Hello, Intent, Merge,
+    Message, ProbeMessage, RecoveryPromise, Relay, Vote, VoteRequest,
 };
 pub(crate) use name::SharedNames;
 pub use name::{LocalName, NodeName};
 pub use outputs::{Outputs, OutputsBuilder};
-pub(crate) use remains::NAMED_MAX;
-pub use remains::{Part, Remains, Stalled};
 pub use restoring::{RestoreOutcome, RestoreStep};
-pub use rules::{Difference, RULES_RELEASE, Rules, Terms};
+pub use rules::{Difference, RULES_RELEASE, Rules, SharedOptions};
 pub use state_machine::{ApplyContext, FrozenState, RestoreError, StateMachine};
 pub use status::{Identity, Role, Status};
 pub(crate) use store::chunk_digest;
 pub use store::{
     HardState, Manifest, Recovered, Snapshot, StagedChunk, Storage, StorageError, Write,
 };
+pub(crate) use surviving_state::NAMED_MAX;
+pub use surviving_state::{QuorumLoss, SurvivingLog, SurvivingState};
 pub(crate) use types::TERM_MAX;
 pub use types::{
     Generation, Genesis, Index, Member, ParsePositionError, Position, Run, Runs, Sequence, Term,

@@ -45,7 +45,7 @@ impl SharedNames {
     }
 
     /// Returns whether a list from another member is within the size limit.
-    pub(crate) const fn is_sound(&self) -> bool {
+    pub(crate) const fn is_valid(&self) -> bool {
         self.0.len() <= SHARED_MAX
     }
 }
@@ -61,7 +61,7 @@ mod tests {
             let name = NodeName::of(&number.to_string());
             assert_eq!(shared.contains(&name), number >= SHARED_MAX);
             shared.insert(name);
-            assert!(shared.contains(&name) && shared.is_sound());
+            assert!(shared.contains(&name) && shared.is_valid());
         }
     }
 }

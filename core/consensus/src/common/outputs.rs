@@ -10,22 +10,22 @@ use super::types::Index;
 /// The outputs of consecutive commands of one entry. Clones and slices share the buffer.
 #[derive(Clone, Debug)]
 pub struct Outputs {
-    shared: Arc<Shared>,
+    shared: Arc<OutputBuffer>,
     /// The slots that this value covers.
     range: Range<usize>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct OutputBuffer {
     index: Index,
-    slots: Vec<Slot>,
+    slots: Vec<OutputSlot>,
     /// The concatenated outputs.
     bytes: Bytes,
 }
 
 /// The location of one command's output.
 #[derive(Clone, Copy, Debug)]
-struct Slot {
+struct OutputSlot {
     /// The end offset of the output, which starts at the end of the previous one.
     end: usize,
     is_applied: bool,
@@ -41,7 +41,7 @@ impl Outputs {
         for output in outputs {
             match output {
                 Some(output) => all.push(output),
-                None => all.push_given_up(),
+                None => all.push_cancelled(),
             }
         }
         all.finish(index)
@@ -70,9 +70,9 @@ impl Outputs {
         self.iter_from(0)
     }
 
-    /// Iterates over the outputs from `place`, which must be in bounds.
-    pub(crate) fn iter_from(&self, place: usize) -> impl Iterator<Item = Option<&[u8]>> {
-        let first = self.range.start + place;
+    /// Iterates over the outputs from `offset`, which must be in bounds.
+    pub(crate) fn iter_from(&self, offset: usize) -> impl Iterator<Item = Option<&[u8]>> {
+        let first = self.range.start + offset;
         let mut start = self.start_of(first);
         let slots = self.shared.slots[first..self.range.end].iter();
         slots.map(move |slot| {
@@ -82,26 +82,26 @@ impl Outputs {
         })
     }
 
-    /// Returns the output at `place`, or `None` if that command was cancelled or is out of bounds.
+    /// Returns the output at `offset`, or `None` if that command was cancelled or is out of bounds.
     #[must_use]
-    pub fn get(&self, place: usize) -> Option<Bytes> {
-        let at = self.range.start.checked_add(place)?;
+    pub fn get(&self, offset: usize) -> Option<Bytes> {
+        let at = self.range.start.checked_add(offset)?;
         let slot = self.shared.slots[..self.range.end].get(at)?;
         let output = self.start_of(at)..slot.end;
         slot.is_applied.then(|| self.shared.bytes.slice(output))
     }
 
-    /// Returns the outputs in the range `places`.
+    /// Returns the outputs in the range `offsets`.
     ///
     /// # Panics
     ///
     /// Panics if the range is out of bounds.
     #[must_use]
-    pub fn slice(&self, places: Range<usize>) -> Self {
-        assert!(places.end <= self.len(), "the range is out of bounds");
+    pub fn slice(&self, offsets: Range<usize>) -> Self {
+        assert!(offsets.end <= self.len(), "the range is out of bounds");
         Self {
             shared: Arc::clone(&self.shared),
-            range: self.range.start + places.start..self.range.start + places.end,
+            range: self.range.start + offsets.start..self.range.start + offsets.end,
         }
     }
 
@@ -136,7 +136,7 @@ const OUTPUT_LEN: usize = 8;
 /// A builder that collects the outputs of commands.
 #[derive(Debug, Default)]
 pub struct OutputsBuilder {
-    slots: Vec<Slot>,
+    slots: Vec<OutputSlot>,
     bytes: BytesMut,
 }
 
@@ -174,7 +174,7 @@ impl OutputsBuilder {
     }
 
     /// Records that the next command was cancelled.
-    pub(crate) fn push_given_up(&mut self) {
+    pub(crate) fn push_cancelled(&mut self) {
         self.end(false);
     }
 
@@ -182,7 +182,7 @@ impl OutputsBuilder {
     #[inline]
     fn end(&mut self, is_applied: bool) {
         let end = self.bytes.len();
-        self.slots.push(Slot { end, is_applied });
+        self.slots.push(OutputSlot { end, is_applied });
     }
 
     /// Returns the number of commands.
@@ -206,7 +206,7 @@ impl OutputsBuilder {
     #[must_use]
     pub fn finish(self, index: Index) -> Outputs {
         let range = 0..self.slots.len();
-        let shared = Shared {
+        let shared = OutputBuffer {
             index,
             slots: self.slots,
             bytes: self.bytes.freeze(),
@@ -227,7 +227,7 @@ mod tests {
         let mut outputs = OutputsBuilder::default();
         outputs.push(b"one");
         outputs.push(b"");
-        outputs.push_given_up();
+        outputs.push_cancelled();
         outputs
             .push_with(|buffer| {
                 buffer.extend_from_slice(b"lost");
@@ -242,8 +242,8 @@ mod tests {
         for (from, to) in [(0, 0), (0, 2), (1, 4), (3, 4)] {
             let part = all.slice(from..to);
             assert!(part.iter().eq(expected[from..to].iter().copied()));
-            for (place, output) in expected[from..to].iter().enumerate() {
-                assert_eq!(part.get(place).as_deref(), *output);
+            for (offset, output) in expected[from..to].iter().enumerate() {
+                assert_eq!(part.get(offset).as_deref(), *output);
             }
             assert_eq!(part.get(to - from), None);
         }

@@ -27,7 +27,7 @@ pub enum RestoreStep {
         bytes: Bytes,
     },
     /// Replaces the state with the backup, whose parts must be complete.
-    Put {
+    Commit {
         /// The [digest](Self::digest) of the whole backup.
         digest: Digest,
     },
@@ -52,7 +52,7 @@ impl RestoreStep {
     ///
     /// Never panics, because byte strings can always be encoded.
     #[must_use]
-    pub fn bytes_of(state: &[Bytes]) -> Bytes {
+    pub fn encode_state(state: &[Bytes]) -> Bytes {
         let bytes = wire::encode(&state).expect("byte strings can always be encoded");
         Bytes::from(bytes)
     }
@@ -78,7 +78,7 @@ impl RestoreStep {
 
     /// Returns whether `commands` are restore steps.
     #[must_use]
-    pub const fn are_in(commands: &Commands) -> bool {
+    pub const fn is_restore(commands: &Commands) -> bool {
         commands.label() == LABEL
     }
 }

@@ -77,7 +77,7 @@ impl Default for Rules {
 
 /// A member's announcement of the options that all members must share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct SharedOptions {
     /// The storage class.
     pub storage: StorageClass,
     /// The signature of the state machine.
@@ -122,7 +122,7 @@ pub enum Difference {
     },
 }
 
-impl Default for Terms {
+impl Default for SharedOptions {
     fn default() -> Self {
         Self {
             storage: StorageClass::default(),
@@ -133,7 +133,7 @@ impl Default for Terms {
     }
 }
 
-impl Terms {
+impl SharedOptions {
     /// Returns the first incompatibility that prevents two nodes from sharing a generation,
     /// regardless of their current generations.
     #[must_use]
@@ -151,7 +151,7 @@ impl Terms {
 
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let place = |storage: &StorageClass| match storage {
+        let describe = |storage: &StorageClass| match storage {
             StorageClass::Volatile => "in memory",
             StorageClass::Durable => "on disk",
         };
@@ -160,8 +160,8 @@ impl fmt::Display for Difference {
                 f,
                 "this node stores the group {}, but the other node stores it {}; use the same \
                  storage on both",
-                place(ours),
-                place(theirs)
+                describe(ours),
+                describe(theirs)
             ),
             Self::Machine { ours, theirs } => write!(
                 f,

@@ -95,7 +95,11 @@ pub trait StateMachine {
     ///
     /// Returns [`RestoreError`] if the chunks are not a valid state. All members must reach the
     /// same result. The current state is then unchanged.
-    fn put_back(&mut self, context: ApplyContext, chunks: &[Bytes]) -> Result<(), RestoreError> {
+    fn restore_backup(
+        &mut self,
+        context: ApplyContext,
+        chunks: &[Bytes],
+    ) -> Result<(), RestoreError> {
         let _ = context;
         self.restore(chunks)
     }

@@ -7,9 +7,9 @@ use smalti_base::id::{GroupId, PeerId};
 
 use super::config::LeadershipPreference;
 use super::configuration::Configuration;
-use super::conflict::{Conflict, Phase};
+use super::conflict::{Conflict, GenerationPhase};
 use super::name::LocalName;
-use super::remains::Stalled;
+use super::surviving_state::QuorumLoss;
 use super::types::{Generation, Index, Member, Position, Term};
 
 /// The identity and leadership preference of a member.
@@ -60,14 +60,14 @@ pub struct Status<'a> {
     /// The release of the rules under which the next entry is applied.
     pub release: u16,
     /// The generation's phase, according to the applied log.
-    pub phase: Phase,
+    pub phase: GenerationPhase,
     /// The conflict between its generation and another one that waits for an operator.
     pub conflict: Option<Conflict>,
     /// The reason for the loss of quorum, if the member has detected one.
-    pub stalled: Option<&'a Stalled>,
+    pub quorum_loss: Option<&'a QuorumLoss>,
     /// The peers that have been missing at any time since the loss of quorum and are still
     /// relevant. The node tries to stay connected to them, although they may have left the group.
-    pub sought: &'a BTreeSet<PeerId>,
+    pub missing_peers: &'a BTreeSet<PeerId>,
     /// Whether the leader has confirmed that the group stays available if this node stops now.
     pub may_stop: bool,
     /// The first log index that has not been compacted.

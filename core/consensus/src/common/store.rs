@@ -82,7 +82,7 @@ pub struct StagedChunk {
 /// An atomic update of the durable state.
 ///
 /// The fields are applied in declaration order.
-/// [`Outline::carry_out`](crate::raft::Outline::carry_out) checks that a write is valid.
+/// [`LogMetadata::carry_out`](crate::raft::LogMetadata::carry_out) checks that a write is valid.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Write {
     /// Whether to delete the log and all snapshots, including staged chunks, because the node has
@@ -206,67 +206,67 @@ pub trait Storage: Send {
 pub enum StorageError {
     /// A disk operation has failed.
     #[error(
-        "the disk failed while {doing}: {cause}; the node's groups are stopped until it restarts"
+        "the disk failed while {operation}: {cause}; the node's groups are stopped until it restarts"
     )]
     Disk {
         /// The operation that failed.
-        doing: &'static str,
+        operation: &'static str,
         /// The underlying error message.
         cause: String,
     },
     /// The disk is full.
-    #[error("no space is left on the disk while {doing}; free up space and restart the node")]
+    #[error("no space is left on the disk while {operation}; free up space and restart the node")]
     Full {
         /// The operation that failed.
-        doing: &'static str,
+        operation: &'static str,
     },
     /// Stored data is corrupt. The store has not modified it.
     #[error(
-        "{what} is damaged and was not modified: {how}; move the whole data directory away and \
+        "{subject} is damaged and was not modified: {detail}; move the whole data directory away and \
          restart the node, which then catches up from the other members"
     )]
-    Damaged {
+    Corrupt {
         /// The corrupt file, or the affected part of it.
-        what: String,
+        subject: String,
         /// A description of the corruption.
-        how: String,
+        detail: String,
     },
     /// Stored data belongs to another node or application. The store has not modified it.
     #[error(
-        "{what} belongs to another owner and was not modified: {how}; use a different data \
+        "{subject} belongs to another owner and was not modified: {detail}; use a different data \
          directory"
     )]
     Foreign {
         /// The file, or the affected part of it.
-        what: String,
+        subject: String,
         /// The evidence that the data has another owner.
-        how: String,
+        detail: String,
     },
     /// A file that existed earlier is missing.
     #[error(
-        "{what} is missing beside {beside}; if it was moved, move it back, but never restore it \
+        "{subject} is missing beside {existing}; if it was moved, move it back, but never restore it \
          from a copy; otherwise remove the whole data directory, and the node starts with a new id"
     )]
     Missing {
         /// The missing file.
-        what: String,
+        subject: String,
         /// The remaining data that shows that the file existed.
-        beside: String,
+        existing: String,
     },
     /// Another process has the data directory open.
     #[error(
-        "{what} is in use by another process; stop that process or use a different data directory"
+        "{subject} is in use by another process; stop that process or use a different data directory"
     )]
     InUse {
         /// The directory.
-        what: String,
+        subject: String,
     },
     /// A write was inconsistent with the stored state and was rejected entirely. This indicates a
     /// bug in Smalti.
-    #[error("inconsistent write to the store: {how}; this is a bug, please report it")]
-    Contradiction {
+    #[error("inconsistent write to the store: {detail}; this is a bug, please report it")]
+    Inconsistent {
         /// A description of the inconsistency.
-        how: String,
+        detail: String,
     },
     /// The store is closed because of an earlier failure.
     #[error("the store is closed after an earlier failure; restart the node")]

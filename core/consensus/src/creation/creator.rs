@@ -10,7 +10,7 @@ use smalti_base::time::{Duration, Instant};
 
 use super::FAILURE_TIMEOUT;
 use super::io::{Config, GroupInput, GroupOutput, GroupSettings};
-use super::messages::{Attempt, Obstacle, Stage, Statement, View};
+use super::messages::{Attempt, Obstacle, RegistrarStage, Statement, View};
 use super::peers::Peers;
 use super::proof::{Credential, Tombstone, Tombstones};
 use super::waiting::Waiting;
@@ -28,7 +28,7 @@ const READERS_TIMEOUT: Duration = Duration::from_secs(30);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
-enum Phase {
+enum CreatorPhase {
     /// No attempt begins before this instant.
     Idle(Instant),
     Attempting {
@@ -42,7 +42,7 @@ enum Phase {
 
 /// An operator's creation, which needs no quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Forced {
+enum ForcedCreation {
     Restoring,
     Complete,
 }
@@ -61,7 +61,7 @@ pub(super) struct Creator {
     claim: Claim,
     /// When the node became a candidate or an unconfirmed member.
     since: Instant,
-    phase: Phase,
+    phase: CreatorPhase,
     failures: u32,
     /// The sequence of the current statement, or `None` if the statement has yet to be sent.
     pub(super) sequence: Option<u64>,
@@ -71,7 +71,7 @@ pub(super) struct Creator {
     is_advertised: bool,
     was_registered: bool,
     is_confirmed: bool,
-    forced: Option<Forced>,
+    forced: Option<ForcedCreation>,
     deletion: Option<Deletion>,
     waiting: Option<Waiting>,
     pub(super) outputs: VecDeque<GroupOutput>,
@@ -90,7 +90,7 @@ impl Creator {
             settings,
             claim: Claim::None,
             since: now,
-            phase: Phase::Idle(now),
+            phase: CreatorPhase::Idle(now),
             failures: 0,
             sequence: None,
             views: BTreeMap::new(),
@@ -108,9 +108,9 @@ impl Creator {
     /// Returns the current statement for `registrar`.
     pub(super) fn statement(&self, registrar: &PeerId) -> Option<Statement> {
         let attempt = match &self.phase {
-            Phase::Idle(_) => None,
-            Phase::Attempting { versions, .. } => Some(versions.get(registrar).copied()),
-            Phase::Creating(_) => Some(None),
+            CreatorPhase::Idle(_) => None,
+            CreatorPhase::Attempting { versions, .. } => Some(versions.get(registrar).copied()),
+            CreatorPhase::Creating(_) => Some(None),
         };
         let mut tombstones = self.tombstones.clone();
         if let Some(Deletion::Sent(tombstone)) = &self.deletion {
@@ -127,7 +127,7 @@ impl Creator {
     }
 
     /// Replaces the statement, which withdraws an attempt that has not succeeded.
-    fn restate(&mut self, phase: Phase) {
+    fn restate(&mut self, phase: CreatorPhase) {
         self.phase = phase;
         self.sequence = None;
         self.views.clear();
@@ -148,7 +148,7 @@ impl Creator {
                     .forced
                     .filter(|_| is_member(&claim) && !is_member(&self.claim));
                 (self.claim, self.is_confirmed) = (claim, false);
-                self.restate(Phase::Idle(now));
+                self.restate(CreatorPhase::Idle(now));
             }
             GroupInput::Advertised(is_advertised) => {
                 self.is_advertised = is_advertised;
@@ -162,16 +162,16 @@ impl Creator {
                     .unwrap_or(0)
                     .saturating_add(1);
                 self.forced = Some(if is_restore {
-                    Forced::Restoring
+                    ForcedCreation::Restoring
                 } else {
-                    Forced::Complete
+                    ForcedCreation::Complete
                 });
-                self.restate(Phase::Creating(now + ATTEMPT_TIMEOUT));
+                self.restate(CreatorPhase::Creating(now + ATTEMPT_TIMEOUT));
                 self.outputs
                     .push_back(GroupOutput::Create { epoch, is_restore });
             }
             GroupInput::Force { .. } => {}
-            GroupInput::Restored => self.forced = self.forced.map(|_| Forced::Complete),
+            GroupInput::Restored => self.forced = self.forced.map(|_| ForcedCreation::Complete),
             GroupInput::Delete => drop(self.deletion.get_or_insert(Deletion::Requested)),
         }
     }
@@ -191,7 +191,7 @@ impl Creator {
     /// Forgets what a registrar has reported on an earlier link, because it may have restarted.
     pub(super) fn forget(&mut self, registrar: &PeerId) {
         self.views.remove(registrar);
-        if let Phase::Attempting { versions, .. } = &mut self.phase {
+        if let CreatorPhase::Attempting { versions, .. } = &mut self.phase {
             versions.remove(registrar);
         }
     }
@@ -200,7 +200,7 @@ impl Creator {
     fn report_deleted(&mut self, now: Instant) {
         let deletions = self.tombstones.deletions().collect();
         self.outputs.push_back(GroupOutput::Deleted(deletions));
-        self.restate(Phase::Idle(now));
+        self.restate(CreatorPhase::Idle(now));
     }
 
     // ---- Progress ----
@@ -217,7 +217,7 @@ impl Creator {
 
     pub(super) fn retry_at(&self, now: Instant) -> Option<Instant> {
         match self.phase {
-            Phase::Idle(at) if at > now => Some(at),
+            CreatorPhase::Idle(at) if at > now => Some(at),
             _ => None,
         }
     }
@@ -261,12 +261,12 @@ impl Creator {
         rng: &mut ChaCha8Rng,
     ) -> Option<Waiting> {
         let is_failed = match &mut self.phase {
-            Phase::Idle(retry_at) => {
+            CreatorPhase::Idle(retry_at) => {
                 let is_due = now >= *retry_at;
                 return self.query(now, peers, has_state, is_due);
             }
-            Phase::Creating(until) => now >= *until,
-            Phase::Attempting {
+            CreatorPhase::Creating(until) => now >= *until,
+            CreatorPhase::Attempting {
                 versions,
                 accepted,
                 until,
@@ -282,7 +282,7 @@ impl Creator {
                     let is_restore = false;
                     self.outputs
                         .push_back(GroupOutput::Create { epoch, is_restore });
-                    self.phase = Phase::Creating(now + ATTEMPT_TIMEOUT);
+                    self.phase = CreatorPhase::Creating(now + ATTEMPT_TIMEOUT);
                     return None;
                 }
                 now >= until || !self.has_quorum(now, peers, possible)
@@ -291,7 +291,7 @@ impl Creator {
         if is_failed {
             let delay = RETRY.nth(self.failures).mul_f64(rng.random());
             self.failures = self.failures.saturating_add(1);
-            self.restate(Phase::Idle(now + delay));
+            self.restate(CreatorPhase::Idle(now + delay));
         }
         None
     }
@@ -328,7 +328,7 @@ impl Creator {
         if is_due && (!self.is_advertised || waited >= ADVERTISED_TIMEOUT) {
             let views = self.views.iter();
             let versions = views.filter_map(|(peer, view)| Some((*peer, view.version?)));
-            self.restate(Phase::Attempting {
+            self.restate(CreatorPhase::Attempting {
                 versions: versions.collect(),
                 accepted: BTreeSet::new(),
                 until: now + ATTEMPT_TIMEOUT,
@@ -341,8 +341,8 @@ impl Creator {
         let rival = self.obstacle(peers);
         let has_quorum = self.has_quorum(now, peers, self.agreeing(|view| view.is_accepted));
         self.is_confirmed = match (self.forced, own.unconfirmed) {
-            (Some(Forced::Restoring), _) => return Some(Waiting::Restore),
-            (Some(Forced::Complete), _) => true,
+            (Some(ForcedCreation::Restoring), _) => return Some(Waiting::Restore),
+            (Some(ForcedCreation::Complete), _) => true,
             // An existing group must stay available without its bootstrap peers.
             (None, Some(Unconfirmed::Recovered)) => {
                 rival.is_none() && (has_quorum || now.since(self.since) >= RECOVERY_TIMEOUT)
@@ -365,7 +365,7 @@ impl Creator {
             _ => match self.tombstone() {
                 Some(tombstone) => {
                     self.deletion = Some(Deletion::Sent(Box::new(tombstone)));
-                    self.restate(Phase::Idle(now));
+                    self.restate(CreatorPhase::Idle(now));
                     return None;
                 }
                 // There is nothing to delete if a quorum knows of no generation.
@@ -452,7 +452,7 @@ impl Creator {
             .iter()
             .find_map(|peer| match peers.status(peer)?.stage {
                 stage if stage.serves(self.settings.storage) => None,
-                Stage::Cold => Some(Waiting::ColdStart(*peer)),
+                RegistrarStage::Cold => Some(Waiting::ColdStart(*peer)),
                 _ => Some(Waiting::FirstSync {
                     peer: *peer,
                     unreachable: unreachable(),

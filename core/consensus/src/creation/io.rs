@@ -7,7 +7,7 @@ use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::time::Duration;
 use smalti_base::wire::HostAddr;
 
-use super::messages::{Reply, Request, Stored};
+use super::messages::{RegistrarReply, RegistrarRequest, StoredTable};
 use super::proof::Prover;
 use super::waiting::Waiting;
 use crate::{Claim, Generation, StorageClass};
@@ -93,9 +93,9 @@ pub enum Input {
     /// The link to a registrar is lost.
     Disconnected(PeerId),
     /// A message from a registrar.
-    Reply(PeerId, Reply),
+    Reply(PeerId, RegistrarReply),
     /// A message from a client. A link starts with a hello, which replaces the earlier link.
-    Request(PeerId, Request),
+    Request(PeerId, RegistrarRequest),
     /// The link from a client is lost.
     SessionClosed(PeerId),
     /// This run of a node has announced its departure from the network.
@@ -147,15 +147,15 @@ pub enum Output {
     /// Close the link to a registrar.
     Disconnect(PeerId),
     /// Send a message to a registrar.
-    Request(PeerId, Request),
+    Request(PeerId, RegistrarRequest),
     /// Send a message to a client.
-    Reply(PeerId, Reply),
+    Reply(PeerId, RegistrarReply),
     /// Close the link from a client.
     CloseSession(PeerId),
     /// Advertise in the catalog whether this node acts as a node without a bootstrap list.
     Advertise(bool),
     /// Replace the stored table. At most one save is in progress.
-    Save(Stored),
+    Save(StoredTable),
     /// An output for a group.
     Group(GroupId, GroupOutput),
 }

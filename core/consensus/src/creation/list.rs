@@ -8,7 +8,7 @@ use smalti_base::id::PeerId;
 /// The entries of a bootstrap list. An entry has one seat, or one for each address of a DNS name.
 /// An empty list has no quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct List {
+pub(super) struct BootstrapList {
     pub(super) entries: Vec<Vec<Seat>>,
     /// Whether the node has lost its only bootstrap peer, and acts as a node without a list.
     pub(super) is_fallback: bool,
@@ -23,7 +23,7 @@ pub(super) struct Seat {
     pub(super) has_failed: bool,
 }
 
-impl List {
+impl BootstrapList {
     /// Returns the ids of the listed nodes.
     pub(super) fn peers(&self) -> impl Iterator<Item = PeerId> {
         self.entries.iter().flatten().filter_map(|seat| seat.peer)

@@ -10,7 +10,10 @@ use smalti_base::{Machine, mutant};
 use super::FAILURE_TIMEOUT;
 use super::creator::Creator;
 use super::io::{Config, Input, ListEntry, Output};
-use super::messages::{Reply, Request, Stage, Status, Stored, ToClient, ToRegistrar};
+use super::messages::{
+    RegistrarReply, RegistrarRequest, RegistrarStage, RegistrarStatus, StoredTable, ToClient,
+    ToRegistrar,
+};
 use super::peers::Peers;
 use super::registrar::Registrar;
 
@@ -55,7 +58,7 @@ struct FirstSync {
 impl Bootstrap {
     /// Creates the state machine of a node that starts at `now` with the `stored` table.
     #[must_use]
-    pub fn new(now: Instant, config: Config, stored: Stored, rng: ChaCha8Rng) -> Self {
+    pub fn new(now: Instant, config: Config, stored: StoredTable, rng: ChaCha8Rng) -> Self {
         let has_id = |entry: &ListEntry| matches!(entry, ListEntry::Peer(..));
         Self {
             started: now,
@@ -97,7 +100,7 @@ impl Bootstrap {
 
     fn send(&mut self, peer: PeerId, request: ToRegistrar) {
         self.pending
-            .push_back(Output::Request(peer, Request(request)));
+            .push_back(Output::Request(peer, RegistrarRequest(request)));
     }
 
     fn send_statement(&mut self, peer: PeerId, group: GroupId) {
@@ -134,10 +137,10 @@ impl Bootstrap {
 
     fn reply(&mut self, now: Instant, peer: PeerId, reply: ToClient) {
         let status = match &reply {
-            ToClient::Status(status) => Some(status),
+            ToClient::RegistrarStatus(status) => Some(status),
             _ => None,
         };
-        if !self.peers.heard(now, peer, status) {
+        if !self.peers.record_received(now, peer, status) {
             return;
         }
         let is_syncing = self.sync.requested.contains_key(&peer);
@@ -160,8 +163,8 @@ impl Bootstrap {
     ///
     /// A registrar that has lost its state may have been part of a quorum. Any other listed peer
     /// may be the only one that still knows the group, so a majority of the tables is not enough.
-    fn stage(&mut self, now: Instant) -> Stage {
-        if self.registrar.stage() == Stage::Serving || !self.is_listed() {
+    fn stage(&mut self, now: Instant) -> RegistrarStage {
+        if self.registrar.stage() == RegistrarStage::Serving || !self.is_listed() {
             return self.registrar.stage();
         }
         let (local, list) = (self.config.local, self.peers.list().clone());
@@ -171,7 +174,7 @@ impl Bootstrap {
                 continue;
             };
             // A peer that has finished its cold wait has rows that its first table lacked.
-            let is_serving = status.stage == Stage::Serving;
+            let is_serving = status.stage == RegistrarStage::Serving;
             if self.sync.requested.get(&peer) < Some(&is_serving) {
                 self.sync.requested.insert(peer, is_serving);
                 self.send(peer, ToRegistrar::Sync);
@@ -189,10 +192,10 @@ impl Bootstrap {
         };
         let is_warm = sync.is_warm || uptime >= cold_wait || mutant!(self.config, ColdWaitSkipped);
         match (sync.is_complete, sync.has_majority) {
-            (false, false) => Stage::Syncing,
-            _ if !is_warm => Stage::Cold,
-            (true, _) => Stage::Serving,
-            (false, true) => Stage::Partial,
+            (false, false) => RegistrarStage::Syncing,
+            _ if !is_warm => RegistrarStage::Cold,
+            (true, _) => RegistrarStage::Serving,
+            (false, true) => RegistrarStage::Partial,
         }
     }
 
@@ -205,7 +208,7 @@ impl Bootstrap {
             self.peers.update(now);
             self.knows_list |= self.peers.list().is_unanimous(|_| true);
             let (stage, list) = (self.stage(now), self.peers.list().clone());
-            self.registrar.set_status(Status { list, stage });
+            self.registrar.set_status(RegistrarStatus { list, stage });
         } else {
             self.peers.stop();
         }
@@ -214,7 +217,8 @@ impl Bootstrap {
         self.registrar.flush(now);
         self.pending.append(&mut self.registrar.outputs);
 
-        let is_starting = is_active && self.is_listed() && self.registrar.stage() != Stage::Serving;
+        let is_starting =
+            is_active && self.is_listed() && self.registrar.stage() != RegistrarStage::Serving;
         if is_starting
             || self.registrar.is_contended()
             || self.groups.values().any(Creator::is_busy)
@@ -275,7 +279,8 @@ impl Machine for Bootstrap {
         self.now = now;
         self.is_dirty |= !matches!(
             input,
-            Input::Request(_, Request(ToRegistrar::Ping)) | Input::Reply(_, Reply(ToClient::Pong))
+            Input::Request(_, RegistrarRequest(ToRegistrar::Ping))
+                | Input::Reply(_, RegistrarReply(ToClient::Pong))
         );
         match input {
             Input::Resolved(hosts, found) => self.peers.resolved(&hosts, found),
@@ -285,8 +290,8 @@ impl Machine for Bootstrap {
                 self.peers.disconnected(now, peer);
                 self.forget(peer);
             }
-            Input::Reply(peer, Reply(reply)) => self.reply(now, peer, reply),
-            Input::Request(peer, Request(request)) => {
+            Input::Reply(peer, RegistrarReply(reply)) => self.reply(now, peer, reply),
+            Input::Request(peer, RegistrarRequest(request)) => {
                 if matches!(request, ToRegistrar::Hello { .. }) && peer != self.config.local {
                     self.peers.retry_soon(now);
                 }

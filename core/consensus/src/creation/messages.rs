@@ -4,21 +4,21 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_base::time::Duration;
 
-use super::list::List;
+use super::list::BootstrapList;
 use super::proof::{Credential, Tombstones};
 use crate::{Claim, Generation, StorageClass};
 
 /// A message from a client to a registrar.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Request(pub(super) ToRegistrar);
+pub struct RegistrarRequest(pub(super) ToRegistrar);
 
 /// A message from a registrar to a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reply(pub(super) ToClient);
+pub struct RegistrarReply(pub(super) ToClient);
 
 /// The durable state of a registrar.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stored {
+pub struct StoredTable {
     /// Whether the registrar has completed its first sync and its cold wait.
     pub(super) is_serving: bool,
     pub(super) groups: Vec<(GroupId, Export)>,
@@ -65,7 +65,7 @@ pub(super) struct Attempt {
 pub(super) enum ToClient {
     Pong,
     /// Sent after the hello and after each change.
-    Status(Status),
+    RegistrarStatus(RegistrarStatus),
     /// Sent after each statement and after each change.
     View(GroupId, Box<View>),
     /// A part of the table.
@@ -76,15 +76,15 @@ pub(super) enum ToClient {
 
 /// The state of a registrar that is the same for all groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Status {
+pub(super) struct RegistrarStatus {
     /// The registrar's own bootstrap list.
-    pub(super) list: List,
-    pub(super) stage: Stage,
+    pub(super) list: BootstrapList,
+    pub(super) stage: RegistrarStage,
 }
 
 /// The progress of a registrar since its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Stage {
+pub(super) enum RegistrarStage {
     /// The registrar has not read the tables of all other listed peers.
     #[default]
     Syncing,
@@ -95,7 +95,7 @@ pub(super) enum Stage {
     Serving,
 }
 
-impl Stage {
+impl RegistrarStage {
     pub(super) fn serves(self, storage: StorageClass) -> bool {
         self == Self::Serving || (self == Self::Partial && storage == StorageClass::Volatile)
     }
@@ -134,7 +134,7 @@ pub(super) enum Obstacle {
 /// The rows of one group that block its creation, for the first sync and for the disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Export {
-    pub(super) record: Option<Record>,
+    pub(super) record: Option<DurableRegistration>,
     pub(super) tombstones: Tombstones,
     /// Each row with its node and the time since the last message from that node.
     pub(super) rows: Vec<(PeerId, Row, Duration)>,
@@ -142,7 +142,7 @@ pub(super) struct Export {
 
 /// The registration of a durable generation, which is independent of its members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct DurableRegistration {
     pub(super) generation: Generation,
     pub(super) epoch: u32,
 }

@@ -38,7 +38,7 @@ use smalti_base::time::Duration;
 
 pub use self::io::{Config, GroupInput, GroupOutput, GroupSettings, Input, ListEntry, Output};
 pub use self::machine::Bootstrap;
-pub use self::messages::{Reply, Request, Stored};
+pub use self::messages::{RegistrarReply, RegistrarRequest, StoredTable};
 pub use self::proof::Prover;
 pub use self::waiting::Waiting;
 

@@ -10,8 +10,8 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::HostAddr;
 
 use super::io::{Config, ListEntry, Output};
-use super::list::{List, Seat};
-use super::messages::{Request, Status, ToRegistrar};
+use super::list::{BootstrapList, Seat};
+use super::messages::{RegistrarRequest, RegistrarStatus, ToRegistrar};
 use super::{FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, LINK_TIMEOUT};
 
 const RETRY: Backoff = Backoff::exponential(Duration::from_millis(500), Duration::from_secs(3));
@@ -55,11 +55,11 @@ impl Down {
 }
 
 #[derive(Debug)]
-enum Link {
+enum RegistrarLink {
     Down(Down),
     Up {
         heard_at: Instant,
-        status: Option<Status>,
+        status: Option<RegistrarStatus>,
     },
 }
 
@@ -81,11 +81,11 @@ pub(super) struct Peers {
     config: Config,
     lookups: BTreeMap<Vec<HostAddr>, Lookup>,
     addresses: BTreeMap<Vec<SocketAddr>, Address>,
-    links: BTreeMap<PeerId, Link>,
+    links: BTreeMap<PeerId, RegistrarLink>,
     /// The oldest nodes without a list, or `None` while the node searches for others.
     pub(super) unlisted: Option<Vec<PeerId>>,
     pub(super) has_catalog: bool,
-    list: List,
+    list: BootstrapList,
     /// The registrars on this node's list and, transitively, on their lists.
     listed: BTreeSet<PeerId>,
     ping_at: Instant,
@@ -101,14 +101,14 @@ impl Peers {
             links: BTreeMap::new(),
             unlisted: None,
             has_catalog: false,
-            list: List::default(),
+            list: BootstrapList::default(),
             listed: BTreeSet::new(),
             ping_at: now,
             outputs: VecDeque::new(),
         }
     }
 
-    pub(super) const fn list(&self) -> &List {
+    pub(super) const fn list(&self) -> &BootstrapList {
         &self.list
     }
 
@@ -122,13 +122,13 @@ impl Peers {
 
     pub(super) fn connected(&self) -> impl Iterator<Item = PeerId> {
         let links = self.links.iter();
-        links.filter_map(|(peer, link)| matches!(link, Link::Up { .. }).then_some(*peer))
+        links.filter_map(|(peer, link)| matches!(link, RegistrarLink::Up { .. }).then_some(*peer))
     }
 
-    pub(super) fn status(&self, peer: &PeerId) -> Option<&Status> {
+    pub(super) fn status(&self, peer: &PeerId) -> Option<&RegistrarStatus> {
         match self.links.get(peer)? {
-            Link::Up { status, .. } => status.as_ref(),
-            Link::Down(_) => None,
+            RegistrarLink::Up { status, .. } => status.as_ref(),
+            RegistrarLink::Down(_) => None,
         }
     }
 
@@ -143,7 +143,7 @@ impl Peers {
         allows_fallback: bool,
     ) -> bool {
         let is_overdue = is_overdue || mutant!(self.config, MajorityOfAddresses);
-        let has_quorum = |list: &List, agreeing: &BTreeSet<PeerId>| {
+        let has_quorum = |list: &BootstrapList, agreeing: &BTreeSet<PeerId>| {
             (allows_fallback || !list.is_fallback) && list.has_quorum(agreeing, is_overdue)
         };
         agreeing.retain(|peer| self.listed.contains(peer));
@@ -175,8 +175,8 @@ impl Peers {
             .listed
             .iter()
             .filter_map(|peer| match self.links.get(peer)? {
-                Link::Down(down) => Some((peer.short(), down.since)),
-                Link::Up { .. } => None,
+                RegistrarLink::Down(down) => Some((peer.short(), down.since)),
+                RegistrarLink::Up { .. } => None,
             });
         names.chain(addresses).chain(peers).collect()
     }
@@ -204,7 +204,7 @@ impl Peers {
             self.outputs.push_back(Output::Disconnect(peer));
             return false;
         };
-        *link = Link::Up {
+        *link = RegistrarLink::Up {
             heard_at: now,
             status: None,
         };
@@ -212,13 +212,13 @@ impl Peers {
     }
 
     pub(super) fn disconnected(&mut self, now: Instant, peer: PeerId) {
-        let Some(Link::Up { heard_at, .. }) = self.links.get(&peer) else {
+        let Some(RegistrarLink::Up { heard_at, .. }) = self.links.get(&peer) else {
             return;
         };
         // The delay prevents a busy loop if the peer closes each link immediately.
         let mut down = Down::new(*heard_at);
         down.retry_at = now + RETRY.nth(0) / 4;
-        self.links.insert(peer, Link::Down(down));
+        self.links.insert(peer, RegistrarLink::Down(down));
         self.forget_addresses(peer, down);
     }
 
@@ -232,8 +232,13 @@ impl Peers {
     }
 
     /// Records a message from `peer`, and returns whether its link is open.
-    pub(super) fn heard(&mut self, now: Instant, peer: PeerId, new: Option<&Status>) -> bool {
-        let Some(Link::Up { heard_at, status }) = self.links.get_mut(&peer) else {
+    pub(super) fn record_received(
+        &mut self,
+        now: Instant,
+        peer: PeerId,
+        new: Option<&RegistrarStatus>,
+    ) -> bool {
+        let Some(RegistrarLink::Up { heard_at, status }) = self.links.get_mut(&peer) else {
             return false;
         };
         *heard_at = now;
@@ -246,8 +251,8 @@ impl Peers {
     /// Retries everything that is down soon, because a node has just started.
     pub(super) fn retry_soon(&mut self, now: Instant) {
         let links = self.links.values_mut().filter_map(|link| match link {
-            Link::Down(down) => Some(down),
-            Link::Up { .. } => None,
+            RegistrarLink::Down(down) => Some(down),
+            RegistrarLink::Up { .. } => None,
         });
         let addresses = self.addresses.values_mut().map(|it| &mut it.down);
         let lookups = self.lookups.values_mut().map(|it| &mut it.down);
@@ -279,8 +284,11 @@ impl Peers {
             .extend(unwanted.copied().map(Output::Disconnect));
         self.links.retain(|peer, _| wanted.contains(peer));
         for peer in wanted {
-            let link = self.links.entry(peer).or_insert(Link::Down(Down::new(now)));
-            if let Link::Down(down) = link
+            let link = self
+                .links
+                .entry(peer)
+                .or_insert(RegistrarLink::Down(Down::new(now)));
+            if let RegistrarLink::Down(down) = link
                 && down.is_due(now)
             {
                 let down = *down;
@@ -299,11 +307,12 @@ impl Peers {
         self.ping_at = now + HEARTBEAT_INTERVAL;
         for peer in self.connected().collect::<Vec<_>>() {
             let link = &self.links[&peer];
-            if matches!(link, Link::Up { heard_at, .. } if now.since(*heard_at) >= LINK_TIMEOUT) {
+            if matches!(link, RegistrarLink::Up { heard_at, .. } if now.since(*heard_at) >= LINK_TIMEOUT)
+            {
                 self.outputs.push_back(Output::Disconnect(peer));
                 self.disconnected(now, peer);
             } else {
-                let ping = Request(ToRegistrar::Ping);
+                let ping = RegistrarRequest(ToRegistrar::Ping);
                 self.outputs.push_back(Output::Request(peer, ping));
             }
         }
@@ -370,7 +379,7 @@ impl Peers {
     /// Returns for how long the link to `peer` has been down.
     fn downtime(&self, now: Instant, peer: &PeerId) -> Duration {
         match self.links.get(peer) {
-            Some(Link::Down(down)) => now.since(down.since),
+            Some(RegistrarLink::Down(down)) => now.since(down.since),
             _ => Duration::ZERO,
         }
     }
@@ -394,7 +403,7 @@ impl Peers {
     /// Computes the list, and returns the registrars to which the node needs links.
     fn update_list(&mut self, now: Instant) -> BTreeSet<PeerId> {
         let entries = self.config.list.iter().map(|entry| self.seats(now, entry));
-        let mut list = List {
+        let mut list = BootstrapList {
             entries: entries.collect(),
             is_fallback: false,
         };
@@ -439,8 +448,8 @@ impl Peers {
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let links = self.links.values().map(|link| match link {
-            Link::Down(down) => down.retry_at,
-            Link::Up { .. } => self.ping_at,
+            RegistrarLink::Down(down) => down.retry_at,
+            RegistrarLink::Up { .. } => self.ping_at,
         });
         let addresses = self.addresses.values().filter(|it| it.peer.is_none());
         let lookups = self.lookups.values().map(|it| it.down.retry_at);

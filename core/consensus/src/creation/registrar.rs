@@ -8,10 +8,11 @@ use smalti_base::time::{Duration, Instant};
 
 use super::io::{Config, Output};
 use super::messages::{
-    Export, Obstacle, Reply, Row, Stage, Statement, Status, Stored, ToClient, ToRegistrar, View,
+    Export, Obstacle, RegistrarReply, RegistrarStage, RegistrarStatus, Row, Statement, StoredTable,
+    ToClient, ToRegistrar, View,
 };
 use super::proof::GENERATIONS_MAX;
-use super::table::{Entry, Moment, Slot};
+use super::table::{GroupRows, Moment, TrackedRow};
 use super::{FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, LINK_TIMEOUT};
 use crate::Claim;
 
@@ -26,7 +27,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// An open link from a client.
 #[derive(Debug)]
-struct Session {
+struct ClientSession {
     incarnation: Incarnation,
     name: Option<Digest>,
     started: Moment,
@@ -46,9 +47,9 @@ struct Watch {
 #[derive(Debug)]
 pub(super) struct Registrar {
     config: Config,
-    status: Status,
-    sessions: BTreeMap<PeerId, Session>,
-    table: BTreeMap<GroupId, Entry>,
+    status: RegistrarStatus,
+    sessions: BTreeMap<PeerId, ClientSession>,
+    table: BTreeMap<GroupId, GroupRows>,
     /// The runs that have recently left the network. Their rows are not imported.
     departed: BTreeMap<PeerId, (Incarnation, Instant)>,
     /// An upper bound of the number of rows, which each sweep makes exact.
@@ -62,7 +63,7 @@ pub(super) struct Registrar {
     /// The groups that a client wants to create or confirm.
     contended: BTreeSet<GroupId>,
     sweep_at: Instant,
-    disk: Disk,
+    disk: TableStore,
     /// Whether a client lists this node by a DNS name.
     pub(super) is_listed_by_name: bool,
     pub(super) outputs: VecDeque<Output>,
@@ -70,7 +71,7 @@ pub(super) struct Registrar {
 
 /// The progress of saving the table.
 #[derive(Debug, Default)]
-struct Disk {
+struct TableStore {
     /// The table that the next save writes.
     groups: BTreeMap<GroupId, Export>,
     /// The number of changes so far, in the save in progress, and in the last completed save.
@@ -82,10 +83,10 @@ struct Disk {
 }
 
 impl Registrar {
-    pub(super) fn new(now: Instant, config: Config, stored: Stored) -> Self {
+    pub(super) fn new(now: Instant, config: Config, stored: StoredTable) -> Self {
         let mut registrar = Self {
             config,
-            status: Status::default(),
+            status: RegistrarStatus::default(),
             sessions: BTreeMap::new(),
             table: BTreeMap::new(),
             departed: BTreeMap::new(),
@@ -95,19 +96,19 @@ impl Registrar {
             dirty: BTreeSet::new(),
             contended: BTreeSet::new(),
             sweep_at: now + SWEEP_INTERVAL,
-            disk: Disk::default(),
+            disk: TableStore::default(),
             is_listed_by_name: false,
             outputs: VecDeque::new(),
         };
         if stored.is_serving {
-            registrar.status.stage = Stage::Serving;
+            registrar.status.stage = RegistrarStage::Serving;
         }
         registrar.disk.groups = stored.groups.iter().cloned().collect();
         registrar.import(now, stored.groups);
         registrar
     }
 
-    pub(super) const fn stage(&self) -> Stage {
+    pub(super) const fn stage(&self) -> RegistrarStage {
         self.status.stage
     }
 
@@ -119,17 +120,18 @@ impl Registrar {
         !self.contended.is_empty()
     }
 
-    pub(super) fn set_status(&mut self, status: Status) {
+    pub(super) fn set_status(&mut self, status: RegistrarStatus) {
         if status == self.status {
             return;
         }
         if status.stage != self.status.stage {
             self.dirty.extend(&self.contended);
-            self.disk.changes += u64::from(self.config.has_disk && status.stage == Stage::Serving);
+            self.disk.changes +=
+                u64::from(self.config.has_disk && status.stage == RegistrarStage::Serving);
         }
         self.status = status;
         for peer in self.sessions.keys() {
-            let status = Reply(ToClient::Status(self.status.clone()));
+            let status = RegistrarReply(ToClient::RegistrarStatus(self.status.clone()));
             self.outputs.push_back(Output::Reply(*peer, status));
         }
     }
@@ -187,7 +189,7 @@ impl Registrar {
                 self.dirty.insert(*group);
             }
         }
-        let session = Session {
+        let session = ClientSession {
             incarnation,
             name,
             started: Moment::new(now, uptime),
@@ -195,7 +197,7 @@ impl Registrar {
             groups: BTreeMap::new(),
         };
         self.sessions.insert(peer, session);
-        self.send(peer, ToClient::Status(self.status.clone()));
+        self.send(peer, ToClient::RegistrarStatus(self.status.clone()));
     }
 
     pub(super) fn close(&mut self, peer: PeerId) {
@@ -282,7 +284,7 @@ impl Registrar {
             claim,
             is_attempt: attempt.is_some(),
         };
-        let slot = Slot {
+        let slot = TrackedRow {
             row,
             heard: None,
             started: Some(session.started),
@@ -311,7 +313,7 @@ impl Registrar {
             .is_some()
     }
 
-    fn insert(&mut self, group: GroupId, peer: PeerId, slot: Slot) {
+    fn insert(&mut self, group: GroupId, peer: PeerId, slot: TrackedRow) {
         let entry = self.table.entry(group).or_default();
         if slot.row.blocks() {
             self.counter += 1;
@@ -350,10 +352,13 @@ impl Registrar {
         for part in parts.into_iter().chain((!part.is_empty()).then_some(part)) {
             self.send(peer, ToClient::Table(part));
         }
-        self.send(peer, ToClient::TableEnd(self.stage() == Stage::Serving));
+        self.send(
+            peer,
+            ToClient::TableEnd(self.stage() == RegistrarStage::Serving),
+        );
     }
 
-    fn silence(&self, now: Instant, peer: &PeerId, slot: &Slot) -> Duration {
+    fn silence(&self, now: Instant, peer: &PeerId, slot: &TrackedRow) -> Duration {
         match (slot.heard, self.sessions.get(peer)) {
             (Some(heard), _) => heard.age(now),
             (None, session) => session.map_or(Duration::ZERO, |it| now.since(it.heard_at)),
@@ -376,7 +381,7 @@ impl Registrar {
             self.dirty.insert(group);
             for (peer, row, silence) in export.rows {
                 if self.rows < TABLE_MAX && !self.is_outdated(now, group, peer, &row, silence) {
-                    let slot = Slot {
+                    let slot = TrackedRow {
                         row,
                         heard: Some(Moment::new(now, silence)),
                         started: None,
@@ -460,8 +465,8 @@ impl Registrar {
         let disk = &mut self.disk;
         if disk.saving == disk.saved && disk.changes > disk.saved {
             disk.saving = disk.changes;
-            self.outputs.push_back(Output::Save(Stored {
-                is_serving: self.status.stage == Stage::Serving,
+            self.outputs.push_back(Output::Save(StoredTable {
+                is_serving: self.status.stage == RegistrarStage::Serving,
                 groups: disk.groups.clone().into_iter().collect(),
             }));
         }
@@ -473,7 +478,8 @@ impl Registrar {
             .iter()
             .take_while(|it| it.0 <= disk.saved || is_early);
         for (_, peer, reply) in disk.held.drain(..ready.count()) {
-            self.outputs.push_back(Output::Reply(peer, Reply(reply)));
+            self.outputs
+                .push_back(Output::Reply(peer, RegistrarReply(reply)));
         }
     }
 
@@ -481,7 +487,7 @@ impl Registrar {
         self.disk.saved = self.disk.saving;
     }
 
-    fn store(&mut self, group: GroupId, entry: &Entry) {
+    fn store(&mut self, group: GroupId, entry: &GroupRows) {
         if !self.config.has_disk {
             return;
         }
@@ -495,7 +501,7 @@ impl Registrar {
         }
     }
 
-    fn send_views(&mut self, group: GroupId, entry: &Entry) {
+    fn send_views(&mut self, group: GroupId, entry: &GroupRows) {
         self.contended.remove(&group);
         for (peer, slot) in &entry.slots {
             let session = self.sessions.get_mut(peer);
@@ -541,6 +547,7 @@ impl Registrar {
     }
 
     fn send(&mut self, peer: PeerId, reply: ToClient) {
-        self.outputs.push_back(Output::Reply(peer, Reply(reply)));
+        self.outputs
+            .push_back(Output::Reply(peer, RegistrarReply(reply)));
     }
 }

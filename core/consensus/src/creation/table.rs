@@ -7,7 +7,7 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::io::Config;
-use super::messages::{Export, Obstacle, Record, Row};
+use super::messages::{DurableRegistration, Export, Obstacle, Row};
 use super::proof::{GENERATIONS_MAX, Tombstones};
 use super::{FAILURE_TIMEOUT, LINK_TIMEOUT};
 use crate::{Claim, Registration, StorageClass, Unconfirmed};
@@ -37,7 +37,7 @@ impl Moment {
 
 /// A row, and the registrar's liveness information about its node.
 #[derive(Debug)]
-pub(super) struct Slot {
+pub(super) struct TrackedRow {
     pub(super) row: Row,
     /// The time of the node's last message, or `None` while the session that sent the row is open.
     pub(super) heard: Option<Moment>,
@@ -47,15 +47,15 @@ pub(super) struct Slot {
 
 /// A registrar's knowledge of one group.
 #[derive(Debug, Default)]
-pub(super) struct Entry {
-    pub(super) slots: BTreeMap<PeerId, Slot>,
+pub(super) struct GroupRows {
+    pub(super) slots: BTreeMap<PeerId, TrackedRow>,
     pub(super) tombstones: Tombstones,
-    record: Option<Record>,
+    record: Option<DurableRegistration>,
     /// The value of the registrar's counter when the group last gained a blocking row.
     pub(super) version: u64,
 }
 
-impl Entry {
+impl GroupRows {
     pub(super) fn is_empty(&self) -> bool {
         self.tombstones.is_empty() && self.has_only_tombstones()
     }
@@ -65,19 +65,19 @@ impl Entry {
     }
 
     /// Replaces the row of `peer`.
-    pub(super) fn insert(&mut self, peer: PeerId, slot: Slot) {
+    pub(super) fn insert(&mut self, peer: PeerId, slot: TrackedRow) {
         if let (StorageClass::Durable, Claim::Member(it)) = (slot.row.storage, &slot.row.claim) {
             let replaces = self
                 .record
                 .is_some_and(|old| it.epoch >= old.epoch && it.replaces.contains(&old.generation));
             let (generation, epoch) = (it.generation, it.epoch);
-            self.register(Record { generation, epoch }, replaces);
+            self.register(DurableRegistration { generation, epoch }, replaces);
         }
         self.slots.insert(peer, slot);
     }
 
     /// Stores a durable registration. Of two unrelated generations in one epoch, the first stays.
-    pub(super) fn register(&mut self, record: Record, replaces: bool) {
+    pub(super) fn register(&mut self, record: DurableRegistration, replaces: bool) {
         let is_newer = self.record.is_none_or(|old| record.epoch > old.epoch);
         if (is_newer || replaces) && !self.is_deleted(record) {
             self.record = Some(record);
@@ -89,7 +89,7 @@ impl Entry {
         self.record = self.record.filter(|record| !self.is_deleted(*record));
     }
 
-    fn is_deleted(&self, record: Record) -> bool {
+    fn is_deleted(&self, record: DurableRegistration) -> bool {
         Some(record.epoch) < self.tombstones.epoch()
             || self
                 .tombstones
@@ -175,7 +175,7 @@ impl Entry {
 
     /// Returns the blocking rows. `silence` returns the time since the last message from a slot's
     /// node.
-    pub(super) fn export(&self, silence: impl Fn(&PeerId, &Slot) -> Duration) -> Export {
+    pub(super) fn export(&self, silence: impl Fn(&PeerId, &TrackedRow) -> Duration) -> Export {
         let rows = self.slots.iter().filter(|(_, slot)| slot.row.blocks());
         let rows = rows.map(|(peer, slot)| (*peer, slot.row.clone(), silence(peer, slot)));
         Export {
@@ -195,7 +195,7 @@ impl Entry {
 }
 
 fn registered<'a>(
-    record: Option<Record>,
+    record: Option<DurableRegistration>,
     members: impl Iterator<Item = (PeerId, &'a Registration)>,
 ) -> Option<Obstacle> {
     let mut generations = Vec::from_iter(record.map(|it| it.generation));

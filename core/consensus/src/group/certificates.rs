@@ -5,23 +5,23 @@ use std::collections::BTreeMap;
 use smalti_base::id::{Digest, PeerId};
 
 use crate::raft::Raft;
-use crate::{Certificate, Generation, Index, Position, Stretch};
+use crate::{Certificate, Generation, Index, LogSegment, Position};
 
 /// The maximum number of certificates that a read-only member stores. One is the latest certificate
 /// at or below its commit index, and the others cover entries that it is about to receive.
-const KEPT_MAX: usize = 4;
+const CERTIFICATES_MAX: usize = 4;
 
 /// The leader's running digests of its log, and the certificates that it has sent.
 #[derive(Debug, Default)]
 pub(crate) struct Certifier {
     generation: Option<Generation>,
-    /// The index of the last entry that all `stretches` cover.
+    /// The index of the last entry that all `ranges` cover.
     through: Index,
-    stretches: Vec<Stretch>,
+    ranges: Vec<LogSegment>,
     /// The snapshot at which the last log range starts.
     snapshot: Option<(Position, Digest)>,
     /// The position of the last certificate that was sent to each reader.
-    told: BTreeMap<PeerId, Position>,
+    sent: BTreeMap<PeerId, Position>,
 }
 
 impl Certifier {
@@ -32,16 +32,16 @@ impl Certifier {
         at: Position,
         is_heartbeat: bool,
     ) -> Vec<PeerId> {
-        self.told.retain(|peer, _| readers.contains(peer));
+        self.sent.retain(|peer, _| readers.contains(peer));
         let mut due = readers.to_vec();
         // Each heartbeat resends the certificate, because the previous one may have been lost.
-        due.retain(|peer| is_heartbeat || self.told.get(peer) != Some(&at));
-        self.told.extend(due.iter().map(|peer| (*peer, at)));
+        due.retain(|peer| is_heartbeat || self.sent.get(peer) != Some(&at));
+        self.sent.extend(due.iter().map(|peer| (*peer, at)));
         due
     }
 
     /// Returns the position and digest of the snapshot at `position`, if they are cached.
-    pub(super) fn named(&self, position: Position) -> Option<(Position, Digest)> {
+    pub(super) fn cached_snapshot(&self, position: Position) -> Option<(Position, Digest)> {
         self.snapshot.filter(|(of, _)| *of == position)
     }
 
@@ -49,44 +49,44 @@ impl Certifier {
     ///
     /// One range starts at the first entry, unless that entry has been compacted. The other range
     /// starts at `snapshot`, which is the latest snapshot. A reader may store either range.
-    pub(super) fn stretches(
+    pub(super) fn ranges(
         &mut self,
         raft: &Raft,
         at: Index,
         snapshot: Option<(Position, Digest)>,
-    ) -> Vec<Stretch> {
+    ) -> Vec<LogSegment> {
         let log = raft.log();
         if self.generation != raft.generation() {
             *self = Self {
                 generation: raft.generation(),
-                told: std::mem::take(&mut self.told),
+                sent: std::mem::take(&mut self.sent),
                 ..Self::default()
             };
         }
         self.snapshot = snapshot;
         let whole = (log.first_retained() == Index(1)).then_some(None);
         let wanted: Vec<_> = whole.into_iter().chain(snapshot.map(Some)).collect();
-        (self.stretches).retain(|stretch| wanted.contains(&stretch.after));
+        (self.ranges).retain(|range| wanted.contains(&range.after));
         for after in wanted {
-            if self.stretches.iter().all(|stretch| stretch.after != after) {
-                let mut stretch = Stretch::new(after);
-                extend(&mut stretch, raft, Index::ZERO, self.through);
-                self.stretches.push(stretch);
+            if self.ranges.iter().all(|range| range.after != after) {
+                let mut range = LogSegment::new(after);
+                extend(&mut range, raft, Index::ZERO, self.through);
+                self.ranges.push(range);
             }
         }
-        for stretch in &mut self.stretches {
-            extend(stretch, raft, self.through, at);
+        for range in &mut self.ranges {
+            extend(range, raft, self.through, at);
         }
         self.through = self.through.max(at);
-        self.stretches.clone()
+        self.ranges.clone()
     }
 }
 
-/// Adds the log entries in `(above, through]` to `stretch`, skipping those before its start.
-fn extend(stretch: &mut Stretch, raft: &Raft, above: Index, through: Index) {
-    for index in above.max(stretch.start()).next().0..=through.0 {
+/// Adds the log entries in `(above, through]` to `range`, skipping those before its start.
+fn extend(range: &mut LogSegment, raft: &Raft, above: Index, through: Index) {
+    for index in above.max(range.start()).next().0..=through.0 {
         match raft.log().entry(Index(index)) {
-            Some(entry) => stretch.push(entry),
+            Some(entry) => range.push(entry),
             None => debug_assert!(
                 false,
                 "entry {index} is above the snapshot but missing from the log"
@@ -101,7 +101,7 @@ pub(crate) struct Certificates(Vec<Certificate>);
 
 impl Certificates {
     /// Stores `certificate`. `commit` is the member's commit index.
-    pub(super) fn keep(&mut self, certificate: Certificate, commit: Index) {
+    pub(super) fn insert(&mut self, certificate: Certificate, commit: Index) {
         let is_ours = |kept: &Certificate| kept.generation == certificate.generation;
         self.0.retain(is_ours);
         if self.0.last().is_some_and(|last| last.at > certificate.at) {
@@ -111,13 +111,13 @@ impl Certificates {
         let usable = self.0.iter().rposition(|kept| kept.at.index <= commit);
         self.0.drain(..usable.unwrap_or(0));
         // Retain the oldest certificates, because a lagging log reaches them first.
-        self.0.truncate(KEPT_MAX - 1);
+        self.0.truncate(CERTIFICATES_MAX - 1);
         self.0.push(certificate);
     }
 
     /// Returns whether the stored certificates belong to `generation`, or `false` if there are
     /// none. All stored certificates belong to the same generation.
-    pub(super) fn are_of(&self, generation: Option<Generation>) -> bool {
+    pub(super) fn belong_to(&self, generation: Option<Generation>) -> bool {
         let of = self.0.last().map(|certificate| certificate.generation);
         of.is_some() && of == generation
     }

@@ -17,16 +17,16 @@ impl Group {
             let peer = self.ctx.peers.get(id).filter(|peer| peer.may_write)?;
             peer.generation.filter(|it| *it != ours)
         };
-        let mut contacts = self.contacts.iter();
-        let Some(winner) = self.standing.winner() else {
+        let mut handshakes = self.handshakes.iter();
+        let Some(winner) = self.generation_status.winner() else {
             let (winner, sealed) =
-                contacts.find_map(|(id, it)| Some((it.winner?, other_generation(id)?)))?;
+                handshakes.find_map(|(id, it)| Some((it.winner?, other_generation(id)?)))?;
             let active = ours;
             return Some((Conflict { sealed, active }, winner.epoch));
         };
         // The winner may have been recovered or replaced since the conflict was logged.
-        let active = contacts
-            .filter(|(_, contact)| contact.winner.is_none())
+        let active = handshakes
+            .filter(|(_, handshake)| handshake.winner.is_none())
             .filter_map(|(id, _)| other_generation(id))
             .max_by_key(|it| *it == winner.generation)
             .unwrap_or(winner.generation);
@@ -36,7 +36,7 @@ impl Group {
 
     /// Returns the conflict if it makes this member reject commands and strong reads.
     pub(super) fn blocking_conflict(&self) -> Option<Conflict> {
-        self.standing.winner().and(self.merging.conflict)
+        self.generation_status.winner().and(self.merging.conflict)
     }
 
     /// Sends an operator's decision to the leader of the generation `keep`.
@@ -71,10 +71,14 @@ impl Group {
         if self.raft.generation() != Some(keep) || !self.may_propose() {
             return;
         }
-        let ours = self.standing.summary(keep);
+        let ours = self.generation_status.summary(keep);
         let is_repeated = self.is_open() && ours.overrules == Some(discard) && ours.epoch > epoch;
-        if !is_repeated && self.standing.seal().is_none() {
-            let epoch = self.standing.winner().map_or(0, |it| it.epoch).max(epoch);
+        if !is_repeated && self.generation_status.seal().is_none() {
+            let epoch = self
+                .generation_status
+                .winner()
+                .map_or(0, |it| it.epoch)
+                .max(epoch);
             self.propose(now, Payload::Resolved { discard, epoch });
         }
     }

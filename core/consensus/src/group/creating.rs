@@ -8,7 +8,7 @@ use rand::Rng;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
-use super::state::{Group, Recovering, Stage};
+use super::state::{Group, GroupStage, RecoveryState};
 use crate::{
     Claim, Creation, Event, Generation, Genesis, Index, Output, Payload, Registration, Unconfirmed,
     WriteId,
@@ -16,7 +16,7 @@ use crate::{
 
 /// The creation state of the current generation.
 #[derive(Debug, Default)]
-pub(crate) struct Creating {
+pub(crate) struct CreationState {
     /// Whether the bootstrap quorum has confirmed the generation to this member.
     is_confirmed: bool,
     /// Whether this member created the generation to restore a backup.
@@ -27,7 +27,7 @@ pub(crate) struct Creating {
     stored_by: WriteId,
 }
 
-impl Creating {
+impl CreationState {
     /// Returns the state for a generation that this member enters with the write `stored_by`.
     pub(super) fn new(stored_by: WriteId) -> Self {
         Self {
@@ -40,11 +40,11 @@ impl Creating {
 impl Group {
     /// Returns whether this node can create the group now.
     fn is_candidate(&self) -> bool {
-        matches!(self.stage, Stage::Forming)
+        matches!(self.stage, GroupStage::Forming)
             && !self.raft.is_observer()
             && self.raft.intent().stays()
-            && !self.regaining.is_busy()
-            && !self.meets_another()
+            && !self.observer_restore.is_busy()
+            && !self.has_incompatible_member()
     }
 
     /// Creates a generation with this node as its only voter.
@@ -52,9 +52,13 @@ impl Group {
         if !self.is_candidate() {
             return;
         }
-        if let Some(parent) = self.regaining.generation().filter(|_| !creation.is_restore) {
-            let genesis = self.genesis_of_recovery(parent);
-            self.regaining.begin(genesis);
+        if let Some(parent) = self
+            .observer_restore
+            .generation()
+            .filter(|_| !creation.is_restore)
+        {
+            let genesis = self.recovery_genesis(parent);
+            self.observer_restore.schedule_creation(genesis);
             return;
         }
         let mut nonce = [0; 32];
@@ -74,14 +78,14 @@ impl Group {
         };
         let generation = genesis.generation();
         self.raft.create(&mut self.ctx, now, genesis);
-        self.stage = Stage::Member;
-        self.recovering = Recovering::new(now);
-        self.creating = Creating::new(self.ctx.disk.latest());
+        self.stage = GroupStage::Member;
+        self.recovering = RecoveryState::new(now);
+        self.creating = CreationState::new(self.ctx.disk.latest());
         self.creating.is_restoring = creation.is_restore;
-        self.introduce_anew(now);
+        self.broadcast_new_hello(now);
         self.event(Event::Joined(generation));
         self.raft.lead_as_creator(&mut self.ctx, now);
-        self.note_leader(now);
+        self.reset_recovery_if_led(now);
     }
 
     // ---- Confirmation ----
@@ -110,14 +114,15 @@ impl Group {
     /// that the quorum has confirmed the generation.
     fn is_confirmation_logged(&self) -> bool {
         let mut entries = self.unapplied_entries();
-        self.standing.is_confirmed() || entries.any(|entry| entry.payload == Payload::Confirmed)
+        self.generation_status.is_confirmed()
+            || entries.any(|entry| entry.payload == Payload::Confirmed)
     }
 
     /// Appends the confirmation if this member is the leader, so that later leaders need no
     /// bootstrap peer.
     pub(super) fn log_confirmation(&mut self) {
         if self.creating.is_confirmed
-            && self.raft.takes_commands()
+            && self.raft.accepts_commands()
             && !self.is_confirmation_logged()
         {
             self.append_own(Payload::Confirmed);
@@ -145,9 +150,9 @@ impl Group {
                 Some(registration) => Claim::Member(registration),
                 None => return,
             },
-            generation if self.certificates.are_of(generation) => Claim::Certified,
+            generation if self.certificates.belong_to(generation) => Claim::Certified,
             _ if self.is_candidate() => Claim::Candidate {
-                has_state: self.regaining.generation().is_some(),
+                has_state: self.observer_restore.generation().is_some(),
             },
             _ => Claim::None,
         };
@@ -167,13 +172,19 @@ impl Group {
         };
         // After a restart, the genesis entry is in the log before it is applied.
         let genesis = self.raft.log().genesis();
-        let epoch = genesis.map_or(0, |it| it.epoch).max(self.standing.epoch());
+        let epoch = genesis
+            .map_or(0, |it| it.epoch)
+            .max(self.generation_status.epoch());
         let is_reported = matches!(&self.claim, Claim::Member(it)
             if (it.generation, it.epoch, it.unconfirmed) == (generation, epoch, unconfirmed));
         (!is_reported).then(|| Registration {
             generation,
             epoch,
-            replaces: self.standing.ancestors().chain(self.raft.left()).collect(),
+            replaces: self
+                .generation_status
+                .ancestors()
+                .chain(self.raft.left())
+                .collect(),
             unconfirmed,
         })
     }

@@ -4,10 +4,10 @@ use rand::Rng;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::time::{Instant, WallTime};
 
-use super::creating::Creating;
-use super::state::{Group, Merging, Recovering, Stage};
-use crate::raft::Peer;
-use crate::replica::Standing;
+use super::creating::CreationState;
+use super::state::{Group, GroupStage, MergeState, RecoveryState};
+use crate::raft::RaftPeer;
+use crate::replica::ConflictState;
 use crate::{Event, Generation, Genesis, Hello, Index, Manifest, Member, Position, Term};
 
 /// The number of dead generations that a node remembers. If it remembered only one, members without
@@ -32,9 +32,9 @@ impl Group {
             return;
         }
         self.raft.join(&mut self.ctx, now, generation);
-        self.stage = Stage::Member;
-        self.recovering = Recovering::new(now);
-        self.introduce_anew(now);
+        self.stage = GroupStage::Member;
+        self.recovering = RecoveryState::new(now);
+        self.broadcast_new_hello(now);
         self.event(Event::Joined(generation));
     }
 
@@ -44,7 +44,7 @@ impl Group {
     /// The member has acknowledged nothing, so its departure is equivalent to a crash. Without this
     /// rule, a node that joined a dying generation would wait forever.
     pub(super) fn leave_if_empty(&mut self, now: Instant, is_log_lost: bool) {
-        let is_elsewhere = |peer: &Peer| {
+        let is_elsewhere = |peer: &RaftPeer| {
             peer.generation.is_some()
                 && peer.generation != self.raft.generation()
                 && peer.commit > Index::ZERO
@@ -64,13 +64,13 @@ impl Group {
         // The new incarnation is stored in the same write, so the votes of the old one stay valid
         // (schedules A-ii and A-iii).
         let incarnation = self.next_incarnation();
-        self.become_another(now, incarnation, None);
-        self.stage = Stage::Forming;
+        self.reincarnate(now, incarnation, None);
+        self.stage = GroupStage::Forming;
         self.left.insert(0, left);
         self.left.truncate(LEFT_MAX);
         self.ctx.disk.reset();
         self.raft.persist_hard_state(&mut self.ctx);
-        self.introduce_anew(now);
+        self.broadcast_new_hello(now);
         self.event(Event::LeftGeneration(left));
     }
 
@@ -81,23 +81,18 @@ impl Group {
 
     /// Replaces the Raft state with that of a new member, which has cast no vote and stores only
     /// `snapshot`. The caller must update the disk.
-    fn become_another(
-        &mut self,
-        now: Instant,
-        incarnation: Incarnation,
-        snapshot: Option<&Manifest>,
-    ) {
+    fn reincarnate(&mut self, now: Instant, incarnation: Incarnation, snapshot: Option<&Manifest>) {
         if self.raft.leader().is_some() {
             self.event(Event::Leader(Term::ZERO, None));
         }
         self.raft = self.raft.next(incarnation, snapshot);
-        self.set_standing(&Standing::default());
-        self.creating = Creating::default();
-        self.merging = Merging::default();
-        self.recovering = Recovering::new(now);
+        self.set_generation_status(&ConflictState::default());
+        self.creating = CreationState::default();
+        self.merging = MergeState::default();
+        self.recovering = RecoveryState::new(now);
         (self.applied, self.commands) = (Index::ZERO, 0);
-        for contact in self.contacts.values_mut() {
-            contact.pong = 0;
+        for handshake in self.handshakes.values_mut() {
+            handshake.pong = 0;
         }
     }
 
@@ -108,20 +103,20 @@ impl Group {
         now: Instant,
         incarnation: Incarnation,
         manifest: &Manifest,
-        (standing, commands): (&Standing, u64),
+        (standing, commands): (&ConflictState, u64),
     ) {
-        self.become_another(now, incarnation, Some(manifest));
-        self.stage = Stage::Member;
-        self.set_standing(standing);
+        self.reincarnate(now, incarnation, Some(manifest));
+        self.stage = GroupStage::Member;
+        self.set_generation_status(standing);
         (self.applied, self.commands) = (manifest.position.index, commands);
-        self.ctx.disk.forget_held();
-        self.raft.await_leader(&mut self.ctx, now);
-        self.introduce_anew(now);
+        self.ctx.disk.drop_held();
+        self.raft.reset_election_timer(&mut self.ctx, now);
+        self.broadcast_new_hello(now);
     }
 
     /// Returns the genesis entry of a generation that continues `parent`. Its only voter is this
     /// node, in a new incarnation.
-    pub(super) fn genesis_of_recovery(&mut self, parent: Generation) -> Genesis {
+    pub(super) fn recovery_genesis(&mut self, parent: Generation) -> Genesis {
         let mut nonce = [0; 32];
         self.ctx.rng.fill_bytes(&mut nonce);
         let creator = Member {
@@ -131,7 +126,7 @@ impl Group {
         Genesis {
             group: self.id,
             nonce,
-            rules: self.rules_of_recovery(),
+            rules: self.recovery_rules(),
             creator,
             parent: Some(parent),
             // A recovered generation starts from a snapshot, which holds its epoch and age.

@@ -29,7 +29,7 @@ impl HeldEvents {
             | Event::Voting(_)
             | Event::LeaveRefused(_)
             | Event::TransferEnded(_)
-            | Event::Stalled(_) => WriteId::default(),
+            | Event::QuorumLost(_) => WriteId::default(),
             Event::Committed(_) | Event::Differs(..) | Event::Diverged(..) => return Some(event),
         };
         self.0.push_back((write, event));

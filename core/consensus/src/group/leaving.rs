@@ -7,8 +7,8 @@
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
-use super::state::{Group, Stage};
-use crate::raft::{Peer, Pulse};
+use super::state::{Group, GroupStage};
+use crate::raft::{Liveness, RaftPeer};
 use crate::{
     Event, Index, Intent, LeadershipPreference, LeaveRefusal, Member, Message, StopReason,
     StorageClass,
@@ -33,8 +33,8 @@ impl Departure {
 }
 
 /// Returns whether a connected peer responds and is not stopping.
-fn remains(peer: &Peer) -> bool {
-    peer.intent.stays() && peer.pulse != Pulse::Silent
+fn is_available(peer: &RaftPeer) -> bool {
+    peer.intent.stays() && peer.liveness != Liveness::Unreachable
 }
 
 impl Group {
@@ -42,19 +42,19 @@ impl Group {
     pub(super) fn leave(&mut self, now: Instant, deadline: Instant) {
         self.departure.leave_by.get_or_insert(deadline);
         self.announce_intent(now);
-        self.await_answer(now);
+        self.expect_leader_response(now);
     }
 
     /// Begins to shut down. A repeated request does not extend the deadline.
     pub(super) fn shut_down(&mut self, now: Instant, deadline: Instant) {
         self.departure.stop_by.get_or_insert(deadline);
         self.announce_intent(now);
-        self.await_answer(now);
+        self.expect_leader_response(now);
     }
 
     /// Ends the start once the leader has cleared this member. If a node reported that it is ready
     /// before it votes, an orchestrator could stop another voter and break the quorum.
-    pub(super) fn go_on_starting(&mut self, now: Instant) {
+    pub(super) fn advance_start(&mut self, now: Instant) {
         if self.is_starting {
             let is_cleared = self.raft.intent() == Intent::Starting && self.raft.is_cleared();
             self.is_starting = !is_cleared && !self.raft.is_observer();
@@ -72,16 +72,16 @@ impl Group {
             _ => Intent::Leaving,
         };
         if self.raft.set_intent(intent) {
-            self.introduce_anew(now);
+            self.broadcast_new_hello(now);
         }
     }
 
     /// Ends the member permanently and immediately, even if the group needs it.
     pub(super) fn depart(&mut self) {
-        if matches!(self.stage, Stage::Member) {
+        if matches!(self.stage, GroupStage::Member) {
             let members: Vec<Member> = self.members().map(|(member, _)| member).collect();
             for member in members {
-                self.send_durably(member.peer, Message::Farewell);
+                self.send_durably(member.peer, Message::Leave);
             }
         }
         self.departure.is_complete = true;
@@ -89,7 +89,7 @@ impl Group {
     }
 
     /// Completes or refuses the pending requests, if their outcome is decided.
-    pub(super) fn go_on_leaving(&mut self, now: Instant) {
+    pub(super) fn advance_departure(&mut self, now: Instant) {
         if self.is_stopped() || self.raft.intent().stays() {
             return;
         }
@@ -99,7 +99,7 @@ impl Group {
         if let Some(deadline) = self.departure.leave_by {
             let is_sole_voter = self.raft.is_voter() && self.raft.configuration().voters.len() == 1;
             let is_last_copy = is_sole_voter && self.is_durable();
-            if now >= deadline || (is_last_copy && !self.has_heir()) {
+            if now >= deadline || (is_last_copy && !self.has_replacement()) {
                 self.departure.leave_by = None;
                 self.event(Event::LeaveRefused(match is_last_copy {
                     true => LeaveRefusal::LastCopy,
@@ -130,16 +130,16 @@ impl Group {
         if self.is_durable() && has_data && !mutant!(self.config, LastCopyDeleted) {
             return false;
         }
-        match raft.leading() {
+        match raft.leader_state() {
             // Observers can restore the state, so they must first receive the whole log.
             Some(leading) => {
-                let has_log = |(member, peer): (Member, &Peer)| {
+                let has_log = |(member, peer): (Member, &RaftPeer)| {
                     let progress = leading.progress.get(&member);
-                    !remains(peer) || progress.is_none_or(|it| it.matched >= raft.last().index)
+                    !is_available(peer) || progress.is_none_or(|it| it.matched >= raft.last().index)
                 };
-                !self.has_heir() && self.members().all(has_log)
+                !self.has_replacement() && self.members().all(has_log)
             }
-            None => !self.has_leader() && (has_no_vote || !self.has_heir()),
+            None => !self.has_leader() && (has_no_vote || !self.has_replacement()),
         }
     }
 
@@ -151,14 +151,14 @@ impl Group {
                 || self
                     .ctx
                     .peer(voter)
-                    .is_some_and(|it| it.pulse != Pulse::Silent)
+                    .is_some_and(|it| it.liveness != Liveness::Unreachable)
         };
         let has_quorum = raft.configuration().is_quorum(is_present);
         // A follower waits for its leader. Other voters wait only if an election can succeed.
-        let waits = match raft.leading() {
+        let waits = match raft.leader_state() {
             None if self.has_leader() => true,
             None if !raft.is_voter() => false,
-            _ => has_quorum && self.has_heir(),
+            _ => has_quorum && self.has_replacement(),
         };
         !waits || (raft.is_cleared() && raft.intent() == Intent::Stopping)
     }
@@ -168,13 +168,13 @@ impl Group {
     }
 
     /// Returns whether a connected peer keeps running and could take over this member's vote.
-    fn has_heir(&self) -> bool {
+    fn has_replacement(&self) -> bool {
         self.ctx.peers.values().any(|peer| {
             // A peer without a generation is about to join this one.
             (peer.generation.is_none() || peer.generation == self.raft.generation())
                 && peer.may_write
                 && peer.preference != LeadershipPreference::Observer
-                && remains(peer)
+                && is_available(peer)
         })
     }
 

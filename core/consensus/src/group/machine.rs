@@ -1,16 +1,16 @@
 //! [`GroupMachine`], which owns the components of a member and routes each input to them.
 
 mod catching_up;
+mod certified_state;
 mod commands;
 mod conflicts;
-mod going_over;
-mod keeping;
 mod leadership;
 mod lifecycle;
 mod messages;
 mod recover;
 mod replicas;
 mod snapshots;
+mod switching;
 
 use std::cell::Cell;
 
@@ -22,24 +22,24 @@ use smalti_base::time::Instant;
 use smalti_base::{Machine, mutant};
 
 use self::commands::TermBound;
-use self::going_over::Following;
 use self::leadership::TransferRequest;
+use self::switching::GenerationSwitch;
 use super::certificates::Certifier;
+use super::departed::DepartedMember;
 use super::divergence::StateDigests;
-use super::former::Former;
 use super::held_events::HeldEvents;
-use super::readiness::Readiness;
-use super::reads::{Asker, Asking};
+use super::readiness::ReadinessCheck;
+use super::reads::{PendingReads, ReadOrigin};
 use super::schemas::Schemas;
+use super::shared_options::Capabilities;
 use super::state::Group;
-use super::terms::Own;
 use crate::keys::WriteKey;
-use crate::raft::{CatchUp, Pulse, Reader, Saving, SnapshotShelf};
-use crate::replica::{Client, Replica};
+use crate::raft::{CatchUp, Liveness, ReadIndexOrigin, SnapshotCache, SnapshotWriter};
+use crate::replica::{Replica, SessionClient};
 use crate::{
-    Config, Entry, Event, Forced, Identity, Index, Input, Merge, Message, Output, Owner, Payload,
-    RULES_RELEASE, ReadError, ReadId, Recovered, RestoreError, Role, Run, StateMachine, Status,
-    StopReason, StorageError, Version, WriteId,
+    Config, Entry, Event, ForceReason, Identity, Index, Input, Merge, Message, Output, Payload,
+    RULES_RELEASE, ReadError, ReadId, Recovered, RestoreError, Role, Run, SessionOwner,
+    StateMachine, Status, StopReason, StorageError, Version, WriteId,
 };
 
 /// The maximum number of uncommitted entries on a leader. Further commands are dropped, and their
@@ -59,20 +59,20 @@ const FULL_CHECK_EVERY: u32 = 1_024;
 pub struct GroupMachine<S: StateMachine> {
     group: Group,
     replica: Replica<S>,
-    client: Client,
+    client: SessionClient,
     term_bound: TermBound,
     transfer: Option<TransferRequest>,
-    asking: Asking,
+    reads: PendingReads,
     catch_up: Option<CatchUp>,
     /// The download of another generation's snapshot, if this member is switching generations.
-    following: Option<Following>,
+    switch: Option<GenerationSwitch>,
     certifier: Certifier,
-    shelf: SnapshotShelf,
-    saving: Saving,
+    snapshot_cache: SnapshotCache,
+    saving: SnapshotWriter,
     command_type: Option<TypeInfo>,
     schemas: Schemas,
     digests: StateDigests,
-    readiness: Option<Readiness>,
+    readiness: Option<ReadinessCheck>,
     held_events: Option<HeldEvents>,
     /// The state before any command, from a restart until the member is first ready.
     initial_state: Option<Vec<Bytes>>,
@@ -104,17 +104,17 @@ impl<S: StateMachine> GroupMachine<S> {
         state: S,
         rng: ChaCha8Rng,
     ) -> Result<Self, RestoreError> {
-        Self::of_release(RULES_RELEASE, now, identity, config, recovered, state, rng)
+        Self::with_release(RULES_RELEASE, now, identity, config, recovered, state, rng)
     }
 
     /// Creates a member that emulates a library version which supports the [rules](crate::Rules) up
-    /// to release `knows`. Upgrade tests use this constructor.
+    /// to release `supported_release`. Upgrade tests use this constructor.
     ///
     /// # Errors
     ///
     /// Fails under the same conditions as [`new`](Self::new).
-    pub fn of_release(
-        knows: u16,
+    pub fn with_release(
+        supported_release: u16,
         now: Instant,
         identity: Identity,
         config: Config,
@@ -126,9 +126,9 @@ impl<S: StateMachine> GroupMachine<S> {
             recovered.check().map_err(RestoreError)?;
         }
         let entries = recovered.iter().flat_map(|recovered| &recovered.entries);
-        let own = Own {
+        let own = Capabilities {
             machine: state.signature(),
-            knows,
+            supported_release,
         };
         if let Some(difference) = entries
             .filter_map(|entry| own.difference_from(entry))
@@ -137,30 +137,31 @@ impl<S: StateMachine> GroupMachine<S> {
             return Err(RestoreError(difference.to_string()));
         }
         let (storage, forward_timeout) = (config.storage, config.forward_timeout);
-        let mut shelf = SnapshotShelf::new(&config);
+        let mut snapshot_cache = SnapshotCache::new(&config);
         let group = Group::new(now, identity, config, own, recovered.as_ref(), rng);
-        let owner = Owner {
+        let owner = SessionOwner {
             member: group.raft.me(),
             run: group.raft.run(),
         };
-        let mut replica = Replica::new(group.config.clone(), owner, state).knowing(knows);
+        let mut replica = Replica::new(group.config.clone(), owner, state)
+            .with_supported_release(supported_release);
         let initial_state = group.raft.generation().map(|_| replica.chunks());
         let mut saved = Index::ZERO;
         if let Some(snapshot) = recovered.and_then(|recovered| recovered.snapshot) {
             let snapshot = std::sync::Arc::new(snapshot);
             replica.install(&snapshot)?;
             saved = snapshot.manifest.position.index;
-            shelf.put(now, snapshot);
+            snapshot_cache.put(now, snapshot);
         }
         Ok(Self {
-            client: Client::new(owner, forward_timeout),
+            client: SessionClient::new(owner, forward_timeout),
             term_bound: TermBound::default(),
             transfer: None,
-            asking: Asking::new(group.raft.run().id),
+            reads: PendingReads::new(group.raft.run().id),
             catch_up: None,
-            following: None,
+            switch: None,
             certifier: Certifier::default(),
-            saving: Saving::new(storage, saved),
+            saving: SnapshotWriter::new(storage, saved),
             command_type: None,
             schemas: Schemas::new(identity.peer),
             digests: StateDigests::default(),
@@ -170,7 +171,7 @@ impl<S: StateMachine> GroupMachine<S> {
             is_deleted: false,
             group,
             replica,
-            shelf,
+            snapshot_cache,
             compacted: (Index::ZERO, 0),
             now,
             is_turn_open: true,
@@ -184,8 +185,8 @@ impl<S: StateMachine> GroupMachine<S> {
     /// Use this if the group requires a write key that the member lacks. The other members would
     /// reject its votes and writes.
     #[must_use]
-    pub fn reading_only(mut self) -> Self {
-        self.group.raft.only_read();
+    pub fn read_only(mut self) -> Self {
+        self.group.raft.set_read_only();
         self
     }
 
@@ -194,7 +195,7 @@ impl<S: StateMachine> GroupMachine<S> {
     /// Read-only members retain the state in case all writers fail. With the key, this member
     /// certifies that state as a leader, and verifies it before restoring the group from it.
     #[must_use]
-    pub fn writing_with(mut self, key: WriteKey) -> Self {
+    pub fn with_write_key(mut self, key: WriteKey) -> Self {
         self.group.write_key = Some(key);
         self
     }
@@ -224,10 +225,10 @@ impl<S: StateMachine> GroupMachine<S> {
             is_ready: self.is_ready(),
             awaits_vote: group.is_starting && self.is_caught_up(),
             release: self.replica.rules().release,
-            phase: self.replica.standing().phase(),
+            phase: self.replica.conflict_state().phase(),
             conflict: group.merging.conflict,
-            stalled: group.recovering.stalled(),
-            sought: &group.recovering.sought,
+            quorum_loss: group.recovering.quorum_loss(),
+            missing_peers: &group.recovering.sought,
             may_stop: group.may_stop(self.now),
             first_retained: raft.log().first_retained(),
             configuration: raft.log().configuration(),
@@ -251,8 +252,8 @@ impl<S: StateMachine> GroupMachine<S> {
     /// The caller must not drive this state machine afterwards, and its stored state must never be
     /// used again. `incarnation` must never have been used.
     #[must_use]
-    pub fn former(&self, incarnation: Incarnation) -> Option<Former> {
-        self.group.former(incarnation)
+    pub fn departed_member(&self, incarnation: Incarnation) -> Option<DepartedMember> {
+        self.group.departed_member(incarnation)
     }
 
     /// Returns the log entry at `index`, or `None` if the log does not contain it.
@@ -262,12 +263,12 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     /// Completes a read whose read index has been applied.
-    fn answer(&mut self, asker: Asker, applied: Index) {
+    fn complete_read(&mut self, requester: ReadOrigin, applied: Index) {
         let Some(generation) = self.group.raft.generation() else {
             return;
         };
-        match asker {
-            Asker::Caller(id) => {
+        match requester {
+            ReadOrigin::Caller(id) => {
                 let version = Version {
                     generation,
                     index: applied,
@@ -277,12 +278,12 @@ impl<S: StateMachine> GroupMachine<S> {
                     .outputs
                     .push_back(Output::ReadReady(id, version));
             }
-            Asker::Readiness => {
+            ReadOrigin::Readiness => {
                 if let Some(readiness) = &mut self.readiness {
                     readiness.confirm();
                 }
             }
-            Asker::Other(member, round) => {
+            ReadOrigin::OtherGeneration(member, round) => {
                 if let Some(summary) = self.replica.summary().map(Box::new) {
                     let reply = Message::Merge(Merge::Summary { round, summary });
                     self.group.send_to(member, reply);
@@ -292,7 +293,7 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     fn is_full(&self) -> bool {
-        let leading = self.group.raft.leading();
+        let leading = self.group.raft.leader_state();
         let bytes = leading.map_or(0, |leading| leading.backlog.bytes());
         let settled = self
             .group
@@ -309,31 +310,31 @@ impl<S: StateMachine> GroupMachine<S> {
     fn turn(&mut self) {
         let now = self.now;
         if self.group.is_stopped() {
-            self.end_all();
+            self.fail_pending();
             return;
         }
-        self.group.end_relays(now);
-        self.note_left_generation();
+        self.group.expire_relayed_paths(now);
+        self.handle_left_generation();
         if self.group.is_stopped() {
-            self.end_all();
+            self.fail_pending();
             return;
         }
-        self.group.go_on_regaining(now);
+        self.group.advance_observer_restore(now);
         self.group.log_confirmation();
-        self.go_on_recovering(now);
+        self.advance_recovery(now);
         if self.group.role() == Role::Leader {
             // A leader has all committed entries.
             self.catch_up = None;
         }
-        self.go_on_catching_up(now);
+        self.advance_catch_up(now);
         loop {
             self.commit_and_apply(now);
-            self.hand_over_reads(now);
+            self.request_read_indexes(now);
             let last = self.group.raft.last();
-            self.group.go_on_stopping(now);
+            self.group.advance_stop_request(now);
             self.group.raft.review_voters(&mut self.group.ctx, now);
             if self.group.is_stopped() {
-                self.end_all();
+                self.fail_pending();
                 return;
             }
             // If a configuration change leaves a single voter, no append response arrives to
@@ -342,18 +343,18 @@ impl<S: StateMachine> GroupMachine<S> {
                 break;
             }
         }
-        self.group.go_on_starting(now);
-        self.group.introduce(now);
+        self.group.advance_start(now);
+        self.group.send_due_hellos(now);
         self.group.update_claim();
         self.certify(now);
-        self.group.raft.take_up_early_reads();
-        let may_sleep = self.may_sleep();
+        self.group.raft.release_early_reads();
+        let may_quiesce = self.may_quiesce();
         self.group
             .raft
-            .replicate(&mut self.group.ctx, now, may_sleep);
+            .replicate(&mut self.group.ctx, now, may_quiesce);
         self.group.raft.confirm_reads(&mut self.group.ctx);
-        self.end_reads(now);
-        self.go_on_compacting(now);
+        self.complete_reads(now);
+        self.advance_compaction(now);
         self.group.ctx.disk.flush(&mut self.group.ctx.outputs);
         if !self.group.is_stopped() {
             self.update_replica();
@@ -362,9 +363,9 @@ impl<S: StateMachine> GroupMachine<S> {
             self.initial_state = None;
         }
         self.end_transfer(now);
-        self.group.go_on_leaving(now);
+        self.group.advance_departure(now);
         if self.group.is_stopped() {
-            self.end_all();
+            self.fail_pending();
         }
     }
 
@@ -372,9 +373,9 @@ impl<S: StateMachine> GroupMachine<S> {
         loop {
             self.group.raft.advance_commit(&self.group.ctx, now);
             self.apply(now);
-            self.note_standing(now);
-            self.note_conflict();
-            self.hand_over_calls(now);
+            self.sync_generation_status(now);
+            self.update_conflict();
+            self.submit_calls(now);
             // A single in-memory voter commits an entry as soon as it appends the entry.
             let before = self.group.raft.commit();
             self.group.raft.advance_commit(&self.group.ctx, now);
@@ -385,8 +386,8 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     /// Returns whether the leader has no work outside Raft that prevents quiescence.
-    fn may_sleep(&self) -> bool {
-        self.group.takes_commands()
+    fn may_quiesce(&self) -> bool {
+        self.group.accepts_commands()
             && self.replica.applied().index == self.group.raft.commit()
             && self.group.raft.intent().stays()
     }
@@ -402,7 +403,7 @@ impl<S: StateMachine> GroupMachine<S> {
                 debug_assert!(false, "committed entry {next} is missing from the log");
                 break;
             };
-            if let Some(difference) = self.group.own.difference_from(entry) {
+            if let Some(difference) = self.group.capabilities.difference_from(entry) {
                 self.group.stop(StopReason::Differs(difference));
                 return;
             }
@@ -416,22 +417,23 @@ impl<S: StateMachine> GroupMachine<S> {
         let applied = self.replica.applied().index;
         if applied > before {
             self.group.event(Event::Committed(applied));
-            self.group.note_voting();
+            self.group.report_voting_change();
         }
         self.complete_calls();
     }
 
-    fn note_standing(&mut self, now: Instant) {
+    fn sync_generation_status(&mut self, now: Instant) {
         // If the member has just left its generation, the replica still belongs to the old one.
         if self.replica.generation() == self.group.raft.generation() {
             self.group.rules = Some(self.replica.rules());
-            let come = (self.replica.applied().index, self.replica.commands());
-            self.group.note_standing(now, self.replica.standing(), come);
+            let progress = (self.replica.applied().index, self.replica.commands());
+            self.group
+                .record_applied(now, self.replica.conflict_state(), progress);
         }
     }
 
     /// Submits this node's commands to the leader, which may be this member.
-    fn hand_over_calls(&mut self, now: Instant) {
+    fn submit_calls(&mut self, now: Instant) {
         // No leader opens a session for a read-only member.
         if !self.group.raft.may_write() {
             return;
@@ -440,14 +442,14 @@ impl<S: StateMachine> GroupMachine<S> {
         let reachable = self.group.raft.reachable_leader(&self.group.ctx);
         let must_wait = match reachable {
             Some(leader) if leader == self.group.raft.me() => {
-                !self.group.takes_commands() || self.is_full()
+                !self.group.accepts_commands() || self.is_full()
             }
             // The leader would reject the request, and the retry would take a forward timeout.
-            Some(_) => !self.replica.standing().is_confirmed(),
+            Some(_) => !self.replica.conflict_state().is_confirmed(),
             None => false,
         };
         if must_wait {
-            self.client.put_off(now);
+            self.client.postpone(now);
             return;
         }
         let outgoing = self.client.outgoing(now, reachable, self.group.raft.term());
@@ -455,7 +457,7 @@ impl<S: StateMachine> GroupMachine<S> {
             return;
         };
         let owner = if outgoing.open {
-            self.follow_former_runs()
+            self.session_owner()
         } else {
             self.client.owner()
         };
@@ -486,30 +488,30 @@ impl<S: StateMachine> GroupMachine<S> {
     ///
     /// Only sessions use the adjusted number. Other members detect from the lower, real number that
     /// this member has forgotten its votes and acknowledgements.
-    fn follow_former_runs(&mut self) -> Owner {
+    fn session_owner(&mut self) -> SessionOwner {
         let owner = self.client.owner();
         let Some(boot) = self.replica.sessions().boot_after(owner) else {
             return owner;
         };
         let run = Run { boot, ..owner.run };
-        let owner = Owner { run, ..owner };
-        self.client.be_called(owner);
-        self.replica.be_called(owner);
+        let owner = SessionOwner { run, ..owner };
+        self.client.set_owner(owner);
+        self.replica.set_owner(owner);
         owner
     }
 
-    fn hand_over_reads(&mut self, now: Instant) {
+    fn request_read_indexes(&mut self, now: Instant) {
         let (leader, term) = (
             self.group.raft.reachable_leader(&self.group.ctx),
             self.group.raft.term(),
         );
         let retry = self.group.config.query_timeout / 4;
-        for id in self.asking.outgoing(now, leader, term, retry) {
+        for id in self.reads.outgoing(now, leader, term, retry) {
             match leader {
                 Some(leader) if leader == self.group.raft.me() => {
                     self.group
                         .raft
-                        .read_index(&mut self.group.ctx, Reader::Local(id));
+                        .read_index(&mut self.group.ctx, ReadIndexOrigin::Local(id));
                 }
                 Some(leader) => self.group.send_to(leader, Message::ReadIndex { id }),
                 None => {}
@@ -517,24 +519,24 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    fn end_reads(&mut self, now: Instant) {
+    fn complete_reads(&mut self, now: Instant) {
         for (id, index) in self.group.raft.take_read_indexes() {
-            self.asking.answered(id, index);
+            self.reads.set_read_index(id, index);
         }
         let applied = self.replica.applied().index;
         // If this generation is sealed, another one may have committed commands that this state
         // lacks.
-        if self.group.standing.is_open() || mutant!(self.group.config, ReadWhileSealed) {
-            while let Some(reader) = self.asking.poll_ready(applied) {
-                self.answer(reader, applied);
+        if self.group.generation_status.is_open() || mutant!(self.group.config, ReadWhileSealed) {
+            while let Some(reader) = self.reads.poll_ready(applied) {
+                self.complete_read(reader, applied);
             }
         }
-        self.asking.expire(now, &mut self.group.ctx.outputs);
+        self.reads.expire(now, &mut self.group.ctx.outputs);
     }
 
     /// Discards the replica's state if the member has left its generation.
-    fn note_left_generation(&mut self) {
-        let owner = Owner {
+    fn handle_left_generation(&mut self) {
+        let owner = SessionOwner {
             member: self.group.raft.me(),
             run: self.group.raft.run(),
         };
@@ -542,40 +544,44 @@ impl<S: StateMachine> GroupMachine<S> {
         if self.client.owner().member == owner.member {
             return;
         }
-        self.client.begin_anew(owner);
+        self.client.reset_as(owner);
         self.replica.leave_generation(owner);
-        self.asking.generation_left();
-        self.forget_transfers();
+        self.reads.generation_left();
+        self.reset_transfers();
     }
 
     /// Discards the downloads and the cached and saved snapshots of the previous generation.
-    fn forget_transfers(&mut self) {
+    fn reset_transfers(&mut self) {
         self.catch_up = None;
-        self.following = None;
-        self.shelf = SnapshotShelf::new(&self.group.config);
+        self.switch = None;
+        self.snapshot_cache = SnapshotCache::new(&self.group.config);
         self.compacted = (Index::ZERO, 0);
-        self.saving = Saving::new(self.group.config.storage, Index::ZERO);
+        self.saving = SnapshotWriter::new(self.group.config.storage, Index::ZERO);
     }
 
     /// Fails all pending calls and reads, because the member has stopped.
-    fn end_all(&mut self) {
+    fn fail_pending(&mut self) {
         self.client.stop();
         self.complete_calls();
         let outputs = &mut self.group.ctx.outputs;
-        self.asking.fail_all(ReadError::Stopped, outputs);
+        self.reads.fail_all(ReadError::Stopped, outputs);
         self.catch_up = None;
     }
 
     fn read(&mut self, now: Instant, id: ReadId) {
-        let patience = self.group.config.query_timeout;
-        if self.asking.ask(now, Asker::Caller(id), patience).is_err() {
+        let timeout = self.group.config.query_timeout;
+        if self
+            .reads
+            .start(now, ReadOrigin::Caller(id), timeout)
+            .is_err()
+        {
             let error = ReadError::Busy;
             self.group
                 .ctx
                 .outputs
                 .push_back(Output::ReadFailed(id, error));
         } else {
-            self.group.await_answer(now);
+            self.group.expect_leader_response(now);
         }
     }
 
@@ -584,7 +590,7 @@ impl<S: StateMachine> GroupMachine<S> {
         ctx.disk.persisted(write, &mut ctx.outputs);
         self.saving.persisted(&ctx.disk);
         raft.count_votes(ctx, now);
-        self.group.note_leader(now);
+        self.group.reset_recovery_if_led(now);
     }
 
     fn bonded(&mut self, now: Instant, peer: PeerId, may_write: bool) {
@@ -594,21 +600,21 @@ impl<S: StateMachine> GroupMachine<S> {
         self.sources_changed(now);
     }
 
-    fn fallen_silent(&mut self, now: Instant, peer: PeerId) {
+    fn on_peer_unresponsive(&mut self, now: Instant, peer: PeerId) {
         let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
-        raft.on_silent(ctx, now, peer);
-        self.group.note_leader(now);
+        raft.on_unreachable(ctx, now, peer);
+        self.group.reset_recovery_if_led(now);
     }
 
     /// Wakes a quiescent leader if `input` requires work.
-    fn note_input(&mut self, now: Instant, input: &Input) {
+    fn wake_on_input(&mut self, now: Instant, input: &Input) {
         let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
         let wakes = match input {
             Input::Persisted(_) => false,
-            Input::Message(_, envelope) => !envelope.message.is_level(),
+            Input::Message(_, envelope) => !envelope.message.is_append_ack(),
             _ => true,
         };
-        raft.note_input(ctx, now, wakes);
+        raft.record_input(ctx, now, wakes);
     }
 
     /// Stops the member after a failed write.
@@ -655,26 +661,27 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
         {
             return;
         }
-        self.note_input(now, &input);
+        self.wake_on_input(now, &input);
         match input {
             Input::Bonded(peer) => self.bonded(now, peer, true),
             Input::BondedReader(peer) => self.bonded(now, peer, false),
             Input::Unbonded(peer) => {
                 let known = self.group.ctx.peers.get(&peer);
-                let was_heard = known.is_some_and(|known| known.pulse == Pulse::Heard);
+                let was_responsive =
+                    known.is_some_and(|known| known.liveness == Liveness::Reachable);
                 self.group.disconnected(now, peer);
                 self.schemas.connection_changed(peer);
-                self.shelf.forget(&peer);
+                self.snapshot_cache.forget(&peer);
                 self.sources_changed(now);
-                if was_heard {
-                    self.fallen_silent(now, peer);
+                if was_responsive {
+                    self.on_peer_unresponsive(now, peer);
                 }
             }
-            Input::Heard(peer) => {
+            Input::Reachable(peer) => {
                 let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
-                raft.on_heard(ctx, now, peer);
+                raft.on_reachable(ctx, now, peer);
             }
-            Input::Silent(peer) => self.fallen_silent(now, peer),
+            Input::Unreachable(peer) => self.on_peer_unresponsive(now, peer),
             Input::Message(peer, envelope) => self.message(now, peer, envelope),
             Input::Persisted(write) => self.persisted(now, write),
             Input::PersistFailed(error) => self.persist_failed(error),
@@ -685,7 +692,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             Input::Execute(call, command) => self.execute(call, &command),
             Input::ExecuteMany(first, commands) => self.execute_many(first, commands),
             Input::ExecuteInTerm(term, first, all) => self.execute_in_term(term, first, all),
-            Input::GiveUp(call) => self.client.give_up(call),
+            Input::Cancel(call) => self.client.cancel(call),
             Input::Read(id) => self.read(now, id),
             Input::TransferLeadership(target) => self.request_transfer(now, target),
             Input::SetPreference(preference) => self.set_preference(now, preference),
@@ -697,10 +704,10 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             Input::LeaveBy(deadline) => self.group.leave(now, deadline),
             Input::ShutDownBy(deadline) => self.group.shut_down(now, deadline),
             Input::Depart => self.group.depart(),
-            Input::AskToStop => self.group.ask_to_stop(now),
+            Input::RequestStop => self.group.request_stop(now),
             Input::Recover => {
                 self.group.confirm_recovery();
-                self.group.order(now, Forced::Operator, true);
+                self.group.force_recovery(now, ForceReason::Operator, true);
             }
             Input::Resolve(keep) => self.group.resolve(now, keep),
         }
@@ -712,19 +719,17 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
         if self.group.is_stopped() {
             return;
         }
-        self.group.raft.note_input(&self.group.ctx, now, false);
-        self.group.raft_due(now);
-        self.group.recovery_due(now);
-        self.group
-            .raft
-            .go_on_with_transfer(&mut self.group.ctx, now);
+        self.group.raft.record_input(&self.group.ctx, now, false);
+        self.group.handle_raft_timeouts(now);
+        self.group.handle_recovery_timeout(now);
+        self.group.raft.advance_transfer(&mut self.group.ctx, now);
         if let Some(catch_up) = &mut self.catch_up {
             catch_up.handle_timeout(now);
         }
-        if let Some(following) = &mut self.following {
-            following.handle_timeout(now);
+        if let Some(switch) = &mut self.switch {
+            switch.handle_timeout(now);
         }
-        self.shelf.handle_timeout(now);
+        self.snapshot_cache.handle_timeout(now);
     }
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
@@ -733,16 +738,16 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
         }
         let own = [
             (self.client.poll_timeout(), "calls"),
-            (self.asking.poll_timeout(), "reads"),
+            (self.reads.poll_timeout(), "reads"),
             (self.transfer.map(|it| it.until), "transfer result"),
-            (self.shelf.poll_timeout(), "snapshot cache"),
+            (self.snapshot_cache.poll_timeout(), "snapshot cache"),
             (
                 self.catch_up.as_ref().and_then(CatchUp::poll_timeout),
                 "catch-up",
             ),
-            match &self.following {
-                Some(following) => (following.poll_timeout(), "generation switch"),
-                None => (self.group.destination_due_at(), "merging"),
+            match &self.switch {
+                Some(switch) => (switch.poll_timeout(), "generation switch"),
+                None => (self.group.switch_due_at(), "merging"),
             },
         ];
         let own = own.into_iter().filter_map(|(at, why)| Some((at?, why)));

@@ -1,7 +1,7 @@
 //! Merges two generations of one group.
 //!
 //! Each leader requests the other generation's [`Summary`], and the loser appends
-//! [`Payload::Sealed`]. [`Standing`] evaluates that entry, so safety depends neither on the
+//! [`Payload::Sealed`]. [`ConflictState`] evaluates that entry, so safety depends neither on the
 //! leader's view nor on these messages. The members of a sealed generation switch to the winner
 //! once they have its snapshot. If no generation accepts them, the leader lifts the seal.
 
@@ -10,21 +10,21 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::state::Group;
-use crate::replica::Standing;
+use crate::replica::ConflictState;
 use crate::{Generation, Index, Member, Merge, Message, Payload, Position, Seal, Summary};
 
 /// A seal is lifted after this many election timeouts without data from another generation.
-const REOPEN_PATIENCE: u32 = 4;
+const REOPEN_TIMEOUTS: u32 = 4;
 /// A generation is established once it has had this many voters for [`ESTABLISHED_AFTER`].
 const ESTABLISHED_VOTERS: usize = 3;
 const ESTABLISHED_AFTER: Duration = Duration::from_secs(600);
 
 /// The generation to which this member switches, and the member that provides its snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Destination {
+pub(crate) struct SwitchTarget {
     pub(crate) source: Member,
     pub(crate) generation: Generation,
-    pub(crate) why: Why,
+    pub(crate) reason: SwitchReason,
 }
 
 /// The reason why a member switches to another generation.
@@ -33,25 +33,25 @@ pub(crate) struct Destination {
     clippy::large_enum_variant,
     reason = "a member has at most one destination"
 )]
-pub(crate) enum Why {
+pub(crate) enum SwitchReason {
     /// The other generation was recovered from this one.
-    Continued,
+    Recovered,
     /// This generation has been sealed.
-    Ended(Seal),
+    Sealed(Seal),
     /// This member is read-only, and all connected writers are in the other generation.
-    Deserted,
+    NoWriters,
 }
 
 impl Group {
     /// Returns whether the generation is open according to the applied log.
     pub(super) const fn is_open(&self) -> bool {
-        self.standing.is_open()
+        self.generation_status.is_open()
     }
 
     /// Returns whether this member leads, and has applied every change of the generation's status
     /// that it or an earlier leader has appended.
     pub(super) fn may_propose(&self) -> bool {
-        let leading = self.raft.leading();
+        let leading = self.raft.leader_state();
         leading.is_some_and(|leading| leading.transfer.is_none())
             && self.raft.has_committed_in_term()
             && self.merging.proposed <= self.applied
@@ -59,35 +59,35 @@ impl Group {
 
     /// Appends an entry that changes the generation's status.
     pub(super) fn propose(&mut self, now: Instant, payload: Payload) {
-        self.raft.note_input(&self.ctx, now, true);
+        self.raft.record_input(&self.ctx, now, true);
         self.merging.proposed = self.append_own(payload);
     }
 
     /// Returns whether this member leads and accepts commands.
-    pub(super) fn takes_commands(&self) -> bool {
-        self.raft.takes_commands() && self.is_open() && !self.is_unconfirmed()
+    pub(super) fn accepts_commands(&self) -> bool {
+        self.raft.accepts_commands() && self.is_open() && !self.is_unconfirmed()
     }
 
     // ---- The leader ----
 
     /// Compares this generation with others and updates its status. Runs at each heartbeat.
-    pub(super) fn go_on_merging(&mut self, now: Instant) {
+    pub(super) fn advance_merge(&mut self, now: Instant) {
         if !self.may_propose() {
             return;
         }
-        if let Some(seal) = self.standing.seal() {
+        if let Some(seal) = self.generation_status.seal() {
             // The winner has failed or was sealed too, so the members might wait forever.
-            if now >= self.left_alone_at() && !mutant!(self.config, SealedForEver) {
+            if now >= self.abandoned_at() && !mutant!(self.config, SealedForEver) {
                 self.propose(now, Payload::Reopened { seal: seal.at });
             }
             return;
         }
-        if now >= self.merging.ask_at {
-            self.ask_summaries(now);
+        if now >= self.merging.request_at {
+            self.request_summaries(now);
         }
         let since = self.merging.three_voters_since;
         let is_old = since.is_some_and(|since| now.since(since) >= ESTABLISHED_AFTER);
-        if is_old && self.is_open() && !self.standing.is_established() {
+        if is_old && self.is_open() && !self.generation_status.is_established() {
             self.propose(now, Payload::Established);
         } else {
             self.log_shared_name(now);
@@ -95,23 +95,23 @@ impl Group {
     }
 
     /// Requests a summary from one member of each other generation.
-    fn ask_summaries(&mut self, now: Instant) {
-        let others = self.members_elsewhere();
+    fn request_summaries(&mut self, now: Instant) {
+        let others = self.writers_of_other_generations();
         if others.is_empty() {
             return;
         }
-        self.merging.ask_at = now + self.config.election_timeout;
+        self.merging.request_at = now + self.config.election_timeout;
         self.merging.round += 1;
         let round = self.merging.round;
-        for of_one in others.chunk_by(|(one, _), (other, _)| one == other) {
-            let turn = usize::try_from(round).unwrap_or_default() % of_one.len();
-            let (_, member) = of_one[turn];
-            self.send(member.peer, Message::Merge(Merge::Ask { round }));
+        for same_generation in others.chunk_by(|(one, _), (other, _)| one == other) {
+            let turn = usize::try_from(round).unwrap_or_default() % same_generation.len();
+            let (_, member) = same_generation[turn];
+            self.send(member.peer, Message::Merge(Merge::Request { round }));
         }
     }
 
     /// Returns the connected writers of other generations, sorted by generation.
-    fn members_elsewhere(&self) -> Vec<(Generation, Member)> {
+    fn writers_of_other_generations(&self) -> Vec<(Generation, Member)> {
         let peers = self.ctx.peers.iter();
         let elsewhere = peers.filter_map(|(id, peer)| {
             let theirs = peer
@@ -135,38 +135,42 @@ impl Group {
             return;
         };
         let is_current = round == self.merging.round && self.may_propose();
-        if is_current && self.standing.yields_to(&self.config, ours, &target) {
+        if is_current
+            && self
+                .generation_status
+                .yields_to(&self.config, ours, &target)
+        {
             self.propose(now, Payload::Sealed { target });
         }
     }
 
     /// Records the result of the entries that were applied.
-    pub(super) fn note_standing(
+    pub(super) fn record_applied(
         &mut self,
         now: Instant,
-        standing: &Standing,
+        standing: &ConflictState,
         (applied, commands): (Index, u64),
     ) {
         (self.applied, self.commands) = (applied, commands);
         let has_enough = self.raft.configuration().voters.len() >= ESTABLISHED_VOTERS;
         let since = &mut self.merging.three_voters_since;
         *since = has_enough.then(|| since.unwrap_or(now));
-        if self.standing == *standing {
+        if self.generation_status == *standing {
             return;
         }
-        if self.standing.seal().is_none() && standing.seal().is_some() {
+        if self.generation_status.seal().is_none() && standing.seal().is_some() {
             self.merging.sealed_at = now;
-            self.merging.helped_at = now;
+            self.merging.progress_at = now;
             self.merging.attempt_at = now;
         }
-        if self.standing.winner() != standing.winner() {
-            self.introduce_anew(now);
+        if self.generation_status.winner() != standing.winner() {
+            self.broadcast_new_hello(now);
         }
-        self.set_standing(standing);
+        self.set_generation_status(standing);
     }
 
-    pub(super) fn set_standing(&mut self, standing: &Standing) {
-        self.standing.clone_from(standing);
+    pub(super) fn set_generation_status(&mut self, standing: &ConflictState) {
+        self.generation_status.clone_from(standing);
         // A generation that waits for an operator still replaces voters and transfers leadership.
         self.raft.set_ended(standing.seal().is_some());
         if self.ctx.names.shared != *standing.shared_names() {
@@ -177,14 +181,14 @@ impl Group {
     // ---- Members of a sealed generation ----
 
     /// Records that `peer` has left this member's generation under the committed `seal`.
-    pub(super) fn on_seal_told(&mut self, peer: PeerId, seal: Seal) {
+    pub(super) fn on_seal_reported(&mut self, peer: PeerId, seal: Seal) {
         if self.raft.generation() != Some(seal.generation()) {
             return;
         }
-        if let Some(contact) = self.contacts.get_mut(&peer) {
-            contact.left_by = Some(seal);
+        if let Some(handshake) = self.handshakes.get_mut(&peer) {
+            handshake.left_by = Some(seal);
         }
-        self.raft.note_committed(seal.at);
+        self.raft.record_committed(seal.at);
     }
 
     /// Returns the seal that allows this member to leave its generation. The seal was either
@@ -192,18 +196,18 @@ impl Group {
     pub(super) fn seal_to_leave_by(&self, now: Instant) -> Option<Seal> {
         let ours = self.raft.generation()?;
         if mutant!(self.config, LeavesBeforeCommit) {
-            return self.foreseen_seal(ours);
+            return self.uncommitted_seal(ours);
         }
-        if let Some(seal) = self.standing.seal() {
+        if let Some(seal) = self.generation_status.seal() {
             return self.is_final(seal).then_some(*seal);
         }
         // A member with an active leader learns the status of the generation from the log.
-        if self.raft.hears_leader(now) {
+        if self.raft.has_live_leader(now) {
             return None;
         }
-        let told = self.contacts.values().filter_map(|it| it.left_by);
-        let told = told.filter(|seal| seal.generation() == ours);
-        let latest = told.max_by_key(|seal| seal.at.index)?;
+        let reported = self.handshakes.values().filter_map(|it| it.left_by);
+        let reported = reported.filter(|seal| seal.generation() == ours);
+        let latest = reported.max_by_key(|seal| seal.at.index)?;
         self.is_final(&latest).then_some(latest)
     }
 
@@ -224,16 +228,17 @@ impl Group {
                 .map(|entry| &entry.payload);
             matches!(payload, Some(Payload::Reopened { seal: of }) if *of == seal.at)
         };
-        let is_applied_open = self.standing.seal().is_none() && self.applied > seal.at.index;
-        let mut behind = seal.at.index.0 + 1..=self.raft.last().index.0;
-        let is_reopened = is_applied_open || behind.any(reopens);
+        let is_applied_open =
+            self.generation_status.seal().is_none() && self.applied > seal.at.index;
+        let mut later_indexes = seal.at.index.0 + 1..=self.raft.last().index.0;
+        let is_reopened = is_applied_open || later_indexes.any(reopens);
         if !is_reopened || mutant!(self.config, LeavesThoughReopened) {
             return true;
         }
         let configuration = self.raft.configuration();
         let has_left = |voter: &Member| {
-            let contact = self.contacts.get(&voter.peer);
-            let left_by = contact.and_then(|it| it.left_by);
+            let handshake = self.handshakes.get(&voter.peer);
+            let left_by = handshake.and_then(|it| it.left_by);
             left_by.is_some_and(|by| {
                 by.generation() == seal.generation() && by.at.index <= seal.at.index
             })
@@ -243,8 +248,8 @@ impl Group {
 
     /// Returns the seal that would result if the whole log were committed. Only a deliberate bug
     /// uses this.
-    fn foreseen_seal(&self, ours: Generation) -> Option<Seal> {
-        let mut standing = self.standing.clone();
+    fn uncommitted_seal(&self, ours: Generation) -> Option<Seal> {
+        let mut standing = self.generation_status.clone();
         for entry in self.unapplied_entries() {
             standing.apply(&self.config, ours, self.commands, entry);
         }
@@ -253,7 +258,7 @@ impl Group {
 
     /// Returns the next member from which to request a snapshot, if this member must leave its
     /// sealed generation.
-    pub(super) fn next_destination(&mut self, now: Instant) -> Option<Destination> {
+    pub(super) fn next_switch_target(&mut self, now: Instant) -> Option<SwitchTarget> {
         if now < self.merging.attempt_at {
             return None;
         }
@@ -261,53 +266,53 @@ impl Group {
         let seal = self.seal_to_leave_by(now)?;
         // Wait until the followers know that the seal is committed. They would also learn this from
         // the members that have left, but later.
-        let patience = self.merging.sealed_at + self.config.election_timeout;
-        if now < patience && !self.have_all_heard(seal.at) {
+        let deadline = self.merging.sealed_at + self.config.election_timeout;
+        if now < deadline && !self.is_commit_announced(seal.at) {
             return None;
         }
         // Any winning generation is acceptable, because the named one may have been sealed too.
-        let elsewhere = self.members_elsewhere().into_iter();
+        let elsewhere = self.writers_of_other_generations().into_iter();
         let (named, others): (Vec<_>, Vec<_>) =
             elsewhere.partition(|(generation, _)| *generation == seal.into);
         let all: Vec<_> = named.into_iter().chain(others).collect();
         let turn = self.merging.attempts.checked_rem(all.len())?;
         let (generation, source) = all[turn];
-        Some(Destination {
+        Some(SwitchTarget {
             source,
             generation,
-            why: Why::Ended(seal),
+            reason: SwitchReason::Sealed(seal),
         })
     }
 
     /// Returns whether all connected members have been notified that the entry at `at` is
     /// committed. Always returns `true` on a member that does not lead.
-    fn have_all_heard(&self, at: Position) -> bool {
-        let Some(leading) = self.raft.leading() else {
+    fn is_commit_announced(&self, at: Position) -> bool {
+        let Some(leading) = self.raft.leader_state() else {
             return true;
         };
         let mut members = self.members();
         members.all(|(member, _)| {
             let progress = leading.progress.get(&member);
-            progress.is_some_and(|it| it.matched.min(it.told_commit) >= at.index)
+            progress.is_some_and(|it| it.matched.min(it.sent_commit) >= at.index)
         })
     }
 
     /// Returns when this member next requests another generation's snapshot, if its own generation
     /// is sealed.
-    pub(super) fn destination_due_at(&self) -> Option<Instant> {
+    pub(super) fn switch_due_at(&self) -> Option<Instant> {
         let is_left_behind = || {
-            self.raft.leader().is_none() && self.contacts.values().any(|it| it.left_by.is_some())
+            self.raft.leader().is_none() && self.handshakes.values().any(|it| it.left_by.is_some())
         };
-        let waits = self.standing.seal().is_some() || is_left_behind();
+        let waits = self.generation_status.seal().is_some() || is_left_behind();
         waits.then_some(self.merging.attempt_at)
     }
 
     /// Returns when a sealed generation counts as abandoned, because no other generation accepts
     /// its members.
-    pub(super) fn left_alone_at(&self) -> Instant {
-        if self.standing.seal().is_none() {
+    pub(super) fn abandoned_at(&self) -> Instant {
+        if self.generation_status.seal().is_none() {
             return Instant::ZERO;
         }
-        self.merging.helped_at + REOPEN_PATIENCE * self.config.election_timeout
+        self.merging.progress_at + REOPEN_TIMEOUTS * self.config.election_timeout
     }
 }

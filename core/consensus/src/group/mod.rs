@@ -31,27 +31,27 @@
 mod certificates;
 mod conflicts;
 mod creating;
+mod departed;
 mod divergence;
-mod former;
 mod forming;
 mod held_events;
 mod leaving;
 mod machine;
 mod merging;
+mod observer_restore;
 mod peers;
 mod readiness;
 mod reads;
 mod recovery;
-mod regaining;
+mod recovery_probe;
 mod relay;
 mod schemas;
+mod shared_options;
 mod state;
 mod stopping;
 mod successors;
-mod survey;
-mod terms;
 
-pub use self::former::{Former, Reply};
+pub use self::departed::{DepartedMember, DepartedReply};
 pub use self::machine::GroupMachine;
 pub use self::schemas::{CommandType, Decoders};
 

@@ -7,12 +7,12 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
-use super::state::{Contact, Group};
-use crate::raft::Peer;
+use super::state::{Group, Handshake};
+use crate::raft::RaftPeer;
 use crate::{Envelope, Generation, Hello, Member, Message, Run, TIME_MAX};
 
 /// A received hello and the context that is needed to process it.
-struct Heard<'a> {
+struct ReceivedHello<'a> {
     sender: Member,
     run: Run,
     generation: Option<Generation>,
@@ -23,12 +23,12 @@ struct Heard<'a> {
     /// Whether the hello was addressed to an earlier incarnation of this member.
     is_for_another: bool,
     /// Whether safety may depend on the sender's votes and acknowledgements.
-    promises: bool,
+    may_have_promised: bool,
 }
 
-impl Contact {
+impl Handshake {
     /// Returns whether the peer has acknowledged this member's hello with the number `ping`.
-    pub(super) const fn has_heard(&self, ping: u64) -> bool {
+    pub(super) const fn has_acknowledged(&self, ping: u64) -> bool {
         self.ping > 0 && self.pong >= ping
     }
 }
@@ -41,22 +41,22 @@ impl Group {
             return;
         }
         self.disconnected(now, peer);
-        self.ctx.peers.insert(peer, Peer::new(may_write));
-        self.contacts.insert(peer, Contact::new(now));
+        self.ctx.peers.insert(peer, RaftPeer::new(may_write));
+        self.handshakes.insert(peer, Handshake::new(now));
     }
 
     pub(super) fn disconnected(&mut self, now: Instant, peer: PeerId) {
-        self.contacts.remove(&peer);
+        self.handshakes.remove(&peer);
         self.ctx.relayed.remove(&peer);
         let known = self.ctx.peers.remove(&peer);
         if let Some(known) = &known {
             let voters = &self.raft.configuration().voters;
             let is_voter = |peer: &PeerId| voters.iter().any(|it| it.peer == *peer);
-            self.ctx.note_disconnected(now, (peer, known), is_voter);
+            self.ctx.record_disconnected(now, (peer, known), is_voter);
         }
         let last = self.raft.last().index;
         if let Some(incarnation) = known.and_then(|known| known.incarnation)
-            && let Some(leading) = self.raft.leading_mut()
+            && let Some(leading) = self.raft.leader_state_mut()
         {
             leading.lost(Member { peer, incarnation }, last);
         }
@@ -73,7 +73,8 @@ impl Group {
         if self.recovering.is_gone(&sender) {
             return false;
         }
-        let (Some(peer), Some(contact)) = (self.ctx.peers.get_mut(&id), self.contacts.get_mut(&id))
+        let (Some(peer), Some(handshake)) =
+            (self.ctx.peers.get_mut(&id), self.handshakes.get_mut(&id))
         else {
             return false;
         };
@@ -82,9 +83,9 @@ impl Group {
         // lost the log and the votes of an earlier one.
         let is_known = peer.incarnation == Some(envelope.from) && peer.run == envelope.run;
         let is_for_us = envelope.to == Some(self.raft.me().incarnation);
-        if !(is_known && is_for_us) && contact.hello_at == Instant::FAR_FUTURE {
+        if !(is_known && is_for_us) && handshake.hello_at == Instant::FAR_FUTURE {
             // One side has an outdated identity of the other, so repeat the handshake.
-            contact.hello_at = now;
+            handshake.hello_at = now;
         }
         (is_known && is_for_us) || mutant!(self.config, IncarnationIgnored)
     }
@@ -92,30 +93,30 @@ impl Group {
     // ---- Sending hellos ----
 
     /// Schedules a new hello to all peers, because the contents of the hello have changed.
-    pub(super) fn introduce_anew(&mut self, now: Instant) {
+    pub(super) fn broadcast_new_hello(&mut self, now: Instant) {
         self.ping += 1;
-        for contact in self.contacts.values_mut() {
-            contact.hello_at = now;
+        for handshake in self.handshakes.values_mut() {
+            handshake.hello_at = now;
         }
     }
 
     /// Resends the current hello to all voters, which wakes a quiescent leader.
-    pub(super) fn greet_voters(&mut self, now: Instant) {
+    pub(super) fn resend_hello_to_voters(&mut self, now: Instant) {
         for voter in &self.raft.configuration().voters {
-            if let Some(contact) = self.contacts.get_mut(&voter.peer) {
-                contact.hello_at = now;
+            if let Some(handshake) = self.handshakes.get_mut(&voter.peer) {
+                handshake.hello_at = now;
             }
         }
     }
 
     /// Sends the hellos that are due, and schedules a retry for each unacknowledged one.
-    pub(super) fn introduce(&mut self, now: Instant) {
+    pub(super) fn send_due_hellos(&mut self, now: Instant) {
         let ping = self.ping;
         let retry = self.config.heartbeat_interval;
-        let contacts = self.contacts.iter_mut();
-        let due = contacts.filter(|(_, contact)| contact.hello_at <= now);
-        let due = due.map(|(id, contact)| {
-            contact.hello_at = if contact.has_heard(ping) {
+        let handshakes = self.handshakes.iter_mut();
+        let due = handshakes.filter(|(_, handshake)| handshake.hello_at <= now);
+        let due = due.map(|(id, handshake)| {
+            handshake.hello_at = if handshake.has_acknowledged(ping) {
                 Instant::FAR_FUTURE
             } else {
                 now + retry
@@ -124,17 +125,18 @@ impl Group {
         });
         let due: Vec<PeerId> = due.collect();
         #[cfg(feature = "testing")]
-        let due = in_any_order(&self.config, due);
+        let due = in_hash_order(&self.config, due);
         for peer in due {
-            self.say_hello(now, peer);
+            self.send_hello(now, peer);
         }
     }
 
-    fn say_hello(&mut self, now: Instant, id: PeerId) {
-        let (Some(peer), Some(contact)) = (self.ctx.peers.get(&id), self.contacts.get(&id)) else {
+    fn send_hello(&mut self, now: Instant, id: PeerId) {
+        let (Some(peer), Some(handshake)) = (self.ctx.peers.get(&id), self.handshakes.get(&id))
+        else {
             return;
         };
-        let envelope = self.hello_to(now, peer, contact);
+        let envelope = self.build_hello(now, peer, handshake);
         // The hello must wait for the disk, because it promises that this incarnation helps to form
         // no other generation.
         let outputs = &mut self.ctx.outputs;
@@ -142,23 +144,28 @@ impl Group {
     }
 
     /// Builds this member's hello for the given peer.
-    pub(super) fn hello_to(&self, now: Instant, peer: &Peer, contact: &Contact) -> Envelope {
+    pub(super) fn build_hello(
+        &self,
+        now: Instant,
+        peer: &RaftPeer,
+        handshake: &Handshake,
+    ) -> Envelope {
         let raft = &self.raft;
         let hello = Hello {
-            terms: self.terms(),
-            patience: self.config.patience(),
+            options: self.shared_options(),
+            leader_timeout: self.config.min_leader_timeout(),
             preference: raft.preference(),
             intent: raft.intent(),
             ping: self.ping,
-            pong: contact.ping,
-            awaits_answer: !contact.has_heard(self.ping),
+            pong: handshake.ping,
+            awaits_ack: !handshake.has_acknowledged(self.ping),
             runs: raft.runs(),
             recovered: raft.recovered(),
             leader: raft.leader().map(|leader| leader.peer),
             commit: raft.commit(),
             sealed: peer.generation.and_then(|of| raft.seal_of(&of)),
-            succeeds: (peer.generation).filter(|of| self.standing.descends_from(of)),
-            winner: self.standing.winner(),
+            succeeds: (peer.generation).filter(|of| self.generation_status.descends_from(of)),
+            winner: self.generation_status.winner(),
             name: self.name_and_uptime(now),
         };
         Envelope {
@@ -175,7 +182,7 @@ impl Group {
 
     /// Probes a quiescent leader if the sender of `hello` reports that it has no leader. A
     /// non-voter has no other means to report the loss of a quiescent leader.
-    pub(super) fn hear_whether_led(
+    pub(super) fn on_leader_report(
         &mut self,
         now: Instant,
         from: Member,
@@ -184,9 +191,12 @@ impl Group {
     ) {
         let peer = self.ctx.peers.get(&from.peer);
         // Reports about the leader are not accepted from read-only members.
-        let is_told = peer.is_some_and(|peer| peer.may_write) && hello.leader.is_none();
-        if is_told && generation == self.raft.generation() && self.raft.follows_a_sleeper() {
-            self.doubt_sleeper(now);
+        let reports_no_leader = peer.is_some_and(|peer| peer.may_write) && hello.leader.is_none();
+        if reports_no_leader
+            && generation == self.raft.generation()
+            && self.raft.follows_quiescent_leader()
+        {
+            self.probe_quiescent_leader(now);
         }
     }
 
@@ -198,28 +208,28 @@ impl Group {
         envelope: &Envelope,
         hello: &Hello,
     ) -> bool {
-        self.forget_former_voters();
-        let heard = self.heard(id, envelope, hello);
-        let is_old = self.recovering.is_gone(&heard.sender)
+        self.forget_removed_voters();
+        let received = self.received(id, envelope, hello);
+        let is_old = self.recovering.is_gone(&received.sender)
             || !self.ctx.peers.contains_key(&id)
-            || self.is_late(now, &heard);
+            || self.is_late(now, &received);
         if is_old {
             return false;
         }
-        let Some(is_rolled_back) = self.is_rolled_back_since(now, &heard) else {
+        let Some(is_rolled_back) = self.is_rolled_back_since(now, &received) else {
             return false;
         };
-        let is_new_run = self.note_hello(now, &heard);
+        let is_new_run = self.record_hello(now, &received);
         if let Some(named) = hello.name {
-            self.note_name(now, id, named);
+            self.record_name(now, id, named);
         }
-        let is_certain = self.note_member(now, &heard, is_new_run);
+        let is_certain = self.track_member(now, &received, is_new_run);
         if is_rolled_back || is_certain {
             // The record outlasts the term of the leader that detected the rollback, because the
             // lost data affects every later leader too.
-            self.raft.note_rolled_back(heard.sender);
+            self.raft.record_rolled_back(received.sender);
         }
-        let is_own = heard.generation.is_some() && heard.generation == self.raft.generation();
+        let is_own = received.generation.is_some() && received.generation == self.raft.generation();
         if is_new_run && is_own {
             self.raft.repeat_transfer_request(&mut self.ctx, now);
             if hello.leader.is_none() {
@@ -229,13 +239,18 @@ impl Group {
         true
     }
 
-    fn heard<'a>(&self, peer: PeerId, envelope: &Envelope, hello: &'a Hello) -> Heard<'a> {
+    fn received<'a>(
+        &self,
+        peer: PeerId,
+        envelope: &Envelope,
+        hello: &'a Hello,
+    ) -> ReceivedHello<'a> {
         let sender = Member {
             peer,
             incarnation: envelope.from,
         };
         let ours = self.raft.me().incarnation;
-        Heard {
+        ReceivedHello {
             sender,
             run: envelope.run,
             generation: envelope.generation,
@@ -246,14 +261,14 @@ impl Group {
                 0
             },
             is_for_another: envelope.to.is_some_and(|to| to != ours),
-            promises: self.may_have_promised(&sender),
+            may_have_promised: self.may_have_promised(&sender),
         }
     }
 
     /// Forgets the runs of disconnected members that no longer vote. Safety does not depend on
     /// their votes or acknowledgements.
-    fn forget_former_voters(&mut self) {
-        self.raft.forget_former_voters();
+    fn forget_removed_voters(&mut self) {
+        self.raft.prune_rolled_back();
         let log = self.raft.log();
         if log.configured_at() <= self.raft.commit() {
             let voters = &log.configuration().voters;
@@ -266,55 +281,55 @@ impl Group {
     /// Returns whether a hello is older than one that was already received from the peer. If a
     /// hello from an earlier run cannot be a delayed message, a leader records that the peer's
     /// store was rolled back.
-    fn is_late(&mut self, now: Instant, heard: &Heard<'_>) -> bool {
-        let sender = heard.sender;
-        let (Some(peer), Some(contact)) = (
+    fn is_late(&mut self, now: Instant, received: &ReceivedHello<'_>) -> bool {
+        let sender = received.sender;
+        let (Some(peer), Some(handshake)) = (
             self.ctx.peers.get(&sender.peer),
-            self.contacts.get_mut(&sender.peer),
+            self.handshakes.get_mut(&sender.peer),
         ) else {
             return true;
         };
         let is_same = peer.incarnation == Some(sender.incarnation);
-        if is_same && heard.run.is_rolled_back_from(peer.run) {
+        if is_same && received.run.is_rolled_back_from(peer.run) {
             // The hello predates the restart, unless it acknowledges a hello that was sent after
             // the restart. In that case, the store was rolled back.
-            if heard.pong < contact.booted_at_ping {
-                if heard.promises && self.ping < contact.booted_at_ping {
-                    self.introduce_anew(now);
+            if received.pong < handshake.booted_at_ping {
+                if received.may_have_promised && self.ping < handshake.booted_at_ping {
+                    self.broadcast_new_hello(now);
                 }
-            } else if let Some(leading) = self.raft.leading_mut() {
+            } else if let Some(leading) = self.raft.leader_state_mut() {
                 leading.suspect(sender);
-                self.raft.note_rolled_back(sender);
+                self.raft.record_rolled_back(sender);
             }
             return true;
         }
-        if heard.is_for_another {
+        if received.is_for_another {
             // The peer knows only an earlier incarnation of this member.
-            contact.hello_at = now;
+            handshake.hello_at = now;
         }
-        let is_late = is_same && heard.run == peer.run && heard.hello.ping < contact.ping;
+        let is_late = is_same && received.run == peer.run && received.hello.ping < handshake.ping;
         if is_late {
-            contact.pong = contact.pong.max(heard.pong);
+            handshake.pong = handshake.pong.max(received.pong);
         }
         is_late
     }
 
     /// Returns whether the sender's store was rolled back while the sender was disconnected, or
     /// `None` if another round of hellos must decide this first.
-    fn is_rolled_back_since(&mut self, now: Instant, heard: &Heard<'_>) -> Option<bool> {
-        let sender = heard.sender;
+    fn is_rolled_back_since(&mut self, now: Instant, received: &ReceivedHello<'_>) -> Option<bool> {
+        let sender = received.sender;
         let peer = self.ctx.peers.get(&sender.peer)?;
-        let contact = self.contacts.get_mut(&sender.peer)?;
-        if peer.incarnation != Some(sender.incarnation) || peer.run != heard.run {
-            contact.pong = 0;
+        let handshake = self.handshakes.get_mut(&sender.peer)?;
+        if peer.incarnation != Some(sender.incarnation) || peer.run != received.run {
+            handshake.pong = 0;
         }
         // Boot numbers alone are not enough. A store that was rolled back and then opened
         // repeatedly reaches a higher number than a run that it never recorded.
         let lacks = |before: &Run| {
             if mutant!(self.config, RunsByNumberAlone) {
-                heard.run.is_rolled_back_from(*before)
+                received.run.is_rolled_back_from(*before)
             } else {
-                heard.hello.runs.lack(heard.run.boot, *before)
+                received.hello.runs.lack(received.run.boot, *before)
             }
         };
         if !self.runs.get(&sender).is_some_and(lacks) {
@@ -322,84 +337,84 @@ impl Group {
         }
         // The hello may be a delayed message from before the peer's last start. Only the
         // acknowledgement of a hello sent from now on certainly reflects the peer's current store.
-        match contact.doubted_at_ping {
+        match handshake.suspected_at_ping {
             None => {
-                contact.doubted_at_ping = Some(self.ping + 1);
-                self.introduce_anew(now);
+                handshake.suspected_at_ping = Some(self.ping + 1);
+                self.broadcast_new_hello(now);
                 None
             }
-            Some(asked) => (heard.pong >= asked).then_some(true),
+            Some(asked) => (received.pong >= asked).then_some(true),
         }
     }
 
     /// Records the contents of a hello, and schedules a reply if one is needed. Returns whether the
     /// sender has restarted since its last hello.
-    fn note_hello(&mut self, now: Instant, heard: &Heard<'_>) -> bool {
-        let (sender, hello) = (heard.sender, heard.hello);
+    fn record_hello(&mut self, now: Instant, received: &ReceivedHello<'_>) -> bool {
+        let (sender, hello) = (received.sender, received.hello);
         let our_ping = self.ping;
-        let has_ended = heard
-            .generation
-            .is_some_and(|of| self.raft.seal_of(&of).is_some() || self.standing.descends_from(&of));
-        let (Some(peer), Some(contact)) = (
+        let has_ended = received.generation.is_some_and(|of| {
+            self.raft.seal_of(&of).is_some() || self.generation_status.descends_from(&of)
+        });
+        let (Some(peer), Some(handshake)) = (
             self.ctx.peers.get_mut(&sender.peer),
-            self.contacts.get_mut(&sender.peer),
+            self.handshakes.get_mut(&sender.peer),
         ) else {
             return false;
         };
-        self.runs.insert(sender, heard.run);
+        self.runs.insert(sender, received.run);
         let before = peer.incarnation;
         let is_same = before == Some(sender.incarnation);
-        let is_new_run = !is_same || heard.run != peer.run;
-        let is_elsewhere = peer.generation != heard.generation;
+        let is_new_run = !is_same || received.run != peer.run;
+        let is_elsewhere = peer.generation != received.generation;
         peer.incarnation = Some(sender.incarnation);
-        peer.run = heard.run;
+        peer.run = received.run;
         peer.commit = if is_same && !is_elsewhere {
             peer.commit.max(hello.commit)
         } else {
             hello.commit
         };
-        peer.generation = heard.generation;
+        peer.generation = received.generation;
         peer.preference = hello.preference;
         peer.intent = hello.intent;
-        peer.patience = hello.patience.min(TIME_MAX);
-        peer.knows = hello.terms.knows;
+        peer.leader_timeout = hello.leader_timeout.min(TIME_MAX);
+        peer.supported_release = hello.options.knows;
 
-        let is_new = is_new_run || hello.ping > contact.ping;
-        contact.succeeds = hello.succeeds;
-        contact.winner = hello.winner;
-        contact.ping = hello.ping;
-        contact.pong = contact.pong.max(heard.pong);
+        let is_new = is_new_run || hello.ping > handshake.ping;
+        handshake.succeeds = hello.succeeds;
+        handshake.winner = hello.winner;
+        handshake.ping = hello.ping;
+        handshake.pong = handshake.pong.max(received.pong);
         // A repeated hello means that the reply was lost. Without this check, a member would never
         // get a reply if it has changed its incarnation but had already acknowledged the latest
         // hello.
-        let repeats = !is_new && hello.awaits_answer && hello.pong == contact.answered;
-        contact.answered = hello.pong;
+        let repeats = !is_new && hello.awaits_ack && hello.pong == handshake.last_pong;
+        handshake.last_pong = hello.pong;
         // The peer may also have received the hello on an earlier connection and forgotten it.
-        let has_forgotten = heard.pong < our_ping;
-        let is_silent = contact.hello_at == Instant::FAR_FUTURE;
-        if is_new || (is_silent && (repeats || has_forgotten)) {
-            contact.hello_at = now;
+        let has_forgotten = received.pong < our_ping;
+        let is_idle = handshake.hello_at == Instant::FAR_FUTURE;
+        if is_new || (is_idle && (repeats || has_forgotten)) {
+            handshake.hello_at = now;
         }
         if is_new_run {
             // Only the acknowledgement of a hello sent from now on certainly comes from the peer's
             // latest run. Messages from an earlier run may still be in flight on an earlier
             // connection.
-            contact.booted_at_ping = our_ping + 1;
+            handshake.booted_at_ping = our_ping + 1;
         }
         // A peer whose generation has ended must be notified. The peer may have acknowledged the
         // current hello number in a hello that lacked this information.
-        if heard.promises && ((is_new_run && is_same) || (has_ended && is_elsewhere)) {
-            self.introduce_anew(now);
+        if received.may_have_promised && ((is_new_run && is_same) || (has_ended && is_elsewhere)) {
+            self.broadcast_new_hello(now);
         }
         let last = self.raft.last().index;
         if let Some(incarnation) = before.filter(|_| !is_same)
-            && let Some(leading) = self.raft.leading_mut()
+            && let Some(leading) = self.raft.leader_state_mut()
         {
             let before = Member {
                 incarnation,
                 ..sender
             };
-            if heard.promises {
+            if received.may_have_promised {
                 leading.lost(before, last);
             } else {
                 leading.progress.remove(&before);
@@ -410,16 +425,21 @@ impl Group {
 
     /// Updates a leader's progress for a member of its generation. Returns whether the member's
     /// store was certainly rolled back.
-    fn note_member(&mut self, now: Instant, heard: &Heard<'_>, is_new_run: bool) -> bool {
-        let is_ours = heard.generation == self.raft.generation()
-            || (heard.generation.is_some() && mutant!(self.config, GenerationIgnored));
+    fn track_member(
+        &mut self,
+        now: Instant,
+        received: &ReceivedHello<'_>,
+        is_new_run: bool,
+    ) -> bool {
+        let is_ours = received.generation == self.raft.generation()
+            || (received.generation.is_some() && mutant!(self.config, GenerationIgnored));
         let (last, commit) = (self.raft.last().index, self.raft.commit());
-        let Some(leading) = self.raft.leading_mut().filter(|_| is_ours) else {
+        let Some(leading) = self.raft.leader_state_mut().filter(|_| is_ours) else {
             return false;
         };
-        let runs = (heard.run, &heard.hello.runs);
-        let known = (heard.hello.recovered, commit);
-        let is_certain = leading.joined(now, heard.sender, last, is_new_run, runs, known);
+        let runs = (received.run, &received.hello.runs);
+        let known = (received.hello.recovered, commit);
+        let is_certain = leading.joined(now, received.sender, last, is_new_run, runs, known);
         is_certain && !mutant!(self.config, SuspicionEndsWithTerm)
     }
 }
@@ -428,7 +448,7 @@ impl Group {
 /// is enabled.
 #[cfg(feature = "testing")]
 #[allow(clippy::disallowed_types)]
-pub(super) fn in_any_order(config: &crate::Config, peers: Vec<PeerId>) -> Vec<PeerId> {
+pub(super) fn in_hash_order(config: &crate::Config, peers: Vec<PeerId>) -> Vec<PeerId> {
     if !smalti_base::mutant!(config, DefaultHashedOrder) {
         return peers;
     }

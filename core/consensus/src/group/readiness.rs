@@ -9,7 +9,7 @@
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
-use super::reads::{Asker, Asking};
+use super::reads::{PendingReads, ReadOrigin};
 use crate::{Generation, Term};
 
 /// Identifies one term of one leader.
@@ -22,7 +22,7 @@ pub(super) struct Leadership {
 
 /// The progress of the readiness check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Readiness {
+pub(super) enum ReadinessCheck {
     /// The member has no leader, or is catching up.
     #[default]
     Waiting,
@@ -32,19 +32,19 @@ pub(super) enum Readiness {
     Confirmed(Leadership),
 }
 
-impl Readiness {
+impl ReadinessCheck {
     /// Starts a read if the leadership has changed or the previous read has failed. Returns whether
     /// a read was started.
     pub(super) fn update(
         &mut self,
         now: Instant,
         current: Option<Leadership>,
-        reads: &mut Asking,
+        reads: &mut PendingReads,
         timeout: Duration,
     ) -> bool {
         match *self {
             Self::Confirmed(under) if Some(under) == current => return false,
-            Self::Reading(under, read) if Some(under) == current && reads.is_open(read) => {
+            Self::Reading(under, read) if Some(under) == current && reads.is_pending(read) => {
                 return false;
             }
             // An earlier read does not cover the writes that were acknowledged after it started.
@@ -53,7 +53,7 @@ impl Readiness {
         }
         // If too many reads are open, the turn that completes one of them tries again.
         let started = current.and_then(|under| {
-            let read = reads.ask(now, Asker::Readiness, timeout).ok()?;
+            let read = reads.start(now, ReadOrigin::Readiness, timeout).ok()?;
             Some(Self::Reading(under, read))
         });
         *self = started.unwrap_or_default();
@@ -94,21 +94,21 @@ mod tests {
 
     #[test]
     fn each_leadership_requires_its_own_read() {
-        let (mut readiness, mut reads) = (Readiness::default(), Asking::new(0));
+        let (mut readiness, mut reads) = (ReadinessCheck::default(), PendingReads::new(0));
         let (first, second) = (leadership(1), leadership(2));
         assert!(!readiness.update(NOW, None, &mut reads, TIMEOUT));
         assert!(readiness.update(NOW, Some(first), &mut reads, TIMEOUT));
         assert!(!readiness.update(NOW, Some(first), &mut reads, TIMEOUT));
         assert!(readiness.update(NOW, Some(second), &mut reads, TIMEOUT));
 
-        reads.answered(0, Index(1));
+        reads.set_read_index(0, Index(1));
         assert_eq!(
             reads.poll_ready(Index(5)),
             None,
             "the first read was cancelled"
         );
-        reads.answered(1, Index(5));
-        assert_eq!(reads.poll_ready(Index(5)), Some(Asker::Readiness));
+        reads.set_read_index(1, Index(5));
+        assert_eq!(reads.poll_ready(Index(5)), Some(ReadOrigin::Readiness));
         assert!(!readiness.is_confirmed(second));
         readiness.confirm();
         assert!(readiness.is_confirmed(second) && !readiness.is_confirmed(first));
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_read_that_times_out_is_repeated_and_not_reported() {
-        let (mut readiness, mut reads) = (Readiness::default(), Asking::new(0));
+        let (mut readiness, mut reads) = (ReadinessCheck::default(), PendingReads::new(0));
         let current = Some(leadership(1));
         assert!(readiness.update(NOW, current, &mut reads, TIMEOUT));
         let mut outputs = VecDeque::new();

@@ -9,89 +9,98 @@ use smalti_base::time::{Duration, Instant};
 use crate::{Index, Member, Output, ReadError, ReadId, Term};
 
 /// The maximum number of pending reads.
-const WAITING_MAX: usize = 65_536;
+const PENDING_MAX: usize = 65_536;
 
 /// The originator of a read, which determines how the result is delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Asker {
+pub(crate) enum ReadOrigin {
     /// A caller on this node.
     Caller(ReadId),
     /// The readiness check of this member.
     Readiness,
     /// A leader of another generation, with the number of its request for a summary.
-    Other(Member, u64),
+    OtherGeneration(Member, u64),
 }
 
 /// The pending reads of this node.
 #[derive(Debug)]
-pub(crate) struct Asking {
+pub(crate) struct PendingReads {
     /// The number of the next read. The first number is random, so that a delayed response to an
     /// earlier run does not match a read of this run.
     next: u64,
     /// The reads that have neither completed nor failed.
-    open: BTreeMap<u64, Open>,
+    pending: BTreeMap<u64, PendingRead>,
     unsent: Vec<u64>,
     ready_at: BTreeSet<(Index, u64)>,
     /// The deadlines in ascending order. All reads have the same timeout.
     deadlines: VecDeque<(Instant, u64)>,
     /// The leader and the term to which the requests were sent.
-    asked: Option<(Member, Term)>,
+    sent_to: Option<(Member, Term)>,
     retry_at: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Open {
-    asker: Asker,
+struct PendingRead {
+    origin: ReadOrigin,
     /// The read index, once the leader has returned it.
     index: Option<Index>,
 }
 
 /// The error returned if too many reads are pending.
 #[derive(Debug)]
-pub(crate) struct Full;
+pub(crate) struct TooManyReads;
 
-impl Asking {
+impl PendingReads {
     pub(crate) const fn new(first: u64) -> Self {
         Self {
             next: first,
-            open: BTreeMap::new(),
+            pending: BTreeMap::new(),
             unsent: Vec::new(),
             ready_at: BTreeSet::new(),
             deadlines: VecDeque::new(),
-            asked: None,
+            sent_to: None,
             retry_at: None,
         }
     }
 
     /// Starts a read with the given timeout, and returns its number. A read for another
     /// generation's leader replaces that leader's previous read.
-    pub(crate) fn ask(
+    pub(crate) fn start(
         &mut self,
         now: Instant,
-        asker: Asker,
-        patience: Duration,
-    ) -> Result<u64, Full> {
-        if let Asker::Other(member, _) = asker {
-            let of_it = |open: &Open| matches!(open.asker, Asker::Other(of, _) if of == member);
-            let before = self.open.iter().find(|(_, open)| of_it(open));
+        origin: ReadOrigin,
+        timeout: Duration,
+    ) -> Result<u64, TooManyReads> {
+        if let ReadOrigin::OtherGeneration(member, _) = origin {
+            let is_same_origin = |pending: &PendingRead| matches!(pending.origin, ReadOrigin::OtherGeneration(of, _) if of == member);
+            let before = self
+                .pending
+                .iter()
+                .find(|(_, pending)| is_same_origin(pending));
             if let Some(number) = before.map(|(number, _)| *number) {
                 self.remove(number);
             }
         }
-        if self.open.len() >= WAITING_MAX {
-            return Err(Full);
+        if self.pending.len() >= PENDING_MAX {
+            return Err(TooManyReads);
         }
         let number = self.next;
         self.next = number.wrapping_add(1);
-        self.open.insert(number, Open { asker, index: None });
+        self.pending.insert(
+            number,
+            PendingRead {
+                origin,
+                index: None,
+            },
+        );
         self.unsent.push(number);
-        self.deadlines.push_back((now + patience, number));
+        self.deadlines.push_back((now + timeout, number));
         Ok(number)
     }
 
     /// Returns whether the read has neither completed nor failed.
-    pub(super) fn is_open(&self, number: u64) -> bool {
-        self.open.contains_key(&number)
+    pub(super) fn is_pending(&self, number: u64) -> bool {
+        self.pending.contains_key(&number)
     }
 
     /// Ends the read without a result.
@@ -107,13 +116,16 @@ impl Asking {
         term: Term,
         retry: Duration,
     ) -> Vec<u64> {
-        let asked = leader.map(|leader| (leader, term));
+        let sent_to = leader.map(|leader| (leader, term));
         let is_overdue = self.retry_at.is_some_and(|at| at <= now);
-        if asked != self.asked || is_overdue {
+        if sent_to != self.sent_to || is_overdue {
             // Earlier requests may have been lost in transit or with the previous leader.
-            self.asked = asked;
+            self.sent_to = sent_to;
             self.retry_at = None;
-            let unanswered = self.open.iter().filter(|(_, open)| open.index.is_none());
+            let unanswered = self
+                .pending
+                .iter()
+                .filter(|(_, pending)| pending.index.is_none());
             self.unsent = unanswered.map(|(number, _)| *number).collect();
         }
         if leader.is_none() || self.unsent.is_empty() {
@@ -124,11 +136,11 @@ impl Asking {
     }
 
     /// Records the read index of a read. Only the first response counts.
-    pub(crate) fn answered(&mut self, number: u64, index: Index) {
-        if let Some(Open {
+    pub(crate) fn set_read_index(&mut self, number: u64, index: Index) {
+        if let Some(PendingRead {
             index: known @ None,
             ..
-        }) = self.open.get_mut(&number)
+        }) = self.pending.get_mut(&number)
         {
             *known = Some(index);
             self.ready_at.insert((index, number));
@@ -136,7 +148,7 @@ impl Asking {
     }
 
     /// Removes and returns the next read whose read index is at most `applied`.
-    pub(crate) fn poll_ready(&mut self, applied: Index) -> Option<Asker> {
+    pub(crate) fn poll_ready(&mut self, applied: Index) -> Option<ReadOrigin> {
         let (index, number) = self.ready_at.first().copied()?;
         if index > applied {
             return None;
@@ -147,7 +159,7 @@ impl Asking {
     /// Fails the reads that have timed out.
     pub(crate) fn expire(&mut self, now: Instant, outputs: &mut VecDeque<Output>) {
         while let Some((deadline, number)) = self.deadlines.front().copied() {
-            if self.open.contains_key(&number) {
+            if self.pending.contains_key(&number) {
                 if deadline > now {
                     return;
                 }
@@ -160,15 +172,15 @@ impl Asking {
     /// Discards all read indexes, which are meaningless in the next generation.
     pub(crate) fn generation_left(&mut self) {
         self.ready_at.clear();
-        for open in self.open.values_mut() {
-            open.index = None;
+        for pending in self.pending.values_mut() {
+            pending.index = None;
         }
-        self.asked = None;
+        self.sent_to = None;
     }
 
     /// Fails all pending reads with `error`.
     pub(crate) fn fail_all(&mut self, error: ReadError, outputs: &mut VecDeque<Output>) {
-        while let Some((number, _)) = self.open.first_key_value() {
+        while let Some((number, _)) = self.pending.first_key_value() {
             let number = *number;
             self.fail(number, error, outputs);
         }
@@ -176,17 +188,17 @@ impl Asking {
     }
 
     fn fail(&mut self, number: u64, error: ReadError, outputs: &mut VecDeque<Output>) {
-        if let Some(Asker::Caller(id)) = self.remove(number) {
+        if let Some(ReadOrigin::Caller(id)) = self.remove(number) {
             outputs.push_back(Output::ReadFailed(id, error));
         }
     }
 
-    fn remove(&mut self, number: u64) -> Option<Asker> {
-        let Open { asker, index } = self.open.remove(&number)?;
+    fn remove(&mut self, number: u64) -> Option<ReadOrigin> {
+        let PendingRead { origin, index } = self.pending.remove(&number)?;
         if let Some(index) = index {
             self.ready_at.remove(&(index, number));
         }
-        Some(asker)
+        Some(origin)
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {

@@ -12,19 +12,19 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use super::merging::{Destination, Why};
-use super::state::{Decision, Group, Order, Recovering, Round};
-use super::survey::{Answer, Finding, Left, Survey};
-use crate::raft::Peer;
+use super::merging::{SwitchReason, SwitchTarget};
+use super::recovery_probe::{ProbeAnswer, ProbeOutcome, RecoveryProbe, Survivors};
+use super::state::{ForcedRecovery, Group, ProbeRound, RecoveryDecision, RecoveryState};
+use crate::raft::RaftPeer;
 use crate::{
-    Event, Forced, Generation, Index, Inquiry, Member, Message, NAMED_MAX, Part, Position,
-    RecoveryPromise, Remains, Stalled,
+    Event, ForceReason, Generation, Index, Member, Message, NAMED_MAX, Position, ProbeMessage,
+    QuorumLoss, RecoveryPromise, SurvivingLog, SurvivingState,
 };
 
 /// A member starts probing after this many maximum election timeouts without a leader.
-const PATIENCE: u32 = 3;
+const PROBE_AFTER_TIMEOUTS: u32 = 3;
 /// A request for a forced recovery expires after this many election timeouts.
-const ORDER_PATIENCE: u32 = 8;
+const FORCED_RECOVERY_TIMEOUTS: u32 = 8;
 /// Quorum loss is reported if the selected candidate has not recovered the group after this many
 /// probe rounds.
 const ROUNDS_MAX: u32 = 5;
@@ -32,35 +32,40 @@ const ROUNDS_MAX: u32 = 5;
 impl Group {
     // ---- Timers ----
 
-    fn stall_patience(&self) -> Duration {
+    fn probe_delay(&self) -> Duration {
         let configuration = self.raft.configuration();
         let remains = |voter: &Member| !self.ctx.departed.contains(voter);
         if !configuration.voters.iter().all(remains) && !configuration.is_quorum(remains) {
             // The remaining voters form no quorum, so no leader can ever be elected.
             return Duration::ZERO;
         }
-        PATIENCE * (self.config.election_timeout + self.config.election_timeout_jitter)
+        PROBE_AFTER_TIMEOUTS * (self.config.election_timeout + self.config.election_timeout_jitter)
     }
 
     /// Returns the next deadline of the recovery protocol.
     pub(super) fn recovery_due_at(&self) -> Option<Instant> {
         // A quiescent leader is not expected to send heartbeats.
-        if !self.waits_for_leader() || self.raft.follows_a_sleeper() {
+        if !self.waits_for_leader() || self.raft.follows_quiescent_leader() {
             return None;
         }
         let recovering = &self.recovering;
         if let Some(attempt) = &recovering.attempt {
             return Some(attempt.until);
         }
-        if recovering.order.is_some() {
-            return Some(recovering.ask_at);
+        if recovering.forced.is_some() {
+            return Some(recovering.request_at);
         }
-        let stalled_at = recovering.since + self.stall_patience();
-        Some(recovering.ask_at.max(stalled_at).max(self.left_alone_at()))
+        let stalled_at = recovering.since + self.probe_delay();
+        Some(
+            recovering
+                .request_at
+                .max(stalled_at)
+                .max(self.abandoned_at()),
+        )
     }
 
     /// Concludes an expired probe round, and starts the next round if it is due.
-    pub(super) fn recovery_due(&mut self, now: Instant) {
+    pub(super) fn handle_recovery_timeout(&mut self, now: Instant) {
         if self.recovery_due_at().is_none_or(|at| at > now) {
             return;
         }
@@ -69,43 +74,45 @@ impl Group {
             return;
         }
         if self.recovering.attempt.is_some() {
-            self.conclude(now);
+            self.conclude_probe(now);
         }
         if self.recovering.attempt.is_some() || self.recovering.decided.is_some() {
             return;
         }
-        if self.recovering.order.is_some_and(|it| it.until <= now) {
-            self.recovering.order = None;
+        if self.recovering.forced.is_some_and(|it| it.until <= now) {
+            self.recovering.forced = None;
         }
-        if self.is_patience_over(now) {
-            self.order(now, Forced::Timeout, true);
+        if self.is_forced_recovery_due(now) {
+            self.force_recovery(now, ForceReason::Timeout, true);
         }
         if self.recovery_due_at().is_some_and(|at| at <= now) {
-            self.ask(now, None);
+            self.probe(now, None);
         }
     }
 
-    fn is_patience_over(&self, now: Instant) -> bool {
-        let reported_at = self.recovering.stalled.as_ref().map(|(_, at)| *at);
-        let patience = self.config.recover_after;
-        patience
+    fn is_forced_recovery_due(&self, now: Instant) -> bool {
+        let reported_at = self.recovering.quorum_loss.as_ref().map(|(_, at)| *at);
+        let delay = self.config.recover_after;
+        delay
             .zip(reported_at)
-            .is_some_and(|(patience, at)| now.since(at) >= patience)
+            .is_some_and(|(delay, at)| now.since(at) >= delay)
     }
 
     /// Requests a forced recovery, which needs no proof. The request has no effect if the
     /// generation can still elect a leader.
-    pub(super) fn order(&mut self, now: Instant, cause: Forced, is_own: bool) {
-        if self.raft.generation().is_none() || !self.raft.may_write() || self.raft.hears_leader(now)
+    pub(super) fn force_recovery(&mut self, now: Instant, cause: ForceReason, is_own: bool) {
+        if self.raft.generation().is_none()
+            || !self.raft.may_write()
+            || self.raft.has_live_leader(now)
         {
             return;
         }
-        let before = self.recovering.order;
+        let before = self.recovering.forced;
         if before.is_none() {
-            self.recovering.ask_at = now;
+            self.recovering.request_at = now;
         }
-        self.recovering.order = Some(Order {
-            until: now + ORDER_PATIENCE * self.config.election_timeout,
+        self.recovering.forced = Some(ForcedRecovery {
+            until: now + FORCED_RECOVERY_TIMEOUTS * self.config.election_timeout,
             is_own: is_own || before.is_some_and(|before| before.is_own),
             cause: before.map_or(cause, |before| before.cause.max(cause)),
         });
@@ -124,8 +131,8 @@ impl Group {
             return;
         };
         let timeout = self.config.election_timeout;
-        self.recovering.ask_at = now + self.jittered(timeout, timeout / 2);
-        if self.raft.hears_leader(now) {
+        self.recovering.request_at = now + self.jittered(timeout, timeout / 2);
+        if self.raft.has_live_leader(now) {
             return;
         }
         let voters = self.raft.configuration().voters.iter();
@@ -133,29 +140,34 @@ impl Group {
             .filter(|voter| !self.ctx.is_connected(voter))
             .copied();
         let missing = missing.collect();
-        self.report(now, of, missing);
+        self.report_quorum_loss(now, of, missing);
         let is_alone = self.members().next().is_none();
         self.leave_if_empty(now, is_alone);
         let is_left = self.raft.generation() != Some(of) || self.writers().next().is_some();
-        if is_left || self.successor(now).is_some() {
+        if is_left || self.successor_generation(now).is_some() {
             return;
         }
-        self.recovering.is_deserted = true;
+        self.recovering.has_no_writers = true;
     }
 
     /// Returns another generation that has writers, if this member is read-only and no writer
     /// remains in its own generation.
-    pub(super) fn refuge(&self) -> Option<Destination> {
-        if !self.recovering.is_deserted || self.writers().next().is_some() {
+    pub(super) fn generation_with_writers(&self) -> Option<SwitchTarget> {
+        if !self.recovering.has_no_writers || self.writers().next().is_some() {
             return None;
         }
-        let goes_on = |peer: &Peer| peer.may_write && peer.commit > Index::ZERO;
-        let mut elsewhere = self.ctx.peers.iter().filter(|(_, peer)| goes_on(peer));
-        elsewhere.find_map(|(id, peer)| self.destination_of(*id, peer, Why::Deserted))
+        let is_active = |peer: &RaftPeer| peer.may_write && peer.commit > Index::ZERO;
+        let mut elsewhere = self.ctx.peers.iter().filter(|(_, peer)| is_active(peer));
+        elsewhere.find_map(|(id, peer)| self.switch_target_of(*id, peer, SwitchReason::NoWriters))
     }
 
     /// Returns the generation of `peer` as a switch target, unless it is this member's generation.
-    fn destination_of(&self, id: PeerId, peer: &Peer, why: Why) -> Option<Destination> {
+    fn switch_target_of(
+        &self,
+        id: PeerId,
+        peer: &RaftPeer,
+        reason: SwitchReason,
+    ) -> Option<SwitchTarget> {
         let generation = peer
             .generation
             .filter(|of| Some(*of) != self.raft.generation())?;
@@ -163,16 +175,16 @@ impl Group {
             peer: id,
             incarnation: peer.incarnation?,
         };
-        Some(Destination {
+        Some(SwitchTarget {
             source,
             generation,
-            why,
+            reason,
         })
     }
 
     // ---- Sending probes ----
 
-    fn ask(&mut self, now: Instant, promise: Option<RecoveryPromise>) {
+    fn probe(&mut self, now: Instant, promise: Option<RecoveryPromise>) {
         let Some(of) = self.raft.generation() else {
             return;
         };
@@ -185,8 +197,8 @@ impl Group {
         if let Some(promise) = &promise {
             self.promise(now, promise);
         }
-        let own_request = self.recovering.order.filter(|it| it.is_own);
-        let ask = Inquiry::Ask {
+        let own_request = self.recovering.forced.filter(|it| it.is_own);
+        let probe = ProbeMessage::Request {
             of,
             round,
             floor: self.recovering.floor,
@@ -194,11 +206,11 @@ impl Group {
             promise: promise.clone(),
         };
         for peer in &asked {
-            self.send(*peer, Message::Recovery(Box::new(ask.clone())));
+            self.send(*peer, Message::Recovery(Box::new(probe.clone())));
         }
         let pause = self.jittered(timeout, timeout / 2);
-        self.recovering.ask_at = now + pause;
-        self.recovering.attempt = Some(Round {
+        self.recovering.request_at = now + pause;
+        self.recovering.attempt = Some(ProbeRound {
             round,
             asked,
             answers: BTreeMap::new(),
@@ -208,14 +220,14 @@ impl Group {
         self.conclude_if_complete(now);
     }
 
-    fn on_answer(&mut self, now: Instant, answer: Answer, of: Generation, round: u64) {
-        if let Some(seal) = answer.remains.sealed {
-            self.on_seal_told(answer.member.peer, seal);
+    fn on_answer(&mut self, now: Instant, answer: ProbeAnswer, of: Generation, round: u64) {
+        if let Some(seal) = answer.surviving_state.sealed {
+            self.on_seal_reported(answer.member.peer, seal);
         }
-        if self.raft.generation() != Some(of) || !answer.remains.is_sound() {
+        if self.raft.generation() != Some(of) || !answer.surviving_state.is_valid() {
             return;
         }
-        self.release_if_wrong(&answer);
+        self.revoke_promise_if_invalid(&answer);
         let Some(attempt) = &mut self.recovering.attempt else {
             return;
         };
@@ -228,20 +240,21 @@ impl Group {
     fn conclude_if_complete(&mut self, now: Instant) {
         let attempt = self.recovering.attempt.as_ref();
         if attempt.is_some_and(|attempt| attempt.answers.len() == attempt.asked.len()) {
-            self.conclude(now);
+            self.conclude_probe(now);
         }
     }
 
     /// Evaluates the answers of the current probe round, and acts on the result.
-    fn conclude(&mut self, now: Instant) {
+    fn conclude_probe(&mut self, now: Instant) {
         let (Some(attempt), Some(of)) = (self.recovering.attempt.take(), self.raft.generation())
         else {
             return;
         };
         let ours = self.remains(now, of, self.recovering.floor);
-        let silent = self.writers().map(|(member, _)| member);
-        let silent = silent.filter(|member| !attempt.answers.contains_key(&member.peer));
-        let finding = Survey {
+        let unresponsive = self.writers().map(|(member, _)| member);
+        let unresponsive =
+            unresponsive.filter(|member| !attempt.answers.contains_key(&member.peer));
+        let outcome = RecoveryProbe {
             config: &self.config,
             of,
             me: self.raft.me(),
@@ -249,82 +262,83 @@ impl Group {
             floor: self.recovering.floor,
             known: &self.recovering.known,
             answers: &attempt.answers,
-            silent: &silent.collect(),
+            unresponsive: &unresponsive.collect(),
             successors: &self.successors(now, &attempt.answers),
         }
-        .judge();
-        match finding {
-            Finding::GoesOn => {
-                self.recovering.stalled = None;
+        .evaluate();
+        match outcome {
+            ProbeOutcome::Available => {
+                self.recovering.quorum_loss = None;
                 self.recovering.sought.clear();
                 self.recovering.rounds = 0;
             }
-            Finding::OtherFloor(floor) => {
+            ProbeOutcome::RetryWithFloor(floor) => {
                 self.recovering.floor = floor;
-                self.ask(now, None);
+                self.probe(now, None);
             }
-            Finding::Stands(left) => {
+            ProbeOutcome::QuorumLost(survivors) => {
                 let mut answers = attempt.answers.values();
-                let is_followed = answers.any(|answer| answer.remains.has_gone_over)
-                    || self.contacts.values().any(|it| it.succeeds == Some(of));
-                self.stands(now, of, attempt.promise, left, is_followed);
+                let has_successor = answers.any(|answer| answer.surviving_state.has_switched)
+                    || self.handshakes.values().any(|it| it.succeeds == Some(of));
+                self.on_quorum_lost(now, of, attempt.promise, survivors, has_successor);
             }
         }
     }
 
-    /// Handles a round whose participants cannot elect a leader. `is_followed` specifies whether
+    /// Handles a round whose participants cannot elect a leader. `has_successor` specifies whether
     /// another generation has already been recovered from this one.
-    fn stands(
+    fn on_quorum_lost(
         &mut self,
         now: Instant,
         of: Generation,
         promise: Option<RecoveryPromise>,
-        left: Left,
-        is_followed: bool,
+        survivors: Survivors,
+        has_successor: bool,
     ) {
-        let named = left.gone.iter().chain(&left.missing);
-        let named: BTreeSet<Member> = named.chain(&left.participants).copied().collect();
-        let is_news = !named.is_subset(&self.recovering.known);
-        if is_news {
+        let named = survivors.gone.iter().chain(&survivors.missing);
+        let named: BTreeSet<Member> = named.chain(&survivors.participants).copied().collect();
+        let has_new_members = !named.is_subset(&self.recovering.known);
+        if has_new_members {
             self.recovering.known = named;
         }
-        let is_proved = left.is_proved() || mutant!(self.config, RecoveryWithoutProof);
-        let is_ours = left.candidate == self.raft.me() || mutant!(self.config, RecoveryFromAnyLog);
+        let is_proved = survivors.is_proved() || mutant!(self.config, RecoveryWithoutProof);
+        let is_ours =
+            survivors.candidate == self.raft.me() || mutant!(self.config, RecoveryFromAnyLog);
         if is_proved {
-            if is_followed {
+            if has_successor {
                 // The proof shows that switching to the recovered generation loses no additional
                 // data.
-                self.recovering.agrees = true;
+                self.recovering.may_switch = true;
             } else if is_ours {
-                self.go_on_with_proof(now, of, promise, left);
+                self.advance_proven_recovery(now, of, promise, survivors);
             } else {
                 self.recovering.rounds = self.recovering.rounds.saturating_add(1);
                 if self.recovering.rounds > ROUNDS_MAX {
-                    self.report(now, of, Vec::new());
+                    self.report_quorum_loss(now, of, Vec::new());
                 }
             }
             return;
         }
         self.recovering.rounds = 0;
-        if is_news {
+        if has_new_members {
             // Probe again, because the participants may know more about the newly named
             // incarnations.
-            self.ask(now, None);
+            self.probe(now, None);
             return;
         }
-        self.report(now, of, left.missing.iter().copied().collect());
-        self.leave_if_empty(now, !left.can_judge);
+        self.report_quorum_loss(now, of, survivors.missing.iter().copied().collect());
+        self.leave_if_empty(now, !survivors.knows_voters);
         if self.raft.generation().is_none() {
             return;
         }
-        let request = self.recovering.order;
-        let is_ordered = request.is_some_and(|it| now < it.until);
-        if is_ordered && is_followed {
-            self.recovering.agrees = true;
-        } else if is_ordered && is_ours {
-            self.recovering.decided = Some(Decision {
-                word: None,
-                by_operator: request.is_some_and(|it| it.cause == Forced::Operator),
+        let request = self.recovering.forced;
+        let is_forced = request.is_some_and(|it| now < it.until);
+        if is_forced && has_successor {
+            self.recovering.may_switch = true;
+        } else if is_forced && is_ours {
+            self.recovering.decided = Some(RecoveryDecision {
+                promise_digest: None,
+                by_operator: request.is_some_and(|it| it.cause == ForceReason::Operator),
             });
         }
     }
@@ -333,18 +347,18 @@ impl Group {
     ///
     /// Before the member creates the next generation, all participants must promise that their
     /// answers in this round remain valid.
-    fn go_on_with_proof(
+    fn advance_proven_recovery(
         &mut self,
         now: Instant,
         of: Generation,
         promise: Option<RecoveryPromise>,
-        left: Left,
+        survivors: Survivors,
     ) {
-        let size = left.participants.len().max(left.gone.len());
+        let size = survivors.participants.len().max(survivors.gone.len());
         if size > NAMED_MAX {
             // No member accepts a promise that names so many members, and answers without a promise
             // may change.
-            self.report(now, of, Vec::new());
+            self.report_quorum_loss(now, of, Vec::new());
             return;
         }
         // The promise may have been revoked since, because of a member that is no longer connected.
@@ -352,49 +366,50 @@ impl Group {
         // The promise must come from exactly the current participants. Another member that has made
         // the promise may know of more members.
         let given = promise.filter(|promise| {
-            left.participants == promise.participants && left.gone.is_subset(&promise.gone)
+            survivors.participants == promise.participants
+                && survivors.gone.is_subset(&promise.gone)
         });
         if let Some(promise) = given
             && has_promised
         {
-            let word = Some(promise.word());
-            self.recovering.decided = Some(Decision {
-                word,
+            let word = Some(promise.digest());
+            self.recovering.decided = Some(RecoveryDecision {
+                promise_digest: word,
                 by_operator: false,
             });
             return;
         }
         let promise = RecoveryPromise {
-            participants: left.participants,
-            gone: left.gone,
+            participants: survivors.participants,
+            gone: survivors.gone,
         };
-        self.ask(now, Some(promise));
+        self.probe(now, Some(promise));
     }
 
-    fn report(&mut self, now: Instant, generation: Generation, missing: Vec<Member>) {
-        let before = self.recovering.stalled.as_ref();
+    fn report_quorum_loss(&mut self, now: Instant, generation: Generation, missing: Vec<Member>) {
+        let before = self.recovering.quorum_loss.as_ref();
         let since = before.map_or(now, |(_, since)| *since);
         let is_new = before.is_none();
         // A proof requires answers from all members in the same round. A departed node that has
         // answered is no longer missing, but its connection must stay open. Otherwise, two such
         // nodes could answer in alternating rounds forever.
-        let Recovering { sought, known, .. } = &mut self.recovering;
+        let RecoveryState { sought, known, .. } = &mut self.recovering;
         sought.retain(|peer| known.iter().any(|member| member.peer == *peer));
         sought.extend(missing.iter().map(|member| member.peer));
-        let stalled = Stalled {
+        let stalled = QuorumLoss {
             generation,
             missing,
         };
-        self.recovering.stalled = Some((stalled.clone(), since));
+        self.recovering.quorum_loss = Some((stalled.clone(), since));
         if is_new {
-            self.event(Event::Stalled(Box::new(stalled)));
+            self.event(Event::QuorumLost(Box::new(stalled)));
         }
     }
 
     // ---- Answering probes ----
 
     /// Returns this member's knowledge of the generation `of`.
-    fn remains(&self, now: Instant, of: Generation, floor: Position) -> Remains {
+    fn remains(&self, now: Instant, of: Generation, floor: Position) -> SurvivingState {
         let is_ours = self.raft.generation() == Some(of);
         let peers = self.ctx.peers.iter();
         let knows = peers.filter_map(|(id, peer)| {
@@ -404,25 +419,25 @@ impl Group {
                 incarnation,
             })
         });
-        Remains {
-            goes_on: is_ours && self.raft.hears_leader(now),
-            has_gone_over: self.standing.descends_from(&of),
+        SurvivingState {
+            has_leader: is_ours && self.raft.has_live_leader(now),
+            has_switched: self.generation_status.descends_from(&of),
             sealed: self.raft.seal_of(&of),
-            part: is_ours.then(|| self.part(floor)),
-            knows: knows.collect(),
+            log: is_ours.then(|| self.log_summary(floor)),
+            bonded: knows.collect(),
             departed: self.ctx.departed.iter().copied().collect(),
             rolled_back: self.raft.all_rolled_back().into_iter().collect(),
         }
     }
 
-    fn part(&self, floor: Position) -> Part {
+    fn log_summary(&self, floor: Position) -> SurvivingLog {
         let term = self
             .raft
             .log()
             .term_at(self.raft.commit())
             .unwrap_or_default();
-        let named = self.raft.log().named_from(self.raft.commit());
-        Part {
+        let named = self.raft.log().voters_since(self.raft.commit());
+        SurvivingLog {
             last: self.raft.last(),
             commit: Position {
                 term,
@@ -441,21 +456,21 @@ impl Group {
         now: Instant,
         from: Member,
         theirs: Option<Generation>,
-        recover: Inquiry,
+        recover: ProbeMessage,
     ) {
         // The promise of a read-only member does not count, so the member makes none.
         if !self.raft.may_write() {
             return;
         }
         match recover {
-            Inquiry::Ask {
+            ProbeMessage::Request {
                 of,
                 round,
                 floor,
                 forced,
                 promise,
             } => {
-                if self.raft.generation() == Some(of) && !self.raft.hears_leader(now) {
+                if self.raft.generation() == Some(of) && !self.raft.has_live_leader(now) {
                     if let Some(promise) =
                         promise.filter(|it| it.participants.contains(&self.raft.me()))
                     {
@@ -464,23 +479,31 @@ impl Group {
                     if let Some(cause) = forced {
                         // The member with the best log will create the next generation, and the
                         // others will join it.
-                        self.order(now, cause, false);
-                        self.recovering.agrees = true;
+                        self.force_recovery(now, cause, false);
+                        self.recovering.may_switch = true;
                     }
                 }
                 let remains = self.remains(now, of, floor);
-                if remains.is_sound() {
-                    let answer = Inquiry::Answer { of, round, remains };
+                if remains.is_valid() {
+                    let answer = ProbeMessage::Response {
+                        of,
+                        round,
+                        surviving: remains,
+                    };
                     // The answer must wait for the disk, because it binds this incarnation to its
                     // generation.
                     self.send_durably(from.peer, Message::Recovery(Box::new(answer)));
                 }
             }
-            Inquiry::Answer { of, round, remains } => {
-                let answer = Answer {
+            ProbeMessage::Response {
+                of,
+                round,
+                surviving: remains,
+            } => {
+                let answer = ProbeAnswer {
                     member: from,
                     generation: theirs,
-                    remains,
+                    surviving_state: remains,
                 };
                 self.on_answer(now, answer, of, round);
             }
@@ -504,7 +527,7 @@ impl Group {
             return;
         }
         let term = self.raft.term();
-        self.raft.follow(&mut self.ctx, now, term, None);
+        self.raft.become_follower(&mut self.ctx, now, term, None);
         let before = self.recovering.promised.take();
         let mut promise = promise.clone();
         if let Some(before) = before {
@@ -513,12 +536,12 @@ impl Group {
             promise.gone = promise.gone.into_iter().take(NAMED_MAX).collect();
         }
         self.recovering.promised = Some(promise);
-        self.recovering.agrees = true;
+        self.recovering.may_switch = true;
     }
 
     /// Returns whether a Raft message from `from` must be dropped because of this member's promise.
     /// Revokes the promise if `from` is not one of its participants.
-    pub(super) fn is_held_to_word(&mut self, from: &Member) -> bool {
+    pub(super) fn is_blocked_by_promise(&mut self, from: &Member) -> bool {
         let Some(promise) = &self.recovering.promised else {
             return false;
         };
@@ -527,54 +550,54 @@ impl Group {
         }
         // The sender is alive but was unknown to the participants. The promise was therefore a
         // mistake, and the generation may need this member for its quorum.
-        self.recovering.take_word_back();
+        self.recovering.revoke_promise();
         false
     }
 
     /// Revokes the promise if `answer` comes from a member that has a log and was unknown when the
     /// promise was made.
-    fn release_if_wrong(&mut self, answer: &Answer) {
-        let has_log = |part: &Part| part.last > Position::ZERO;
+    fn revoke_promise_if_invalid(&mut self, answer: &ProbeAnswer) {
+        let has_log = |log_summary: &SurvivingLog| log_summary.last > Position::ZERO;
         let is_wrong = self.recovering.promised.as_ref().is_some_and(|promise| {
-            answer.remains.part.as_ref().is_some_and(has_log)
+            answer.surviving_state.log.as_ref().is_some_and(has_log)
                 && !promise.participants.contains(&answer.member)
         });
         if is_wrong {
-            self.recovering.take_word_back();
+            self.recovering.revoke_promise();
         }
     }
 
     // ---- Switching generations ----
 
     /// Returns a generation that was recovered from this one, if this member may switch to it.
-    pub(super) fn successor(&self, now: Instant) -> Option<Destination> {
+    pub(super) fn successor_generation(&self, now: Instant) -> Option<SwitchTarget> {
         let ours = self.raft.generation()?;
         // A member with an empty log has nothing to lose, and no quorum depends on it. No quorum
         // depends on a read-only member either, which always follows the writers.
         let is_reader =
-            !self.raft.may_write() && now.since(self.recovering.since) >= self.stall_patience();
-        let may_go = self.recovering.agrees || is_reader || self.raft.last() == Position::ZERO;
-        if !may_go || self.raft.hears_leader(now) {
+            !self.raft.may_write() && now.since(self.recovering.since) >= self.probe_delay();
+        let may_go = self.recovering.may_switch || is_reader || self.raft.last() == Position::ZERO;
+        if !may_go || self.raft.has_live_leader(now) {
             return None;
         }
-        let contacts = self.contacts.iter();
-        let mut successors = contacts.filter(|(_, contact)| contact.succeeds == Some(ours));
+        let handshakes = self.handshakes.iter();
+        let mut successors = handshakes.filter(|(_, handshake)| handshake.succeeds == Some(ours));
         successors.find_map(|(id, _)| {
             let peer = self.ctx.peers.get(id)?;
-            self.destination_of(*id, peer, Why::Continued)
+            self.switch_target_of(*id, peer, SwitchReason::Recovered)
         })
     }
 
-    /// Returns whether `destination` is still a valid switch target.
-    pub(super) fn is_destination(&self, now: Instant, destination: &Destination) -> bool {
-        match destination.why {
-            Why::Continued => self.successor(now).as_ref() == Some(destination),
-            Why::Deserted => self.refuge().as_ref() == Some(destination),
-            Why::Ended(seal) => {
-                let peer = self.ctx.peers.get(&destination.source.peer);
+    /// Returns whether `target` is still a valid switch target.
+    pub(super) fn is_valid_switch_target(&self, now: Instant, target: &SwitchTarget) -> bool {
+        match target.reason {
+            SwitchReason::Recovered => self.successor_generation(now).as_ref() == Some(target),
+            SwitchReason::NoWriters => self.generation_with_writers().as_ref() == Some(target),
+            SwitchReason::Sealed(seal) => {
+                let peer = self.ctx.peers.get(&target.source.peer);
                 let is_there = peer.is_some_and(|peer| {
-                    peer.incarnation == Some(destination.source.incarnation)
-                        && peer.generation == Some(destination.generation)
+                    peer.incarnation == Some(target.source.incarnation)
+                        && peer.generation == Some(target.generation)
                 });
                 is_there && self.seal_to_leave_by(now) == Some(seal)
             }

@@ -10,22 +10,22 @@
 //!
 //! Relayed messages may be delayed, duplicated or reordered. This can also happen when a connection
 //! is replaced, so the protocol needs no additional rules. Each message names its sender's
-//! incarnation, run and generation, which are checked as for a direct message. [`is_passed_on`]
+//! incarnation, run and generation, which are checked as for a direct message. [`is_relayable`]
 //! explains why each type of message is safe to relay.
 
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
-use super::state::{Contact, Group};
-use crate::raft::{Peer, Way};
+use super::state::{Group, Handshake};
+use crate::raft::{Path, RaftPeer};
 use crate::{Envelope, Message, Output, Relay};
 
 /// The maximum number of members that one leader reaches through relays.
 const RELAYED_MAX: usize = 256;
 
 /// Returns whether `message` may be relayed.
-const fn is_passed_on(message: &Message) -> bool {
+const fn is_relayable(message: &Message) -> bool {
     match message {
         // Hellos are numbered, and the higher number wins.
         Message::Hello(_) => true,
@@ -46,11 +46,11 @@ const fn is_passed_on(message: &Message) -> bool {
         // were acknowledged before the request.
         Message::ReadIndex { .. } | Message::ReadIndexReply { .. } => true,
         // An incarnation that has left never returns.
-        Message::Farewell => true,
+        Message::Leave => true,
         // The message names the intent that it answers, and is repeated with each heartbeat.
         Message::Cleared(_) => true,
         // The request is repeated, and the permission expires soon.
-        Message::AskToStop | Message::MayStop => true,
+        Message::RequestStop | Message::MayStop => true,
         // A leader must reach a quorum directly. A leader that depended on relays would lose its
         // quorum whenever one of them failed.
         Message::PreVote(_)
@@ -60,15 +60,15 @@ const fn is_passed_on(message: &Message) -> bool {
         // The member can fetch entries and snapshots from the relay itself.
         Message::Fetch { .. }
         | Message::Fetched { .. }
-        | Message::Gone { .. }
+        | Message::EntriesUnavailable { .. }
         | Message::FetchManifest
         | Message::Manifest(_)
         | Message::FetchChunk { .. }
         | Message::Chunk { .. } => false,
         // These messages concern read-only members, whose messages are never relayed.
-        Message::Kept(_) => false,
+        Message::Certified(_) => false,
         // These messages apply only to directly connected peers.
-        Message::Schema(_) | Message::Holds { .. } | Message::Sleep { .. } => false,
+        Message::Schema(_) | Message::StateDigest { .. } | Message::Quiesce { .. } => false,
         // These messages are not exchanged between a leader and a member of its generation.
         Message::Merge(_) | Message::FetchState { .. } | Message::Recovery(_) => false,
     }
@@ -77,7 +77,7 @@ const fn is_passed_on(message: &Message) -> bool {
 impl Group {
     /// Routes a message that was received from `by`. Returns the message and its original sender if
     /// it is for this member, and otherwise relays or drops it.
-    pub(super) fn arrived(
+    pub(super) fn route_incoming(
         &mut self,
         now: Instant,
         by: PeerId,
@@ -89,25 +89,25 @@ impl Group {
         let peer = self.ctx.peers.get(&by)?;
         // A read-only member could forge the messages of other members.
         if !peer.may_write && !mutant!(self.config, ReaderRelays) {
-            self.ctx.outputs.push_back(Output::Overstepped(by));
+            self.ctx.outputs.push_back(Output::AccessViolation(by));
             return None;
         }
         let is_ours = envelope.generation == self.raft.generation();
-        if !is_ours || !self.relays(&by) || !is_passed_on(&envelope.message) {
+        if !is_ours || !self.can_relay(&by) || !is_relayable(&envelope.message) {
             return None;
         }
         match relay {
             Relay::From(sender) => self
-                .is_reached(now, sender, by)
+                .accept_relayed_path(now, sender, by)
                 .then_some((sender, envelope)),
-            Relay::To(to) => self.send_on(now, by, Some(to), envelope),
-            Relay::ToLeader => self.send_on(now, by, None, envelope),
+            Relay::To(to) => self.relay_message(now, by, Some(to), envelope),
+            Relay::ToLeader => self.relay_message(now, by, None, envelope),
         }
     }
 
     /// Returns whether a peer may relay messages and have its messages relayed. The peer must be a
     /// directly connected writer of this generation.
-    fn relays(&self, id: &PeerId) -> bool {
+    fn can_relay(&self, id: &PeerId) -> bool {
         let peer = self.ctx.peers.get(id);
         let is_direct = !self.ctx.relayed.contains_key(id);
         is_direct
@@ -119,17 +119,20 @@ impl Group {
 
     /// Relays a message to or from the leader. Always returns `None`, because the message is not
     /// for this member.
-    fn send_on(
+    fn relay_message(
         &mut self,
         now: Instant,
         from: PeerId,
         to: Option<PeerId>,
         envelope: Envelope,
     ) -> Option<(PeerId, Envelope)> {
-        let leader = self.raft.leader().filter(|_| self.raft.hears_leader(now))?;
+        let leader = self
+            .raft
+            .leader()
+            .filter(|_| self.raft.has_live_leader(now))?;
         let to = to.unwrap_or(leader.peer);
-        let is_leaders = [from, to].contains(&leader.peer);
-        if is_leaders && from != to && self.relays(&to) {
+        let involves_leader = [from, to].contains(&leader.peer);
+        if involves_leader && from != to && self.can_relay(&to) {
             let relay = Some(Relay::From(from));
             let envelope = Envelope { relay, ..envelope };
             self.ctx.outputs.push_back(Output::Send(to, envelope));
@@ -141,12 +144,12 @@ impl Group {
     /// be the leader.
     fn needs_relay(&self, peer: &PeerId) -> bool {
         let leader = self.raft.leader();
-        self.raft.leading().is_some() || leader.is_none_or(|leader| leader.peer == *peer)
+        self.raft.leader_state().is_some() || leader.is_none_or(|leader| leader.peer == *peer)
     }
 
     /// Records that `peer` is reachable through the relay `by`. Returns `false` if the path is
     /// rejected.
-    fn is_reached(&mut self, now: Instant, peer: PeerId, by: PeerId) -> bool {
+    fn accept_relayed_path(&mut self, now: Instant, peer: PeerId, by: PeerId) -> bool {
         if peer == self.raft.me().peer || !self.needs_relay(&peer) {
             return false;
         }
@@ -158,18 +161,21 @@ impl Group {
             }
             self.connected(now, peer, true);
         }
-        let way = Way { by, heard_at: now };
-        self.ctx.relayed.insert(peer, way);
+        let path = Path {
+            via: by,
+            heard_at: now,
+        };
+        self.ctx.relayed.insert(peer, path);
         true
     }
 
     /// Disconnects the peers whose relayed path has timed out, has lost its relay or is no longer
     /// needed.
-    pub(super) fn end_relays(&mut self, now: Instant) {
-        let patience = self.raft.leader_timeout();
-        let ended = self.ctx.relayed.iter().filter(|(peer, way)| {
-            let is_silent = now.since(way.heard_at) >= patience;
-            is_silent || !self.relays(&way.by) || !self.needs_relay(peer)
+    pub(super) fn expire_relayed_paths(&mut self, now: Instant) {
+        let timeout = self.raft.leader_timeout();
+        let ended = self.ctx.relayed.iter().filter(|(peer, path)| {
+            let has_timed_out = now.since(path.heard_at) >= timeout;
+            has_timed_out || !self.can_relay(&path.via) || !self.needs_relay(peer)
         });
         let ended: Vec<PeerId> = ended.map(|(peer, _)| *peer).collect();
         for peer in ended {
@@ -187,10 +193,10 @@ impl Group {
             return;
         }
         let relay = Some(Relay::ToLeader);
-        let hello = self.hello_to(now, &Peer::new(true), &Contact::new(now));
+        let hello = self.build_hello(now, &RaftPeer::new(true), &Handshake::new(now));
         let hello = Envelope { relay, ..hello };
         let peers = self.ctx.peers.keys().copied();
-        let peers: Vec<PeerId> = peers.filter(|peer| self.relays(peer)).collect();
+        let peers: Vec<PeerId> = peers.filter(|peer| self.can_relay(peer)).collect();
         for peer in peers {
             let outputs = &mut self.ctx.outputs;
             self.ctx.disk.send_durably(peer, hello.clone(), outputs);
@@ -203,12 +209,12 @@ impl Group {
         loop {
             match self.ctx.outputs.pop_front()? {
                 Output::Send(to, mut envelope) => {
-                    let Some(way) = self.ctx.relayed.get(&to) else {
+                    let Some(path) = self.ctx.relayed.get(&to) else {
                         return Some(Output::Send(to, envelope));
                     };
-                    if envelope.relay.is_none() && is_passed_on(&envelope.message) {
+                    if envelope.relay.is_none() && is_relayable(&envelope.message) {
                         envelope.relay = Some(Relay::To(to));
-                        return Some(Output::Send(way.by, envelope));
+                        return Some(Output::Send(path.via, envelope));
                     }
                 }
                 output => return Some(output),

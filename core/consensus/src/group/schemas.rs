@@ -25,7 +25,7 @@ pub type Decoders = Vec<(PeerId, Option<Arc<CommandType>>)>;
 
 /// The messages that an announcement requires in response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Response {
+pub(super) struct SchemaResponse {
     /// Send all known schemas to the sender. One end of a bond is established before the other, so
     /// the sender may have dropped the announcements that it was sent on connection.
     pub(super) reply: bool,
@@ -40,7 +40,7 @@ pub(super) struct Response {
 #[derive(Debug)]
 pub(super) struct Schemas {
     me: PeerId,
-    known: BTreeMap<PeerId, Known>,
+    known: BTreeMap<PeerId, KnownSchema>,
     /// The peers that have announced their own schema on their current connection.
     confirmed: BTreeSet<PeerId>,
     voters: Vec<PeerId>,
@@ -48,7 +48,7 @@ pub(super) struct Schemas {
 }
 
 #[derive(Debug)]
-struct Known {
+struct KnownSchema {
     command_type: Arc<CommandType>,
     announcement: CommandSchema,
 }
@@ -83,19 +83,19 @@ impl Schemas {
         sender: PeerId,
         announcement: &CommandSchema,
         own: Option<Digest>,
-    ) -> Response {
+    ) -> SchemaResponse {
         let peer = announcement.of.peer;
         let is_direct = peer == sender;
         if peer == self.me || (!is_direct && self.is_stale(announcement)) {
-            return Response::default();
+            return SchemaResponse::default();
         }
         let Ok(schema) = Schema::from_bytes(&announcement.schema) else {
-            return Response::default();
+            return SchemaResponse::default();
         };
         let previous = self.known.get(&peer);
         let assumed = previous.map(|it| it.command_type.schema.digest()).or(own);
         let is_new = assumed.is_some_and(|assumed| assumed != schema.digest());
-        let known = Known {
+        let known = KnownSchema {
             command_type: Arc::new(CommandType {
                 schema: Arc::new(schema),
                 filled: announcement.filled.clone(),
@@ -104,7 +104,7 @@ impl Schemas {
         };
         self.known.insert(peer, known);
         self.has_changed = true;
-        Response {
+        SchemaResponse {
             reply: is_direct && self.confirmed.insert(sender),
             // Forwarding a forwarded announcement could loop.
             forward: is_direct && is_new,

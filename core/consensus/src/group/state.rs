@@ -8,35 +8,35 @@ use smalti_base::id::{Digest, GroupId, PeerId};
 use smalti_base::time::{Duration, Instant};
 
 use super::certificates::Certificates;
-use super::creating::Creating;
+use super::creating::CreationState;
 use super::leaving::Departure;
-use super::regaining::Regaining;
-use super::stopping::Stopping;
-use super::survey::Answer;
-use super::terms::Own;
+use super::observer_restore::ObserverRestore;
+use super::recovery_probe::ProbeAnswer;
+use super::shared_options::Capabilities;
+use super::stopping::StopPermission;
 use crate::keys::WriteKey;
-use crate::raft::{Context, Disk, Names, Peer, Raft, State};
-use crate::replica::Standing;
+use crate::raft::{Context, DiskWriter, Names, Raft, RaftPeer, RoleState};
+use crate::replica::ConflictState;
 use crate::{
-    Claim, Config, Conflict, Difference, Entry, Event, Forced, Generation, Identity, Index,
-    LocalName, Member, Message, Output, Payload, Position, Recovered, RecoveryPromise, Role, Rules,
-    Run, Seal, Stalled, StopReason, StorageClass, Winner,
+    Claim, Config, Conflict, Difference, Entry, Event, ForceReason, Generation, Identity, Index,
+    LocalName, Member, Message, Output, Payload, Position, QuorumLoss, Recovered, RecoveryPromise,
+    Role, Rules, Run, Seal, StopReason, StorageClass, Winner,
 };
 
 /// A node's state in its group. The other modules of this directory implement its methods.
 pub(crate) struct Group {
     pub(super) id: GroupId,
     pub(super) config: Config,
-    pub(super) own: Own,
+    pub(super) capabilities: Capabilities,
     /// The node's name, in an in-memory group.
     pub(super) name: Option<LocalName>,
     pub(super) ctx: Context,
-    pub(super) stage: Stage,
+    pub(super) stage: GroupStage,
     /// The Raft state in the current generation. Without a generation, the log is empty and there
     /// is no leader.
     pub(super) raft: Raft,
     /// The state of the hello handshake with each connected peer.
-    pub(super) contacts: BTreeMap<PeerId, Contact>,
+    pub(super) handshakes: BTreeMap<PeerId, Handshake>,
     /// The number of this node's current hello.
     pub(super) ping: u64,
     /// The latest known run of each voter, even if the voter is disconnected.
@@ -48,31 +48,31 @@ pub(crate) struct Group {
     /// The claim that was last reported.
     pub(super) claim: Claim,
     /// The status of the generation according to the applied log.
-    pub(super) standing: Standing,
+    pub(super) generation_status: ConflictState,
     /// The active rules according to the applied log, or `None` before the first entry is applied.
     pub(super) rules: Option<Rules>,
     /// The applied index. `commands` counts the client commands up to this index.
     pub(super) applied: Index,
     pub(super) commands: u64,
-    pub(super) creating: Creating,
-    pub(super) merging: Merging,
-    pub(super) recovering: Recovering,
+    pub(super) creating: CreationState,
+    pub(super) merging: MergeState,
+    pub(super) recovering: RecoveryState,
     /// The group's write key, if the group has one and this member knows it.
     pub(super) write_key: Option<WriteKey>,
-    pub(super) regaining: Regaining,
+    pub(super) observer_restore: ObserverRestore,
     /// The certificates with which a read-only member proves its state.
     pub(super) certificates: Certificates,
     pub(super) departure: Departure,
     /// Whether the member still waits for the leader before it first becomes ready.
     pub(super) is_starting: bool,
-    pub(super) stopping: Stopping,
+    pub(super) stopping: StopPermission,
     /// Whether the member was a voter at the last check.
     pub(super) was_voter: bool,
     pub(super) checked_commit: Cell<(Option<Generation>, Index)>,
 }
 
 /// The lifecycle stage of a node in its group.
-pub(crate) enum Stage {
+pub(crate) enum GroupStage {
     /// The node belongs to no generation yet.
     Forming,
     /// The node is a member of a generation.
@@ -83,7 +83,7 @@ pub(crate) enum Stage {
 
 /// The handshake state of a connected peer, and the peer's reports about generations.
 #[derive(Clone, Debug)]
-pub(crate) struct Contact {
+pub(crate) struct Handshake {
     /// The shared option in which the peer differs from this node, if any.
     pub(super) difference: Option<Difference>,
     /// Whether the peer belongs to a generation, even one that is incompatible with this node.
@@ -100,7 +100,7 @@ pub(crate) struct Contact {
     /// The highest local hello number that the peer has acknowledged in its current incarnation.
     pub(super) pong: u64,
     /// The acknowledgement in the peer's latest hello.
-    pub(super) answered: u64,
+    pub(super) last_pong: u64,
     /// The time at which the next hello is sent to the peer.
     pub(super) hello_at: Instant,
     /// The first local hello number after the peer's latest restart was noticed. An acknowledgement
@@ -108,10 +108,10 @@ pub(crate) struct Contact {
     pub(super) booted_at_ping: u64,
     /// The first local hello number after this node began to suspect that the peer's store was
     /// rolled back while the peer was disconnected.
-    pub(super) doubted_at_ping: Option<u64>,
+    pub(super) suspected_at_ping: Option<u64>,
 }
 
-impl Contact {
+impl Handshake {
     pub(super) const fn new(now: Instant) -> Self {
         Self {
             difference: None,
@@ -121,19 +121,19 @@ impl Contact {
             winner: None,
             ping: 0,
             pong: 0,
-            answered: 0,
+            last_pong: 0,
             hello_at: now,
             booted_at_ping: 0,
-            doubted_at_ping: None,
+            suspected_at_ping: None,
         }
     }
 }
 
 /// The state of merging with other generations.
 #[derive(Debug, Default)]
-pub(crate) struct Merging {
+pub(crate) struct MergeState {
     /// The time at which a leader next requests the summaries of other generations.
-    pub(super) ask_at: Instant,
+    pub(super) request_at: Instant,
     /// The number of the last request. Each request goes to another member.
     pub(super) round: u64,
     /// The index of the last entry that this leader has proposed to change the generation's status.
@@ -146,21 +146,21 @@ pub(crate) struct Merging {
     pub(super) sealed_at: Instant,
     /// The time at which another generation last sent a part of its snapshot, or else the time of
     /// the seal.
-    pub(super) helped_at: Instant,
+    pub(super) progress_at: Instant,
     /// The time of the next snapshot request to another generation.
     pub(super) attempt_at: Instant,
     /// The number of failed snapshot requests.
     pub(super) attempts: usize,
 }
 
-impl Merging {
+impl MergeState {
     /// Records that another generation is sending its snapshot, and therefore accepts this member.
-    pub(super) const fn helped(&mut self, now: Instant) {
-        self.helped_at = now;
+    pub(super) const fn record_progress(&mut self, now: Instant) {
+        self.progress_at = now;
     }
 
     /// Records a failed snapshot request, and schedules a request to another member at `next`.
-    pub(super) const fn refused(&mut self, next: Instant) {
+    pub(super) const fn record_failure(&mut self, next: Instant) {
         self.attempts = self.attempts.wrapping_add(1);
         self.attempt_at = next;
     }
@@ -168,12 +168,12 @@ impl Merging {
 
 /// The recovery state of a member that has no leader.
 #[derive(Debug)]
-pub(crate) struct Recovering {
+pub(crate) struct RecoveryState {
     /// The time since which the member has had no leader.
     pub(super) since: Instant,
     /// The time of the next probe.
-    pub(super) ask_at: Instant,
-    pub(super) attempt: Option<Round>,
+    pub(super) request_at: Instant,
+    pub(super) attempt: Option<ProbeRound>,
     /// The members that were named in the last round.
     pub(super) known: BTreeSet<Member>,
     /// The position that probes query, which is the highest commit position of any participant.
@@ -181,70 +181,72 @@ pub(crate) struct Recovering {
     /// The number of consecutive rounds that selected another member as the candidate.
     pub(super) rounds: u32,
     /// The reported quorum loss, and the time of the first report.
-    pub(super) stalled: Option<(Stalled, Instant)>,
+    pub(super) quorum_loss: Option<(QuorumLoss, Instant)>,
     /// The peers that were reported as missing in any round, and are still named.
     pub(super) sought: BTreeSet<PeerId>,
     /// The pending request for a forced recovery.
-    pub(super) order: Option<Order>,
+    pub(super) forced: Option<ForcedRecovery>,
     /// Whether this member is read-only and found no writer in its generation at the last check.
-    pub(super) is_deserted: bool,
+    pub(super) has_no_writers: bool,
     /// Whether this member has agreed to switch to a generation that was recovered from its own.
-    pub(super) agrees: bool,
+    pub(super) may_switch: bool,
     pub(super) promised: Option<RecoveryPromise>,
     /// The decision to create the next generation in this turn.
-    pub(super) decided: Option<Decision>,
+    pub(super) decided: Option<RecoveryDecision>,
 }
 
 /// A decision to create a generation that continues the current one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Decision {
+pub(crate) struct RecoveryDecision {
     /// The digest of the promise that proves the recovery safe, or `None` for a forced recovery.
-    pub(super) word: Option<Digest>,
+    pub(super) promise_digest: Option<Digest>,
     pub(super) by_operator: bool,
 }
 
 /// A request to recover without proof.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Order {
+pub(crate) struct ForcedRecovery {
     pub(super) until: Instant,
     /// Whether the request originated on this member. Members do not forward a request that they
     /// received from a peer, because the request would then never expire.
     pub(super) is_own: bool,
-    pub(super) cause: Forced,
+    pub(super) cause: ForceReason,
 }
 
 /// One round of recovery probes.
 #[derive(Debug)]
-pub(crate) struct Round {
+pub(crate) struct ProbeRound {
     pub(super) round: u64,
     pub(super) asked: BTreeSet<PeerId>,
-    pub(super) answers: BTreeMap<PeerId, Answer>,
+    pub(super) answers: BTreeMap<PeerId, ProbeAnswer>,
     pub(super) until: Instant,
     pub(super) promise: Option<RecoveryPromise>,
 }
 
-impl Recovering {
+impl RecoveryState {
     /// Returns the initial state, for a member that has just had a leader or entered a generation.
     pub(super) const fn new(now: Instant) -> Self {
         Self {
             since: now,
-            ask_at: now,
+            request_at: now,
             attempt: None,
             known: BTreeSet::new(),
             floor: Position::ZERO,
             rounds: 0,
-            stalled: None,
+            quorum_loss: None,
             sought: BTreeSet::new(),
-            order: None,
-            is_deserted: false,
-            agrees: false,
+            forced: None,
+            has_no_writers: false,
+            may_switch: false,
             promised: None,
             decided: None,
         }
     }
 
-    pub(super) fn stalled(&self) -> Option<&Stalled> {
-        self.stalled.as_ref().map(|(stalled, _)| stalled)
+    pub(super) fn quorum_loss(&self) -> Option<&QuorumLoss> {
+        self.quorum_loss
+            .as_ref()
+            .map(|(quorum_loss, _)| quorum_loss)
     }
 
     /// Returns whether this member has promised to stop participating in the generation.
@@ -253,7 +255,7 @@ impl Recovering {
     }
 
     /// Revokes the promise, and any decision to recover in this turn.
-    pub(super) fn take_word_back(&mut self) {
+    pub(super) fn revoke_promise(&mut self) {
         self.promised = None;
         self.decided = None;
     }
@@ -265,12 +267,12 @@ impl Recovering {
     }
 
     /// Returns the digest of this member's promise.
-    pub(super) fn word(&self) -> Option<Digest> {
-        self.promised.as_ref().map(RecoveryPromise::word)
+    pub(super) fn promise_digest(&self) -> Option<Digest> {
+        self.promised.as_ref().map(RecoveryPromise::digest)
     }
 
     /// Takes the pending decision to create the next generation.
-    pub(super) const fn take_decision(&mut self) -> Option<Decision> {
+    pub(super) const fn take_decision(&mut self) -> Option<RecoveryDecision> {
         self.decided.take()
     }
 }
@@ -280,7 +282,7 @@ impl Group {
         now: Instant,
         identity: Identity,
         config: Config,
-        own: Own,
+        capabilities: Capabilities,
         recovered: Option<&Recovered>,
         rng: ChaCha8Rng,
     ) -> Self {
@@ -292,78 +294,79 @@ impl Group {
         let name = identity.name.filter(|_| uses_name);
         let mut ctx = Context {
             rng,
-            disk: Disk::new(is_durable, last),
+            disk: DiskWriter::new(is_durable, last),
             peers: BTreeMap::new(),
             relayed: BTreeMap::new(),
             outputs: VecDeque::new(),
             departed: BTreeSet::new(),
             names: Names::new(identity.peer, name),
         };
-        let who = (identity.peer, identity.preference);
-        let raft = Raft::start(&mut ctx, now, config.clone(), who, recovered);
+        let local = (identity.peer, identity.preference);
+        let raft = Raft::start(&mut ctx, now, config.clone(), local, recovered);
         let stage = match raft.generation() {
-            Some(_) => Stage::Member,
-            None => Stage::Forming,
+            Some(_) => GroupStage::Member,
+            None => GroupStage::Forming,
         };
         Self {
             id: identity.group,
             config,
-            own,
+            capabilities,
             name,
             ctx,
             stage,
             raft,
-            contacts: BTreeMap::new(),
+            handshakes: BTreeMap::new(),
             ping: 1,
             runs: BTreeMap::new(),
             left: Vec::new(),
             deleted: Vec::new(),
             claim: Claim::None,
-            standing: Standing::default(),
+            generation_status: ConflictState::default(),
             rules: None,
             applied: Index::ZERO,
             commands: 0,
-            creating: Creating::default(),
-            merging: Merging::default(),
-            recovering: Recovering::new(now),
+            creating: CreationState::default(),
+            merging: MergeState::default(),
+            recovering: RecoveryState::new(now),
             write_key: None,
-            regaining: Regaining::default(),
+            observer_restore: ObserverRestore::default(),
             certificates: Certificates::default(),
             departure: Departure::default(),
             is_starting: false,
-            stopping: Stopping::default(),
+            stopping: StopPermission::default(),
             was_voter: false,
             checked_commit: Cell::default(),
         }
     }
 
     pub(super) const fn is_stopped(&self) -> bool {
-        matches!(self.stage, Stage::Stopped)
+        matches!(self.stage, GroupStage::Stopped)
     }
 
     pub(super) const fn role(&self) -> Role {
         match (&self.stage, self.raft.state()) {
-            (Stage::Forming, _) => Role::Forming,
-            (Stage::Stopped, _) => Role::Stopped,
-            (Stage::Member, State::Follower) => Role::Follower,
-            (Stage::Member, State::PreCandidate(_)) => Role::PreCandidate,
-            (Stage::Member, State::Candidate(_)) => Role::Candidate,
-            (Stage::Member, State::Leader(_)) => Role::Leader,
+            (GroupStage::Forming, _) => Role::Forming,
+            (GroupStage::Stopped, _) => Role::Stopped,
+            (GroupStage::Member, RoleState::Follower) => Role::Follower,
+            (GroupStage::Member, RoleState::PreCandidate(_)) => Role::PreCandidate,
+            (GroupStage::Member, RoleState::Candidate(_)) => Role::Candidate,
+            (GroupStage::Member, RoleState::Leader(_)) => Role::Leader,
         }
     }
 
     /// Returns whether this node belongs to a generation and is not its leader.
     pub(super) const fn waits_for_leader(&self) -> bool {
-        matches!(self.stage, Stage::Member) && !matches!(self.raft.state(), State::Leader(_))
+        matches!(self.stage, GroupStage::Member)
+            && !matches!(self.raft.state(), RoleState::Leader(_))
     }
 
     pub(super) fn stop(&mut self, reason: StopReason) {
-        self.stage = Stage::Stopped;
+        self.stage = GroupStage::Stopped;
         self.ctx.outputs.push_back(Output::Stopped(reason));
     }
 
     /// Emits [`Event::Voting`] if this member has gained or lost its vote.
-    pub(super) fn note_voting(&mut self) {
+    pub(super) fn report_voting_change(&mut self) {
         let is_voter = self.raft.is_voter();
         if is_voter != self.was_voter {
             self.was_voter = is_voter;
@@ -372,33 +375,33 @@ impl Group {
     }
 
     /// Resets the recovery state if this member has had a leader since the last call.
-    pub(super) fn note_leader(&mut self, now: Instant) {
+    pub(super) fn reset_recovery_if_led(&mut self, now: Instant) {
         if self.raft.take_had_leader() {
-            self.recovering = Recovering::new(now);
+            self.recovering = RecoveryState::new(now);
         }
     }
 
     /// Expects a response from the leader from now on, even if the leader was quiescent.
-    pub(super) fn await_answer(&mut self, now: Instant) {
-        self.raft.expect_answer(&mut self.ctx, now);
-        self.note_leader(now);
+    pub(super) fn expect_leader_response(&mut self, now: Instant) {
+        self.raft.expect_response(&mut self.ctx, now);
+        self.reset_recovery_if_led(now);
     }
 
     /// Probes a quiescent leader that a peer has reported as lost. If the leader does not respond,
     /// this member soon times out too.
-    pub(super) fn doubt_sleeper(&mut self, now: Instant) {
-        self.await_answer(now);
-        self.greet_voters(now);
+    pub(super) fn probe_quiescent_leader(&mut self, now: Instant) {
+        self.expect_leader_response(now);
+        self.resend_hello_to_voters(now);
     }
 
     /// Returns the connected members of this generation.
-    pub(super) fn members(&self) -> impl Iterator<Item = (Member, &Peer)> {
+    pub(super) fn members(&self) -> impl Iterator<Item = (Member, &RaftPeer)> {
         self.ctx.members_of(self.raft.generation())
     }
 
     /// Returns the connected writers of this generation. Safety depends on no other connected
     /// members.
-    pub(super) fn writers(&self) -> impl Iterator<Item = (Member, &Peer)> {
+    pub(super) fn writers(&self) -> impl Iterator<Item = (Member, &RaftPeer)> {
         self.members().filter(|(_, peer)| peer.may_write)
     }
 
@@ -449,12 +452,16 @@ impl Group {
 
     /// Returns all pending deadlines, each with a label.
     pub(super) fn timeouts(&self) -> impl Iterator<Item = (Instant, &'static str)> {
-        let hello = self.contacts.values().map(|contact| contact.hello_at).min();
+        let hello = self
+            .handshakes
+            .values()
+            .map(|contact| contact.hello_at)
+            .min();
         let all = [
             (hello.filter(|at| *at < Instant::FAR_FUTURE), "hello"),
             (self.departure.due_at(), "departure"),
             (self.recovery_due_at(), "recovering"),
-            (self.regaining.due_at(), "regaining"),
+            (self.observer_restore.due_at(), "regaining"),
             (self.stopping_due_at(), "stopping"),
         ];
         let all = all.into_iter().filter_map(|(at, why)| Some((at?, why)));
@@ -462,20 +469,20 @@ impl Group {
     }
 
     /// Handles Raft's election and heartbeat timeouts.
-    pub(super) fn raft_due(&mut self, now: Instant) {
-        let may_stand = self.raft.may_write() && !self.recovering.has_promised();
-        if self.raft.election_due(&mut self.ctx, now, may_stand) {
+    pub(super) fn handle_raft_timeouts(&mut self, now: Instant) {
+        let may_campaign = self.raft.may_write() && !self.recovering.has_promised();
+        if self.raft.tick_election(&mut self.ctx, now, may_campaign) {
             self.seek_leader(now);
-            if self.raft.may_be_missed_unawares() {
-                self.greet_voters(now);
+            if self.raft.leader_may_be_alive() {
+                self.resend_hello_to_voters(now);
             }
         }
         if self.raft.is_heartbeat_due(now) {
-            self.raft.look_at_members(&mut self.ctx, now);
-            self.settle_rules();
-            self.go_on_merging(now);
+            self.raft.check_quorum(&mut self.ctx, now);
+            self.update_rules();
+            self.advance_merge(now);
         }
-        self.note_leader(now);
+        self.reset_recovery_if_led(now);
     }
 
     /// Panics if an invariant is violated. Scans the whole log if `fully` is set.

@@ -10,23 +10,23 @@ use crate::raft::Context;
 use crate::{LeadershipPreference, Member, Message, Run, StorageClass};
 
 /// The time that a member has to stop and return before another member may stop.
-const GRANTED_FOR: Duration = Duration::from_secs(30);
+const GRANT_DURATION: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-pub(crate) struct Stopping {
+pub(crate) struct StopPermission {
     /// The time of the next request to the leader, if this member is waiting for permission.
-    ask_at: Option<Instant>,
+    request_at: Option<Instant>,
     /// The time at which this member's permission expires.
     until: Option<Instant>,
     /// The permission that this member has granted as the leader.
-    grant: Option<Grant>,
+    grant: Option<StopGrant>,
     /// A request that woke this leader, and the time at which its sender repeats it. The leader
     /// grants it as soon as the followers have replied, so that an idle group is not slower.
     deferred: Option<(Member, Instant)>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Grant {
+struct StopGrant {
     member: Member,
     /// The member's run at the time of the grant. A durable member returns as the same member in a
     /// new run.
@@ -35,7 +35,7 @@ struct Grant {
     /// The number of caught-up members at the time of the grant.
     count: usize,
     /// Whether the member has stopped since the grant.
-    has_gone: bool,
+    has_stopped: bool,
 }
 
 /// Returns the current run of a connected member.
@@ -46,8 +46,8 @@ fn run_of(ctx: &Context, member: &Member) -> Option<Run> {
 
 impl Group {
     /// Starts to request permission to stop.
-    pub(super) const fn ask_to_stop(&mut self, now: Instant) {
-        self.stopping.ask_at = Some(now);
+    pub(super) const fn request_stop(&mut self, now: Instant) {
+        self.stopping.request_at = Some(now);
     }
 
     /// Returns whether this node may be stopped now.
@@ -57,11 +57,13 @@ impl Group {
 
     /// Returns the time of the next request or of the permission's expiry.
     pub(super) fn stopping_due_at(&self) -> Option<Instant> {
-        let Stopping { ask_at, until, .. } = &self.stopping;
-        [*ask_at, *until].into_iter().flatten().min()
+        let StopPermission {
+            request_at, until, ..
+        } = &self.stopping;
+        [*request_at, *until].into_iter().flatten().min()
     }
 
-    pub(super) fn go_on_stopping(&mut self, now: Instant) {
+    pub(super) fn advance_stop_request(&mut self, now: Instant) {
         if self.stopping.until.is_some_and(|until| until <= now) {
             self.stopping.until = None;
         }
@@ -71,16 +73,16 @@ impl Group {
         {
             self.stopping.deferred = Some((member, until));
         }
-        if self.stopping.ask_at.is_none_or(|at| at > now) {
+        if self.stopping.request_at.is_none_or(|at| at > now) {
             return;
         }
-        self.stopping.ask_at = Some(now + self.config.heartbeat_interval);
+        self.stopping.request_at = Some(now + self.config.heartbeat_interval);
         let me = self.raft.me();
         match self.raft.leader() {
-            Some(leader) if leader == me => self.on_ask_to_stop(now, me),
+            Some(leader) if leader == me => self.on_stop_request(now, me),
             Some(leader) => {
-                self.await_answer(now);
-                self.send_to(leader, Message::AskToStop);
+                self.expect_leader_response(now);
+                self.send_to(leader, Message::RequestStop);
             }
             None => {}
         }
@@ -88,15 +90,18 @@ impl Group {
 
     /// Handles the leader's permission to stop.
     pub(super) fn on_may_stop(&mut self, now: Instant) {
-        if self.stopping.ask_at.take().is_some() {
+        if self.stopping.request_at.take().is_some() {
             // Expire earlier than the leader's grant, to allow for the message delay.
-            self.stopping.until = Some(now + GRANTED_FOR / 2);
+            self.stopping.until = Some(now + GRANT_DURATION / 2);
         }
     }
 
     /// Handles a member's request for permission to stop.
-    pub(super) fn on_ask_to_stop(&mut self, now: Instant, from: Member) {
-        let is_waking = self.raft.leading().is_some_and(|leading| leading.is_asleep);
+    pub(super) fn on_stop_request(&mut self, now: Instant, from: Member) {
+        let is_waking = self
+            .raft
+            .leader_state()
+            .is_some_and(|leading| leading.is_quiescent);
         if !self.try_grant_stop(now, from) && is_waking {
             self.stopping.deferred = Some((from, now + self.config.heartbeat_interval));
         }
@@ -115,53 +120,53 @@ impl Group {
 
     /// Grants `member` exclusive permission to stop if that is safe, and returns whether it did.
     fn grant_stop(&mut self, now: Instant, member: Member) -> bool {
-        let Some(count) = self.all_keep_up(now) else {
+        let Some(count) = self.caught_up_count(now) else {
             return false;
         };
         if let Some(grant) = &mut self.stopping.grant
             && grant.member != member
             && now < grant.until
         {
-            grant.has_gone |= run_of(&self.ctx, &grant.member) != Some(grant.run)
+            grant.has_stopped |= run_of(&self.ctx, &grant.member) != Some(grant.run)
                 && grant.member != self.raft.me();
-            if !grant.has_gone || count < grant.count {
+            if !grant.has_stopped || count < grant.count {
                 return false;
             }
         }
-        let can_go_on = match self.config.storage {
+        let is_safe = match self.config.storage {
             // A durable member returns with its log and its vote.
             StorageClass::Durable => true,
             // Another member must store a copy of the data.
             StorageClass::Volatile => count > 1,
         };
-        if can_go_on {
-            self.stopping.grant = Some(Grant {
+        if is_safe {
+            self.stopping.grant = Some(StopGrant {
                 member,
                 run: run_of(&self.ctx, &member).unwrap_or_default(),
-                until: now + GRANTED_FOR,
+                until: now + GRANT_DURATION,
                 count,
-                has_gone: false,
+                has_stopped: false,
             });
         }
-        can_go_on
+        is_safe
     }
 
     /// Returns the number of members that may vote, including this leader. Returns `None` unless
     /// all of them are caught up and the group is stable.
-    fn all_keep_up(&self, now: Instant) -> Option<usize> {
-        let leading = self.raft.leading()?;
+    fn caught_up_count(&self, now: Instant) -> Option<usize> {
+        let leading = self.raft.leader_state()?;
         let timeout = self.config.election_timeout;
         // After quiescence, a live node does not imply that its member of this group is still
         // running. Each member must respond first.
-        let has_answered = |round| !leading.is_asleep && round >= leading.awake_in;
+        let has_answered = |round| !leading.is_quiescent && round >= leading.resumed_in;
         let is_settled = self.raft.has_committed_in_term()
             && self.raft.is_stable()
             && now.since(leading.since) >= timeout
-            && self.standing.is_open();
-        let keeps_up = |member: &Member| {
+            && self.generation_status.is_open();
+        let is_caught_up = |member: &Member| {
             *member == self.raft.me()
                 || leading.progress.get(member).is_some_and(|progress| {
-                    progress.kept_up_since.is_some()
+                    progress.caught_up_since.is_some()
                         && has_answered(progress.round)
                         && !progress.is_suspect
                         && now.since(progress.heard_at) < timeout
@@ -176,6 +181,6 @@ impl Group {
             .map(|(member, _)| member)
             .chain(voters.iter().copied())
             .collect();
-        (is_settled && all.iter().all(keeps_up)).then_some(all.len())
+        (is_settled && all.iter().all(is_caught_up)).then_some(all.len())
     }
 }

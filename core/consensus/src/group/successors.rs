@@ -6,8 +6,8 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
+use super::recovery_probe::ProbeAnswer;
 use super::state::Group;
-use super::survey::Answer;
 use crate::{NodeName, Payload};
 
 impl Group {
@@ -17,7 +17,7 @@ impl Group {
     }
 
     /// Records the name and uptime from a writer's hello.
-    pub(super) fn note_name(&mut self, now: Instant, peer: PeerId, named: (NodeName, Duration)) {
+    pub(super) fn record_name(&mut self, now: Instant, peer: PeerId, named: (NodeName, Duration)) {
         let (name, uptime) = named;
         let ignores_uptime = mutant!(self.config, SuccessorStartedEarlier);
         let started_at = if ignores_uptime { now } else { now - uptime };
@@ -38,7 +38,7 @@ impl Group {
     pub(super) fn successors(
         &self,
         now: Instant,
-        answers: &BTreeMap<PeerId, Answer>,
+        answers: &BTreeMap<PeerId, ProbeAnswer>,
     ) -> BTreeMap<PeerId, PeerId> {
         // The entry may be committed although this member does not know it yet.
         let is_shared = |name| {

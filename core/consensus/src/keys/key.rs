@@ -107,7 +107,7 @@ impl GroupKey {
     #[must_use]
     pub fn from_secret(secret: &str) -> Self {
         let mut key = Self::from_bytes([0; 32]);
-        of_text(secret, b"smalti group key 1", &mut key.bytes);
+        derive_from_secret(secret, b"smalti group key 1", &mut key.bytes);
         key
     }
 
@@ -219,14 +219,14 @@ impl fmt::Display for GroupKey {
 impl From<UniqueId> for GroupKey {
     fn from(id: UniqueId) -> Self {
         Self {
-            bytes: of_name(id, "smalti 1 named group key"),
+            bytes: derive_from_name(id, "smalti 1 named group key"),
             name: id.name(),
         }
     }
 }
 
 /// Derives the bytes of a named key. An empty name results in the empty key, which is rejected.
-pub(super) fn of_name(name: UniqueId, purpose: &str) -> [u8; 32] {
+pub(super) fn derive_from_name(name: UniqueId, purpose: &str) -> [u8; 32] {
     if name == UniqueId::from("") {
         return [0; 32];
     }
@@ -235,7 +235,7 @@ pub(super) fn of_name(name: UniqueId, purpose: &str) -> [u8; 32] {
 
 /// Derives `key` from `text` as [`GroupKey::from_secret`] describes. Each kind of key has its own
 /// `salt`, so that the same passphrase results in unrelated keys.
-pub(super) fn of_text(text: &str, salt: &[u8], key: &mut [u8; 32]) {
+pub(super) fn derive_from_secret(text: &str, salt: &[u8], key: &mut [u8; 32]) {
     // The CLI also removes the line ending of a secret file, and both must derive the same key.
     let text = text.trim_end_matches(['\r', '\n']);
     // An unset variable expands to an empty string. No group can be joined with the resulting key.

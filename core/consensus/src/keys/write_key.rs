@@ -6,7 +6,7 @@ use rand::Rng;
 use smalti_base::id::{Digest, InvalidSignature, PeerId, SecretKey, Signature, UniqueId};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
-use super::key::{of_name, of_text};
+use super::key::{derive_from_name, derive_from_secret};
 
 /// The 32-byte secret that authorizes a member to write to a group.
 ///
@@ -54,7 +54,10 @@ impl WriteKey {
     /// ```
     #[must_use]
     pub fn named(name: &'static str) -> Self {
-        Self(of_name(UniqueId::from(name), "smalti 1 named write key"))
+        Self(derive_from_name(
+            UniqueId::from(name),
+            "smalti 1 named write key",
+        ))
     }
 
     /// Creates a key from a secret, as `smalti group --write-key` does.
@@ -75,7 +78,7 @@ impl WriteKey {
     #[must_use]
     pub fn from_secret(secret: &str) -> Self {
         let mut key = Self([0; 32]);
-        of_text(secret, b"smalti write key 1", &mut key.0);
+        derive_from_secret(secret, b"smalti write key 1", &mut key.0);
         key
     }
 
@@ -197,14 +200,14 @@ pub enum WriteAccess {
 /// The error returned if a node is configured with a write key and the verifier of another key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the write key has the verifier {of_key}, which does not match the configured verifier \
-     {given}; set only one of them, or use the key's verifier"
+    "the write key has the verifier {expected}, which does not match the configured verifier \
+     {actual}; set only one of them, or use the key's verifier"
 )]
 pub struct WriteKeyMismatch {
     /// The verifier of the configured write key.
-    pub of_key: WriteVerifier,
+    pub expected: WriteVerifier,
     /// The configured verifier.
-    pub given: WriteVerifier,
+    pub actual: WriteVerifier,
 }
 
 impl WriteAccess {
@@ -221,9 +224,9 @@ impl WriteAccess {
         let Some(key) = key else {
             return Ok(verifier.map_or(Self::Open, Self::Reader));
         };
-        let of_key = key.verifier();
-        match verifier.filter(|given| *given != of_key) {
-            Some(given) => Err(WriteKeyMismatch { of_key, given }),
+        let expected = key.verifier();
+        match verifier.filter(|actual| *actual != expected) {
+            Some(actual) => Err(WriteKeyMismatch { expected, actual }),
             None => Ok(Self::Writer(key)),
         }
     }
@@ -296,14 +299,14 @@ mod tests {
         assert!(open.may_write() && open.verifier().is_none());
         let reader = new(None, Some(key.verifier())).unwrap();
         assert!(!reader.may_write() && reader.verifier() == Some(key.verifier()));
-        for given in [None, Some(key.verifier())] {
-            let writer = new(Some(&key), given).unwrap();
+        for actual in [None, Some(key.verifier())] {
+            let writer = new(Some(&key), actual).unwrap();
             assert!(writer.may_write() && writer.verifier() == Some(key.verifier()));
         }
         let refused = new(Some(&key), Some(other.verifier())).unwrap_err();
         let mismatch = WriteKeyMismatch {
-            of_key: key.verifier(),
-            given: other.verifier(),
+            expected: key.verifier(),
+            actual: other.verifier(),
         };
         assert_eq!(refused, mismatch);
     }

@@ -4,8 +4,8 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::context::Context;
-use super::leading::Leading;
-use super::state::{Raft, State};
+use super::leader::LeaderState;
+use super::state::{Raft, RoleState};
 use crate::{Configuration, Index, Member};
 
 /// The number of election timeouts for which commits skip a learner that has timed out.
@@ -16,13 +16,13 @@ impl Raft {
     /// and 5.4).
     pub(crate) fn advance_commit(&mut self, ctx: &Context, now: Instant) {
         let (commit, own) = (self.commit, ctx.disk.durable_last());
-        let State::Leader(leading) = &mut self.state else {
+        let RoleState::Leader(leading) = &mut self.state else {
             return;
         };
         leading.backlog.settled(commit.min(own));
         let index = self.reached_by_quorum(ctx);
-        if index <= commit || !self.is_of_term(index) {
-            if let State::Leader(leading) = &mut self.state {
+        if index <= commit || !self.is_from_current_term(index) {
+            if let RoleState::Leader(leading) = &mut self.state {
                 leading.held = None;
             }
             return;
@@ -40,13 +40,14 @@ impl Raft {
     /// Returns the highest index that a quorum has replicated. Like any other voter, the leader
     /// counts only its durable entries (Ongaro 2014, section 10.2.1). Non-voters do not count.
     fn reached_by_quorum(&self, ctx: &Context) -> Index {
-        let State::Leader(leading) = &self.state else {
+        let RoleState::Leader(leading) = &self.state else {
             return Index::ZERO;
         };
         let own = ctx.disk.durable_last();
-        let configuration = &self.counted(mutant!(self.config, JointCommitByNewVoters));
+        let configuration =
+            &self.quorum_configuration(mutant!(self.config, JointCommitByNewVoters));
         if mutant!(self.config, LearnerCounted) {
-            return reached_by_anybody(leading, configuration, own);
+            return reached_by_any_members(leading, configuration, own);
         }
         Index(configuration.reached_by_quorum(|voter| {
             if *voter == self.me {
@@ -60,7 +61,7 @@ impl Raft {
     /// Returns whether the entry at `index` is from the current term. An older entry can be
     /// overwritten even if a majority has it (Ongaro and Ousterhout 2014, figure 8), so it only
     /// commits together with a later entry of the current term.
-    fn is_of_term(&self, index: Index) -> bool {
+    fn is_from_current_term(&self, index: Index) -> bool {
         self.log.term_at(index) == Some(self.term) || mutant!(self.config, CommitOldTermByCount)
     }
 
@@ -77,7 +78,7 @@ impl Raft {
         mut index: Index,
     ) -> Option<Index> {
         let configuration = self.configuration().clone();
-        let State::Leader(leading) = &mut self.state else {
+        let RoleState::Leader(leading) = &mut self.state else {
             return None;
         };
         let timeout = self.config.election_timeout;
@@ -89,12 +90,12 @@ impl Raft {
         // would always time out.
         let before = (self.log.configured_at() > self.commit)
             .then(|| self.log.configuration_as_of(self.commit));
-        let goes = |member: &Member| before.is_some_and(|before| before.is_voter(member));
+        let is_outgoing = |member: &Member| before.is_some_and(|before| before.is_voter(member));
         let waited_for = leading.progress.iter().filter(|(member, progress)| {
             !configuration.is_voter(member)
-                && !goes(member)
+                && !is_outgoing(member)
                 && may_write(member)
-                && progress.kept_up_since.is_some()
+                && progress.caught_up_since.is_some()
                 && progress.skipped_until <= now
                 && !progress.is_suspect
                 && now.since(progress.heard_at) < timeout
@@ -104,10 +105,10 @@ impl Raft {
             (None, held) => *held = None,
             // Entries that all learners have replicated need not wait for newer ones.
             (Some(least), held) => {
-                let patience = now + timeout;
-                let (awaited, until) = held.get_or_insert((index, patience));
+                let deadline = now + timeout;
+                let (awaited, until) = held.get_or_insert((index, deadline));
                 if least >= *awaited {
-                    (*awaited, *until) = (index, patience);
+                    (*awaited, *until) = (index, deadline);
                 }
                 if now < *until {
                     index = least;
@@ -117,21 +118,25 @@ impl Raft {
                     *held = None;
                     for progress in leading.progress.values_mut() {
                         if progress.matched < awaited {
-                            progress.kept_up_since = None;
+                            progress.caught_up_since = None;
                             progress.skipped_until = now + LEARNER_PAUSE * timeout;
                         }
                     }
                 }
             }
         }
-        let is_news = index > self.commit && self.log.term_at(index) == Some(self.term);
-        is_news.then_some(index)
+        let advances = index > self.commit && self.log.term_at(index) == Some(self.term);
+        advances.then_some(index)
     }
 }
 
 /// Returns the index that a quorum-sized set of members has replicated, whether or not they vote.
 /// Only a deliberate bug uses this.
-fn reached_by_anybody(leading: &Leading, configuration: &Configuration, own: Index) -> Index {
+fn reached_by_any_members(
+    leading: &LeaderState,
+    configuration: &Configuration,
+    own: Index,
+) -> Index {
     let mut all: Vec<Index> = leading.progress.values().map(|it| it.matched).collect();
     all.push(own);
     all.sort_unstable();

@@ -7,24 +7,24 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
 
-use super::disk::Disk;
+use super::disk::DiskWriter;
 use super::names::Names;
 use crate::{Event, Generation, Index, Intent, LeadershipPreference, Member, Output, Run};
 
 /// The failure detector's view of a peer's node, independent of the group's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pulse {
+pub(crate) enum Liveness {
     /// The failure detector has not reported on the node.
     Unknown,
     /// The node is reachable, and a failure will be reported.
-    Heard,
+    Reachable,
     /// The node has become unreachable.
-    Silent,
+    Unreachable,
 }
 
 /// The announced state of a connected peer.
 #[derive(Clone, Debug)]
-pub(crate) struct Peer {
+pub(crate) struct RaftPeer {
     /// The peer's current incarnation, or `None` before its first hello.
     pub(crate) incarnation: Option<Incarnation>,
     pub(crate) run: Run,
@@ -35,15 +35,15 @@ pub(crate) struct Peer {
     pub(crate) may_write: bool,
     pub(crate) commit: Index,
     /// The minimum time that followers wait for a heartbeat while this peer leads.
-    pub(crate) patience: Duration,
+    pub(crate) leader_timeout: Duration,
     /// The latest release of the rules that the peer supports.
-    pub(crate) knows: u16,
-    pub(crate) pulse: Pulse,
+    pub(crate) supported_release: u16,
+    pub(crate) liveness: Liveness,
     /// The time of its last message, or a later time at which it was certainly alive.
     pub(crate) heard_at: Instant,
 }
 
-impl Peer {
+impl RaftPeer {
     /// Creates a peer that has not sent a hello yet.
     pub(crate) fn new(may_write: bool) -> Self {
         Self {
@@ -54,9 +54,9 @@ impl Peer {
             intent: Intent::Running,
             may_write,
             commit: Index::ZERO,
-            patience: Duration::ZERO,
-            knows: 0,
-            pulse: Pulse::Unknown,
+            leader_timeout: Duration::ZERO,
+            supported_release: 0,
+            liveness: Liveness::Unknown,
             heard_at: Instant::ZERO,
         }
     }
@@ -64,8 +64,8 @@ impl Peer {
 
 /// A path to an unconnected member, through another member that relays the messages.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Way {
-    pub(crate) by: PeerId,
+pub(crate) struct Path {
+    pub(crate) via: PeerId,
     /// The time at which a message last arrived over this path.
     pub(crate) heard_at: Instant,
 }
@@ -73,11 +73,11 @@ pub(crate) struct Way {
 /// The shared state that the group's state machine lends to Raft.
 pub(crate) struct Context {
     pub(crate) rng: ChaCha8Rng,
-    pub(crate) disk: Disk,
+    pub(crate) disk: DiskWriter,
     /// All peers that are reachable directly or through a relay.
-    pub(crate) peers: BTreeMap<PeerId, Peer>,
+    pub(crate) peers: BTreeMap<PeerId, RaftPeer>,
     /// The peers that are reached through a relay.
-    pub(crate) relayed: BTreeMap<PeerId, Way>,
+    pub(crate) relayed: BTreeMap<PeerId, Path>,
     pub(crate) outputs: VecDeque<Output>,
     /// The members that have sent a leave message. Their incarnations never return.
     pub(crate) departed: BTreeSet<Member>,
@@ -89,7 +89,7 @@ const DEPARTED_MAX: usize = 64;
 
 impl Context {
     /// Records that a member has left permanently.
-    pub(crate) fn note_departed(&mut self, member: Member, voters: &BTreeSet<Member>) {
+    pub(crate) fn record_departed(&mut self, member: Member, voters: &BTreeSet<Member>) {
         self.departed.retain(|known| voters.contains(known));
         if self.departed.len() < DEPARTED_MAX {
             self.departed.insert(member);
@@ -119,7 +119,7 @@ impl Context {
     }
 
     /// Returns the connected peer, if it runs the incarnation of `member`.
-    pub(crate) fn peer(&self, member: &Member) -> Option<&Peer> {
+    pub(crate) fn peer(&self, member: &Member) -> Option<&RaftPeer> {
         let peer = self.peers.get(&member.peer);
         peer.filter(|peer| peer.incarnation == Some(member.incarnation))
     }
@@ -128,7 +128,7 @@ impl Context {
     pub(crate) fn members_of(
         &self,
         generation: Option<Generation>,
-    ) -> impl Iterator<Item = (Member, &Peer)> {
+    ) -> impl Iterator<Item = (Member, &RaftPeer)> {
         self.peers.iter().filter_map(move |(id, peer)| {
             let incarnation = peer.incarnation?;
             let member = Member {

@@ -14,7 +14,7 @@ const HELD_MAX: usize = 4_096;
 ///
 /// An in-memory member makes no promise beyond its incarnation, so it never writes or waits.
 #[derive(Debug)]
-pub(crate) struct Disk {
+pub(crate) struct DiskWriter {
     is_durable: bool,
     pending: Write,
     has_pending: bool,
@@ -27,7 +27,7 @@ pub(crate) struct Disk {
     durable_last: Index,
 }
 
-impl Disk {
+impl DiskWriter {
     /// Creates a writer for a log that is durable up to `durable_last`.
     pub(crate) fn new(is_durable: bool, durable_last: Index) -> Self {
         Self {
@@ -43,7 +43,7 @@ impl Disk {
     }
 
     /// Returns whether the member persists its state.
-    pub(crate) const fn is_kept(&self) -> bool {
+    pub(crate) const fn is_persistent(&self) -> bool {
         self.is_durable
     }
 
@@ -76,14 +76,14 @@ impl Disk {
     }
 
     /// Drops the held messages, because the incarnation that produced them has ended.
-    pub(crate) fn forget_held(&mut self) {
+    pub(crate) fn drop_held(&mut self) {
         self.held.clear();
     }
 
     /// Appends `entry`, after truncating the log at its index.
     pub(crate) fn append(&mut self, entry: &Entry) {
         let before = entry.index.previous();
-        self.ends_at_most(before);
+        self.truncate_after(before);
         let Some(pending) = self.pending() else {
             self.durable_last = entry.index;
             return;
@@ -98,7 +98,7 @@ impl Disk {
 
     /// Records a truncation. No entry after `last` counts as durable when an earlier write
     /// completes.
-    fn ends_at_most(&mut self, last: Index) {
+    fn truncate_after(&mut self, last: Index) {
         self.durable_last = self.durable_last.min(last);
         for (_, end) in self.log_ends.iter_mut().rev() {
             if *end <= last {
@@ -131,7 +131,7 @@ impl Disk {
         self.flush(outputs);
         let index = manifest.position.index;
         if drop_log {
-            self.ends_at_most(Index::ZERO);
+            self.truncate_after(Index::ZERO);
             self.log_ends.push_back((WriteId(self.issued.0 + 1), index));
         }
         let Some(pending) = self.pending() else {
@@ -241,7 +241,7 @@ mod tests {
             message: Message::TimeoutNow { term: Term(term) },
         };
         let mut outputs = VecDeque::new();
-        let mut disk = Disk::new(true, Index(9));
+        let mut disk = DiskWriter::new(true, Index(9));
         disk.compact_through(Index(1));
         let sent = HELD_MAX as u64 + 10;
         for term in 0..sent {
@@ -282,7 +282,7 @@ mod tests {
             chunks: vec![Digest::from_bytes([0; 32])],
         };
         let mut outputs = VecDeque::new();
-        let mut disk = Disk::new(true, Index(9));
+        let mut disk = DiskWriter::new(true, Index(9));
         disk.stage(chunk(5), &mut outputs);
         disk.snapshot(&manifest, false, &mut outputs);
         disk.stage(chunk(9), &mut outputs);

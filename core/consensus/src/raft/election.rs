@@ -7,9 +7,9 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::context::Context;
-use super::leading::Leading;
+use super::leader::LeaderState;
 use super::progress::Progress;
-use super::state::{Ballot, Raft, State};
+use super::state::{Ballot, Raft, RoleState};
 use crate::{
     LeadershipPreference, Member, Message, Payload, Position, Term, Vote, VoteRequest, WriteId,
 };
@@ -24,8 +24,8 @@ impl Raft {
             leader: None,
         };
         // Learners would not notice the absence of a quiescent leader either.
-        let asleep = self.leading().filter(|leading| leading.is_asleep);
-        let learners = asleep.into_iter().flat_map(|it| it.progress.keys());
+        let quiescent = self.leader_state().filter(|leading| leading.is_quiescent);
+        let learners = quiescent.into_iter().flat_map(|it| it.progress.keys());
         let voters = self.configuration().voters.iter();
         let others: BTreeSet<Member> = voters.chain(learners).copied().collect();
         for other in others.into_iter().filter(|other| *other != self.me) {
@@ -37,7 +37,7 @@ impl Raft {
     pub(crate) fn on_resigned(&mut self, ctx: &mut Context, now: Instant, from: Member) {
         if self.leader == Some(from) {
             let term = self.term;
-            self.follow(ctx, now, term, None);
+            self.become_follower(ctx, now, term, None);
             // Jitter prevents the followers from starting their elections simultaneously.
             let mut soon = ctx.jittered(Duration::ZERO, self.config.heartbeat_interval);
             if matches!(self.preference, LeadershipPreference::Reluctant { .. }) {
@@ -53,12 +53,13 @@ impl Raft {
     /// and groups that are opened in sequence would add up these waits. The election begins with a
     /// pre-vote, so it cannot depose a leader that neither member has reached yet.
     pub(crate) fn on_peer_without_leader(&mut self, ctx: &mut Context, now: Instant) {
-        let is_waiting = self.leader.is_none() && !matches!(self.state, State::Candidate(_));
-        if is_waiting && ctx.disk.is_kept() && self.preference == LeadershipPreference::Normal {
+        let is_waiting = self.leader.is_none() && !matches!(self.state, RoleState::Candidate(_));
+        if is_waiting && ctx.disk.is_persistent() && self.preference == LeadershipPreference::Normal
+        {
             let interval = self.config.heartbeat_interval;
             let soon = ctx.jittered(interval / 20, interval / 5);
             // A round that fails is repeated with a backoff, instead of after the timeout.
-            self.rounds = Some(0);
+            self.election_attempts = Some(0);
             self.election_at = self.election_at.min(now + soon);
         }
     }
@@ -68,36 +69,36 @@ impl Raft {
     /// In a rolling restart, the new leader may have started moments before. It needs the vote of a
     /// member that it could not reach at first if the old leader exits without voting.
     pub(crate) fn repeat_transfer_request(&mut self, ctx: &mut Context, now: Instant) {
-        if matches!(&self.state, State::Candidate(ballot) if ballot.transfer) {
-            self.ask_voters(ctx, true);
+        if matches!(&self.state, RoleState::Candidate(ballot) if ballot.transfer) {
+            self.request_votes(ctx, true);
             // The member drops the request if it has not received this member's hello yet.
             self.election_at = self.election_at.min(now + self.config.heartbeat_interval);
         }
     }
 
-    /// Handles the election timeout, and returns whether it has expired. `may_stand` is `false` if
+    /// Handles the election timeout, and returns whether it has expired. `may_campaign` is `false` if
     /// a promise prevents this member from becoming a candidate.
-    pub(crate) fn election_due(
+    pub(crate) fn tick_election(
         &mut self,
         ctx: &mut Context,
         now: Instant,
-        may_stand: bool,
+        may_campaign: bool,
     ) -> bool {
-        if now < self.election_at || self.generation.is_none() || self.leading().is_some() {
+        if now < self.election_at || self.generation.is_none() || self.leader_state().is_some() {
             return false;
         }
-        self.give_sleeper_up(ctx);
-        if let Some(rounds) = &mut self.rounds {
+        self.suspect_quiescent_leader(ctx);
+        if let Some(rounds) = &mut self.election_attempts {
             *rounds = rounds.saturating_add(1);
         }
-        self.await_leader(ctx, now);
+        self.reset_election_timer(ctx, now);
         // A non-voter may become a candidate too (Ongaro 2014, section 4.2.2). Like any candidate,
         // it needs a majority of the voters in its configuration, which excludes itself. Two
         // majorities in one term share a voter, which votes only once. Every majority also includes
         // a voter that has all committed entries and rejects a log without them.
-        let stands = self.is_voter() || self.is_needed;
-        if stands && may_stand {
-            self.ask_whether_elected(ctx, now);
+        let campaigns = self.is_voter() || self.is_needed;
+        if campaigns && may_campaign {
+            self.start_pre_vote(ctx, now);
         } else {
             self.set_leader(ctx, None);
         }
@@ -106,7 +107,7 @@ impl Raft {
 
     /// Starts a pre-vote. It changes no term, so a partitioned member does not depose the leader
     /// when it reconnects.
-    fn ask_whether_elected(&mut self, ctx: &mut Context, now: Instant) {
+    fn start_pre_vote(&mut self, ctx: &mut Context, now: Instant) {
         self.set_leader(ctx, None);
         let ballot = Ballot {
             term: self.term.next(),
@@ -114,13 +115,13 @@ impl Raft {
             own_vote: WriteId(0),
             transfer: false,
         };
-        self.state = State::PreCandidate(ballot);
-        self.ask_voters(ctx, false);
+        self.state = RoleState::PreCandidate(ballot);
+        self.request_votes(ctx, false);
         self.count_votes(ctx, now);
     }
 
     /// Starts an election for the next term.
-    pub(crate) fn stand(&mut self, ctx: &mut Context, now: Instant, transfer: bool) {
+    pub(crate) fn start_election(&mut self, ctx: &mut Context, now: Instant, transfer: bool) {
         self.set_leader(ctx, None);
         self.term = self.term.next();
         self.vote = Some(self.me);
@@ -131,16 +132,16 @@ impl Raft {
             own_vote: ctx.disk.latest(),
             transfer,
         };
-        self.state = State::Candidate(ballot);
-        self.await_leader(ctx, now);
-        self.ask_voters(ctx, transfer);
+        self.state = RoleState::Candidate(ballot);
+        self.reset_election_timer(ctx, now);
+        self.request_votes(ctx, transfer);
         self.count_votes(ctx, now);
     }
 
-    fn ask_voters(&mut self, ctx: &mut Context, transfer: bool) {
+    fn request_votes(&mut self, ctx: &mut Context, transfer: bool) {
         let (term, pre) = match &self.state {
-            State::PreCandidate(ballot) => (ballot.term, true),
-            State::Candidate(ballot) => (ballot.term, false),
+            RoleState::PreCandidate(ballot) => (ballot.term, true),
+            RoleState::Candidate(ballot) => (ballot.term, false),
             _ => return,
         };
         let request = VoteRequest {
@@ -177,14 +178,14 @@ impl Raft {
         // The candidate may use a configuration that only it has, in which this learner is needed
         // for a majority. If no other voter has a better log than the candidate, only this learner
         // can be elected.
-        let is_in_the_way = request.last < self.last() && !self.hears_leader(now);
-        if is_in_the_way && !mutant!(self.config, LearnerNeverStands) {
+        let blocks_candidate = request.last < self.last() && !self.has_live_leader(now);
+        if blocks_candidate && !mutant!(self.config, LearnerNeverStands) {
             self.is_needed = true;
         }
         if is_granted && !pre {
             self.vote = Some(candidate);
             self.persist_hard_state(ctx);
-            self.await_leader(ctx, now);
+            self.reset_election_timer(ctx, now);
         }
         if !is_granted && request.term == self.term {
             // The candidate may win this term without this vote. An election for the next term
@@ -193,7 +194,7 @@ impl Raft {
             self.election_at = self.election_at.max(decided_at);
         }
         if is_granted && pre {
-            self.give_way(ctx, candidate, request.last);
+            self.yield_to_rival(ctx, candidate, request.last);
         }
         let reply = Message::Vote(Vote {
             term: request.term,
@@ -213,16 +214,16 @@ impl Raft {
     /// Abandons the pre-vote if `rival` ranks higher, to avoid a split vote between two
     /// simultaneous pre-candidates. Both compute the same ranking. A member yields only once until
     /// a leader is elected, because its rival may be unable to reach a majority.
-    fn give_way(&mut self, ctx: &Context, rival: Member, last: Position) {
-        if self.has_given_way || !matches!(self.state, State::PreCandidate(_)) {
+    fn yield_to_rival(&mut self, ctx: &Context, rival: Member, last: Position) {
+        if self.has_yielded || !matches!(self.state, RoleState::PreCandidate(_)) {
             return;
         }
         let is_willing = |preference| preference == LeadershipPreference::Normal;
         let peer = ctx.peers.get(&rival.peer);
         let is_rival_willing = peer.is_some_and(|peer| is_willing(peer.preference));
         if (last, is_rival_willing, rival) > (self.last(), is_willing(self.preference), self.me) {
-            self.has_given_way = true;
-            self.state = State::Follower;
+            self.has_yielded = true;
+            self.state = RoleState::Follower;
         }
     }
 
@@ -252,7 +253,7 @@ impl Raft {
         }
         // A member with a live leader neither votes nor adopts the candidate's term (Ongaro 2014,
         // section 4.2.3), except during a leadership transfer.
-        if !request.transfer && self.hears_leader(now) {
+        if !request.transfer && self.has_live_leader(now) {
             return false;
         }
         // Only the logs are compared. A member that lags behind the candidate must vote for it too.
@@ -269,16 +270,16 @@ impl Raft {
             return false;
         }
         if request.term > self.term {
-            self.follow(ctx, now, request.term, None);
+            self.become_follower(ctx, now, request.term, None);
         }
         let is_free = self.vote.is_none_or(|vote| vote == candidate);
-        is_free && is_up_to_date && !matches!(self.state, State::Leader(_))
+        is_free && is_up_to_date && !matches!(self.state, RoleState::Leader(_))
     }
 
     /// Handles the response to a vote or pre-vote request.
     pub(crate) fn on_vote(&mut self, ctx: &mut Context, now: Instant, voter: Member, vote: Vote) {
         if vote.seen > self.term {
-            self.follow(ctx, now, vote.seen, None);
+            self.become_follower(ctx, now, vote.seen, None);
             return;
         }
         // A rolled-back voter may have forgotten a vote for another candidate in this term
@@ -287,7 +288,7 @@ impl Raft {
             return;
         }
         let any_term = mutant!(self.config, StaleVotesCounted);
-        let ((State::PreCandidate(ballot), true) | (State::Candidate(ballot), false)) =
+        let ((RoleState::PreCandidate(ballot), true) | (RoleState::Candidate(ballot), false)) =
             (&mut self.state, vote.pre)
         else {
             return;
@@ -301,31 +302,34 @@ impl Raft {
 
     /// Advances the election if a quorum of this member's configuration has granted its votes.
     pub(crate) fn count_votes(&mut self, ctx: &mut Context, now: Instant) {
-        let (State::PreCandidate(ballot) | State::Candidate(ballot)) = &self.state else {
+        let (RoleState::PreCandidate(ballot) | RoleState::Candidate(ballot)) = &self.state else {
             return;
         };
-        let configuration = self.counted(mutant!(self.config, JointElectionByNewVoters));
+        let configuration =
+            self.quorum_configuration(mutant!(self.config, JointElectionByNewVoters));
         // Two incarnations of one peer are different members. A vote only counts for the
         // incarnation that granted it.
         if !configuration.is_quorum(|voter| ballot.granted.contains(voter)) {
             return;
         }
         match &self.state {
-            State::PreCandidate(_) => {
+            RoleState::PreCandidate(_) => {
                 let transfer = ballot.transfer;
-                self.stand(ctx, now, transfer);
+                self.start_election(ctx, now, transfer);
             }
             // Like any other vote, the candidate's own vote counts only once it is durable.
-            State::Candidate(_) if ctx.disk.is_durable(ballot.own_vote) => self.lead(ctx, now),
+            RoleState::Candidate(_) if ctx.disk.is_durable(ballot.own_vote) => {
+                self.become_leader(ctx, now);
+            }
             _ => {}
         }
     }
 
     /// Becomes the leader of the current term.
-    pub(crate) fn lead(&mut self, ctx: &mut Context, now: Instant) {
-        self.note_leader();
-        self.forget_former_voters();
-        let mut leading = Leading::new(now, self.term);
+    pub(crate) fn become_leader(&mut self, ctx: &mut Context, now: Instant) {
+        self.record_leader();
+        self.prune_rolled_back();
+        let mut leading = LeaderState::new(now, self.term);
         let last = self.last().index;
         let bonded = ctx.members_of(self.generation);
         let bonded: Vec<_> = bonded
@@ -340,7 +344,7 @@ impl Raft {
                 leading.progress.insert(member, progress);
             }
         }
-        self.state = State::Leader(Box::new(leading));
+        self.state = RoleState::Leader(Box::new(leading));
         self.set_leader(ctx, Some(self.me));
         // Entries of earlier terms only commit together with an entry of this term. Without a no-op
         // entry, they and all strong reads would wait for the next command.
@@ -360,7 +364,7 @@ impl Raft {
         let is_from_leader = self.leader.is_some_and(|leader| leader.peer == from);
         // A delayed message would depose a leader that has been elected since (schedule H29).
         if term == self.term && is_from_leader && self.is_voter() && !self.is_observer() {
-            self.stand(ctx, now, true);
+            self.start_election(ctx, now, true);
         }
     }
 }

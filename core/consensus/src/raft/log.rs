@@ -100,7 +100,7 @@ impl Log {
     }
 
     /// Returns the voters of the configuration at `index` and of all later configurations.
-    pub(crate) fn named_from(&self, index: Index) -> BTreeSet<Member> {
+    pub(crate) fn voters_since(&self, index: Index) -> BTreeSet<Member> {
         let first = self.configurations.iter().rposition(|(at, _)| *at <= index);
         let all = self.configurations.iter().skip(first.unwrap_or(0));
         all.flat_map(|(_, it)| it.voters.iter().copied()).collect()
@@ -204,7 +204,7 @@ impl Log {
 
     /// Returns the highest position at or below `index` whose term is at most `term`, or the base
     /// if there is none. Two logs that conflict at `index` may still match there.
-    pub(crate) fn agree_at_most(&self, index: Index, term: Term) -> Position {
+    pub(crate) fn find_conflict_by_term(&self, index: Index, term: Term) -> Position {
         let index = index.min(self.last().index);
         let mut at = index;
         while let Some(entry) = self.entry(at) {
@@ -308,8 +308,8 @@ mod tests {
         }
         assert_eq!(log.configuration().voters.len(), 4);
         assert_eq!(log.configuration_as_of(Index(2)).voters.len(), 3);
-        assert_eq!(log.named_from(Index(2)).len(), 4);
-        assert_eq!(log.named_from(Index(1)).len(), 4);
+        assert_eq!(log.voters_since(Index(2)).len(), 4);
+        assert_eq!(log.voters_since(Index(1)).len(), 4);
         log.truncate_from(Index(3));
         assert_eq!(log.configuration().voters.len(), 3);
         assert_eq!(log.configured_at(), Index(2));
@@ -350,9 +350,9 @@ mod tests {
     #[test]
     fn the_hint_skips_terms_that_the_leader_cannot_have() {
         let log = log(&[1, 1, 4, 4, 6]);
-        assert_eq!(log.agree_at_most(Index(9), Term(9)), position(5, 6));
-        assert_eq!(log.agree_at_most(Index(5), Term(5)), position(4, 4));
-        assert_eq!(log.agree_at_most(Index(5), Term(3)), position(2, 1));
-        assert_eq!(log.agree_at_most(Index(5), Term(0)), Position::ZERO);
+        assert_eq!(log.find_conflict_by_term(Index(9), Term(9)), position(5, 6));
+        assert_eq!(log.find_conflict_by_term(Index(5), Term(5)), position(4, 4));
+        assert_eq!(log.find_conflict_by_term(Index(5), Term(3)), position(2, 1));
+        assert_eq!(log.find_conflict_by_term(Index(5), Term(0)), Position::ZERO);
     }
 }

@@ -10,10 +10,10 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use super::context::{Context, Pulse};
-use super::leading::Leading;
-use super::progress::{Pace, Progress};
-use super::state::{Raft, State};
+use super::context::{Context, Liveness};
+use super::leader::LeaderState;
+use super::progress::{Progress, ProgressState};
+use super::state::{Raft, RoleState};
 use super::target::{Contender, Rank, target};
 use crate::common::is_majority;
 use crate::{Intent, LeadershipPreference, Member, Message, Payload};
@@ -31,19 +31,19 @@ fn has_successor(ctx: &Context, voter: &Member) -> bool {
 
 impl Raft {
     /// Runs before each heartbeat. Steps down if the leader has lost its quorum or its disk.
-    pub(crate) fn look_at_members(&mut self, ctx: &mut Context, now: Instant) {
-        if !matches!(self.state, State::Leader(_)) {
+    pub(crate) fn check_quorum(&mut self, ctx: &mut Context, now: Instant) {
+        if !matches!(self.state, RoleState::Leader(_)) {
             return;
         }
         let term = self.term;
         if self.quorum_missed_at().is_some_and(|at| now >= at) {
             // Another member may lead by now, and requests would wait (Ongaro 2014, section 6.2).
             self.resign(ctx);
-            self.follow(ctx, now, term, None);
+            self.become_follower(ctx, now, term, None);
         } else if self.is_disk_stuck(ctx, now) {
             // The member cannot be elected again while its disk is stuck.
-            self.follow(ctx, now, term, None);
-        } else if let Some(leading) = self.leading_mut() {
+            self.become_follower(ctx, now, term, None);
+        } else if let Some(leading) = self.leader_state_mut() {
             leading.is_review_due = true;
             // A notification may have been lost.
             leading.notified.clear();
@@ -53,7 +53,7 @@ impl Raft {
     /// Returns whether pending entries have made no progress to the disk for two election timeouts.
     fn is_disk_stuck(&mut self, ctx: &mut Context, now: Instant) -> bool {
         let (durable, last) = (ctx.disk.durable_last(), self.log.last().index);
-        let State::Leader(leading) = &mut self.state else {
+        let RoleState::Leader(leading) = &mut self.state else {
             return false;
         };
         if leading.durable.0 != durable || durable == last {
@@ -65,7 +65,7 @@ impl Raft {
     /// Returns when the leader steps down unless it receives further replies, or `None` if it
     /// needs no other voter.
     pub(super) fn quorum_missed_at(&self) -> Option<Instant> {
-        let leading = self.leading()?;
+        let leading = self.leader_state()?;
         let heard_at = self.configuration().reached_by_quorum(|voter| {
             if *voter == self.me {
                 return u64::MAX;
@@ -76,22 +76,22 @@ impl Raft {
         (heard_at < u64::MAX).then(|| Instant::from_nanos(heard_at) + self.config.election_timeout)
     }
 
-    pub(super) fn note_who_keeps_up(&mut self, ctx: &mut Context, now: Instant) {
+    pub(super) fn update_caught_up(&mut self, ctx: &mut Context, now: Instant) {
         let last = self.log.last().index;
         let timeout = self.config.election_timeout;
         let is_settled = self.log.configured_at() <= self.commit;
         let voters = self.configuration().clone();
-        let State::Leader(leading) = &mut self.state else {
+        let RoleState::Leader(leading) = &mut self.state else {
             return;
         };
         let peers = &ctx.peers;
         let ours = self.generation;
         leading.progress.retain(|member, _| {
             let peer = peers.get(&member.peer);
-            let is_here = peer.is_some_and(|peer| {
+            let is_connected = peer.is_some_and(|peer| {
                 peer.incarnation == Some(member.incarnation) && peer.generation == ours
             });
-            is_here || voters.is_voter(member)
+            is_connected || voters.is_voter(member)
         });
         for (member, progress) in &mut leading.progress {
             // Once the member's demotion has committed, no quorum depends on its earlier
@@ -104,9 +104,9 @@ impl Raft {
                 && progress.matched.0 > 0
                 && now.since(progress.heard_at) < timeout;
             if !keeps_up {
-                progress.kept_up_since = None;
-            } else if progress.kept_up_since.is_none() {
-                progress.kept_up_since = Some(now);
+                progress.caught_up_since = None;
+            } else if progress.caught_up_since.is_none() {
+                progress.caught_up_since = Some(now);
             }
         }
     }
@@ -115,24 +115,27 @@ impl Raft {
 
     /// Makes a leader review its voters in this turn.
     pub(crate) fn review_soon(&mut self) {
-        if let Some(leading) = self.leading_mut() {
+        if let Some(leading) = self.leader_state_mut() {
             leading.is_review_due = true;
         }
     }
 
     /// Takes the next step towards the target voters, if a review is due.
     pub(crate) fn review_voters(&mut self, ctx: &mut Context, now: Instant) {
-        if !self.leading().is_some_and(|leading| leading.is_review_due) {
+        if !self
+            .leader_state()
+            .is_some_and(|leading| leading.is_review_due)
+        {
             return;
         }
-        self.note_who_keeps_up(ctx, now);
+        self.update_caught_up(ctx, now);
         let is_settled = self.change_voters(ctx, now);
         let steps_down = self.is_observer() || self.intent == Intent::Stopping;
         if (is_settled && steps_down) || (self.is_stable() && !self.is_voter()) {
             self.step_down(ctx, now);
         }
         let awaits_replies = self.notify_members(ctx, is_settled);
-        if let Some(leading) = self.leading_mut() {
+        if let Some(leading) = self.leader_state_mut() {
             leading.is_review_due = !is_settled || awaits_replies;
         }
     }
@@ -155,14 +158,14 @@ impl Raft {
         let previous = self.log.configured_at() <= self.commit
             || mutant!(self.config, TwoConfigurationsAtOnce);
         // The log must not grow during a leadership transfer.
-        if !(own_term && previous && self.takes_commands()) {
+        if !(own_term && previous && self.accepts_commands()) {
             return false;
         }
         let current = self.log.configuration().clone();
         let next = if current.is_joint() {
             current.completed()
         } else {
-            self.forget_returned(ctx, now);
+            self.cancel_stale_removals(ctx, now);
             let contenders = self.contenders(ctx, now);
             let target = target(&self.config, contenders).filter(|it| *it != current.voters);
             let is_confirmed = self.confirm_target(target.as_ref());
@@ -184,7 +187,7 @@ impl Raft {
     fn confirm_target(&mut self, target: Option<&BTreeSet<Member>>) -> bool {
         let (me, current) = (self.me, self.log.configuration().clone());
         let is_unchecked = mutant!(self.config, TargetUnconfirmed);
-        let Some(leading) = self.leading_mut() else {
+        let Some(leading) = self.leader_state_mut() else {
             return false;
         };
         let proposal = leading.proposal.take();
@@ -222,7 +225,7 @@ impl Raft {
     /// Returns the voters and the learners that could vote. The leader is first, followed by the
     /// members with the fewest demotions.
     fn contenders(&self, ctx: &Context, now: Instant) -> Vec<Contender> {
-        let Some(leading) = self.leading() else {
+        let Some(leading) = self.leader_state() else {
             return Vec::new();
         };
         let configuration = self.log.configuration();
@@ -236,7 +239,7 @@ impl Raft {
                 && self.is_willing(ctx, member)
                 && self.is_reachable(ctx, now, member)
                 && self.could_vote(progress);
-            let since = progress.kept_up_since.filter(|_| is_willing)?;
+            let since = progress.caught_up_since.filter(|_| is_willing)?;
             let is_proven = now.since(since) >= self.probation(ctx, member);
             Some(Contender {
                 member: *member,
@@ -255,7 +258,9 @@ impl Raft {
 
     fn rank_of_voter(&self, ctx: &Context, now: Instant, voter: &Member) -> Rank {
         let intent = self.intent_of(ctx, voter);
-        let is_removed = self.leading().is_some_and(|it| it.removed.contains(voter));
+        let is_removed = self
+            .leader_state()
+            .is_some_and(|it| it.removed.contains(voter));
         if intent == Intent::Leaving || is_removed || ctx.departed.contains(voter) {
             return Rank::Leaving;
         }
@@ -273,10 +278,10 @@ impl Raft {
 
     /// Returns the rank of a voter that has failed or is unfit, or `None` if it is healthy.
     fn failure(&self, ctx: &Context, now: Instant, voter: &Member) -> Option<Rank> {
-        if self.is_said_to_observe(ctx, voter) {
+        if self.is_known_observer(ctx, voter) {
             return Some(Rank::Unfit);
         }
-        let leading = self.leading()?;
+        let leading = self.leader_state()?;
         let progress = leading.progress.get(voter)?;
         // The timeout exceeds the time in which a leader without a quorum steps down. A partitioned
         // leader therefore does not demote the first voter that it misses.
@@ -297,10 +302,12 @@ impl Raft {
 
     /// Returns whether the leader can expect acknowledgements from `member` that count.
     pub(super) fn is_reachable(&self, ctx: &Context, now: Instant, member: &Member) -> bool {
-        let progress = self.leading().and_then(|it| it.progress.get(member));
+        let progress = self.leader_state().and_then(|it| it.progress.get(member));
         let is_recent = |it: &Progress| now.since(it.heard_at) < self.config.election_timeout;
         *member == self.me
-            || (ctx.peer(member).is_some_and(|it| it.pulse != Pulse::Silent)
+            || (ctx
+                .peer(member)
+                .is_some_and(|it| it.liveness != Liveness::Unreachable)
                 && progress.is_some_and(|it| is_recent(it) && !it.is_suspect))
     }
 
@@ -311,7 +318,7 @@ impl Raft {
 
     /// Returns whether `member` accepts a vote or the leadership.
     pub(super) fn is_willing(&self, ctx: &Context, member: &Member) -> bool {
-        self.intent_of(ctx, member).stays() && !self.is_said_to_observe(ctx, member)
+        self.intent_of(ctx, member).stays() && !self.is_known_observer(ctx, member)
     }
 
     fn intent_of(&self, ctx: &Context, member: &Member) -> Intent {
@@ -322,7 +329,7 @@ impl Raft {
     }
 
     /// Returns whether `member` has announced that it does not want to vote.
-    fn is_said_to_observe(&self, ctx: &Context, member: &Member) -> bool {
+    fn is_known_observer(&self, ctx: &Context, member: &Member) -> bool {
         let preference = ctx.peer(member).map(|it| it.preference);
         (*member == self.me && self.is_observer())
             || preference == Some(LeadershipPreference::Observer)
@@ -383,10 +390,10 @@ impl Raft {
             }
             if member == self.me {
                 // A leader that transfers its leadership is released by the next leader.
-                let is_transferring = self.leading().is_some_and(|it| it.transfer.is_some());
+                let is_transferring = self.leader_state().is_some_and(|it| it.transfer.is_some());
                 self.is_cleared |= !is_transferring;
             } else if self
-                .leading_mut()
+                .leader_state_mut()
                 .is_some_and(|it| it.notified.insert((member, intent)))
             {
                 self.send_to(ctx, member, Message::Cleared(intent));
@@ -397,19 +404,19 @@ impl Raft {
 
     /// Returns whether the leader is still probing the log of `member`.
     fn is_probing(&self, member: &Member) -> bool {
-        let progress = self.leading().and_then(|it| it.progress.get(member));
-        progress.is_some_and(|it| matches!(it.pace, Pace::Probe { .. }))
+        let progress = self.leader_state().and_then(|it| it.progress.get(member));
+        progress.is_some_and(|it| matches!(it.state, ProgressState::Probe { .. }))
     }
 
     /// Returns whether a learner is caught up, and all voters have replied since it started. The
     /// learner may otherwise be the replacement of a voter whose failure is not detected yet.
     fn is_spare(&mut self, learner: &Member) -> bool {
-        let progress = self.leading().and_then(|it| it.progress.get(learner));
+        let progress = self.leader_state().and_then(|it| it.progress.get(learner));
         let Some(known) = progress.filter(|it| self.could_vote(it)) else {
             return false;
         };
         let (known, me, configuration) = (known.joined_in, self.me, self.configuration().clone());
-        let Some(leading) = self.leading_mut() else {
+        let Some(leading) = self.leader_state_mut() else {
             return false;
         };
         let round = known.unwrap_or_else(|| leading.next_round());
@@ -444,33 +451,33 @@ impl Raft {
     /// Removes the voter at `peer` on behalf of an operator, unless that voter is healthy.
     pub(crate) fn remove_failed(&mut self, ctx: &Context, now: Instant, peer: PeerId) {
         let voters = self.configuration().clone();
-        if let Some(leading) = self.leading_mut() {
+        if let Some(leading) = self.leader_state_mut() {
             let named = voters.voters.iter().filter(|voter| voter.peer == peer);
             leading.removed.extend(named);
             leading.is_review_due = true;
         }
-        self.forget_returned(ctx, now);
+        self.cancel_stale_removals(ctx, now);
     }
 
     /// Cancels the removal of voters that are healthy again, or no longer vote.
-    fn forget_returned(&mut self, ctx: &Context, now: Instant) {
-        let take = |leading: &mut Leading| std::mem::take(&mut leading.removed);
-        let mut removed = self.leading_mut().map(take).unwrap_or_default();
+    fn cancel_stale_removals(&mut self, ctx: &Context, now: Instant) {
+        let take = |leading: &mut LeaderState| std::mem::take(&mut leading.removed);
+        let mut removed = self.leader_state_mut().map(take).unwrap_or_default();
         removed
             .retain(|it| self.configuration().is_voter(it) && self.failure(ctx, now, it).is_some());
-        if let Some(leading) = self.leading_mut() {
+        if let Some(leading) = self.leader_state_mut() {
             leading.removed = removed;
         }
     }
 
     /// Handles the last message of a member that has left permanently.
-    pub(crate) fn on_farewell(&mut self, ctx: &mut Context, now: Instant, from: Member) {
+    pub(crate) fn on_leave(&mut self, ctx: &mut Context, now: Instant, from: Member) {
         self.on_resigned(ctx, now, from);
         self.review_soon();
         let configuration = self.configuration().clone();
         if configuration.is_voter(&from) {
-            ctx.note_departed(from, &configuration.voters);
-        } else if let Some(leading) = self.leading_mut() {
+            ctx.record_departed(from, &configuration.voters);
+        } else if let Some(leading) = self.leader_state_mut() {
             // No commit waits for the learner any longer.
             leading.progress.remove(&from);
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use smalti_base::id::GroupId;
 
-use super::outline::Outline;
+use super::log_metadata::LogMetadata;
 use crate::{Entry, HardState, Index, Recovered, Snapshot, Storage, StorageError, Write};
 
 /// The stored state of one group.
@@ -14,7 +14,7 @@ use crate::{Entry, HardState, Index, Recovered, Snapshot, Storage, StorageError,
 /// image of the durable state and a list of unsynced writes, of which a crash applies a prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreImage {
-    outline: Outline,
+    metadata: LogMetadata,
     hard_state: Option<HardState>,
     snapshot: Option<Snapshot>,
     staged: BTreeMap<u32, Bytes>,
@@ -26,20 +26,20 @@ impl StoreImage {
     ///
     /// # Errors
     ///
-    /// Returns [`StorageError::Contradiction`] under the conditions of [`Outline::carry_out`]. The
+    /// Returns [`StorageError::Inconsistent`] under the conditions of [`LogMetadata::apply`]. The
     /// image is then unchanged.
-    pub fn carry_out(&mut self, write: Write) -> Result<(), StorageError> {
-        let mut outline = self.outline.clone();
-        outline.carry_out(&write)?;
+    pub fn apply(&mut self, write: Write) -> Result<(), StorageError> {
+        let mut metadata = self.metadata.clone();
+        metadata.apply(&write)?;
         if write.reset {
             self.entries.clear();
             self.staged.clear();
             self.snapshot = None;
-            self.outline = Outline::default();
+            self.metadata = LogMetadata::default();
         }
         self.hard_state = write.hard_state.or(self.hard_state);
         if let Some(chunk) = write.staged {
-            if self.outline.staged() != Some(chunk.position) {
+            if self.metadata.staged() != Some(chunk.position) {
                 self.staged.clear();
             }
             self.staged.insert(chunk.number, chunk.bytes);
@@ -62,7 +62,7 @@ impl StoreImage {
             self.entries.truncate(kept);
             self.entries.extend(write.entries);
         }
-        self.outline = outline;
+        self.metadata = metadata;
         Ok(())
     }
 
@@ -77,15 +77,15 @@ impl StoreImage {
     }
 
     /// Discards the staged chunks, as reopening a store does.
-    pub fn forget_staged(&mut self) {
+    pub fn discard_staged(&mut self) {
         self.staged.clear();
-        self.outline.forget_staged();
+        self.metadata.discard_staged();
     }
 
     /// Returns the bounds of the log and the snapshots.
     #[must_use]
-    pub const fn outline(&self) -> &Outline {
-        &self.outline
+    pub const fn metadata(&self) -> &LogMetadata {
+        &self.metadata
     }
 
     /// Returns the entry at `index`, if the log contains it.
@@ -102,7 +102,7 @@ impl From<Recovered> for StoreImage {
         let last = found.entries.last().map(|entry| entry.index);
         let snapshot = found.snapshot.as_ref();
         Self {
-            outline: Outline::recovered(
+            metadata: LogMetadata::recovered(
                 first.zip(last),
                 snapshot.map(|snapshot| snapshot.manifest.position.index),
             ),
@@ -144,7 +144,7 @@ impl Storage for InMemoryStorage {
         if write.is_empty() {
             return Ok(());
         }
-        self.groups.entry(*group).or_default().carry_out(write)
+        self.groups.entry(*group).or_default().apply(write)
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
@@ -163,7 +163,7 @@ mod tests {
     use crate::raft::test_samples as samples;
 
     /// Returns an image with entries 1 to 6 and a two-chunk snapshot at index 3.
-    fn began() -> StoreImage {
+    fn initial_image() -> StoreImage {
         let mut image = StoreImage::default();
         let writes = [
             Write {
@@ -182,14 +182,14 @@ mod tests {
             },
         ];
         for write in writes {
-            assert_eq!(image.carry_out(write), Ok(()));
+            assert_eq!(image.apply(write), Ok(()));
         }
         image
     }
 
     #[test]
     fn image_recovers_its_writes() {
-        let found = began().recovered().unwrap();
+        let found = initial_image().recovered().unwrap();
         assert_eq!(found.hard_state, samples::hard_state(1));
         assert_eq!(found.entries, samples::entries(1..=6, 1));
         let snapshot = found.snapshot.unwrap();
@@ -252,8 +252,8 @@ mod tests {
             ("nothing", Write::default(), &[1, 2, 3, 4, 5, 6], Some(3)),
         ];
         for (name, write, indexes, snapshot) in table {
-            let mut image = began();
-            assert_eq!(image.carry_out(write), Ok(()), "{name}");
+            let mut image = initial_image();
+            assert_eq!(image.apply(write), Ok(()), "{name}");
             let found = image.recovered().unwrap();
             let found_indexes: Vec<_> = found.entries.iter().map(|entry| entry.index.0).collect();
             assert_eq!(found_indexes, indexes, "{name}");
@@ -265,72 +265,75 @@ mod tests {
 
     #[test]
     fn rejected_write_changes_nothing() {
-        let mut image = began();
+        let mut image = initial_image();
         let hole = Write {
             hard_state: Some(samples::hard_state(2)),
             reset: true,
             entries: samples::entries(2..=2, 2),
             ..Write::default()
         };
-        assert!(image.carry_out(hole).is_err());
-        assert_eq!(image, began());
+        assert!(image.apply(hole).is_err());
+        assert_eq!(image, initial_image());
     }
 
     #[test]
     fn staged_chunks_of_another_position_are_dropped() {
-        let mut image = began();
+        let mut image = initial_image();
         for chunk in [samples::chunk(5, 1), samples::chunk(6, 0)] {
             let stage = Write {
                 staged: Some(chunk),
                 ..Write::default()
             };
-            assert_eq!(image.carry_out(stage), Ok(()));
+            assert_eq!(image.apply(stage), Ok(()));
         }
         let install = Write {
             snapshot: Some(samples::manifest(6, 1)),
             ..Write::default()
         };
-        let mut opened_anew = image.clone();
-        opened_anew.forget_staged();
-        assert!(opened_anew.carry_out(install.clone()).is_err());
-        assert_eq!(image.carry_out(install), Ok(()));
+        let mut reopened = image.clone();
+        reopened.discard_staged();
+        assert!(reopened.apply(install.clone()).is_err());
+        assert_eq!(image.apply(install), Ok(()));
         let snapshot = image.recovered().unwrap().snapshot.unwrap();
         assert_eq!(snapshot.chunks, [samples::chunk(6, 0).bytes]);
     }
 
     #[test]
     fn chunks_that_the_manifest_does_not_name_are_dropped() {
-        let mut image = began();
+        let mut image = initial_image();
         for number in 0..3 {
             let stage = Write {
                 staged: Some(samples::chunk(6, number)),
                 ..Write::default()
             };
-            assert_eq!(image.carry_out(stage), Ok(()));
+            assert_eq!(image.apply(stage), Ok(()));
         }
         let install = Write {
             snapshot: Some(samples::manifest(6, 1)),
             ..Write::default()
         };
-        assert_eq!(image.carry_out(install), Ok(()));
+        assert_eq!(image.apply(install), Ok(()));
         let snapshot = image.recovered().unwrap().snapshot.unwrap();
         assert_eq!(snapshot.chunks, [samples::chunk(6, 0).bytes]);
     }
 
     #[test]
     fn recovered_image_accepts_further_writes() {
-        let image = began();
-        let mut anew = StoreImage::from(image.recovered().unwrap());
-        assert_eq!(anew, image);
-        assert_eq!(anew.entry(Index(6)).unwrap().index, Index(6));
-        assert_eq!((anew.entry(Index(0)), anew.entry(Index(7))), (None, None));
+        let image = initial_image();
+        let mut reloaded = StoreImage::from(image.recovered().unwrap());
+        assert_eq!(reloaded, image);
+        assert_eq!(reloaded.entry(Index(6)).unwrap().index, Index(6));
+        assert_eq!(
+            (reloaded.entry(Index(0)), reloaded.entry(Index(7))),
+            (None, None)
+        );
         let next = Write {
             compact_through: Some(Index(2)),
             entries: samples::entries(7..=7, 1),
             ..Write::default()
         };
-        assert_eq!(anew.carry_out(next), Ok(()));
-        assert_eq!(anew.entry(Index(3)).unwrap().index, Index(3));
+        assert_eq!(reloaded.apply(next), Ok(()));
+        assert_eq!(reloaded.entry(Index(3)).unwrap().index, Index(3));
     }
 
     #[test]

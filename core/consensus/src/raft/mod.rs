@@ -8,27 +8,27 @@
 //! | Section | Topic | Functions | Script |
 //! | --- | --- | --- | --- |
 //! | 5.1 | Terms and role changes | `follow` | `election/split_vote` |
-//! | 5.2 | Leader election | `election_due`, `stand`, `count_votes` | `election/a_crashed_leader_is_replaced` |
+//! | 5.2 | Leader election | `tick_election`, `start_election`, `count_votes` | `election/a_crashed_leader_is_replaced` |
 //! | 5.3 | Log replication (leader) | `replicate`, `on_append_reply` | `replication/flow_control` |
 //! | 5.3 | Log replication (follower) | `on_append`, `take`, `put` | `replication/conflict` |
 //! | 5.4.1 | Election restriction | `would_vote` | `election/a_candidate_with_a_stale_log_is_refused` |
-//! | 5.4.2 | Committing entries from previous terms | `advance_commit`, `is_of_term` | `replication/only_entries_of_its_own_term_are_committed_by_counting` |
+//! | 5.4.2 | Committing entries from previous terms | `advance_commit`, `is_from_current_term` | `replication/only_entries_of_its_own_term_are_committed_by_counting` |
 //! | 7 | Log compaction | `install`, `compact_through` | `storage/the_log_is_dropped_only_below_a_durable_snapshot` |
 //! | 8 | No-op entry of a new leader | `lead`, `has_committed_in_term` | `reads/a_new_leader_serves_no_read_before_its_first_commit` |
 //! | T 3.10 | Leadership transfer | `transfer`, `on_timeout_now` | `election/leadership_transfer` |
 //! | T 4.2.1 | Catching up learners before promotion | `contenders`, `target` | `membership/three_become_five` |
 //! | T 4.3 | Joint consensus | `change_voters` | `membership/a_joint_configuration_needs_both_majorities` |
-//! | T 4.2.3 | Leader stickiness | `hears_leader` | `election/pre_vote_does_not_disrupt_an_active_leader` |
+//! | T 4.2.3 | Leader stickiness | `has_live_leader` | `election/pre_vote_does_not_disrupt_an_active_leader` |
 //! | T 6.2 | Check quorum | `quorum_missed_at` | `reads/a_partitioned_leader_serves_no_read` |
 //! | T 6.4 | Read index | `read_index`, `confirm_reads` | `reads/at_the_leader_and_at_a_follower` |
-//! | T 9.6 | Pre-vote | `ask_whether_elected` | `election/a_vote_request_is_refused_while_the_leader_is_active` |
+//! | T 9.6 | Pre-vote | `start_pre_vote` | `election/a_vote_request_is_refused_while_the_leader_is_active` |
 //! | T 10.2.1 | Parallel disk writes on the leader | `reached_by_quorum` | `storage/the_leader_counts_itself_once_its_own_write_is_durable` |
 //!
 //! These modules go beyond the papers:
 //!
 //! - `catch_up` fetches missing entries and snapshots from all members in parallel.
 //! - `rolled_back` tracks voters whose store has lost acknowledged writes.
-//! - `sleeping` suspends the heartbeats of idle groups.
+//! - `quiescence` suspends the heartbeats of idle groups.
 //! - `disk` holds back messages until the writes that they depend on are durable.
 //!
 //! `state` contains the shared Raft state, and `context` contains the state that a member retains
@@ -42,30 +42,30 @@ mod commit;
 mod context;
 mod disk;
 mod election;
-mod leading;
+mod leader;
 mod log;
+mod log_metadata;
 mod membership;
 mod memory;
 mod names;
-mod outline;
 mod progress;
+mod quiescence;
 mod read_index;
 mod replication;
 mod rolled_back;
-mod saving;
-mod sleeping;
+mod snapshot_writer;
 mod state;
 mod target;
 #[cfg(test)]
 mod test_samples;
 mod transfer;
 
-pub(crate) use self::catch_up::{CatchUp, Gained, Gap, SnapshotShelf, fetch};
-pub(crate) use self::context::{Context, Peer, Pulse, Way};
-pub(crate) use self::disk::Disk;
-pub(crate) use self::leading::Reader;
+pub(crate) use self::catch_up::{CatchUp, CatchUpOutput, Gap, SnapshotCache, fetch};
+pub(crate) use self::context::{Context, Liveness, Path, RaftPeer};
+pub(crate) use self::disk::DiskWriter;
+pub(crate) use self::leader::ReadIndexOrigin;
+pub use self::log_metadata::LogMetadata;
 pub use self::memory::{InMemoryStorage, StoreImage};
 pub(crate) use self::names::Names;
-pub use self::outline::Outline;
-pub(crate) use self::saving::Saving;
-pub(crate) use self::state::{Raft, State};
+pub(crate) use self::snapshot_writer::SnapshotWriter;
+pub(crate) use self::state::{Raft, RoleState};

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
-use super::context::{Context, Peer, Pulse};
+use super::context::{Context, Liveness, RaftPeer};
 use crate::{LocalName, NodeName, SharedNames};
 
 /// A message of a failed process may be handled this long after its successor has started.
@@ -95,23 +95,23 @@ impl Names {
     }
 }
 
-impl Peer {
+impl RaftPeer {
     /// Returns the latest time at which the peer was certainly alive.
     pub(super) fn alive_at(&self, now: Instant) -> Instant {
         // The members of a quiesced group exchange almost no messages.
-        match self.pulse {
-            Pulse::Heard => self.heard_at.max(now - DETECTION_MAX),
-            Pulse::Unknown | Pulse::Silent => self.heard_at,
+        match self.liveness {
+            Liveness::Reachable => self.heard_at.max(now - DETECTION_MAX),
+            Liveness::Unknown | Liveness::Unreachable => self.heard_at,
         }
     }
 }
 
 impl Context {
     /// Records when a peer whose connection has ended was last alive.
-    pub(crate) fn note_disconnected(
+    pub(crate) fn record_disconnected(
         &mut self,
         now: Instant,
-        (id, peer): (PeerId, &Peer),
+        (id, peer): (PeerId, &RaftPeer),
         is_voter: impl Fn(&PeerId) -> bool,
     ) {
         let names = &mut self.names;

@@ -12,7 +12,7 @@ const IN_FLIGHT_MAX: usize = 4;
 
 /// The mode in which entries are sent to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pace {
+pub(crate) enum ProgressState {
     /// The match index is unknown, so the leader sends one append at a time.
     Probe {
         /// Whether a probe is in flight.
@@ -32,7 +32,7 @@ pub(crate) struct Progress {
     pub(crate) matched: Index,
     /// The index of the next entry to send.
     pub(crate) next: Index,
-    pub(crate) pace: Pace,
+    pub(crate) state: ProgressState,
     /// The last index of each in-flight append.
     in_flight: VecDeque<Index>,
     /// The latest round that the member has echoed.
@@ -40,14 +40,14 @@ pub(crate) struct Progress {
     /// The time of the member's last message.
     pub(crate) heard_at: Instant,
     /// The time since which the member has been continuously caught up.
-    pub(crate) kept_up_since: Option<Instant>,
+    pub(crate) caught_up_since: Option<Instant>,
     /// The time until which commits do not wait for this learner, after it has timed out. Only used
     /// with fewer than three voters.
     pub(crate) skipped_until: Instant,
     /// The first round after the member had connected and caught up, if it was starting.
     pub(crate) joined_in: Option<u64>,
     /// The last commit index that was sent to the member.
-    pub(crate) told_commit: Index,
+    pub(crate) sent_commit: Index,
     /// The member's last known run.
     pub(crate) run: Option<Run>,
     /// Whether the member's store was rolled back. Its acknowledgements are then ignored, because
@@ -61,14 +61,14 @@ impl Progress {
         Self {
             matched: Index::ZERO,
             next: last.next(),
-            pace: Pace::Probe { sent: false },
+            state: ProgressState::Probe { sent: false },
             in_flight: VecDeque::new(),
             round: 0,
             heard_at: now,
-            kept_up_since: None,
+            caught_up_since: None,
             skipped_until: Instant::ZERO,
             joined_in: None,
-            told_commit: Index::ZERO,
+            sent_commit: Index::ZERO,
             run: None,
             is_suspect: false,
         }
@@ -84,7 +84,7 @@ impl Progress {
         } else {
             last.next()
         };
-        self.pace = Pace::Probe { sent: false };
+        self.state = ProgressState::Probe { sent: false };
     }
 
     /// Records that the member has lost acknowledged entries. Its acknowledgements no longer count,
@@ -96,33 +96,33 @@ impl Progress {
 
     /// Returns whether the member follows the log closely, and its acknowledgements count.
     pub(crate) const fn is_caught_up(&self) -> bool {
-        self.kept_up_since.is_some() && !self.is_suspect
+        self.caught_up_since.is_some() && !self.is_suspect
     }
 
     /// Returns whether flow control allows another append.
     pub(crate) fn may_send(&self) -> bool {
-        match self.pace {
-            Pace::Probe { sent } => !sent,
-            Pace::Replicate => self.in_flight.len() < IN_FLIGHT_MAX,
-            Pace::CatchingUp => false,
+        match self.state {
+            ProgressState::Probe { sent } => !sent,
+            ProgressState::Replicate => self.in_flight.len() < IN_FLIGHT_MAX,
+            ProgressState::CatchingUp => false,
         }
     }
 
     /// Records that the entries up to `last` are in flight.
     pub(crate) fn sent(&mut self, last: Index) {
-        match &mut self.pace {
-            Pace::Probe { sent } => *sent = true,
-            Pace::Replicate => {
+        match &mut self.state {
+            ProgressState::Probe { sent } => *sent = true,
+            ProgressState::Replicate => {
                 self.in_flight.push_back(last);
                 self.next = last.next();
             }
-            Pace::CatchingUp => {}
+            ProgressState::CatchingUp => {}
         }
     }
 
     /// Allows another probe, because one that is unanswered at a heartbeat was probably lost.
     pub(crate) fn heartbeat(&mut self) {
-        if let Pace::Probe { sent } = &mut self.pace {
+        if let ProgressState::Probe { sent } = &mut self.state {
             *sent = false;
         }
     }
@@ -132,37 +132,39 @@ impl Progress {
         while self.in_flight.front().is_some_and(|last| *last <= index) {
             self.in_flight.pop_front();
         }
-        let is_news = index > self.matched;
+        let has_advanced = index > self.matched;
         self.matched = self.matched.max(index);
         self.next = self.next.max(self.matched.next());
-        if !matches!(self.pace, Pace::Replicate) && (is_news || index == self.matched) {
-            self.pace = Pace::Replicate;
+        if !matches!(self.state, ProgressState::Replicate)
+            && (has_advanced || index == self.matched)
+        {
+            self.state = ProgressState::Replicate;
             self.in_flight.clear();
             self.next = self.matched.next();
         }
-        is_news
+        has_advanced
     }
 
-    /// Records that the logs conflict at `refused`. Returns `false` if the rejection is stale.
-    pub(crate) fn refused(&mut self, refused: Index, agree: Index, catching_up: bool) -> bool {
-        let is_stale = match self.pace {
-            Pace::Probe { .. } => refused.next() != self.next && !catching_up,
-            Pace::Replicate | Pace::CatchingUp => false,
+    /// Records that the logs conflict at `rejected`. Returns `false` if the rejection is stale.
+    pub(crate) fn rejected(&mut self, rejected: Index, hint: Index, catching_up: bool) -> bool {
+        let is_stale = match self.state {
+            ProgressState::Probe { .. } => rejected.next() != self.next && !catching_up,
+            ProgressState::Replicate | ProgressState::CatchingUp => false,
         };
         // Retrying immediately would loop forever if a member rejects entries that it has
         // acknowledged.
-        if is_stale || refused <= self.matched {
+        if is_stale || rejected <= self.matched {
             return false;
         }
-        let next = agree.next().max(self.matched.next());
+        let next = hint.next().max(self.matched.next());
         // An identical probe would be rejected again, which would cause a busy loop.
-        let is_same = matches!(self.pace, Pace::Probe { .. }) && next == self.next;
+        let is_same = matches!(self.state, ProgressState::Probe { .. }) && next == self.next;
         self.next = next;
         self.in_flight.clear();
-        self.pace = if catching_up {
-            Pace::CatchingUp
+        self.state = if catching_up {
+            ProgressState::CatchingUp
         } else {
-            Pace::Probe { sent: is_same }
+            ProgressState::Probe { sent: is_same }
         };
         true
     }
@@ -182,15 +184,15 @@ mod tests {
         assert!(progress.may_send());
         progress.sent(Index(10));
         assert!(!progress.may_send());
-        assert!(progress.refused(Index(10), Index(4), false));
+        assert!(progress.rejected(Index(10), Index(4), false));
         assert_eq!(progress.next, Index(5));
         progress.sent(Index(8));
         assert!(
-            !progress.refused(Index(10), Index(2), false),
+            !progress.rejected(Index(10), Index(2), false),
             "a stale rejection"
         );
         assert!(progress.matched(Index(8)));
-        assert_eq!(progress.pace, Pace::Replicate);
+        assert_eq!(progress.state, ProgressState::Replicate);
         assert_eq!(progress.next, Index(9));
     }
 
@@ -219,7 +221,7 @@ mod tests {
     fn rejection_without_progress_waits_for_the_next_heartbeat() {
         let mut progress = progress();
         progress.sent(Index(10));
-        progress.refused(Index(10), Index(10), false);
+        progress.rejected(Index(10), Index(10), false);
         assert!(!progress.may_send());
         progress.heartbeat();
         assert!(progress.may_send());
@@ -229,7 +231,7 @@ mod tests {
     fn rejection_below_the_match_index_is_stale() {
         let mut progress = progress();
         progress.matched(Index(10));
-        assert!(!progress.refused(Index(9), Index(3), false));
+        assert!(!progress.rejected(Index(9), Index(3), false));
         assert_eq!(progress.next, Index(11));
     }
 }

@@ -5,8 +5,8 @@ use smalti_base::time::Instant;
 
 use super::context::Context;
 use super::log::Log;
-use super::progress::{Pace, Progress};
-use super::state::{Raft, State};
+use super::progress::{Progress, ProgressState};
+use super::state::{Raft, RoleState};
 use crate::{
     Append, AppendOutcome, AppendReply, Entry, Envelope, Index, Member, Message, Output, Position,
 };
@@ -24,12 +24,12 @@ impl Raft {
 
     /// Sends missing entries, due heartbeats and the new commit index to the followers.
     ///
-    /// `may_sleep` is set if nothing outside Raft prevents the group from quiescing.
-    pub(crate) fn replicate(&mut self, ctx: &mut Context, now: Instant, may_sleep: bool) {
+    /// `may_quiesce` is set if nothing outside Raft prevents the group from quiescing.
+    pub(crate) fn replicate(&mut self, ctx: &mut Context, now: Instant, may_quiesce: bool) {
         let interval = self.jittered_heartbeat(ctx, now);
         let (commit, last, first_retained) = (self.commit, self.last(), self.log.first_retained());
         let is_quiet = self.is_quiet(now);
-        let State::Leader(leading) = &mut self.state else {
+        let RoleState::Leader(leading) = &mut self.state else {
             return;
         };
         let leading = &mut **leading;
@@ -39,7 +39,7 @@ impl Raft {
         }
         // Other members must not learn of a generation that its creator could lose in a crash,
         // because the creator could then join another one.
-        if !ctx.disk.is_durable(self.silent_until) {
+        if !ctx.disk.is_durable(self.creation_write) {
             return;
         }
         let is_heartbeat = std::mem::take(&mut leading.is_heartbeat_due);
@@ -51,35 +51,37 @@ impl Raft {
         let (term, round) = (self.term, leading.round);
         let is_idle_round = is_heartbeat && is_quiet;
         let can_wait = |progress: &Progress| {
-            is_idle_round && progress.matched == commit && progress.told_commit == commit
+            is_idle_round && progress.matched == commit && progress.sent_commit == commit
         };
-        let append = |to: &Member, previous, entries: Vec<Entry>, pace: Pace, can_wait: bool| {
-            // A reply to this append would only repeat the replies to the entries.
-            let is_commit_alone =
-                entries.is_empty() && pace == Pace::Replicate && !(is_heartbeat || is_round);
-            let append = Append {
-                term,
-                previous,
-                entries,
-                commit,
-                first_retained,
-                round: if is_commit_alone {
-                    Append::NO_ROUND
-                } else {
-                    round
-                },
-                can_wait,
+        let append =
+            |to: &Member, previous, entries: Vec<Entry>, pace: ProgressState, can_wait: bool| {
+                // A reply to this append would only repeat the replies to the entries.
+                let is_commit_alone = entries.is_empty()
+                    && pace == ProgressState::Replicate
+                    && !(is_heartbeat || is_round);
+                let append = Append {
+                    term,
+                    previous,
+                    entries,
+                    commit,
+                    first_retained,
+                    round: if is_commit_alone {
+                        Append::NO_ROUND
+                    } else {
+                        round
+                    },
+                    can_wait,
+                };
+                let envelope = Envelope {
+                    from,
+                    run,
+                    to: Some(to.incarnation),
+                    generation,
+                    relay: None,
+                    message: Message::Append(append),
+                };
+                Output::Send(to.peer, envelope)
             };
-            let envelope = Envelope {
-                from,
-                run,
-                to: Some(to.incarnation),
-                generation,
-                relay: None,
-                message: Message::Append(append),
-            };
-            Output::Send(to.peer, envelope)
-        };
         // An outgoing voter receives the entry that removes it only after that entry has
         // committed. It could otherwise be the only holder of the entry. It would then reject the
         // shorter logs of the remaining voters without campaigning itself.
@@ -96,24 +98,24 @@ impl Raft {
         };
         for (member, progress) in &mut leading.progress {
             let last = end_for(member);
-            let is_here = ctx.peers.get(&member.peer).is_some_and(|peer| {
+            let is_connected = ctx.peers.get(&member.peer).is_some_and(|peer| {
                 let is_ours =
                     peer.generation == generation || mutant!(self.config, GenerationIgnored);
                 peer.incarnation == Some(member.incarnation) && is_ours
             });
-            if !is_here {
+            if !is_connected {
                 continue;
             }
             if is_heartbeat {
                 progress.heartbeat();
             }
             let can_wait = can_wait(progress);
-            let mut is_told = false;
-            while progress.may_send() && (progress.next <= last || !is_told) {
-                let is_probe = matches!(progress.pace, Pace::Probe { .. });
+            let mut is_sent = false;
+            while progress.may_send() && (progress.next <= last || !is_sent) {
+                let is_probe = matches!(progress.state, ProgressState::Probe { .. });
                 let has_entries = progress.next <= last;
-                let is_news = progress.told_commit < commit;
-                if !(has_entries || is_probe || is_heartbeat || is_round || is_news) {
+                let has_new_commit = progress.sent_commit < commit;
+                if !(has_entries || is_probe || is_heartbeat || is_round || has_new_commit) {
                     break;
                 }
                 let (previous, entries) = previous_and_entries(&self.log, progress.next, last);
@@ -122,32 +124,32 @@ impl Raft {
                 if is_probe || !entries.is_empty() {
                     progress.sent(end);
                 }
-                is_told = true;
-                progress.told_commit = commit;
+                is_sent = true;
+                progress.sent_commit = commit;
                 ctx.outputs
-                    .push_back(append(member, previous, entries, progress.pace, can_wait));
+                    .push_back(append(member, previous, entries, progress.state, can_wait));
             }
-            let is_news = progress.told_commit < commit;
-            if !is_told && (is_heartbeat || is_round || is_news) {
+            let has_new_commit = progress.sent_commit < commit;
+            if !is_sent && (is_heartbeat || is_round || has_new_commit) {
                 // A heartbeat refers to the last entry that was sent, so it also detects lost
                 // appends.
-                let before = match progress.pace {
-                    Pace::CatchingUp => last,
+                let before = match progress.state {
+                    ProgressState::CatchingUp => last,
                     _ => progress.next.previous().min(last),
                 };
-                progress.told_commit = commit;
+                progress.sent_commit = commit;
                 let previous = position_or_base(&self.log, before);
                 ctx.outputs.push_back(append(
                     member,
                     previous,
                     Vec::new(),
-                    progress.pace,
+                    progress.state,
                     can_wait,
                 ));
             }
         }
         if is_heartbeat {
-            self.sleep_if_idle(ctx, now, may_sleep);
+            self.quiesce_if_idle(ctx, now, may_quiesce);
         }
     }
 
@@ -155,7 +157,7 @@ impl Raft {
     /// leader must step down, so that failover is no slower than after a crash.
     fn jittered_heartbeat(&mut self, ctx: &mut Context, now: Instant) -> Option<Instant> {
         let is_due = match &self.state {
-            State::Leader(leading) => now >= leading.heartbeat_at,
+            RoleState::Leader(leading) => now >= leading.heartbeat_at,
             _ => false,
         };
         let (interval, jitter) = (self.config.heartbeat_interval, self.config.heartbeat_jitter);
@@ -179,7 +181,7 @@ impl Raft {
             // too.
             let peer = ctx.peers.get(&from.peer);
             if peer.is_some_and(|peer| peer.may_write) {
-                self.follow(ctx, now, reply.term, None);
+                self.become_follower(ctx, now, reply.term, None);
             }
             return;
         }
@@ -187,7 +189,7 @@ impl Raft {
             return;
         }
         let last = self.log.last().index;
-        let State::Leader(leading) = &mut self.state else {
+        let RoleState::Leader(leading) = &mut self.state else {
             return;
         };
         let Some(progress) = leading.progress.get_mut(&from) else {
@@ -195,19 +197,19 @@ impl Raft {
         };
         progress.heard_at = now;
         // The member may have caught up with this reply.
-        leading.is_review_due |= progress.kept_up_since.is_none();
+        leading.is_review_due |= progress.caught_up_since.is_none();
         progress.round = progress.round.max(reply.round.min(leading.round));
         match reply.outcome {
             AppendOutcome::Matched(index) => {
                 progress.matched(index.min(last));
             }
             AppendOutcome::Conflict {
-                refused,
+                rejected: refused,
                 hint,
                 catching_up,
             } => {
-                let agree = self.log.agree_at_most(hint.index, hint.term).index;
-                progress.refused(refused, agree, catching_up);
+                let agree = self.log.find_conflict_by_term(hint.index, hint.term).index;
+                progress.rejected(refused, agree, catching_up);
             }
         }
     }
@@ -227,7 +229,7 @@ impl Raft {
                 term: self.term,
                 round: append.round,
                 outcome: AppendOutcome::Conflict {
-                    refused: append.previous.index,
+                    rejected: append.previous.index,
                     hint: Position::ZERO,
                     catching_up: false,
                 },
@@ -236,24 +238,28 @@ impl Raft {
             self.send_durably(ctx, from.peer, Message::AppendReply(stale));
             return false;
         }
-        if matches!(self.state, State::Leader(_)) && append.term == self.term {
+        if matches!(self.state, RoleState::Leader(_)) && append.term == self.term {
             // Each term has only one leader, so the sender cannot be a legitimate member.
             return false;
         }
-        self.follow(ctx, now, append.term, Some(from));
+        self.become_follower(ctx, now, append.term, Some(from));
         self.leader_heard_at = Some(now);
-        self.heard_in(ctx, append.round);
-        self.await_leader(ctx, now);
+        self.on_leader_round(ctx, append.round);
+        self.reset_election_timer(ctx, now);
         let (round, can_wait) = (append.round, append.can_wait);
         // If the logs conflict at the leader's last compacted entry, the leader cannot probe any
         // earlier entry.
         let is_gap = append.first_retained > append.previous.index
             || append.first_retained > self.last().index.next()
             || append.commit.0 > self.last().index.0.saturating_add(CATCH_UP_ENTRIES);
-        let outcome = self.take(ctx, append);
+        let outcome = self.accept_append(ctx, append);
         let outcome = match outcome {
-            Some(AppendOutcome::Conflict { refused, hint, .. }) => AppendOutcome::Conflict {
-                refused,
+            Some(AppendOutcome::Conflict {
+                rejected: refused,
+                hint,
+                ..
+            }) => AppendOutcome::Conflict {
+                rejected: refused,
                 hint,
                 catching_up: is_gap,
             },
@@ -279,7 +285,7 @@ impl Raft {
 
     /// Runs the consistency check and appends the entries from the current leader. Returns `None`
     /// if the append is malformed or conflicts with a committed entry.
-    fn take(&mut self, ctx: &mut Context, append: Append) -> Option<AppendOutcome> {
+    fn accept_append(&mut self, ctx: &mut Context, append: Append) -> Option<AppendOutcome> {
         let Append {
             previous,
             mut entries,
@@ -316,14 +322,14 @@ impl Raft {
         if !agrees {
             let hint = self
                 .log
-                .agree_at_most(previous.index.previous(), previous.term);
+                .find_conflict_by_term(previous.index.previous(), previous.term);
             return Some(AppendOutcome::Conflict {
-                refused: previous.index,
+                rejected: previous.index,
                 hint,
                 catching_up: false,
             });
         }
-        if !self.put(ctx, entries) {
+        if !self.append_entries(ctx, entries) {
             return None;
         }
         if mutant!(self.config, TruncateBelowCommit) && end < self.last().index && end >= base.index
@@ -345,7 +351,7 @@ impl Raft {
     ///
     /// The entries are committed regardless of their source. They do not establish a match with the
     /// leader's log, however, which requires the leader's own consistency check (schedule H9).
-    pub(crate) fn take_committed(
+    pub(crate) fn append_committed(
         &mut self,
         ctx: &mut Context,
         now: Instant,
@@ -364,16 +370,16 @@ impl Raft {
         }
         // An entry that was committed in a later term proves that this term exists.
         if last.term > self.term {
-            self.follow(ctx, now, last.term, None);
+            self.become_follower(ctx, now, last.term, None);
         }
-        if self.put(ctx, entries) {
+        if self.append_entries(ctx, entries) {
             self.commit = self.commit.max(last.index);
         }
     }
 
     /// Appends entries that follow an entry in the log, truncating any conflicting suffix. Returns
     /// `false` without changing the log if a committed entry would be truncated.
-    pub(crate) fn put(&mut self, ctx: &mut Context, entries: Vec<Entry>) -> bool {
+    pub(crate) fn append_entries(&mut self, ctx: &mut Context, entries: Vec<Entry>) -> bool {
         for entry in entries {
             if self.log.has(entry.position()) {
                 continue;
@@ -428,7 +434,7 @@ mod tests {
         let (mut ctx, mut raft) = samples::member(&[blank(2, 2), blank(3, 2)]);
         (raft.term, raft.commit) = (Term(2), Index(1));
         let mut fetched = |entries: &[Entry], raft: &mut Raft| {
-            raft.take_committed(&mut ctx, Instant::ZERO, entries.to_vec());
+            raft.append_committed(&mut ctx, Instant::ZERO, entries.to_vec());
             raft.commit
         };
         // The source has a different entry at index 2.

@@ -8,7 +8,7 @@ use crate::Member;
 
 impl Raft {
     /// Stops tracking members that no longer vote, because no quorum depends on them.
-    pub(crate) fn forget_former_voters(&mut self) {
+    pub(crate) fn prune_rolled_back(&mut self) {
         if self.log.configured_at() <= self.commit {
             let voters = &self.log.configuration().voters;
             self.rolled_back.retain(|member, _| voters.contains(member));
@@ -16,7 +16,7 @@ impl Raft {
     }
 
     /// Records that the store of `member` was rolled back.
-    pub(crate) fn note_rolled_back(&mut self, member: Member) {
+    pub(crate) fn record_rolled_back(&mut self, member: Member) {
         // No quorum depends on a non-voter.
         if !self.configuration().is_voter(&member) {
             return;

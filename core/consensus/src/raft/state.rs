@@ -13,7 +13,7 @@ use smalti_base::time::{Duration, Instant};
 
 use super::catch_up::LogView;
 use super::context::Context;
-use super::leading::Leading;
+use super::leader::LeaderState;
 use super::log::Log;
 use crate::common::access;
 use crate::{
@@ -27,11 +27,11 @@ use crate::{
 const OBSERVER_FACTOR: u32 = 3;
 
 /// The role of a member, with its role-specific state.
-pub(crate) enum State {
+pub(crate) enum RoleState {
     Follower,
     PreCandidate(Ballot),
     Candidate(Ballot),
-    Leader(Box<Leading>),
+    Leader(Box<LeaderState>),
 }
 
 /// The votes of one election or pre-vote.
@@ -70,7 +70,7 @@ pub(crate) struct Raft {
     pub(super) vote: Option<Member>,
     pub(super) log: Log,
     pub(super) commit: Index,
-    pub(super) state: State,
+    pub(super) state: RoleState,
     pub(super) leader: Option<Member>,
     /// The time of the leader's last message.
     pub(super) leader_heard_at: Option<Instant>,
@@ -78,10 +78,10 @@ pub(crate) struct Raft {
     /// failed.
     pub(super) leader_timeout: Duration,
     /// The round in which the leader has quiesced, if it is quiescent.
-    pub(super) leader_sleeps: Option<u64>,
+    pub(super) leader_quiesced_in: Option<u64>,
     /// The number of election attempts since the leader became unreachable or timed out during
     /// quiescence.
-    pub(super) rounds: Option<u32>,
+    pub(super) election_attempts: Option<u32>,
     /// Whether a request is waiting for a leader that was quiescent.
     pub(super) is_awaited: bool,
     /// The time at which the member starts or retries an election.
@@ -91,11 +91,11 @@ pub(crate) struct Raft {
     /// have lost votes and acknowledgements, so they do not count until they have been demoted.
     pub(super) rolled_back: BTreeMap<Member, u32>,
     /// The creator of a generation sends nothing before this write is durable.
-    pub(super) silent_until: WriteId,
+    pub(super) creation_write: WriteId,
     /// Whether a candidate with a less up-to-date log needs this member's vote.
     pub(super) is_needed: bool,
     /// Whether the member has yielded to a rival pre-candidate since it last had a leader.
-    pub(super) has_given_way: bool,
+    pub(super) has_yielded: bool,
     /// Whether the generation has ended, so that it serves no more reads or writes.
     pub(super) has_ended: bool,
     /// Whether the member has heard from or lost a leader since this flag was last taken.
@@ -122,7 +122,7 @@ impl Raft {
         );
         let log = recovered.map_or_else(Log::default, Log::recovered);
         let run = Run {
-            boot: hard_state.map_or(0, |hard| hard.boot) + u64::from(ctx.disk.is_kept()),
+            boot: hard_state.map_or(0, |hard| hard.boot) + u64::from(ctx.disk.is_persistent()),
             id: 0,
         };
         let mut raft = Self {
@@ -140,7 +140,7 @@ impl Raft {
             raft.vote = None;
         }
         if raft.generation.is_some() {
-            raft.await_leader(ctx, now);
+            raft.reset_election_timer(ctx, now);
         }
         raft.run.id = ctx.random();
         raft.runs = raft.runs.then(raft.run.id);
@@ -176,8 +176,8 @@ impl Raft {
     ) -> Self {
         Self {
             leader_timeout: config.election_timeout,
-            leader_sleeps: None,
-            rounds: None,
+            leader_quiesced_in: None,
+            election_attempts: None,
             is_awaited: false,
             config,
             preference,
@@ -194,14 +194,14 @@ impl Raft {
             vote: None,
             commit: log.base().index,
             log,
-            state: State::Follower,
+            state: RoleState::Follower,
             leader: None,
             leader_heard_at: None,
             election_at: Instant::FAR_FUTURE,
             rolled_back: BTreeMap::new(),
-            silent_until: WriteId(0),
+            creation_write: WriteId(0),
             is_needed: false,
-            has_given_way: false,
+            has_yielded: false,
             has_ended: false,
             had_leader: false,
             read_indexes: Vec::new(),
@@ -209,7 +209,7 @@ impl Raft {
     }
 
     /// Makes the member read-only.
-    pub(crate) const fn only_read(&mut self) {
+    pub(crate) const fn set_read_only(&mut self) {
         self.may_write = false;
         self.preference = LeadershipPreference::Observer;
     }
@@ -264,7 +264,7 @@ impl Raft {
         self.commit
     }
 
-    pub(crate) const fn state(&self) -> &State {
+    pub(crate) const fn state(&self) -> &RoleState {
         &self.state
     }
 
@@ -273,16 +273,16 @@ impl Raft {
     }
 
     /// Returns the leader state, if this member leads.
-    pub(crate) fn leading(&self) -> Option<&Leading> {
+    pub(crate) fn leader_state(&self) -> Option<&LeaderState> {
         match &self.state {
-            State::Leader(leading) => Some(leading),
+            RoleState::Leader(leader_state) => Some(leader_state),
             _ => None,
         }
     }
 
-    pub(crate) fn leading_mut(&mut self) -> Option<&mut Leading> {
+    pub(crate) fn leader_state_mut(&mut self) -> Option<&mut LeaderState> {
         match &mut self.state {
-            State::Leader(leading) => Some(leading),
+            RoleState::Leader(leader_state) => Some(leader_state),
             _ => None,
         }
     }
@@ -308,7 +308,7 @@ impl Raft {
 
     /// Returns the configuration whose quorum decides. During a change, the old voters count too,
     /// because they may not know of the change and could elect another leader.
-    pub(super) fn counted(&self, ignores_old_voters: bool) -> Arc<Configuration> {
+    pub(super) fn quorum_configuration(&self, ignores_old_voters: bool) -> Arc<Configuration> {
         let configuration = self.configuration();
         if ignores_old_voters {
             return Arc::new(configuration.completed());
@@ -328,9 +328,9 @@ impl Raft {
 
     /// Returns whether this member leads, or has heard from its leader within the minimum election
     /// timeout.
-    pub(crate) fn hears_leader(&self, now: Instant) -> bool {
+    pub(crate) fn has_live_leader(&self, now: Instant) -> bool {
         match (&self.state, self.leader, self.leader_heard_at) {
-            (State::Leader(_), ..) => true,
+            (RoleState::Leader(_), ..) => true,
             (_, Some(_), Some(heard_at)) => now.since(heard_at) < self.leader_timeout,
             _ => false,
         }
@@ -362,7 +362,7 @@ impl Raft {
 
     /// Commits the entry at `position`, on the report of a member that has left because that entry
     /// was committed.
-    pub(crate) fn note_committed(&mut self, position: Position) {
+    pub(crate) fn record_committed(&mut self, position: Position) {
         if self.log.has(position) {
             self.commit = self.commit.max(position.index);
         }
@@ -374,7 +374,7 @@ impl Raft {
     }
 
     /// Records that the member leaves its generation under `seal`.
-    pub(crate) fn note_left(&mut self, seal: Seal) {
+    pub(crate) fn record_left(&mut self, seal: Seal) {
         self.seals.rotate_right(1);
         self.seals[0] = Some(seal);
     }
@@ -394,7 +394,7 @@ impl Raft {
     pub(crate) fn join(&mut self, ctx: &mut Context, now: Instant, generation: Generation) {
         self.generation = Some(generation);
         self.persist_hard_state(ctx);
-        self.await_leader(ctx, now);
+        self.reset_election_timer(ctx, now);
     }
 
     /// Writes the genesis entry and this member's vote for term 1.
@@ -410,8 +410,8 @@ impl Raft {
         };
         ctx.disk.append(&entry);
         self.log.append(entry);
-        self.state = State::Follower;
-        self.await_leader(ctx, now);
+        self.state = RoleState::Follower;
+        self.reset_election_timer(ctx, now);
     }
 
     /// Becomes the leader of the generation that this run has created.
@@ -419,12 +419,12 @@ impl Raft {
     /// The leader sends nothing until the generation is durable. It could otherwise lose the
     /// generation in a crash and join another one (schedule A-v).
     pub(crate) fn lead_as_creator(&mut self, ctx: &mut Context, now: Instant) {
-        self.silent_until = ctx.disk.latest();
-        self.lead(ctx, now);
+        self.creation_write = ctx.disk.latest();
+        self.become_leader(ctx, now);
     }
 
     /// Votes for this member in the current term, which no other member knows yet.
-    pub(crate) fn vote_for_itself(&mut self, ctx: &mut Context) {
+    pub(crate) fn vote_for_self(&mut self, ctx: &mut Context) {
         self.vote = Some(self.me);
         self.persist_hard_state(ctx);
     }
@@ -434,7 +434,7 @@ impl Raft {
     pub(crate) fn install(&mut self, ctx: &mut Context, now: Instant, manifest: &Manifest) -> bool {
         let position = manifest.position;
         if position.term > self.term {
-            self.follow(ctx, now, position.term, None);
+            self.become_follower(ctx, now, position.term, None);
         }
         // If the log contains the snapshot's last entry, the later entries are valid and may
         // already have been acknowledged.
@@ -458,14 +458,17 @@ impl Raft {
 
     /// Becomes a follower in `term`, which is at least the current term. `leader` is `None` if the
     /// leader is unknown.
-    pub(crate) fn follow(
+    pub(crate) fn become_follower(
         &mut self,
         ctx: &mut Context,
         now: Instant,
         term: Term,
         leader: Option<Member>,
     ) {
-        if self.leading().is_some_and(|leading| leading.is_asleep) {
+        if self
+            .leader_state()
+            .is_some_and(|leader_state| leader_state.is_quiescent)
+        {
             // Quiescent followers would not notice that the leader has stepped down.
             self.resign(ctx);
         }
@@ -474,54 +477,54 @@ impl Raft {
             self.vote = None;
             self.persist_hard_state(ctx);
         }
-        if leader.is_some() || matches!(self.state, State::Leader(_)) {
-            self.note_leader();
+        if leader.is_some() || matches!(self.state, RoleState::Leader(_)) {
+            self.record_leader();
         }
-        if !matches!(self.state, State::Follower) {
-            self.state = State::Follower;
-            self.await_leader(ctx, now);
+        if !matches!(self.state, RoleState::Follower) {
+            self.state = RoleState::Follower;
+            self.reset_election_timer(ctx, now);
         }
         self.set_leader(ctx, leader);
     }
 
     /// Records that the generation has a leader, or had one until now.
-    pub(super) const fn note_leader(&mut self) {
+    pub(super) const fn record_leader(&mut self) {
         self.had_leader = true;
         self.is_needed = false;
-        self.has_given_way = false;
+        self.has_yielded = false;
     }
 
     pub(super) fn set_leader(&mut self, ctx: &mut Context, leader: Option<Member>) {
         if self.leader != leader {
             self.leader = leader;
-            self.leader_sleeps = None;
+            self.leader_quiesced_in = None;
             self.is_awaited = false;
             if leader.is_some() {
-                self.rounds = None;
+                self.election_attempts = None;
             }
-            self.leader_timeout = self.usual_patience(ctx);
+            self.leader_timeout = self.active_leader_timeout(ctx);
             ctx.event(Event::Leader(self.term, leader));
         }
     }
 
     /// Returns the minimum time without a heartbeat after which an active leader is presumed to
     /// have failed.
-    pub(super) fn usual_patience(&self, ctx: &Context) -> Duration {
+    pub(super) fn active_leader_timeout(&self, ctx: &Context) -> Duration {
         let peer = self.leader.and_then(|leader| ctx.peers.get(&leader.peer));
         // The leader may be configured with a longer heartbeat interval than this member.
-        let patience = peer.map_or(Duration::ZERO, |peer| peer.patience);
-        self.config.election_timeout.max(patience)
+        let announced = peer.map_or(Duration::ZERO, |peer| peer.leader_timeout);
+        self.config.election_timeout.max(announced)
     }
 
     /// Resets the election timer.
-    pub(crate) fn await_leader(&mut self, ctx: &mut Context, now: Instant) {
+    pub(crate) fn reset_election_timer(&mut self, ctx: &mut Context, now: Instant) {
         let (mut base, mut jitter) = (self.leader_timeout, self.config.election_timeout_jitter);
         // The leader is unreachable, so a failed election is retried soon. The other voters may not
         // have detected the failure yet, or may have split their votes. The backoff allows for slow
         // replies.
         let soon = self.config.heartbeat_interval / 2;
-        if let Some(rounds) = self.rounds
-            && let soon = Backoff::exponential(soon, base).nth(rounds)
+        if let Some(election_attempts) = self.election_attempts
+            && let soon = Backoff::exponential(soon, base).nth(election_attempts)
             && soon < base
         {
             (base, jitter) = (soon, soon);
@@ -557,8 +560,8 @@ impl Raft {
             payload,
         };
         let index = entry.index;
-        if let State::Leader(leading) = &mut self.state {
-            leading.backlog.appended(index, entry.size());
+        if let RoleState::Leader(leader_state) = &mut self.state {
+            leader_state.backlog.appended(index, entry.size());
         }
         ctx.disk.append(&entry);
         self.log.append(entry);
@@ -568,7 +571,7 @@ impl Raft {
     /// Addresses a message to the current incarnation of `peer`. Returns `None` if that incarnation
     /// is unknown, or if this member is read-only and may not send the message.
     fn envelope(&self, ctx: &Context, peer: PeerId, message: Message) -> Option<Envelope> {
-        if !self.may_write && !access::may_say(&message) {
+        if !self.may_write && !access::reader_may_send(&message) {
             return None;
         }
         let to = ctx.peers.get(&peer)?.incarnation?;
@@ -606,17 +609,20 @@ impl Raft {
     }
 
     pub(crate) fn is_heartbeat_due(&self, now: Instant) -> bool {
-        matches!(&self.state, State::Leader(leading) if leading.heartbeat_at <= now)
+        matches!(&self.state, RoleState::Leader(leader_state) if leader_state.heartbeat_at <= now)
     }
 
     /// Returns all pending deadlines with their names.
     pub(crate) fn timeouts(&self) -> impl Iterator<Item = (Instant, &'static str)> {
-        let leading = self.leading();
-        let transfer = leading.and_then(|leading| leading.transfer);
-        let held = leading.and_then(|leading| leading.held);
-        let waits = self.generation.is_some() && leading.is_none();
+        let leader_state = self.leader_state();
+        let transfer = leader_state.and_then(|leader_state| leader_state.transfer);
+        let held = leader_state.and_then(|leader_state| leader_state.held);
+        let waits = self.generation.is_some() && leader_state.is_none();
         let all = [
-            (leading.map(|leading| leading.heartbeat_at), "heartbeat"),
+            (
+                leader_state.map(|leader_state| leader_state.heartbeat_at),
+                "heartbeat",
+            ),
             (transfer.map(|transfer| transfer.until), "transfer"),
             (held.map(|(_, until)| until), "learners"),
             (waits.then_some(self.election_at), "election"),
@@ -639,9 +645,9 @@ impl Raft {
             self.last(),
             self.term
         );
-        if let State::Leader(leading) = &self.state {
+        if let RoleState::Leader(leader_state) = &self.state {
             assert_eq!(
-                leading.term, self.term,
+                leader_state.term, self.term,
                 "the leader state belongs to the current term"
             );
             assert_eq!(

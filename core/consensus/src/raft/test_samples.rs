@@ -10,7 +10,7 @@ use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_base::time::Instant;
 
 use super::context::Context;
-use super::disk::Disk;
+use super::disk::DiskWriter;
 use super::state::Raft;
 use crate::{
     Config, Configuration, Entry, Generation, Genesis, HardState, Index, LeadershipPreference,
@@ -80,7 +80,7 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
     };
     let mut ctx = Context {
         rng: ChaCha8Rng::seed_from_u64(1),
-        disk: Disk::new(false, Index::ZERO),
+        disk: DiskWriter::new(false, Index::ZERO),
         peers: BTreeMap::new(),
         relayed: BTreeMap::new(),
         outputs: VecDeque::new(),
@@ -91,7 +91,7 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
     let mut raft = Raft::start(&mut ctx, Instant::ZERO, Config::default(), who, None);
     raft.create(&mut ctx, Instant::ZERO, genesis);
     assert!(
-        raft.put(&mut ctx, entries.to_vec()),
+        raft.append_entries(&mut ctx, entries.to_vec()),
         "the entries follow the genesis entry"
     );
     (ctx, raft)

@@ -7,8 +7,8 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::context::Context;
-use super::leading::Transfer;
-use super::state::{Raft, State};
+use super::leader::LeadershipTransfer;
+use super::state::{Raft, RoleState};
 use crate::{LeadershipPreference, Member, Message, TransferError};
 
 /// The number of election timeouts between a failed transfer and the next one.
@@ -45,7 +45,7 @@ impl Raft {
             // A member that is no longer reluctant must not wait for its long timeout. The timer is
             // never extended, because frequent changes could then prevent an election.
             let before = self.election_at;
-            self.await_leader(ctx, now);
+            self.reset_election_timer(ctx, now);
             self.election_at = self.election_at.min(before);
         }
         true
@@ -67,11 +67,11 @@ impl Raft {
         now: Instant,
         target: Option<PeerId>,
     ) -> Result<(), TransferError> {
-        self.leading().ok_or(TransferError::NotLeader)?;
+        self.leader_state().ok_or(TransferError::NotLeader)?;
         if !self.may_transfer(now) {
             return Err(TransferError::Busy);
         }
-        self.note_who_keeps_up(ctx, now);
+        self.update_caught_up(ctx, now);
         let successors = self.successors(ctx, now);
         let target = match target {
             None => {
@@ -92,13 +92,13 @@ impl Raft {
     }
 
     fn may_transfer(&self, now: Instant) -> bool {
-        let leading = self.leading();
+        let leading = self.leader_state();
         leading.is_some_and(|it| it.transfer.is_none() && now >= it.no_transfer_before)
     }
 
     fn successors(&self, ctx: &Context, now: Instant) -> impl Iterator<Item = Successor> {
         self.configuration().new_voters().filter_map(move |voter| {
-            let progress = self.leading()?.progress.get(voter)?;
+            let progress = self.leader_state()?.progress.get(voter)?;
             let is_eligible = self.is_reachable(ctx, now, voter)
                 && self.is_willing(ctx, voter)
                 // Messages about elections are not relayed.
@@ -119,22 +119,22 @@ impl Raft {
 
     fn start_transfer(&mut self, ctx: &mut Context, now: Instant, target: Member) {
         let until = now + self.config.election_timeout;
-        if let Some(leading) = self.leading_mut() {
-            leading.transfer = Some(Transfer {
+        if let Some(leading) = self.leader_state_mut() {
+            leading.transfer = Some(LeadershipTransfer {
                 target,
                 until,
-                is_told: false,
+                is_timeout_now_sent: false,
             });
-            self.go_on_with_transfer(ctx, now);
+            self.advance_transfer(ctx, now);
         }
     }
 
     /// Sends `TimeoutNow` once the target has the whole log, or aborts the transfer at its
     /// deadline.
-    pub(crate) fn go_on_with_transfer(&mut self, ctx: &mut Context, now: Instant) {
+    pub(crate) fn advance_transfer(&mut self, ctx: &mut Context, now: Instant) {
         let (last, timeout) = (self.log.last().index, self.config.election_timeout);
         let term = self.term;
-        let State::Leader(leading) = &mut self.state else {
+        let RoleState::Leader(leading) = &mut self.state else {
             return;
         };
         let Some(transfer) = &mut leading.transfer else {
@@ -151,8 +151,8 @@ impl Raft {
             .progress
             .get(&target)
             .is_some_and(|it| it.matched == last);
-        if has_all && !transfer.is_told {
-            transfer.is_told = true;
+        if has_all && !transfer.is_timeout_now_sent {
+            transfer.is_timeout_now_sent = true;
             self.send_to(ctx, target, Message::TimeoutNow { term });
         }
     }
@@ -161,9 +161,9 @@ impl Raft {
     ///
     /// The log must not grow during a transfer, because the target needs all of it (schedule H29).
     /// Entries after the end of a generation would have no effect.
-    pub(crate) const fn takes_commands(&self) -> bool {
+    pub(crate) const fn accepts_commands(&self) -> bool {
         match &self.state {
-            State::Leader(leading) => leading.transfer.is_none() && !self.has_ended,
+            RoleState::Leader(leading) => leading.transfer.is_none() && !self.has_ended,
             _ => false,
         }
     }

@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 use smalti_base::wire::Values;
 use smalti_base::{mutant, wire};
 
-use super::restoring::Restoring;
+use super::conflict_state::ConflictState;
+use super::restoring::PendingRestore;
 use super::sessions::{Session, Sessions};
-use super::standing::Standing;
 use crate::{
-    Ancestor, ApplyContext, Batch, CommandsIter, Config, Configuration, Entry, FrozenState,
-    Generation, Index, Manifest, Outputs, OutputsBuilder, Owner, Payload, Position, RULES_RELEASE,
-    Replaced, RestoreError, RestoreStep, Rules, Sequence, SessionId, Snapshot, StateMachine,
-    StorageClass, Summary, Verdict, Version, chunk_digest,
+    Ancestor, ApplyContext, Batch, CommandsIter, Config, Configuration, ConflictDecision, Entry,
+    FrozenState, Generation, Index, Manifest, Outputs, OutputsBuilder, Payload, Position,
+    RULES_RELEASE, Replaced, RestoreError, RestoreStep, Rules, Sequence, SessionId, SessionOwner,
+    Snapshot, StateMachine, StorageClass, Summary, Version, chunk_digest,
 };
 
 /// The approximate size of a snapshot chunk in bytes.
@@ -33,20 +33,20 @@ const RUN_COUNT: usize = 256;
 /// The state machine, the sessions and the applied position.
 pub(crate) struct Replica<S: StateMachine> {
     config: Config,
-    owner: Owner,
+    owner: SessionOwner,
     state: S,
     sessions: Sessions,
-    restoring: Restoring,
+    restoring: PendingRestore,
     commands: u64,
-    standing: Standing,
+    conflict_state: ConflictState,
     applied: Position,
     generation: Option<Generation>,
     configuration: Configuration,
     configured_at: Index,
     rules: Rules,
     /// The latest release of the rules that this member supports.
-    knows: u16,
-    latest: Latest<S::Frozen>,
+    supported_release: u16,
+    latest: LatestSnapshot<S::Frozen>,
     /// The size of the entries that were applied since the last snapshot point.
     bytes_since_point: u64,
     /// Durable states that restores have replaced, and that have no backup yet.
@@ -55,13 +55,13 @@ pub(crate) struct Replica<S: StateMachine> {
 
 /// The latest snapshot.
 #[derive(Debug)]
-enum Latest<F> {
+enum LatestSnapshot<F> {
     /// No snapshot point has been reached yet.
     None,
     /// The state is frozen, but has not been encoded yet.
     Frozen(Box<Frozen<F>>),
     /// The snapshot was encoded or installed.
-    Made {
+    Encoded {
         snapshot: Arc<Snapshot>,
         summary: Box<Summary>,
     },
@@ -75,9 +75,9 @@ struct Frozen<F> {
     configuration: Configuration,
     configured_at: Index,
     sessions: Sessions,
-    restoring: Restoring,
+    restoring: PendingRestore,
     commands: u64,
-    standing: Standing,
+    conflict_state: ConflictState,
     rules: Rules,
     bytes_since_point: u64,
     state: F,
@@ -85,10 +85,10 @@ struct Frozen<F> {
 
 /// The data that precedes the sessions in the first chunk of a snapshot.
 #[derive(Debug, Serialize, Deserialize)]
-struct Header {
+struct SnapshotHeader {
     /// The number of applied client commands.
     commands: u64,
-    standing: Standing,
+    conflict_state: ConflictState,
     rules: Rules,
     /// The size of the entries that were applied since the last snapshot point. With it, a member
     /// that starts from this snapshot reaches the same next snapshot point as the others.
@@ -124,7 +124,7 @@ pub(crate) enum Applied {
 impl<S: StateMachine> Replica<S> {
     /// Creates a replica with an empty log. `state` is the initial state, and `owner` is the
     /// current run of this node.
-    pub(crate) fn new(config: Config, owner: Owner, state: S) -> Self {
+    pub(crate) fn new(config: Config, owner: SessionOwner, state: S) -> Self {
         // These placeholder rules apply until the genesis entry replaces them.
         let rules = Rules::new(0, state.signature(), &config);
         Self {
@@ -132,37 +132,37 @@ impl<S: StateMachine> Replica<S> {
             owner,
             state,
             sessions: Sessions::default(),
-            restoring: Restoring::default(),
+            restoring: PendingRestore::default(),
             commands: 0,
-            standing: Standing::default(),
+            conflict_state: ConflictState::default(),
             applied: Position::ZERO,
             generation: None,
             configuration: Configuration::default(),
             configured_at: Index::ZERO,
             rules,
-            knows: RULES_RELEASE,
-            latest: Latest::None,
+            supported_release: RULES_RELEASE,
+            latest: LatestSnapshot::None,
             bytes_since_point: 0,
             replaced: Vec::new(),
         }
     }
 
     /// Sets the latest supported release of the rules, to emulate another library version.
-    pub(crate) const fn knowing(mut self, release: u16) -> Self {
-        self.knows = release;
+    pub(crate) const fn with_supported_release(mut self, release: u16) -> Self {
+        self.supported_release = release;
         self
     }
 
     /// Continues as `owner` in no generation. No command may have been applied.
-    pub(crate) fn leave_generation(&mut self, owner: Owner) {
+    pub(crate) fn leave_generation(&mut self, owner: SessionOwner) {
         debug_assert_eq!(self.commands, 0, "applied commands are never dropped");
-        self.begin_anew(owner);
+        self.reset_as(owner);
     }
 
     /// Undoes all commands of a deleted generation by restoring the `initial` state.
     pub(crate) fn reset(&mut self, initial: &[Bytes]) -> Result<(), RestoreError> {
         self.state.restore(initial)?;
-        self.begin_anew(self.owner);
+        self.reset_as(self.owner);
         Ok(())
     }
 
@@ -172,7 +172,7 @@ impl<S: StateMachine> Replica<S> {
     /// restored from a snapshot.
     pub(crate) fn recover(
         &mut self,
-        owner: Owner,
+        owner: SessionOwner,
         generation: Generation,
         position: Position,
         (ancestor, by_operator): (Ancestor, bool),
@@ -180,8 +180,10 @@ impl<S: StateMachine> Replica<S> {
         self.owner = owner;
         // The sessions belong to incarnations that have ended.
         self.sessions = Sessions::default();
-        self.restoring = Restoring::default();
-        self.standing = self.standing.recovered(&self.config, ancestor, by_operator);
+        self.restoring = PendingRestore::default();
+        self.conflict_state = self
+            .conflict_state
+            .recovered(&self.config, ancestor, by_operator);
         self.applied = position;
         self.generation = Some(generation);
         let configuration = Configuration {
@@ -191,9 +193,9 @@ impl<S: StateMachine> Replica<S> {
         self.configure(position.index, configuration);
         self.bytes_since_point = 0;
         let snapshot = Arc::new(self.frozen(generation).to_snapshot()?);
-        self.latest = Latest::Made {
+        self.latest = LatestSnapshot::Encoded {
             snapshot: Arc::clone(&snapshot),
-            summary: Box::new(self.standing.summary(generation)),
+            summary: Box::new(self.conflict_state.summary(generation)),
         };
         Some(snapshot)
     }
@@ -203,9 +205,9 @@ impl<S: StateMachine> Replica<S> {
     /// # Errors
     ///
     /// Fails like [`install`](Self::install), and changes nothing in that case.
-    pub(crate) fn go_over(
+    pub(crate) fn switch_generation(
         &mut self,
-        owner: Owner,
+        owner: SessionOwner,
         snapshot: &Arc<Snapshot>,
     ) -> Result<(), RestoreError> {
         self.install(snapshot)?;
@@ -219,21 +221,21 @@ impl<S: StateMachine> Replica<S> {
     }
 
     /// Sets the owner whose session is reported, which is an alias of this node's current run.
-    pub(crate) const fn be_called(&mut self, owner: Owner) {
+    pub(crate) const fn set_owner(&mut self, owner: SessionOwner) {
         self.owner = owner;
     }
 
-    fn begin_anew(&mut self, owner: Owner) {
+    fn reset_as(&mut self, owner: SessionOwner) {
         self.owner = owner;
         self.commands = 0;
-        self.standing = Standing::default();
+        self.conflict_state = ConflictState::default();
         self.sessions = Sessions::default();
-        self.restoring = Restoring::default();
+        self.restoring = PendingRestore::default();
         self.applied = Position::ZERO;
         self.generation = None;
         self.configuration = Configuration::default();
         self.configured_at = Index::ZERO;
-        self.latest = Latest::None;
+        self.latest = LatestSnapshot::None;
         self.bytes_since_point = 0;
     }
 
@@ -247,7 +249,7 @@ impl<S: StateMachine> Replica<S> {
 
     /// Returns the received parts of a backup.
     #[cfg(test)]
-    pub(super) const fn restoring(&self) -> &Restoring {
+    pub(super) const fn restoring(&self) -> &PendingRestore {
         &self.restoring
     }
 
@@ -262,8 +264,8 @@ impl<S: StateMachine> Replica<S> {
     }
 
     /// Returns the state that decides conflicts.
-    pub(crate) const fn standing(&self) -> &Standing {
-        &self.standing
+    pub(crate) const fn conflict_state(&self) -> &ConflictState {
+        &self.conflict_state
     }
 
     /// Returns the rules under which the next entry is applied.
@@ -282,9 +284,9 @@ impl<S: StateMachine> Replica<S> {
     /// Returns the position of the latest snapshot.
     pub(crate) fn snapshot_position(&self) -> Option<Position> {
         match &self.latest {
-            Latest::None => None,
-            Latest::Frozen(frozen) => Some(frozen.position),
-            Latest::Made { snapshot, .. } => Some(snapshot.manifest.position),
+            LatestSnapshot::None => None,
+            LatestSnapshot::Frozen(frozen) => Some(frozen.position),
+            LatestSnapshot::Encoded { snapshot, .. } => Some(snapshot.manifest.position),
         }
     }
 
@@ -299,7 +301,7 @@ impl<S: StateMachine> Replica<S> {
             Payload::Genesis(genesis) => {
                 self.generation = Some(genesis.generation());
                 self.rules = genesis.rules;
-                self.standing = Standing::new(genesis);
+                self.conflict_state = ConflictState::new(genesis);
                 self.configure(
                     entry.index,
                     Configuration {
@@ -314,7 +316,7 @@ impl<S: StateMachine> Replica<S> {
             // Members that have switched generations never see the entries after the seal. Callers
             // retry their commands if the generation is reopened.
             Payload::Open(_) | Payload::Commands(_)
-                if !self.standing.is_open() && !mutant!(self.config, AppliedBehindSeal) => {}
+                if !self.conflict_state.is_open() && !mutant!(self.config, AppliedBehindSeal) => {}
             Payload::Open(owner) => self.open(SessionId(entry.index), *owner, report),
             Payload::Commands(batch) => {
                 let context = ApplyContext {
@@ -330,11 +332,11 @@ impl<S: StateMachine> Replica<S> {
             | Payload::Established
             | Payload::SharedName(_) => {
                 if let Some(ours) = self.generation {
-                    self.standing
+                    self.conflict_state
                         .apply(&self.config, ours, self.commands, entry);
                 }
             }
-            Payload::Confirmed => self.standing.confirm(),
+            Payload::Confirmed => self.conflict_state.confirm(),
             Payload::Rules(rules) => self.rules = *rules,
             Payload::Blank | Payload::SnapshotPoint => {}
         }
@@ -354,7 +356,7 @@ impl<S: StateMachine> Replica<S> {
     /// Returns whether replacing the state would remove writes from the disk.
     pub(crate) fn needs_backup(&self) -> bool {
         self.config.storage == StorageClass::Durable
-            && self.standing.has_writes()
+            && self.conflict_state.has_writes()
             && !mutant!(self.config, ReplacedWithoutBackup)
     }
 
@@ -381,11 +383,11 @@ impl<S: StateMachine> Replica<S> {
         self.configured_at = at;
     }
 
-    fn open(&mut self, id: SessionId, owner: Owner, report: &mut impl FnMut(Applied)) {
+    fn open(&mut self, id: SessionId, owner: SessionOwner, report: &mut impl FnMut(Applied)) {
         let opened = self.sessions.open(id, owner, self.rules().sessions_max);
         if self.sessions.get(self.restoring.session).is_none() {
             // The session of the partial backup has ended, so no further parts can arrive.
-            self.restoring = Restoring::default();
+            self.restoring = PendingRestore::default();
         }
         if let Some(session) = opened
             && owner == self.owner
@@ -409,7 +411,9 @@ impl<S: StateMachine> Replica<S> {
             session.skip_to(batch.first);
             self.sessions.insert(id, session);
         }
-        let bytes_max = self.sessions.bytes_for_one(self.rules().session_bytes_max);
+        let bytes_max = self
+            .sessions
+            .per_session_limit(self.rules().session_bytes_max);
         let Some(session) = self.sessions.get_mut(id) else {
             report(Applied::UnknownSession(id));
             return;
@@ -431,7 +435,7 @@ impl<S: StateMachine> Replica<S> {
                 expected,
             });
         }
-        let are_steps = RestoreStep::are_in(&batch.commands);
+        let are_steps = RestoreStep::is_restore(&batch.commands);
         if !are_steps {
             self.state.expect(batch.commands.label());
         }
@@ -480,7 +484,7 @@ impl<S: StateMachine> Replica<S> {
             self.commands = self.commands.saturating_add(applied as u64);
             if is_restored || (applied > 0 && !are_steps) {
                 let ApplyContext { term, index, .. } = context;
-                self.standing.note_write(Position { term, index });
+                self.conflict_state.record_write(Position { term, index });
             }
             if is_own {
                 report(Applied::Ended {
@@ -503,7 +507,7 @@ impl<S: StateMachine> Replica<S> {
         let frozen = self.frozen(generation);
         // The log is compacted below a snapshot point, so the state must be restorable.
         if frozen.state.is_restorable(CHUNK_LEN) {
-            self.latest = Latest::Frozen(Box::new(frozen));
+            self.latest = LatestSnapshot::Frozen(Box::new(frozen));
         }
     }
 
@@ -516,7 +520,7 @@ impl<S: StateMachine> Replica<S> {
             sessions: self.sessions.clone(),
             restoring: self.restoring.clone(),
             commands: self.commands,
-            standing: self.standing.clone(),
+            conflict_state: self.conflict_state.clone(),
             rules: self.rules,
             bytes_since_point: self.bytes_since_point,
             state: self.state.freeze(),
@@ -529,31 +533,31 @@ impl<S: StateMachine> Replica<S> {
     /// The first call after each point encodes the state, in time proportional to its size. Later
     /// calls return the cached snapshot.
     pub(crate) fn snapshot(&mut self) -> Option<Arc<Snapshot>> {
-        if let Latest::Frozen(frozen) = &self.latest {
+        if let LatestSnapshot::Frozen(frozen) = &self.latest {
             let summary = Box::new(frozen.summary());
             self.latest = match frozen.to_snapshot() {
-                Some(snapshot) => Latest::Made {
+                Some(snapshot) => LatestSnapshot::Encoded {
                     snapshot: Arc::new(snapshot),
                     summary,
                 },
-                None => Latest::None,
+                None => LatestSnapshot::None,
             };
         }
         match &self.latest {
-            Latest::Made { snapshot, .. } => Some(Arc::clone(snapshot)),
-            Latest::None | Latest::Frozen(_) => None,
+            LatestSnapshot::Encoded { snapshot, .. } => Some(Arc::clone(snapshot)),
+            LatestSnapshot::None | LatestSnapshot::Frozen(_) => None,
         }
     }
 
     /// Returns the summary of the applied log, or `None` before the first entry.
     pub(crate) fn summary(&self) -> Option<Summary> {
-        Some(self.standing.summary(self.generation?))
+        Some(self.conflict_state.summary(self.generation?))
     }
 
     /// Returns the latest snapshot, or a snapshot of the current state if there is none yet.
     pub(crate) fn latest_snapshot(&mut self) -> Option<Arc<Snapshot>> {
-        if matches!(self.latest, Latest::None) {
-            self.latest = Latest::Frozen(Box::new(self.frozen(self.generation?)));
+        if matches!(self.latest, LatestSnapshot::None) {
+            self.latest = LatestSnapshot::Frozen(Box::new(self.frozen(self.generation?)));
         }
         self.snapshot()
     }
@@ -562,17 +566,17 @@ impl<S: StateMachine> Replica<S> {
     /// latest snapshot if that suffices, and otherwise a snapshot of the current state.
     pub(crate) fn snapshot_above(&mut self, loser: &Summary) -> Option<Arc<Snapshot>> {
         let generation = self.generation?;
-        let wins = |ours: Summary| loser.verdict(&ours, &self.config) == Verdict::Switch;
+        let wins = |ours: Summary| loser.decision(&ours, &self.config) == ConflictDecision::Switch;
         if !wins(self.summary()?) {
             return None;
         }
         let latest = match &self.latest {
-            Latest::None => None,
-            Latest::Frozen(frozen) => Some(frozen.summary()),
-            Latest::Made { summary, .. } => Some(**summary),
+            LatestSnapshot::None => None,
+            LatestSnapshot::Frozen(frozen) => Some(frozen.summary()),
+            LatestSnapshot::Encoded { summary, .. } => Some(**summary),
         };
         if !latest.is_some_and(wins) {
-            self.latest = Latest::Frozen(Box::new(self.frozen(generation)));
+            self.latest = LatestSnapshot::Frozen(Box::new(self.frozen(generation)));
         }
         self.snapshot()
     }
@@ -586,14 +590,16 @@ impl<S: StateMachine> Replica<S> {
     /// for this state machine. Nothing changes in that case.
     pub(crate) fn install(&mut self, snapshot: &Arc<Snapshot>) -> Result<(), RestoreError> {
         let manifest = &snapshot.manifest;
-        let Parsed {
+        let ParsedSnapshot {
             header,
             sessions,
             restoring,
             state,
         } = parse(snapshot)?;
         // The bytes of another state machine could decode successfully by accident.
-        let difference = header.rules.difference(self.state.signature(), self.knows);
+        let difference = header
+            .rules
+            .difference(self.state.signature(), self.supported_release);
         if let Some(difference) = difference {
             return Err(RestoreError(difference.to_string()));
         }
@@ -606,20 +612,20 @@ impl<S: StateMachine> Replica<S> {
         };
         // Without the partial backup, this member could not complete the restore like the others.
         self.restoring = if mutant!(self.config, BackupLostInSnapshot) {
-            Restoring::default()
+            PendingRestore::default()
         } else {
             restoring
         };
         self.commands = header.commands;
-        self.standing = header.standing;
+        self.conflict_state = header.conflict_state;
         self.rules = header.rules;
         self.applied = manifest.position;
         self.generation = Some(manifest.generation);
         self.configure(manifest.configured_at, manifest.configuration.clone());
         self.bytes_since_point = header.bytes_since_point;
-        self.latest = Latest::Made {
+        self.latest = LatestSnapshot::Encoded {
             snapshot: Arc::clone(snapshot),
-            summary: Box::new(self.standing.summary(manifest.generation)),
+            summary: Box::new(self.conflict_state.summary(manifest.generation)),
         };
         Ok(())
     }
@@ -644,10 +650,10 @@ fn run<S: StateMachine>(
     while outputs.len_bytes() < RUN_BYTES {
         let before = outputs.len();
         let mut taken = 0;
-        let mut is_given_up = false;
+        let mut is_cancelled = false;
         let next = commands.by_ref().take(RUN_COUNT).map_while(|command| {
-            is_given_up = command.is_none();
-            taken += usize::from(!is_given_up);
+            is_cancelled = command.is_none();
+            taken += usize::from(!is_cancelled);
             command
         });
         state.apply_batch(context, &mut next.fuse(), &mut outputs);
@@ -656,8 +662,8 @@ fn run<S: StateMachine>(
         while outputs.len() < before + taken {
             outputs.push(&[]);
         }
-        if is_given_up {
-            outputs.push_given_up();
+        if is_cancelled {
+            outputs.push_cancelled();
         } else if taken == 0 {
             break;
         }
@@ -667,7 +673,7 @@ fn run<S: StateMachine>(
 
 impl<F> Frozen<F> {
     const fn summary(&self) -> Summary {
-        self.standing.summary(self.generation)
+        self.conflict_state.summary(self.generation)
     }
 }
 
@@ -678,9 +684,9 @@ impl<F: FrozenState> Frozen<F> {
         let mut sessions = self.sessions.encode();
         self.restoring.append_to(&mut sessions);
         let mut parts = sessions.chunks(CHUNK_LEN);
-        let header = Header {
+        let header = SnapshotHeader {
             commands: self.commands,
-            standing: self.standing.clone(),
+            conflict_state: self.conflict_state.clone(),
             rules: self.rules,
             bytes_since_point: self.bytes_since_point,
             session_chunks: parts.len() as u32,
@@ -704,12 +710,12 @@ impl<F: FrozenState> Frozen<F> {
 }
 
 /// The information in a snapshot about its generation.
-pub(crate) struct Origin {
+pub(crate) struct SnapshotOrigin {
     pub(crate) summary: Summary,
-    standing: Standing,
+    conflict_state: ConflictState,
 }
 
-impl Origin {
+impl SnapshotOrigin {
     /// Extracts the information from `snapshot`.
     ///
     /// # Errors
@@ -719,28 +725,28 @@ impl Origin {
         let header = parse(snapshot)?.header;
         let generation = snapshot.manifest.generation;
         Ok(Self {
-            summary: header.standing.summary(generation),
-            standing: header.standing,
+            summary: header.conflict_state.summary(generation),
+            conflict_state: header.conflict_state,
         })
     }
 
     /// Returns the record of a generation that this one continues.
     pub(crate) fn ancestor(&self, generation: &Generation) -> Option<Ancestor> {
-        self.standing.ancestor(generation)
+        self.conflict_state.ancestor(generation)
     }
 }
 
 /// The decoded parts of a snapshot.
-struct Parsed<'a> {
-    header: Header,
+struct ParsedSnapshot<'a> {
+    header: SnapshotHeader,
     sessions: Sessions,
-    restoring: Restoring,
+    restoring: PendingRestore,
     /// The chunks of the application state.
     state: &'a [Bytes],
 }
 
 /// Decodes and validates a snapshot.
-fn parse(snapshot: &Snapshot) -> Result<Parsed<'_>, RestoreError> {
+fn parse(snapshot: &Snapshot) -> Result<ParsedSnapshot<'_>, RestoreError> {
     let Snapshot { manifest, chunks } = snapshot;
     if manifest.chunks.len() != chunks.len() {
         return Err(RestoreError(format!(
@@ -758,9 +764,9 @@ fn parse(snapshot: &Snapshot) -> Result<Parsed<'_>, RestoreError> {
     let unreadable =
         |cause: &dyn std::fmt::Display| RestoreError(format!("invalid session data: {cause}"));
     let first = chunks.first().ok_or_else(|| unreadable(&"missing"))?;
-    let (header, rest): (Header, _) =
+    let (header, rest): (SnapshotHeader, _) =
         postcard::take_from_bytes(first).map_err(|error| unreadable(&error))?;
-    if !header.standing.is_sound() {
+    if !header.conflict_state.is_valid() {
         return Err(unreadable(&"too many ancestors or shared names"));
     }
     let split = (header.session_chunks as usize).max(1);
@@ -774,8 +780,8 @@ fn parse(snapshot: &Snapshot) -> Result<Parsed<'_>, RestoreError> {
     let mut values = Values::new(&bytes);
     let sessions = Sessions::read(&mut values, manifest.position.index);
     let sessions = sessions.map_err(|error| unreadable(&error))?;
-    let restoring = Restoring::decode(values.rest()).map_err(|error| unreadable(&error))?;
-    Ok(Parsed {
+    let restoring = PendingRestore::decode(values.rest()).map_err(|error| unreadable(&error))?;
+    Ok(ParsedSnapshot {
         header,
         sessions,
         restoring,
@@ -795,9 +801,9 @@ pub(crate) mod testing {
 
     /// A state machine that appends each command to a list, and outputs its position in the list.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
-    pub(crate) struct List(pub(crate) im::Vector<(u64, Bytes)>);
+    pub(crate) struct TestList(pub(crate) im::Vector<(u64, Bytes)>);
 
-    impl StateMachine for List {
+    impl StateMachine for TestList {
         type Frozen = Self;
 
         fn apply(&mut self, context: ApplyContext, command: &[u8]) -> Bytes {
@@ -819,7 +825,7 @@ pub(crate) mod testing {
         }
     }
 
-    impl FrozenState for List {
+    impl FrozenState for TestList {
         fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
             let items: Vec<_> = self.0.iter().collect();
             let bytes = wire::encode(&items).unwrap();
@@ -827,8 +833,8 @@ pub(crate) mod testing {
         }
     }
 
-    pub(crate) fn owner(peer: u8) -> Owner {
-        Owner {
+    pub(crate) fn owner(peer: u8) -> SessionOwner {
+        SessionOwner {
             member: Member {
                 peer: PeerId::from_bytes([peer; 32]),
                 incarnation: Incarnation::from_bytes([peer; 16]),
@@ -846,11 +852,11 @@ pub(crate) mod testing {
     }
 
     pub(crate) fn creation() -> Entry {
-        creation_by(&Config::default())
+        genesis_with(&Config::default())
     }
 
     /// Returns the genesis entry of a creator with this configuration.
-    pub(crate) fn creation_by(config: &Config) -> Entry {
+    pub(crate) fn genesis_with(config: &Config) -> Entry {
         let machine = Rules::default().machine;
         let genesis = Genesis {
             rules: Rules::new(1, machine, config),
@@ -869,7 +875,7 @@ pub(crate) mod testing {
         for command in commands {
             match command {
                 Some(command) => builder.push(command),
-                None => builder.push_given_up(),
+                None => builder.push_cancelled(),
             }
         }
         Batch {
@@ -886,32 +892,32 @@ mod tests {
     use proptest::prelude::*;
     use smalti_base::id::Digest;
 
-    use super::testing::{List, batch, creation, creation_by, entry, owner};
+    use super::testing::{TestList, batch, creation, entry, genesis_with, owner};
     use super::*;
     use crate::Run;
 
-    fn replica(me: u8, snapshot_interval: u64) -> Replica<List> {
+    fn replica(me: u8, snapshot_interval: u64) -> Replica<TestList> {
         let config = Config {
             snapshot_interval,
             ..Config::default()
         };
-        Replica::new(config, owner(me), List::default())
+        Replica::new(config, owner(me), TestList::default())
     }
 
-    fn apply(replica: &mut Replica<List>, entry: &Entry) -> Vec<Applied> {
+    fn apply(replica: &mut Replica<TestList>, entry: &Entry) -> Vec<Applied> {
         let mut reports = Vec::new();
-        replica.apply(entry, &mut |applied| reports.extend(one_by_one(applied)));
+        replica.apply(entry, &mut |applied| reports.extend(split_report(applied)));
         reports
     }
 
     /// Applies a genesis entry with the replica's own configuration.
-    fn apply_first(replica: &mut Replica<List>) -> Vec<Applied> {
-        let creation = creation_by(&replica.config);
+    fn apply_first(replica: &mut Replica<TestList>) -> Vec<Applied> {
+        let creation = genesis_with(&replica.config);
         apply(replica, &creation)
     }
 
     /// Splits a report into one report per command.
-    fn one_by_one(applied: Applied) -> Vec<Applied> {
+    fn split_report(applied: Applied) -> Vec<Applied> {
         match applied {
             Applied::Ended {
                 session,
@@ -931,7 +937,7 @@ mod tests {
     }
 
     /// Applies `payloads` as the next entries, and returns all reports.
-    fn apply_all(replica: &mut Replica<List>, payloads: Vec<Payload>) -> Vec<Applied> {
+    fn apply_all(replica: &mut Replica<TestList>, payloads: Vec<Payload>) -> Vec<Applied> {
         let entries = payloads.into_iter().zip(replica.applied.index.0 + 1..);
         entries
             .flat_map(|(payload, index)| apply(replica, &entry(index, payload)))
@@ -939,7 +945,7 @@ mod tests {
     }
 
     /// Returns a replica of peer 1 in which peer 1 has session 2 and peer 2 has session 3.
-    fn with_sessions(snapshot_interval: u64) -> Replica<List> {
+    fn with_sessions(snapshot_interval: u64) -> Replica<TestList> {
         let mut replica = replica(1, snapshot_interval);
         assert_eq!(apply_first(&mut replica), []);
         let opened = apply_all(
@@ -968,11 +974,11 @@ mod tests {
         Some(Outputs::of(Index(index), [Some(&place[..])]))
     }
 
-    fn given_up(index: u64) -> Option<Outputs> {
+    fn cancelled(index: u64) -> Option<Outputs> {
         Some(Outputs::of(Index(index), [None]))
     }
 
-    fn items(replica: &Replica<List>) -> Vec<&[u8]> {
+    fn items(replica: &Replica<TestList>) -> Vec<&[u8]> {
         replica.state.0.iter().map(|(_, item)| &item[..]).collect()
     }
 
@@ -1006,8 +1012,8 @@ mod tests {
         assert_eq!(
             reports,
             [
-                ended(1, given_up(4)),
-                ended(1, given_up(4)),
+                ended(1, cancelled(4)),
+                ended(1, cancelled(4)),
                 ended(2, output(5, 0)),
             ]
         );
@@ -1035,7 +1041,7 @@ mod tests {
     #[test]
     fn commands_of_other_members_are_applied_but_not_reported() {
         let mut replica = with_sessions(1_000);
-        let another_boot = Owner {
+        let another_boot = SessionOwner {
             run: Run { boot: 1, id: 0 },
             ..owner(1)
         };
@@ -1078,7 +1084,7 @@ mod tests {
             snapshot_bytes: 1_000,
             ..Config::default()
         };
-        let new = || Replica::new(config.clone(), owner(1), List::default());
+        let new = || Replica::new(config.clone(), owner(1), TestList::default());
         let mut replica = new();
         apply_first(&mut replica);
         let mut points = Vec::new();
@@ -1161,11 +1167,11 @@ mod tests {
     #[test]
     fn sessions_of_many_chunks_are_restored() {
         let mut replica = with_sessions(1_000);
-        let given_up = vec![None; 40_000];
+        let cancelled = vec![None; 40_000];
         apply_all(
             &mut replica,
             vec![
-                Payload::Commands(batch(2, 1, &given_up)),
+                Payload::Commands(batch(2, 1, &cancelled)),
                 Payload::SnapshotPoint,
             ],
         );
@@ -1228,7 +1234,7 @@ mod tests {
             ),
         ] {
             assert!(before.install(&snapshot).is_err(), "{what}");
-            assert_eq!(before.state, List::default(), "{what}");
+            assert_eq!(before.state, TestList::default(), "{what}");
             assert_eq!(before.sessions, Sessions::default(), "{what}");
             assert_eq!(before.applied.index, Index(1), "{what}");
         }
@@ -1265,14 +1271,14 @@ mod tests {
         );
         let mut other = self::replica(1, 1_000);
         other.install(&replica.snapshot().unwrap()).unwrap();
-        assert_eq!(other.standing(), replica.standing());
+        assert_eq!(other.conflict_state(), replica.conflict_state());
         for replica in [&mut replica, &mut other] {
             let void = apply_all(
                 replica,
                 vec![commands(2, 2, &[b"b", b"c"]), Payload::Open(owner(7))],
             );
             assert_eq!(void, []);
-            let seal = replica.standing().phase().seal().unwrap();
+            let seal = replica.conflict_state().phase().seal().unwrap();
             assert_eq!((seal.at, seal.commands), (position(5), 1));
             assert_eq!(items(replica), [b"a"]);
             let again = apply_all(
@@ -1359,7 +1365,7 @@ mod tests {
                 }
                 Step::Blank => Payload::Blank,
                 Step::SnapshotPoint => Payload::SnapshotPoint,
-                Step::Batch(session, shift, given_up) => {
+                Step::Batch(session, shift, cancelled) => {
                     // The candidates include a session that was never opened.
                     let sessions = opened.iter().map(|(id, _)| *id).chain([1_000]);
                     let sessions: Vec<u64> = sessions.collect();
@@ -1368,12 +1374,12 @@ mod tests {
                     let first = expected.saturating_add_signed(*shift).max(1);
                     let named: Vec<_> = (first..)
                         .map(|n| format!("{session}:{n}"))
-                        .take(given_up.len())
+                        .take(cancelled.len())
                         .collect();
                     let commands: Vec<_> = named
                         .iter()
-                        .zip(given_up)
-                        .map(|(command, given_up)| (!given_up).then_some(command.as_bytes()))
+                        .zip(cancelled)
+                        .map(|(command, cancelled)| (!cancelled).then_some(command.as_bytes()))
                         .collect();
                     if let Some(next) = next.get_mut(&session) {
                         for (command, n) in commands.iter().zip(first..) {
@@ -1428,7 +1434,7 @@ mod tests {
         fn replica_started_from_a_snapshot_matches_the_others(steps in steps(), interval in 1..20u64) {
             let (entries, _) = log(&steps);
             let mut whole = replica(1, interval);
-            let mut started: Option<Replica<List>> = None;
+            let mut started: Option<Replica<TestList>> = None;
             for entry in &entries {
                 let reports = apply(&mut whole, entry);
                 if let Some(started) = &mut started {

@@ -14,7 +14,7 @@ use super::apply::Applied;
 use super::sessions::Sessions;
 use crate::{
     Batch, COMMAND_LEN_MAX, CallId, Commands, CommandsBuilder, Generation, Member, Outcome,
-    Outputs, Owner, Rejection, Sequence, SessionId, Term, Version,
+    Outputs, Rejection, Sequence, SessionId, SessionOwner, Term, Version,
 };
 
 /// The maximum number of pending calls.
@@ -38,18 +38,18 @@ const WINDOW_BYTES: usize = 8 << 20;
 
 /// The pending calls of one run of this node.
 #[derive(Debug)]
-pub(crate) struct Client {
-    owner: Owner,
+pub(crate) struct SessionClient {
+    owner: SessionOwner,
     forward_timeout: Duration,
     session: Option<SessionId>,
     /// The calls that have no sequence number yet, in order.
-    queue: VecDeque<Queued>,
+    queue: VecDeque<QueuedCalls>,
     /// The calls that have a sequence number, in order, starting at the first incomplete one.
-    sent: VecDeque<Sent>,
+    sent: VecDeque<SentCall>,
     /// The sequence number of the first call in `sent`, or of the next command if it is empty.
     front: Sequence,
     /// The batches that hold the commands of `sent`.
-    flights: VecDeque<Flight>,
+    flights: VecDeque<InFlightBatch>,
     /// The number of `flights` that must be resent.
     due: usize,
     /// The number of elements of `queue` that were cancelled.
@@ -75,14 +75,14 @@ pub(crate) struct Client {
 
 /// Calls that were submitted together and have no sequence numbers yet.
 #[derive(Debug)]
-struct Queued {
+struct QueuedCalls {
     /// The id of the first call.
     first: CallId,
     /// The commands. Empty if all were cancelled, in which case they use no sequence numbers.
     commands: Commands,
 }
 
-impl Queued {
+impl QueuedCalls {
     /// Returns the id of the last call, or the id before `first` if there are none.
     const fn last(&self) -> u64 {
         self.first
@@ -94,7 +94,7 @@ impl Queued {
 
 /// A call that has a sequence number.
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct SentCall {
     call: CallId,
     state: SentState,
     /// Whether the call was submitted together with the previous one.
@@ -105,13 +105,13 @@ struct Sent {
 enum SentState {
     Waiting,
     /// The call was cancelled. The log determines whether the command or its cancellation wins.
-    GivenUp,
+    Cancelled,
     Ended,
 }
 
 /// An in-flight batch.
 #[derive(Debug)]
-struct Flight {
+struct InFlightBatch {
     batch: Batch,
     /// Whether the batch must be resent.
     due: bool,
@@ -128,10 +128,10 @@ pub(crate) struct Outgoing {
     pub(crate) batches: Vec<Batch>,
 }
 
-impl Client {
+impl SessionClient {
     /// Creates the client of this run. Requests that make no progress within `forward_timeout` are
     /// resent.
-    pub(crate) const fn new(owner: Owner, forward_timeout: Duration) -> Self {
+    pub(crate) const fn new(owner: SessionOwner, forward_timeout: Duration) -> Self {
         Self {
             owner,
             forward_timeout,
@@ -156,18 +156,18 @@ impl Client {
     }
 
     /// Returns the run that owns the session.
-    pub(crate) const fn owner(&self) -> Owner {
+    pub(crate) const fn owner(&self) -> SessionOwner {
         self.owner
     }
 
     /// Sets the owner for which a session is opened, which is an alias of this run.
-    pub(crate) const fn be_called(&mut self, owner: Owner) {
+    pub(crate) const fn set_owner(&mut self, owner: SessionOwner) {
         self.owner = owner;
     }
 
     /// Continues as `owner` in a new generation, in which the old session is invalid. Sent commands
     /// end as unknown, and queued commands are sent to the new generation.
-    pub(crate) fn begin_anew(&mut self, owner: Owner) {
+    pub(crate) fn reset_as(&mut self, owner: SessionOwner) {
         self.lose_session();
         self.owner = owner;
     }
@@ -219,25 +219,25 @@ impl Client {
         self.waiting = waiting;
         self.queue_count += commands.count() as usize;
         self.queue_bytes += commands.len_bytes();
-        self.queue.push_back(Queued { first, commands });
+        self.queue.push_back(QueuedCalls { first, commands });
         Ok(())
     }
 
     /// Cancels a call. An unsent command ends immediately. The log determines the outcome of a sent
     /// command.
-    pub(crate) fn give_up(&mut self, call: CallId) {
+    pub(crate) fn cancel(&mut self, call: CallId) {
         if let Some(at) = self.queued_at(call) {
-            self.give_up_queued(at, call);
+            self.cancel_queued(at, call);
             return;
         }
-        let Some(at) = place_of(&self.sent, call) else {
+        let Some(at) = index_of(&self.sent, call) else {
             return;
         };
         let sent = &mut self.sent[at];
         if sent.state != SentState::Waiting {
             return;
         }
-        sent.state = SentState::GivenUp;
+        sent.state = SentState::Cancelled;
         let sequence = Sequence(self.front.0 + at as u64);
         let after = self
             .flights
@@ -285,7 +285,7 @@ impl Client {
     }
 
     /// Postpones an expired retry by another timeout, because the leader is not accepting commands.
-    pub(crate) fn put_off(&mut self, now: Instant) {
+    pub(crate) fn postpone(&mut self, now: Instant) {
         if self.deadline.is_some_and(|deadline| deadline <= now) {
             self.deadline = Some(now + self.forward_timeout);
         }
@@ -388,7 +388,12 @@ impl Client {
 
     /// Continues as `owner` after the generation was discarded in favor of `into`. All pending
     /// calls end, including unsent ones, because they were submitted against the discarded state.
-    pub(crate) fn discard(&mut self, owner: Owner, generation: Generation, into: Generation) {
+    pub(crate) fn discard(
+        &mut self,
+        owner: SessionOwner,
+        generation: Generation,
+        into: Generation,
+    ) {
         let outcome = Outcome::Discarded { generation, into };
         for sent in std::mem::take(&mut self.sent) {
             if sent.state != SentState::Ended {
@@ -449,19 +454,19 @@ impl Client {
                     sequence: first,
                 },
                 // The evicted result may have been the cancellation.
-                SentState::GivenUp | SentState::Ended => Outcome::Unknown,
+                SentState::Cancelled | SentState::Ended => Outcome::Unknown,
             });
             return;
         };
         let index = outputs.index();
         let version = Version { generation, index };
-        let mut place = 0;
-        while place < outputs.len() {
-            let sequence = Sequence(first.0 + place as u64);
-            let together = self.applied_together(sequence, &outputs, place);
+        let mut offset = 0;
+        while offset < outputs.len() {
+            let sequence = Sequence(first.0 + offset as u64);
+            let together = self.applied_together(sequence, &outputs, offset);
             if together == 0 {
-                self.end_sent(sequence, |_| Outcome::GivenUp);
-                place += 1;
+                self.end_sent(sequence, |_| Outcome::Cancelled);
+                offset += 1;
                 continue;
             }
             let at = (sequence.0 - self.front.0) as usize;
@@ -470,10 +475,10 @@ impl Client {
                 sent.state = SentState::Ended;
             }
             self.waiting -= together;
-            let outputs = outputs.slice(place..place + together);
+            let outputs = outputs.slice(offset..offset + together);
             self.ended
                 .push_back((call, Outcome::Applied(version, outputs)));
-            place += together;
+            offset += together;
         }
     }
 
@@ -484,22 +489,22 @@ impl Client {
             .checked_sub(self.front.0)
             .and_then(|at| self.sent.get_mut(usize::try_from(at).ok()?));
         if let Some(sent) = sent.filter(|sent| sent.state != SentState::Ended) {
-            let Sent { call, state, .. } = *sent;
+            let SentCall { call, state, .. } = *sent;
             sent.state = SentState::Ended;
             self.end(call, outcome(state));
         }
     }
 
     /// Counts the consecutive pending calls that were submitted together and applied, starting at
-    /// `sequence`, whose output is at `place` in `outputs`.
-    fn applied_together(&self, sequence: Sequence, outputs: &Outputs, place: usize) -> usize {
+    /// `sequence`, whose output is at `offset` in `outputs`.
+    fn applied_together(&self, sequence: Sequence, outputs: &Outputs, offset: usize) -> usize {
         let Some(at) = sequence.0.checked_sub(self.front.0) else {
             return 0;
         };
         let at = (at as usize).min(self.sent.len());
         let sent = self.sent.range(at..).enumerate();
         let applied = sent
-            .zip(outputs.iter_from(place))
+            .zip(outputs.iter_from(offset))
             .take_while(|((nth, sent), output)| {
                 let is_open = sent.state != SentState::Ended;
                 is_open && (*nth == 0 || sent.is_joined) && output.is_some()
@@ -549,7 +554,7 @@ impl Client {
         for flight in self.flights.iter_mut().filter(|flight| flight.due) {
             if flight.outdated {
                 let before = flight.batch.commands.len_bytes();
-                flight.leave_out(self.front, &self.sent);
+                flight.remove_cancelled(self.front, &self.sent);
                 self.flight_bytes -= before - flight.batch.commands.len_bytes();
             }
             flight.due = false;
@@ -581,12 +586,12 @@ impl Client {
                 let (packed, left) = queued.commands.split(room, room_bytes);
                 let calls = queued.first.0..queued.first.0 + u64::from(packed.count());
                 if !left.is_empty() {
-                    self.queue.push_front(Queued {
+                    self.queue.push_front(QueuedCalls {
                         first: CallId(calls.end),
                         commands: left,
                     });
                 }
-                self.sent.extend(calls.map(|call| Sent {
+                self.sent.extend(calls.map(|call| SentCall {
                     call: CallId(call),
                     state: SentState::Waiting,
                     is_joined: call != queued.first.0,
@@ -608,7 +613,7 @@ impl Client {
             };
             self.flight_bytes += batch.commands.len_bytes();
             batches.push(batch.clone());
-            self.flights.push_back(Flight {
+            self.flights.push_back(InFlightBatch {
                 batch,
                 due: false,
                 outdated: false,
@@ -620,14 +625,14 @@ impl Client {
     fn may_pack(&self) -> bool {
         let is_full =
             self.queue_count >= BATCH_COUNT_MAX as usize || self.queue_bytes >= BATCH_BYTES_MAX;
-        let may_go = self.flights.len() < FLIGHTS_MAX || is_full;
-        !self.queue.is_empty() && self.flight_bytes < WINDOW_BYTES && may_go
+        let may_send = self.flights.len() < FLIGHTS_MAX || is_full;
+        !self.queue.is_empty() && self.flight_bytes < WINDOW_BYTES && may_send
     }
 
     /// Returns the index of the queue element that contains `call`. Uses binary search first,
     /// because call ids are usually ascending.
     fn queued_at(&self, call: CallId) -> Option<usize> {
-        let holds = |queued: &Queued| {
+        let holds = |queued: &QueuedCalls| {
             !queued.commands.is_empty() && (queued.first.0..=queued.last()).contains(&call.0)
         };
         let after = self.queue.partition_point(|queued| queued.first <= call);
@@ -638,13 +643,13 @@ impl Client {
     }
 
     /// Cancels `call`, splitting the queue element at `at` around it.
-    fn give_up_queued(&mut self, at: usize, call: CallId) {
+    fn cancel_queued(&mut self, at: usize, call: CallId) {
         let queued = &mut self.queue[at];
-        let place = (call.0 - queued.first.0) as u32;
-        let (before, rest) = std::mem::take(&mut queued.commands).split(place, usize::MAX);
+        let offset = (call.0 - queued.first.0) as u32;
+        let (before, rest) = std::mem::take(&mut queued.commands).split(offset, usize::MAX);
         let (command, after) = rest.split(1, usize::MAX);
         let is_last = after.is_empty();
-        let after = Queued {
+        let after = QueuedCalls {
             first: CallId(call.0 + 1),
             commands: after,
         };
@@ -659,7 +664,7 @@ impl Client {
                 self.queue.insert(at + 1, after);
             }
         }
-        self.end(call, Outcome::GivenUp);
+        self.end(call, Outcome::Cancelled);
         self.drop_holes();
     }
 
@@ -674,7 +679,7 @@ impl Client {
 
 /// Returns the index of `call` in `sent`. Uses binary search first, because call ids are usually
 /// ascending.
-fn place_of(sent: &VecDeque<Sent>, call: CallId) -> Option<usize> {
+fn index_of(sent: &VecDeque<SentCall>, call: CallId) -> Option<usize> {
     let guess = sent.partition_point(|other| other.call < call);
     if sent.get(guess).is_some_and(|other| other.call == call) {
         return Some(guess);
@@ -682,19 +687,19 @@ fn place_of(sent: &VecDeque<Sent>, call: CallId) -> Option<usize> {
     sent.iter().position(|other| other.call == call)
 }
 
-impl Flight {
+impl InFlightBatch {
     /// Replaces cancelled commands with placeholders. `front` is the sequence number of the first
     /// call in `sent`.
-    fn leave_out(&mut self, front: Sequence, sent: &VecDeque<Sent>) {
+    fn remove_cancelled(&mut self, front: Sequence, sent: &VecDeque<SentCall>) {
         let mut commands = CommandsBuilder::with_label(self.batch.commands.label());
         let numbers = self.batch.first.0..;
         for (number, command) in numbers.zip(self.batch.commands.iter()) {
             let at = number.checked_sub(front.0).map(|at| at as usize);
             let sent = at.and_then(|at| sent.get(at));
-            let is_given_up = sent.is_some_and(|sent| sent.state == SentState::GivenUp);
+            let is_cancelled = sent.is_some_and(|sent| sent.state == SentState::Cancelled);
             match command {
-                Some(command) if !is_given_up => commands.push(command),
-                Some(_) | None => commands.push_given_up(),
+                Some(command) if !is_cancelled => commands.push(command),
+                Some(_) | None => commands.push_cancelled(),
             }
         }
         self.batch.commands = commands.take();
@@ -710,7 +715,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::super::Replica;
-    use super::super::testing::{List, creation, creation_by, entry, owner};
+    use super::super::testing::{TestList, creation, entry, genesis_with, owner};
     use super::*;
     use crate::{Config, Entry, Index, Output, OutputsBuilder, Payload};
 
@@ -729,8 +734,8 @@ mod tests {
         genesis.generation()
     }
 
-    fn client() -> Client {
-        Client::new(owner(1), TIMEOUT)
+    fn client() -> SessionClient {
+        SessionClient::new(owner(1), TIMEOUT)
     }
 
     fn leader() -> Option<Member> {
@@ -738,20 +743,20 @@ mod tests {
     }
 
     /// Returns a client that has a leader and an open session.
-    fn with_session() -> Client {
+    fn with_session() -> SessionClient {
         let mut client = client();
         assert!(client.outgoing(at(0), leader(), Term(1)).open);
         client.applied(at(0), generation(), Applied::Opened(SESSION));
         client
     }
 
-    fn execute(client: &mut Client, calls: std::ops::Range<u64>) {
+    fn execute(client: &mut SessionClient, calls: std::ops::Range<u64>) {
         for call in calls {
             client.execute(CallId(call), &call.to_le_bytes()).unwrap();
         }
     }
 
-    fn execute_many(client: &mut Client, calls: std::ops::Range<u64>) {
+    fn execute_many(client: &mut SessionClient, calls: std::ops::Range<u64>) {
         let mut commands = CommandsBuilder::default();
         calls
             .clone()
@@ -760,7 +765,7 @@ mod tests {
         client.execute_many(first, commands.take()).unwrap();
     }
 
-    fn turn(client: &mut Client, now: u64) -> Vec<Batch> {
+    fn turn(client: &mut SessionClient, now: u64) -> Vec<Batch> {
         let outgoing = client.outgoing(at(now), leader(), Term(1));
         assert!(!outgoing.open);
         outgoing.batches
@@ -772,7 +777,7 @@ mod tests {
         batches.iter().map(number).collect()
     }
 
-    fn applied(client: &mut Client, now: u64, numbers: std::ops::RangeInclusive<u64>) {
+    fn applied(client: &mut SessionClient, now: u64, numbers: std::ops::RangeInclusive<u64>) {
         for sequence in numbers {
             let applied = Applied::Ended {
                 session: SESSION,
@@ -783,7 +788,7 @@ mod tests {
         }
     }
 
-    fn ended(client: &mut Client) -> Vec<(u64, Outcome)> {
+    fn ended(client: &mut SessionClient) -> Vec<(u64, Outcome)> {
         let ended = std::iter::from_fn(|| client.poll_ended());
         let ended = ended.map(|(first, outcome)| Output::Ended(first, outcome));
         let each = ended.flat_map(|ended| ended.completions().collect::<Vec<_>>());
@@ -913,7 +918,7 @@ mod tests {
             execute(&mut client, call..call + 1);
             turn(&mut client, 0);
         }
-        let gap = |client: &mut Client, expected| {
+        let gap = |client: &mut SessionClient, expected| {
             let gap = Applied::Gap {
                 session: SESSION,
                 expected: Sequence(expected),
@@ -954,7 +959,7 @@ mod tests {
     }
 
     /// Reports that the commands starting at `first` were applied together.
-    fn applied_together(client: &mut Client, first: u64, outputs: &[Option<&[u8]>]) {
+    fn applied_together(client: &mut SessionClient, first: u64, outputs: &[Option<&[u8]>]) {
         let run = Applied::Ended {
             session: SESSION,
             first: Sequence(first),
@@ -984,7 +989,7 @@ mod tests {
                 assert!(of_calls.take(all.len()).eq(all.iter().copied()));
                 (first.0, false, all.len())
             }
-            (call, outcome) => (call.0, matches!(outcome, Outcome::GivenUp), 1),
+            (call, outcome) => (call.0, matches!(outcome, Outcome::Cancelled), 1),
         });
         let shapes: Vec<_> = shapes.collect();
         let expected = [(0, false, 2), (2, false, 1), (3, false, 1), (4, false, 1)];
@@ -998,10 +1003,10 @@ mod tests {
         let mut client = with_session();
         execute_many(&mut client, 0..7);
         for call in [0, 3, 6, 3, 4] {
-            client.give_up(CallId(call));
+            client.cancel(CallId(call));
         }
-        let given_up = [0, 3, 6, 4].map(|call| (call, Outcome::GivenUp));
-        assert_eq!(ended(&mut client), given_up);
+        let cancelled = [0, 3, 6, 4].map(|call| (call, Outcome::Cancelled));
+        assert_eq!(ended(&mut client), cancelled);
         let batches = turn(&mut client, 0);
         let commands: Vec<_> = batches[0].commands.iter().flatten().collect();
         let expected = [1, 2, 5].map(|call: u64| call.to_le_bytes().to_vec());
@@ -1032,9 +1037,9 @@ mod tests {
         let mut client = with_session();
         execute(&mut client, 0..4);
         for call in [1, 1, 77] {
-            client.give_up(CallId(call));
+            client.cancel(CallId(call));
         }
-        assert_eq!(ended(&mut client), [(1, Outcome::GivenUp)]);
+        assert_eq!(ended(&mut client), [(1, Outcome::Cancelled)]);
         let batches = turn(&mut client, 0);
         assert_eq!(numbers(&batches), [(1, 3)]);
         let calls: Vec<_> = batches[0].commands.iter().flatten().collect();
@@ -1049,9 +1054,9 @@ mod tests {
         turn(&mut client, 0);
         execute(&mut client, 2..3);
         turn(&mut client, 0);
-        client.give_up(CallId(0));
-        client.give_up(CallId(1));
-        client.give_up(CallId(1));
+        client.cancel(CallId(0));
+        client.cancel(CallId(1));
+        client.cancel(CallId(1));
         assert_eq!(ended(&mut client), []);
         let batches = turn(&mut client, 10);
         assert_eq!(
@@ -1062,14 +1067,14 @@ mod tests {
         assert_eq!(batches[0].commands.iter().collect::<Vec<_>>(), [None, None]);
         assert_eq!(turn(&mut client, 20), []);
         applied(&mut client, 30, 1..=1);
-        let given_up = |sequence| Applied::Ended {
+        let cancelled = |sequence| Applied::Ended {
             session: SESSION,
             first: Sequence(sequence),
             outputs: Some(Outputs::of(Index(9), [None])),
         };
-        client.applied(at(30), generation(), given_up(2));
-        client.applied(at(30), generation(), given_up(2));
-        assert_eq!(ended(&mut client), [(0, ok()), (1, Outcome::GivenUp)]);
+        client.applied(at(30), generation(), cancelled(2));
+        client.applied(at(30), generation(), cancelled(2));
+        assert_eq!(ended(&mut client), [(0, ok()), (1, Outcome::Cancelled)]);
     }
 
     #[test]
@@ -1116,14 +1121,14 @@ mod tests {
             [(1, 3)],
             "the snapshot contains the session"
         );
-        client.give_up(CallId(1));
+        client.cancel(CallId(1));
         let session = sessions.get_mut(SESSION).unwrap();
         let mut outputs = OutputsBuilder::default();
         outputs.push(&[]);
-        outputs.push_given_up();
+        outputs.push_cancelled();
         session.push(outputs.finish(Index(9)), 1_000);
         client.restored(at(20), generation(), &sessions);
-        assert_eq!(ended(&mut client), [(0, ok()), (1, Outcome::GivenUp)]);
+        assert_eq!(ended(&mut client), [(0, ok()), (1, Outcome::Cancelled)]);
         client.restored(at(30), generation(), &Sessions::default());
         assert_eq!(ended(&mut client), [(2, Outcome::Unknown)]);
         assert!(client.outgoing(at(30), leader(), Term(1)).open);
@@ -1135,8 +1140,8 @@ mod tests {
         execute(&mut client, 0..2);
         turn(&mut client, 0);
         execute(&mut client, 2..4);
-        client.give_up(CallId(1));
-        client.give_up(CallId(3));
+        client.cancel(CallId(1));
+        client.cancel(CallId(3));
         let into = Generation(smalti_base::id::Digest::from_bytes([1; 32]));
         client.discard(owner(7), generation(), into);
         let discarded = Outcome::Discarded {
@@ -1146,7 +1151,7 @@ mod tests {
         assert_eq!(
             ended(&mut client),
             [
-                (3, Outcome::GivenUp),
+                (3, Outcome::Cancelled),
                 (0, discarded.clone()),
                 (1, discarded.clone()),
                 (2, discarded),
@@ -1165,13 +1170,13 @@ mod tests {
         execute(&mut client, 0..1);
         turn(&mut client, 0);
         execute(&mut client, 1..3);
-        client.give_up(CallId(1));
+        client.cancel(CallId(1));
         client.stop();
         let stopped = Rejection::Stopped;
         assert_eq!(
             ended(&mut client),
             [
-                (1, Outcome::GivenUp),
+                (1, Outcome::Cancelled),
                 (0, Outcome::Unknown),
                 (2, Outcome::Rejected(stopped.clone())),
             ]
@@ -1204,7 +1209,7 @@ mod tests {
             "each command has a length prefix"
         );
         assert_eq!(client.flights.len(), 1, "one command fills the window");
-        client.give_up(CallId(taken as u64 - 1));
+        client.cancel(CallId(taken as u64 - 1));
         client.execute(CallId(200), longest).unwrap();
 
         let mut client = with_session();
@@ -1233,7 +1238,7 @@ mod tests {
         let mut client = client();
         for call in 0..10_000 {
             execute(&mut client, call..call + 1);
-            client.give_up(CallId(call));
+            client.cancel(CallId(call));
             assert!(client.queue.len() <= 1);
         }
         // Call ids need not be ascending.
@@ -1241,7 +1246,7 @@ mod tests {
             execute(&mut client, call..call + 1);
         }
         for call in [3, 1, 5] {
-            client.give_up(CallId(call));
+            client.cancel(CallId(call));
         }
         assert_eq!(
             (client.waiting, client.queue.len(), client.queue_bytes),
@@ -1258,15 +1263,15 @@ mod tests {
     }
 
     /// A client, its local replica, a remote replica, and a leader behind a faulty link.
-    struct World {
+    struct ClientSim {
         now: Instant,
-        client: Client,
+        client: SessionClient,
         config: Config,
-        near: Replica<List>,
-        far: Replica<List>,
+        local: Replica<TestList>,
+        remote: Replica<TestList>,
         leader: Option<Member>,
         term: Term,
-        way: Vec<Message>,
+        link: Vec<Message>,
         /// All entries. The uncommitted tail may still be truncated.
         log: Vec<Entry>,
         committed: usize,
@@ -1278,7 +1283,7 @@ mod tests {
     enum Step {
         Execute(usize),
         ExecuteMany(usize),
-        GiveUp(prop::sample::Index),
+        Cancel(prop::sample::Index),
         Turn,
         Deliver(usize),
         DeliverAny(prop::sample::Index),
@@ -1299,7 +1304,7 @@ mod tests {
         let step = prop_oneof![
             4 => (1..4usize).prop_map(Step::Execute),
             4 => (1..6usize).prop_map(Step::ExecuteMany),
-            2 => any_index().prop_map(Step::GiveUp),
+            2 => any_index().prop_map(Step::Cancel),
             8 => Just(Step::Turn),
             6 => (1..5usize).prop_map(Step::Deliver),
             2 => any_index().prop_map(Step::DeliverAny),
@@ -1315,23 +1320,23 @@ mod tests {
         prop::collection::vec(step, 0..150)
     }
 
-    impl World {
+    impl ClientSim {
         fn new(sessions_max: u32, session_bytes_max: u32) -> Self {
             let config = Config {
                 sessions_max,
                 session_bytes_max,
                 ..Config::default()
             };
-            let creation = creation_by(&config);
+            let creation = genesis_with(&config);
             let mut world = Self {
                 now: Instant::ZERO,
                 client: client(),
-                near: Replica::new(config.clone(), owner(1), List::default()),
-                far: Replica::new(config.clone(), owner(9), List::default()),
+                local: Replica::new(config.clone(), owner(1), TestList::default()),
+                remote: Replica::new(config.clone(), owner(9), TestList::default()),
                 config,
                 leader: leader(),
                 term: Term(1),
-                way: Vec::new(),
+                link: Vec::new(),
                 log: vec![creation],
                 committed: 0,
                 calls: 0,
@@ -1353,27 +1358,27 @@ mod tests {
                     execute_many(&mut self.client, self.calls..next);
                     self.calls = next;
                 }
-                Step::GiveUp(call) if self.calls > 0 => {
+                Step::Cancel(call) if self.calls > 0 => {
                     let call = call.index(self.calls as usize) as u64;
-                    self.client.give_up(CallId(call));
+                    self.client.cancel(CallId(call));
                 }
                 Step::Turn => self.turn(),
                 Step::Deliver(count) => {
-                    let count = self.way.len().min(*count);
-                    let messages: Vec<_> = self.way.drain(..count).collect();
+                    let count = self.link.len().min(*count);
+                    let messages: Vec<_> = self.link.drain(..count).collect();
                     messages
                         .into_iter()
                         .for_each(|message| self.append(message));
                 }
-                Step::DeliverAny(at) if !self.way.is_empty() => {
-                    let message = self.way.remove(at.index(self.way.len()));
+                Step::DeliverAny(at) if !self.link.is_empty() => {
+                    let message = self.link.remove(at.index(self.link.len()));
                     self.append(message);
                 }
-                Step::Duplicate(at) if !self.way.is_empty() => {
-                    self.way.push(self.way[at.index(self.way.len())].clone());
+                Step::Duplicate(at) if !self.link.is_empty() => {
+                    self.link.push(self.link[at.index(self.link.len())].clone());
                 }
-                Step::Lose(at) if !self.way.is_empty() => {
-                    self.way.remove(at.index(self.way.len()));
+                Step::Lose(at) if !self.link.is_empty() => {
+                    self.link.remove(at.index(self.link.len()));
                 }
                 Step::Depose(cut, is_known) => {
                     let open = self.log.len() - self.committed;
@@ -1391,18 +1396,20 @@ mod tests {
                     let index = self.log.len() as u64 + 1;
                     self.log.push(entry(index, Payload::SnapshotPoint));
                     for entry in &self.log[self.committed..] {
-                        self.far.apply(entry, &mut |_| {});
+                        self.remote.apply(entry, &mut |_| {});
                     }
                     self.committed = self.log.len();
-                    self.near.install(&self.far.snapshot().unwrap()).unwrap();
-                    let sessions = self.near.sessions();
+                    self.local
+                        .install(&self.remote.snapshot().unwrap())
+                        .unwrap();
+                    let sessions = self.local.sessions();
                     self.client.restored(self.now, generation(), sessions);
                 }
                 Step::OtherOpens(peer) => self.push(Payload::Open(owner(*peer))),
                 Step::WaitForTimeout => {
                     self.now = self.client.poll_timeout().unwrap_or(self.now).max(self.now);
                 }
-                Step::GiveUp(_) | Step::DeliverAny(_) | Step::Duplicate(_) | Step::Lose(_) => {}
+                Step::Cancel(_) | Step::DeliverAny(_) | Step::Duplicate(_) | Step::Lose(_) => {}
             }
             for (call, outcome) in ended(&mut self.client) {
                 let before = self.ended.insert(call, outcome);
@@ -1412,8 +1419,8 @@ mod tests {
 
         fn turn(&mut self) {
             let outgoing = self.client.outgoing(self.now, self.leader, self.term);
-            self.way.extend(outgoing.open.then_some(Message::Open));
-            self.way
+            self.link.extend(outgoing.open.then_some(Message::Open));
+            self.link
                 .extend(outgoing.batches.into_iter().map(Message::Batch));
         }
 
@@ -1432,10 +1439,10 @@ mod tests {
         fn commit(&mut self, count: usize) {
             let through = self.log.len().min(self.committed.saturating_add(count));
             for entry in &self.log[self.committed..through] {
-                self.near.apply(entry, &mut |applied| {
+                self.local.apply(entry, &mut |applied| {
                     self.client.applied(self.now, generation(), applied);
                 });
-                self.far.apply(entry, &mut |_| {});
+                self.remote.apply(entry, &mut |_| {});
             }
             self.committed = through;
         }
@@ -1458,11 +1465,11 @@ mod tests {
         /// Checks that each outcome is accurate, and that commands were applied in order and at
         /// most once.
         fn check(&self) {
-            assert_eq!(self.near.state(), self.far.state());
-            assert_eq!(self.near.sessions(), self.far.sessions());
+            assert_eq!(self.local.state(), self.remote.state());
+            assert_eq!(self.local.sessions(), self.remote.sessions());
             let call = |command: &Bytes| u64::from_le_bytes(command[..].try_into().unwrap());
             let list: Vec<(u64, u64)> = self
-                .near
+                .local
                 .state()
                 .0
                 .iter()
@@ -1474,10 +1481,10 @@ mod tests {
                 match outcome {
                     Outcome::Applied(version, outputs) => {
                         let output = outputs.get(0).unwrap();
-                        let place = u64::from_le_bytes(output[..].try_into().unwrap());
-                        assert_eq!(list[place as usize], (version.index.0, *call));
+                        let offset = u64::from_le_bytes(output[..].try_into().unwrap());
+                        assert_eq!(list[offset as usize], (version.index.0, *call));
                     }
-                    Outcome::GivenUp => assert!(!present.contains(call), "call {call}"),
+                    Outcome::Cancelled => assert!(!present.contains(call), "call {call}"),
                     Outcome::OutputLost { .. } => {
                         assert!(present.contains(call), "call {call}");
                         assert!(self.config.session_bytes_max < 1_000, "call {call}");
@@ -1508,7 +1515,7 @@ mod tests {
             sessions_max in prop_oneof![3 => Just(100u32), 1 => Just(2)],
             bytes_max in prop_oneof![3 => Just(1_000_000u32), 1 => Just(100)],
         ) {
-            let mut world = World::new(sessions_max, bytes_max);
+            let mut world = ClientSim::new(sessions_max, bytes_max);
             for step in &steps {
                 world.step(step);
             }

@@ -5,7 +5,7 @@
 //! | `apply` | The state machine and its snapshots. |
 //! | `sessions` | The session table, which deduplicates commands. |
 //! | `calls` | This node's pending commands. |
-//! | `standing` | The generation's phase and conflict state. |
+//! | `conflict_state` | The generation's phase and conflict state. |
 //! | `restoring` | The parts of a backup that is being restored. |
 //!
 //! This module applies the entries that [`raft`](super::raft) has committed, and does not depend on
@@ -13,12 +13,12 @@
 
 mod apply;
 mod calls;
+mod conflict_state;
 mod restoring;
 mod sessions;
-mod standing;
 
 #[cfg(test)]
 pub(crate) use self::apply::testing;
-pub(crate) use self::apply::{Origin, Replica};
-pub(crate) use self::calls::Client;
-pub(crate) use self::standing::Standing;
+pub(crate) use self::apply::{Replica, SnapshotOrigin};
+pub(crate) use self::calls::SessionClient;
+pub(crate) use self::conflict_state::ConflictState;

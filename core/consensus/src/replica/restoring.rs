@@ -11,14 +11,14 @@ use crate::{
 
 /// The received parts of a backup. Cloning is cheap regardless of their number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Restoring {
+pub(super) struct PendingRestore {
     /// The session that sends the parts.
     pub(super) session: SessionId,
     parts: im::Vector<Bytes>,
     len: u64,
 }
 
-impl Restoring {
+impl PendingRestore {
     /// Applies all `steps` of one session. Calls `on_replace` before a step replaces the state.
     pub(super) fn apply<S: StateMachine>(
         &mut self,
@@ -31,7 +31,7 @@ impl Restoring {
         let mut outputs = OutputsBuilder::default();
         for step in steps {
             let Some(step) = step else {
-                outputs.push_given_up();
+                outputs.push_cancelled();
                 continue;
             };
             let outcome = self.step(state, context, session, step, on_replace);
@@ -51,10 +51,10 @@ impl Restoring {
         on_replace: &mut dyn FnMut(&S),
     ) -> RestoreOutcome {
         match wire::decode(step) {
-            Ok(RestoreStep::Part { after, bytes }) => self.take(session, after, bytes),
+            Ok(RestoreStep::Part { after, bytes }) => self.add_part(session, after, bytes),
             // Without all earlier parts, the restored state could differ from the backup.
             _ if self.session != session => RestoreOutcome::Interrupted,
-            Ok(RestoreStep::Put { digest }) => {
+            Ok(RestoreStep::Commit { digest }) => {
                 let Self { parts, len, .. } = std::mem::take(self);
                 let mut bytes = Vec::with_capacity(usize::try_from(len).unwrap_or_default());
                 parts.iter().for_each(|part| bytes.extend_from_slice(part));
@@ -66,7 +66,9 @@ impl Restoring {
                     .map_err(|error| error.to_string())
                     .and_then(|chunks| {
                         on_replace(state);
-                        state.put_back(context, &chunks).map_err(|error| error.0)
+                        state
+                            .restore_backup(context, &chunks)
+                            .map_err(|error| error.0)
                     });
                 put.map_or_else(RestoreOutcome::Refused, |()| RestoreOutcome::Done)
             }
@@ -74,7 +76,7 @@ impl Restoring {
         }
     }
 
-    fn take(&mut self, session: SessionId, after: u64, bytes: Bytes) -> RestoreOutcome {
+    fn add_part(&mut self, session: SessionId, after: u64, bytes: Bytes) -> RestoreOutcome {
         if after == 0 {
             *self = Self {
                 session,
@@ -121,7 +123,7 @@ impl Restoring {
 mod tests {
     use super::*;
     use crate::replica::Replica;
-    use crate::replica::apply::testing::{List, creation_by, entry, owner};
+    use crate::replica::apply::testing::{TestList, entry, genesis_with, owner};
     use crate::{
         Batch, Commands, CommandsBuilder, Config, Entry, FrozenState as _, Index, Payload, Rules,
         Sequence,
@@ -129,7 +131,7 @@ mod tests {
 
     /// A single member with one session.
     struct Member {
-        replica: Replica<List>,
+        replica: Replica<TestList>,
         log: Vec<Entry>,
         next: u64,
         config: Config,
@@ -139,13 +141,13 @@ mod tests {
         fn new(config: Config) -> Self {
             let machine = Rules::default().machine;
             let mut member = Self {
-                replica: Replica::new(config.clone(), owner(1), List::default()),
+                replica: Replica::new(config.clone(), owner(1), TestList::default()),
                 log: Vec::new(),
                 next: 1,
                 config,
             };
             let rules = Rules::new(crate::RULES_RELEASE, machine, &member.config);
-            member.append(creation_by(&member.config).payload);
+            member.append(genesis_with(&member.config).payload);
             member.append(Payload::Open(owner(1)));
             member.append(Payload::Rules(rules));
             member
@@ -192,16 +194,16 @@ mod tests {
 
     /// Restores an earlier state, and checks a member that starts from a snapshot in the middle of
     /// the restore.
-    fn all_put_the_same_back(config: Config) {
+    fn check_identical_restore(config: Config) {
         let mut member = Member::new(config);
         member.command(b"kept");
         let state = member.replica.state().clone();
-        let bytes = RestoreStep::bytes_of(&state.chunks(4).unwrap());
+        let bytes = RestoreStep::encode_state(&state.chunks(4).unwrap());
         let (first, second) = (bytes.slice(..5), bytes.slice(5..));
         member.command(b"undone");
         assert_eq!(member.part(0, &first), RestoreOutcome::Done);
         member.append(Payload::SnapshotPoint);
-        let mut late = Replica::new(member.config.clone(), owner(2), List::default());
+        let mut late = Replica::new(member.config.clone(), owner(2), TestList::default());
         let snapshot = member.replica.snapshot().unwrap();
         late.install(&snapshot).unwrap();
         let common = member.log.len();
@@ -209,7 +211,7 @@ mod tests {
         assert_eq!(member.part(5, &second), RestoreOutcome::Done);
         let digest = RestoreStep::digest(&bytes);
         assert_eq!(
-            member.step(&RestoreStep::Put { digest }),
+            member.step(&RestoreStep::Commit { digest }),
             RestoreOutcome::Done
         );
         assert_eq!(*member.replica.state(), state);
@@ -223,7 +225,7 @@ mod tests {
 
     #[test]
     fn all_members_restore_a_backup_identically() {
-        all_put_the_same_back(Config::default());
+        check_identical_restore(Config::default());
     }
 
     #[test]
@@ -231,8 +233,8 @@ mod tests {
         let mut member = Member::new(Config::default());
         member.command(b"kept");
         let state = member.replica.state().clone();
-        let bytes = RestoreStep::bytes_of(&[Bytes::from_static(b"\xff")]);
-        let put = RestoreStep::Put {
+        let bytes = RestoreStep::encode_state(&[Bytes::from_static(b"\xff")]);
+        let put = RestoreStep::Commit {
             digest: RestoreStep::digest(&bytes),
         };
         assert_eq!(member.part(3, &bytes), RestoreOutcome::Interrupted);
@@ -254,7 +256,7 @@ mod tests {
         let mut later = owner(1);
         later.run.boot += 1;
         member.append(Payload::Open(later));
-        assert_eq!(*member.replica.restoring(), Restoring::default());
+        assert_eq!(*member.replica.restoring(), PendingRestore::default());
     }
 
     #[cfg(feature = "testing")]
@@ -262,7 +264,7 @@ mod tests {
     fn deliberate_bugs_are_detected() {
         use smalti_base::{Mutant, assert_noticed};
         let noticed_by: [smalti_base::MutantTest<Config>; 1] =
-            [(Mutant::BackupLostInSnapshot, all_put_the_same_back)];
+            [(Mutant::BackupLostInSnapshot, check_identical_restore)];
         assert_noticed(&noticed_by, |mutant| Config {
             mutant: Some(mutant),
             ..Config::default()

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::wire;
 use smalti_base::wire::Values;
 
-use crate::{Index, Outputs, Owner, SEQUENCE_MAX, Sequence, SessionId};
+use crate::{Index, Outputs, SEQUENCE_MAX, Sequence, SessionId, SessionOwner};
 
 /// The size that is charged for each output in addition to its bytes, which also bounds empty
 /// outputs.
@@ -41,25 +41,25 @@ impl Sessions {
     pub(crate) fn open(
         &mut self,
         id: SessionId,
-        owner: Owner,
+        owner: SessionOwner,
         sessions_max: u32,
     ) -> Option<SessionId> {
-        let of_peer = |owned: &Owner| owned.member.peer == owner.member.peer;
-        let former: Vec<(SessionId, Owner)> = self
+        let of_peer = |owned: &SessionOwner| owned.member.peer == owner.member.peer;
+        let existing: Vec<(SessionId, SessionOwner)> = self
             .all
             .iter()
             .map(|(id, session)| (*id, session.owner))
             .filter(|(_, owned)| of_peer(owned))
             .collect();
-        if let Some((id, _)) = former.iter().find(|(_, owned)| *owned == owner) {
+        if let Some((id, _)) = existing.iter().find(|(_, owned)| *owned == owner) {
             return Some(*id);
         }
         let follows =
-            |owned: &Owner| owned.member == owner.member && owned.run.boot > owner.run.boot;
-        if former.iter().any(|(_, owned)| follows(owned)) {
+            |owned: &SessionOwner| owned.member == owner.member && owned.run.boot > owner.run.boot;
+        if existing.iter().any(|(_, owned)| follows(owned)) {
             return None;
         }
-        for (id, _) in former {
+        for (id, _) in existing {
             self.remove(id);
         }
         self.insert(id, Session::new(owner, id));
@@ -78,7 +78,7 @@ impl Sessions {
 
     /// Returns the boot number that `owner` needs to get a session, if a run with a higher number
     /// has one.
-    pub(crate) fn boot_after(&self, owner: Owner) -> Option<u64> {
+    pub(crate) fn boot_after(&self, owner: SessionOwner) -> Option<u64> {
         let of_member = self.all.values().map(|session| session.owner);
         let of_member = of_member.filter(|owned| owned.member == owner.member);
         let latest = of_member.map(|owned| owned.run.boot).max()?;
@@ -108,7 +108,7 @@ impl Sessions {
     }
 
     /// Returns the current output limit of an active session, which is at most `bytes_max`.
-    pub(crate) fn bytes_for_one(&self, bytes_max: u32) -> u64 {
+    pub(crate) fn per_session_limit(&self, bytes_max: u32) -> u64 {
         let bytes_max = u64::from(bytes_max);
         if self.outputs_bytes <= OUTPUTS_BYTES_MAX {
             return bytes_max;
@@ -122,7 +122,7 @@ impl Sessions {
     }
 
     /// Returns the session of `owner`.
-    pub(crate) fn of(&self, owner: Owner) -> Option<(SessionId, &Session)> {
+    pub(crate) fn of(&self, owner: SessionOwner) -> Option<(SessionId, &Session)> {
         self.all
             .iter()
             .find(|(_, session)| session.owner == owner)
@@ -138,8 +138,8 @@ impl Sessions {
     /// Encodes the table canonically, so that equal tables produce equal bytes.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let sessions = self.all.iter();
-        let sessions: Vec<(SessionId, Encoded)> = sessions
-            .map(|(id, session)| (*id, Encoded::from(&**session)))
+        let sessions: Vec<(SessionId, EncodedSession)> = sessions
+            .map(|(id, session)| (*id, EncodedSession::from(&**session)))
             .collect();
         wire::encode(&sessions).expect("numbers and byte strings can always be encoded")
     }
@@ -150,7 +150,7 @@ impl Sessions {
     ///
     /// Fails if the table is malformed or inconsistent.
     pub(crate) fn read(values: &mut Values<'_>, through: Index) -> Result<Self, SessionsError> {
-        let sessions: Vec<(SessionId, Encoded)> = values.next()?;
+        let sessions: Vec<(SessionId, EncodedSession)> = values.next()?;
         let mut table = Self::default();
         let mut previous = None;
         for (id, session) in sessions {
@@ -187,25 +187,25 @@ pub(crate) enum SessionsError {
 /// The session of one run of a member.
 #[derive(Clone, Debug)]
 pub(crate) struct Session {
-    owner: Owner,
+    owner: SessionOwner,
     /// The last command that was applied or cancelled.
     last: Sequence,
     /// The index of the session's last batch, or of the entry that opened it.
     used: Index,
     /// The outputs of the latest commands, in order.
-    outputs: VecDeque<Kept>,
+    outputs: VecDeque<RetainedOutputs>,
     outputs_bytes: u64,
 }
 
 /// The outputs of one or more commands that were applied together.
 #[derive(Clone, Debug)]
-struct Kept {
+struct RetainedOutputs {
     /// The sequence number of the first command.
     first: Sequence,
     outputs: Outputs,
 }
 
-impl Kept {
+impl RetainedOutputs {
     /// Returns the size that counts towards the limit.
     fn size(&self) -> u64 {
         self.outputs.len() as u64 * OUTPUT_OVERHEAD + self.outputs.len_bytes() as u64
@@ -214,23 +214,23 @@ impl Kept {
 
 /// The encoding of a session, which is independent of how its outputs are grouped in memory.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Encoded {
-    owner: Owner,
+struct EncodedSession {
+    owner: SessionOwner,
     last: Sequence,
     used: Index,
-    outputs: Vec<Stored>,
+    outputs: Vec<EncodedOutput>,
 }
 
 /// The encoded output of one command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Stored {
+struct EncodedOutput {
     /// The index of the command's entry.
     index: Index,
     /// The output, or `None` if the command was cancelled.
     output: Option<Bytes>,
 }
 
-impl From<&Session> for Encoded {
+impl From<&Session> for EncodedSession {
     fn from(session: &Session) -> Self {
         Self {
             owner: session.owner,
@@ -241,8 +241,8 @@ impl From<&Session> for Encoded {
     }
 }
 
-impl From<Encoded> for Session {
-    fn from(encoded: Encoded) -> Self {
+impl From<EncodedSession> for Session {
+    fn from(encoded: EncodedSession) -> Self {
         let mut session = Self {
             owner: encoded.owner,
             last: Sequence(encoded.last.0 - encoded.outputs.len() as u64),
@@ -250,15 +250,15 @@ impl From<Encoded> for Session {
             outputs: VecDeque::new(),
             outputs_bytes: 0,
         };
-        let of_one_entry = |one: &Stored, next: &Stored| one.index == next.index;
+        let of_one_entry = |one: &EncodedOutput, next: &EncodedOutput| one.index == next.index;
         for together in encoded.outputs.chunk_by(of_one_entry) {
-            session.push(Stored::together(together), u64::MAX);
+            session.push(EncodedOutput::together(together), u64::MAX);
         }
         session
     }
 }
 
-impl Stored {
+impl EncodedOutput {
     /// Combines the outputs of one entry. `all` must not be empty.
     fn together(all: &[Self]) -> Outputs {
         Outputs::of(
@@ -280,7 +280,7 @@ impl Eq for Session {}
 
 impl Session {
     /// Creates a session without commands.
-    pub(crate) fn new(owner: Owner, id: SessionId) -> Self {
+    pub(crate) fn new(owner: SessionOwner, id: SessionId) -> Self {
         Self {
             owner,
             last: Sequence::ZERO,
@@ -290,7 +290,7 @@ impl Session {
         }
     }
 
-    pub(crate) const fn owner(&self) -> Owner {
+    pub(crate) const fn owner(&self) -> SessionOwner {
         self.owner
     }
 
@@ -310,7 +310,7 @@ impl Session {
         let first = self
             .outputs
             .front()
-            .map_or(Sequence::ZERO, |kept| kept.first);
+            .map_or(Sequence::ZERO, |retained| retained.first);
         let after = acked_through.0.saturating_add(1);
         self.drop_oldest(after.saturating_sub(first.0));
     }
@@ -321,13 +321,13 @@ impl Session {
         if outputs.is_empty() {
             return;
         }
-        let kept = Kept {
+        let retained = RetainedOutputs {
             first: self.last.next(),
             outputs,
         };
-        self.last.0 += kept.outputs.len() as u64;
-        self.outputs_bytes += kept.size();
-        self.outputs.push_back(kept);
+        self.last.0 += retained.outputs.len() as u64;
+        self.outputs_bytes += retained.size();
+        self.outputs.push_back(retained);
         while self.outputs_bytes > bytes_max {
             self.drop_oldest(1);
         }
@@ -342,41 +342,45 @@ impl Session {
 
     /// Returns the output of one command up to [`last`](Self::last), or `None` if it was evicted.
     pub(crate) fn outputs_of(&self, sequence: Sequence) -> Option<Outputs> {
-        let after = self.outputs.partition_point(|kept| kept.first <= sequence);
-        let Kept { first, outputs } = self.outputs.get(after.checked_sub(1)?)?;
-        let place = usize::try_from(sequence.0 - first.0).ok()?;
-        (place < outputs.len()).then(|| outputs.slice(place..place + 1))
+        let after = self
+            .outputs
+            .partition_point(|retained| retained.first <= sequence);
+        let RetainedOutputs { first, outputs } = self.outputs.get(after.checked_sub(1)?)?;
+        let offset = usize::try_from(sequence.0 - first.0).ok()?;
+        (offset < outputs.len()).then(|| outputs.slice(offset..offset + 1))
     }
 
     /// Returns the output of each command, in order.
-    fn stored(&self) -> impl Iterator<Item = Stored> {
-        self.outputs.iter().flat_map(|Kept { outputs, .. }| {
-            (0..outputs.len()).map(|place| Stored {
-                index: outputs.index(),
-                output: outputs.get(place),
+    fn stored(&self) -> impl Iterator<Item = EncodedOutput> {
+        self.outputs
+            .iter()
+            .flat_map(|RetainedOutputs { outputs, .. }| {
+                (0..outputs.len()).map(|offset| EncodedOutput {
+                    index: outputs.index(),
+                    output: outputs.get(offset),
+                })
             })
-        })
     }
 
     /// Evicts up to `count` of the oldest outputs.
     fn drop_oldest(&mut self, mut count: u64) {
         while count > 0
-            && let Some(kept) = self.outputs.front_mut()
+            && let Some(retained) = self.outputs.front_mut()
         {
-            let before = kept.size();
-            let dropped = count.min(kept.outputs.len() as u64);
-            kept.outputs.drop_first(dropped as usize);
-            kept.first.0 += dropped;
+            let before = retained.size();
+            let dropped = count.min(retained.outputs.len() as u64);
+            retained.outputs.drop_first(dropped as usize);
+            retained.first.0 += dropped;
             count -= dropped;
-            self.outputs_bytes -= before - kept.size();
-            if kept.outputs.is_empty() {
+            self.outputs_bytes -= before - retained.size();
+            if retained.outputs.is_empty() {
                 self.outputs.pop_front();
             }
         }
     }
 }
 
-impl Encoded {
+impl EncodedSession {
     /// Checks that a session opened by entry `id` could have this state after entry `through`.
     fn check(&self, id: SessionId, through: Index) -> Result<(), SessionsError> {
         let impossible = |how| Err(SessionsError::Impossible { id: id.0, how });
@@ -418,8 +422,8 @@ mod tests {
         Ok(sessions)
     }
 
-    fn owner(peer: u8, incarnation: u8, boot: u64) -> Owner {
-        Owner {
+    fn owner(peer: u8, incarnation: u8, boot: u64) -> SessionOwner {
+        SessionOwner {
             member: Member {
                 peer: PeerId::from_bytes([peer; 32]),
                 incarnation: Incarnation::from_bytes([incarnation; 16]),
@@ -517,7 +521,7 @@ mod tests {
         for peer in 0..100_u8 {
             let opened = id(2 + u64::from(peer));
             sessions.open(opened, owner(peer, 0, 0), 100);
-            let bytes_max = sessions.bytes_for_one(2 << 20);
+            let bytes_max = sessions.per_session_limit(2 << 20);
             run(
                 &mut sessions,
                 opened,
@@ -529,13 +533,13 @@ mod tests {
         assert_eq!(all, sessions.outputs_bytes);
         assert!(all < OUTPUTS_BYTES_MAX + (2 << 20), "{all}");
         assert_eq!(sessions.get(id(101)).unwrap().outputs_of(Sequence(1)), None);
-        let share = sessions.bytes_for_one(2 << 20);
+        let share = sessions.per_session_limit(2 << 20);
         assert_eq!(share, OUTPUTS_BYTES_MAX / 100);
         // Acknowledged outputs free up capacity.
         for index in 2..52 {
             run(&mut sessions, id(index), &[Step::Ack(1)], 0);
         }
-        assert_eq!(sessions.bytes_for_one(2 << 20), 2 << 20);
+        assert_eq!(sessions.per_session_limit(2 << 20), 2 << 20);
     }
 
     /// The effect of an entry on a session.
@@ -606,8 +610,8 @@ mod tests {
                     }
                     Step::Ack(through) => dropped = dropped.max((*through as usize).min(pushed.len())),
                 }
-                let size = |kept: &[(u64, Option<Vec<u8>>)]| -> usize {
-                    kept.iter().map(|(_, output)| 32 + output.as_ref().map_or(0, Vec::len)).sum()
+                let size = |retained: &[(u64, Option<Vec<u8>>)]| -> usize {
+                    retained.iter().map(|(_, output)| 32 + output.as_ref().map_or(0, Vec::len)).sum()
                 };
                 while size(&pushed[dropped..]) > bytes_max as usize {
                     dropped += 1;
@@ -674,18 +678,19 @@ mod tests {
 
     #[test]
     fn inconsistent_tables_are_rejected() {
-        let stored = |index| Stored {
+        let stored = |index| EncodedOutput {
             index: Index(index),
             output: None,
         };
-        let session = |last, used, outputs: &[u64]| Encoded {
+        let session = |last, used, outputs: &[u64]| EncodedSession {
             owner: owner(1, 1, 0),
             last: Sequence(last),
             used: Index(used),
             outputs: outputs.iter().copied().map(stored).collect(),
         };
-        let decode =
-            |sessions: Vec<(SessionId, Encoded)>| read(&wire::encode(&sessions).unwrap(), Index(9));
+        let decode = |sessions: Vec<(SessionId, EncodedSession)>| {
+            read(&wire::encode(&sessions).unwrap(), Index(9))
+        };
         assert!(decode(vec![(id(3), session(2, 9, &[4, 4]))]).is_ok());
         for (what, sessions) in [
             (

@@ -5,22 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 
-use super::merging::Merging;
+use super::merging::SealHistory;
 use super::record::Effect;
 use super::{Configuration, Entry, Generation, Index, Manifest, Member, Payload, Position, Term};
 
 /// An entry that a member has reported as committed.
 #[derive(Clone, Debug)]
-struct Committed {
+struct CommittedEntry {
     entry: Entry,
     /// The term of the first member that reported the commit. Every leader of a later term must
     /// have the entry.
-    said_in: Term,
+    reported_in: Term,
 }
 
 /// An entry as it was first observed in a log.
 #[derive(Clone, Debug)]
-struct Appended {
+struct AppendedEntry {
     entry: Entry,
     /// The term of the previous entry, or `None` if no observed log still retained that entry.
     previous: Option<Term>,
@@ -28,7 +28,7 @@ struct Appended {
 
 /// The origin of a recovered generation.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Origin {
+pub(super) struct RecoveryOrigin {
     pub(super) parent: Generation,
     /// The end of the parent's log, from which the generation continues.
     pub(super) at: Position,
@@ -36,27 +36,27 @@ pub(super) struct Origin {
 
 /// The observed history of one generation: leaders, votes, entries and applied commands.
 #[derive(Debug)]
-pub struct Agreed {
+pub struct GenerationHistory {
     /// The generation's id.
     pub generation: Generation,
     /// The seals and reopenings of the generation.
-    pub merging: Merging,
+    pub merging: SealHistory,
     /// The highest acknowledged index.
     pub acked: Index,
     /// The acknowledged commands, in the order of observation.
     pub(super) acknowledged: Vec<(Index, Bytes)>,
-    pub(super) origin: Option<Origin>,
+    pub(super) origin: Option<RecoveryOrigin>,
     /// Whether a recovery has proved that the generation can never elect a leader again.
     pub(super) is_over: bool,
     /// The committed entries by index. An element is `None` if no member was observed with the
     /// entry after its commit.
-    committed: Vec<Option<Committed>>,
+    committed: Vec<Option<CommittedEntry>>,
     /// The leader of each term, and the run of its node in which it was elected.
     leaders: BTreeMap<Term, (Member, u32)>,
     /// The first entry that was observed at each index.
-    appended: Vec<Option<Appended>>,
+    appended: Vec<Option<AppendedEntry>>,
     /// Entries whose term differs from that of the first entry observed at their index.
-    appended_else: BTreeMap<(Index, Term), Appended>,
+    appended_in_other_terms: BTreeMap<(Index, Term), AppendedEntry>,
     manifests: BTreeMap<Position, Manifest>,
     /// The candidate that each member voted for in each term, and the run of the voter's node.
     votes: BTreeMap<(Term, Member), (Member, u32)>,
@@ -75,18 +75,18 @@ pub struct Agreed {
 
 /// The peers that leave the group permanently.
 #[derive(Debug, Default)]
-pub(super) struct Gone {
+pub(super) struct Departures {
     /// Peers that were asked to leave.
     pub(super) leaving: BTreeSet<PeerId>,
     /// Peers that an operator has removed.
     pub(super) removed: BTreeSet<PeerId>,
 }
 
-impl Agreed {
+impl GenerationHistory {
     pub(super) fn new(generation: Generation) -> Self {
         Self {
             generation,
-            merging: Merging::default(),
+            merging: SealHistory::default(),
             acked: Index::ZERO,
             acknowledged: Vec::new(),
             origin: None,
@@ -94,7 +94,7 @@ impl Agreed {
             committed: Vec::new(),
             leaders: BTreeMap::new(),
             appended: Vec::new(),
-            appended_else: BTreeMap::new(),
+            appended_in_other_terms: BTreeMap::new(),
             manifests: BTreeMap::new(),
             votes: BTreeMap::new(),
             states: BTreeMap::new(),
@@ -110,7 +110,7 @@ impl Agreed {
     // ---- Rules ----
 
     /// Records the leader of `term`, and checks election safety.
-    pub(super) fn leads(&mut self, term: Term, leader: Member, run: u32) {
+    pub(super) fn record_leader(&mut self, term: Term, leader: Member, run: u32) {
         let (first, when) = *self.leaders.entry(term).or_insert((leader, run));
         assert!(
             first == leader && when == run,
@@ -123,20 +123,20 @@ impl Agreed {
     ///
     /// Logs that have an entry with the same index and term must be identical up to that entry.
     /// Comparing each entry and the term of its predecessor proves this by induction.
-    pub(super) fn appends(&mut self, member: Member, entry: &Entry, previous: Option<Term>) {
+    pub(super) fn record_append(&mut self, member: Member, entry: &Entry, previous: Option<Term>) {
         self.members.insert(member);
-        let place = entry.index.0 as usize - 1;
-        if self.appended.len() <= place {
-            self.appended.resize(place + 1, None);
+        let slot = entry.index.0 as usize - 1;
+        if self.appended.len() <= slot {
+            self.appended.resize(slot + 1, None);
         }
-        let now = || Appended {
+        let now = || AppendedEntry {
             entry: entry.clone(),
             previous,
         };
-        let first = match &mut self.appended[place] {
+        let first = match &mut self.appended[slot] {
             Some(first) if first.entry.term != entry.term => {
                 let at = (entry.index, entry.term);
-                self.appended_else.entry(at).or_insert_with(now)
+                self.appended_in_other_terms.entry(at).or_insert_with(now)
             }
             first => first.get_or_insert_with(now),
         };
@@ -161,7 +161,7 @@ impl Agreed {
 
     /// Checks that the leader of `term` has every entry that was committed in an earlier term.
     /// `entry` looks up the leader's log, which starts at `first_retained`.
-    pub(super) fn is_complete<'a>(
+    pub(super) fn check_leader_completeness<'a>(
         &self,
         term: Term,
         leader: Member,
@@ -170,14 +170,14 @@ impl Agreed {
     ) {
         let first = first_retained.0.max(1);
         let above = self.committed.iter().skip(first as usize - 1).flatten();
-        for committed in above.filter(|committed| committed.said_in < term) {
+        for committed in above.filter(|committed| committed.reported_in < term) {
             let index = committed.entry.index;
             let held = entry(index).map(|entry| entry.term);
             assert!(
                 held == Some(committed.entry.term),
                 "leader completeness: {leader} leads term {term} and has {held:?} at {index}, where {} was committed in term {}",
                 committed.entry.term,
-                committed.said_in
+                committed.reported_in
             );
         }
     }
@@ -198,13 +198,13 @@ impl Agreed {
         member: Member,
         term: Term,
         entry: &Entry,
-        gone: &Gone,
+        departures: &Departures,
     ) -> bool {
-        let place = entry.index.0 as usize - 1;
-        if self.committed.len() <= place {
-            self.committed.resize(place + 1, None);
+        let slot = entry.index.0 as usize - 1;
+        if self.committed.len() <= slot {
+            self.committed.resize(slot + 1, None);
         }
-        if let Some(first) = &self.committed[place] {
+        if let Some(first) = &self.committed[slot] {
             assert!(
                 first.entry == *entry,
                 "state machine safety: {:?} was committed, but {member} commits {entry:?}",
@@ -212,9 +212,9 @@ impl Agreed {
             );
             return false;
         }
-        self.committed[place] = Some(Committed {
+        self.committed[slot] = Some(CommittedEntry {
             entry: entry.clone(),
-            said_in: term,
+            reported_in: term,
         });
         match &entry.payload {
             Payload::Genesis(genesis) => {
@@ -228,10 +228,10 @@ impl Agreed {
                     voters: [genesis.creator].into(),
                     ..Configuration::default()
                 };
-                self.configured(entry.index, &configuration, gone);
+                self.record_configuration(entry.index, &configuration, departures);
             }
             Payload::Configuration(configuration) => {
-                self.configured(entry.index, configuration, gone);
+                self.record_configuration(entry.index, configuration, departures);
             }
             Payload::Commands(batch) => {
                 for command in batch.commands.iter().flatten() {
@@ -255,7 +255,12 @@ impl Agreed {
     }
 
     /// Checks that a committed configuration follows from the previous one by joint consensus.
-    fn configured(&mut self, index: Index, configuration: &Configuration, gone: &Gone) {
+    fn record_configuration(
+        &mut self,
+        index: Index,
+        configuration: &Configuration,
+        departures: &Departures,
+    ) {
         assert!(
             !configuration.voters.is_empty(),
             "the configuration at {index} has no voters"
@@ -281,8 +286,9 @@ impl Agreed {
                 before.new_voters().count(),
                 configuration.new_voters().count(),
             );
-            let may_go =
-                |it: &Member| gone.leaving.contains(&it.peer) || gone.removed.contains(&it.peer);
+            let may_go = |it: &Member| {
+                departures.leaving.contains(&it.peer) || departures.removed.contains(&it.peer)
+            };
             assert!(
                 new >= old.min(3) || before.voters.iter().any(may_go),
                 "at {index}, {old} voters become {new} although none of them leaves"
@@ -297,14 +303,14 @@ impl Agreed {
     }
 
     /// Checks that all members have the same state digest after applying `index`.
-    pub(super) fn applied(&mut self, member: Member, index: Index, digest: u64) {
+    pub(super) fn record_applied(&mut self, member: Member, index: Index, digest: u64) {
         let first = *self.states.entry(index).or_insert(digest);
         assert!(first == digest, "state diverged at {index} on {member}");
     }
 
     /// Checks that all members apply a command at the same index and with the same output.
     pub(super) fn effect(&mut self, member: Member, effect: &Effect) {
-        self.is_allowed(effect.index);
+        self.check_not_sealed(effect.index);
         let seen = || (effect.index, effect.output.clone());
         let first = self.effects.entry(effect.command.clone());
         let first = first.or_insert_with(seen);

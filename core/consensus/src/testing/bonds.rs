@@ -93,7 +93,7 @@ impl Machine for BondsNode {
 
     fn handle(&mut self, now: Instant, input: Input) {
         match &input {
-            Input::Joined { group, .. } | Input::Former { group, .. } => {
+            Input::Joined { group, .. } | Input::Departed { group, .. } => {
                 self.groups.insert(*group);
             }
             Input::Left(group) => {
@@ -128,7 +128,7 @@ impl Machine for BondsNode {
                 assert!(self.has_bond(*group, *peer), "a message without a bond");
             }
             Output::Event(event) => self.check_event(event),
-            Output::Dial(_) | Output::Judge { .. } | Output::Close { .. } => {}
+            Output::Dial(_) | Output::ValidateTickets { .. } | Output::Close { .. } => {}
         }
         Some(output)
     }

@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::agreed::Agreed;
+use super::agreed::GenerationHistory;
 use super::ledger::Ledger;
 use super::record::Recorded;
-use super::seen::Seen;
-use super::{Generation, GroupMachine, Index, Outcome, Phase, Seal, Version};
+use super::seen::LastStatus;
+use super::{Generation, GenerationPhase, GroupMachine, Index, Outcome, Seal, Version};
 
 /// The state of each generation at the time of a read request. The read must not be older.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Floor(BTreeMap<Generation, Known>);
+pub(super) struct ReadFloor(BTreeMap<Generation, GenerationFloor>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Known {
+struct GenerationFloor {
     /// The highest acknowledged index.
     acked: Index,
     /// The seal that was in effect.
@@ -25,32 +25,36 @@ struct Known {
 impl Ledger {
     /// Returns the lower bound for a read that is requested now.
     #[must_use]
-    pub(super) fn floor(&self) -> Floor {
+    pub(super) fn floor(&self) -> ReadFloor {
         let known = self.generations().map(|agreed| {
-            let known = Known {
+            let known = GenerationFloor {
                 acked: agreed.acked,
                 sealed: agreed.merging.sealed(),
             };
             (agreed.generation, known)
         });
-        Floor(known.collect())
+        ReadFloor(known.collect())
     }
 
     /// Checks a command that a member is about to acknowledge.
     ///
     /// If the generation [has ended](Self::is_over), the acknowledgement is late. It is valid only
-    /// if all successors contain the command, which `is_kept` reports.
-    pub fn acknowledges(&self, version: &Version, is_kept: impl FnOnce() -> bool) {
+    /// if all successors contain the command, which `is_inherited` reports.
+    pub fn check_late_acknowledgement(
+        &self,
+        version: &Version,
+        is_inherited: impl FnOnce() -> bool,
+    ) {
         let agreed = self.find(&version.generation);
         assert!(
-            !agreed.is_some_and(|agreed| agreed.is_over) || is_kept(),
+            !agreed.is_some_and(|agreed| agreed.is_over) || is_inherited(),
             "a command is acknowledged at {version:?} after the generation was proved to have \
              ended"
         );
     }
 
     /// Checks and records the outcome of a call that completed in a member's last step.
-    pub fn ended(&mut self, seen: &Seen, command: &Bytes, outcome: &Outcome) {
+    pub fn record_outcome(&mut self, seen: &LastStatus, command: &Bytes, outcome: &Outcome) {
         match outcome {
             Outcome::Applied(version, outputs) => {
                 let output = outputs.get(0).unwrap_or_default();
@@ -62,14 +66,14 @@ impl Ledger {
                 );
                 self.acknowledged(command, version, &output);
             }
-            Outcome::GivenUp | Outcome::Rejected(_) => {
+            Outcome::Cancelled | Outcome::Rejected(_) => {
                 let mut generations = self.generations();
                 assert!(
                     !generations.any(|agreed| agreed.effects().contains_key(command)),
                     "{command:?} was applied, but is reported as cancelled or rejected"
                 );
                 drop(generations);
-                self.never.insert(command.clone());
+                self.never_applied.insert(command.clone());
             }
             Outcome::OutputLost { .. } => {
                 // The outcome has no index, but the command is at or below the applied index.
@@ -101,13 +105,13 @@ impl Ledger {
     pub(super) fn read<S: Recorded>(
         &self,
         machine: &GroupMachine<S>,
-        seen: &mut Seen,
+        seen: &mut LastStatus,
         version: &Version,
-        floor: &Floor,
+        floor: &ReadFloor,
     ) {
         let status = machine.status();
         assert!(
-            status.phase == Phase::Open,
+            status.phase == GenerationPhase::Open,
             "{} answers a read at {version:?} while its generation is {:?}",
             status.me,
             status.phase
@@ -134,36 +138,36 @@ impl Ledger {
                 known.sealed
             );
         }
-        agreed.keeps_acknowledged(machine, seen);
+        agreed.check_acknowledged(machine, seen);
     }
 
     /// Checks that a member's state contains all acknowledged commands up to its applied index.
     /// `seen` is the status after the member's last step.
-    pub(super) fn keeps_acknowledged<S: Recorded>(
+    pub(super) fn check_acknowledged<S: Recorded>(
         &self,
         machine: &GroupMachine<S>,
-        seen: &mut Seen,
+        seen: &mut LastStatus,
     ) {
         if let Some(agreed) = seen.generation.and_then(|of| self.find(&of)) {
-            agreed.keeps_acknowledged(machine, seen);
+            agreed.check_acknowledged(machine, seen);
         }
     }
 }
 
-impl Agreed {
+impl GenerationHistory {
     /// Checks that a member's state contains all acknowledged commands up to its applied index.
-    pub(super) fn keeps_acknowledged<S: Recorded>(
+    pub(super) fn check_acknowledged<S: Recorded>(
         &self,
         machine: &GroupMachine<S>,
-        seen: &mut Seen,
+        seen: &mut LastStatus,
     ) {
         let status = machine.status();
-        seen.owed
+        seen.unapplied
             .extend(self.acknowledged[seen.acks..].iter().cloned());
         seen.acks = self.acknowledged.len();
-        while let Some((index, command)) = seen.owed.pop_first() {
+        while let Some((index, command)) = seen.unapplied.pop_first() {
             if index > status.applied {
-                seen.owed.insert((index, command));
+                seen.unapplied.insert((index, command));
                 break;
             }
             assert!(

@@ -7,8 +7,8 @@ use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant, WallTime};
 
 use super::{
-    Boot, Creation, Envelope, GroupMachine, Harness, Input, Ledger, Node, Output, Recorded, Reply,
-    RestoreError, StorageError,
+    Boot, Creation, DepartedReply, Envelope, GroupMachine, Harness, Input, Ledger, Node, Output,
+    Recorded, RestoreError, StorageError,
 };
 
 /// The maximum number of outputs of one step.
@@ -198,10 +198,10 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
 
     /// Delivers a message, which the caller has removed from the wire or made up.
     pub fn deliver(&mut self, Packet { from, to, envelope }: Packet) {
-        let Some(former) = &self.node_mut(to).former else {
+        let Some(former) = &self.node_mut(to).departed else {
             return self.input(to, Input::Message(peer(from), envelope));
         };
-        if let Reply::Say(reply) = former.hear(&envelope) {
+        if let DepartedReply::Send(reply) = former.handle(&envelope) {
             let (from, to, envelope) = (to, from, *reply);
             self.post(Packet { from, to, envelope });
         }
@@ -216,7 +216,9 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
 
     /// Fails the disk of a node, and notifies the node. The oldest `kept` unsynced writes survive.
     pub fn fail_disk(&mut self, node: usize, kept: usize) {
-        let error = StorageError::Full { doing: "writing" };
+        let error = StorageError::Full {
+            operation: "writing",
+        };
         let input = self.node_mut(node).disk.fail(kept, error);
         self.input(node, input);
     }
@@ -294,7 +296,7 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
                     let packet = Packet { from, to, envelope };
                     self.hooks.send(packet, &mut self.wire);
                 }
-                Output::Overstepped(other) => {
+                Output::AccessViolation(other) => {
                     violators.insert(node_of(&other));
                 }
                 _ => {}

@@ -47,7 +47,7 @@ impl Disk {
     /// Panics if `write` revokes a promise that an earlier write has recorded.
     pub(super) fn check_promises(&self, id: WriteId, write: &Write) {
         let unsynced = self.unsynced.iter().map(|(_, write)| write);
-        self.image.keeps_promises(unsynced, write, id == WriteId(1));
+        self.image.check_promises(unsynced, write, id == WriteId(1));
     }
 
     pub(super) fn write(&mut self, id: WriteId, write: Write) {
@@ -76,7 +76,7 @@ impl Disk {
     fn apply(&mut self, count: usize) -> Option<WriteId> {
         let mut last = None;
         for (id, write) in self.unsynced.drain(..count.min(self.unsynced.len())) {
-            self.image.carry_out(write);
+            self.image.apply(write);
             last = Some(id);
         }
         last

@@ -7,14 +7,14 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
 use super::{
-    Access, Boot, CallId, Event, Expected, GroupMachine, Image, Input, Ledger, Member, Node,
-    Outcome, Output, ReadError, ReadId, Recorded, Rejection, RestoreError, Role, Seen, StopReason,
-    StorageClass, Version, is_in_order,
+    Access, Boot, CallId, Event, GroupMachine, Image, Input, LastStatus, Ledger, LedgerOptions,
+    Member, Node, Outcome, Output, ReadError, ReadId, Recorded, Rejection, RestoreError, Role,
+    StopReason, StorageClass, Version, check_index_order,
 };
 
 /// The behaviour that a test expects of its members. It determines which checks apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Members {
+pub enum MemberBehavior {
     /// All members follow the protocol and have compatible options.
     Compatible,
     /// All members follow the protocol, but a member may stop because its options differ.
@@ -38,14 +38,14 @@ pub enum Members {
 pub struct Harness {
     /// The history of the group.
     pub ledger: Ledger,
-    members: Members,
+    members: MemberBehavior,
     nodes: BTreeMap<PeerId, Node>,
 }
 
 impl Harness {
     /// Creates a harness without nodes.
     #[must_use]
-    pub fn new(expected: Expected, members: Members) -> Self {
+    pub fn new(expected: LedgerOptions, members: MemberBehavior) -> Self {
         Self {
             ledger: Ledger::new(expected),
             members,
@@ -97,10 +97,10 @@ impl Harness {
         node.starts += 1;
         node.is_durable = boot.config.storage == StorageClass::Durable;
         node.is_read_only = matches!(boot.access, Access::Reader | Access::Impostor);
-        node.seen = Seen::new(node.starts);
-        node.seen.reads_only = node.is_read_only;
+        node.seen = LastStatus::new(node.starts);
+        node.seen.is_read_only = node.is_read_only;
         let machine = boot.build(now, node.disk.image.recovered())?;
-        node.disk.image.is_found(&machine);
+        node.disk.image.check_restored(&machine);
         Ok(machine)
     }
 
@@ -123,7 +123,7 @@ impl Harness {
     pub fn roll_back(&mut self, peer: PeerId, image: Image) {
         if let Some(state) = image.hard_state() {
             let incarnation = state.incarnation;
-            self.ledger.forgets(Member { peer, incarnation });
+            self.ledger.record_rollback(Member { peer, incarnation });
         }
         self.node_mut(&peer).disk.image = image;
     }
@@ -143,27 +143,27 @@ impl Harness {
             Input::Read(read) => {
                 node.reads.insert(*read, ledger.floor());
             }
-            Input::Leave | Input::LeaveBy(_) | Input::Depart => ledger.leaves(*peer),
-            Input::ShutDownBy(_) if !node.is_durable => ledger.leaves(*peer),
+            Input::Leave | Input::LeaveBy(_) | Input::Depart => ledger.record_leaving(*peer),
+            Input::ShutDownBy(_) if !node.is_durable => ledger.record_leaving(*peer),
             Input::Bonded(other) => {
                 node.bonds.insert(*other);
             }
             Input::Unbonded(other) => {
                 node.bonds.remove(other);
             }
-            Input::Remove(voter) => ledger.removes(*voter),
+            Input::Remove(voter) => ledger.record_removal(*voter),
             _ => {}
         }
     }
 
     /// Checks an output, and queues it on the node's disk if it is a write.
     pub fn output(&mut self, peer: &PeerId, output: &Output) {
-        if let Output::Overstepped(other) = output {
+        if let Output::AccessViolation(other) = output {
             let is_read_only = self.node(other).is_read_only;
             assert!(is_read_only, "{peer} disconnects the writer {other}");
         }
         let members = self.members;
-        let is_honest = members != Members::Byzantine;
+        let is_honest = members != MemberBehavior::Byzantine;
         let (node, ledger) = self.parts(peer);
         assert!(
             !node.is_stopped() || is_allowed_after_stop(output),
@@ -171,7 +171,7 @@ impl Harness {
         );
         match output {
             Output::Send(to, envelope) if is_honest => {
-                ledger.says((*peer, node.starts), *to, envelope, node.durable());
+                ledger.check_message((*peer, node.starts), *to, envelope, node.durable());
             }
             Output::Persist(id, write) => {
                 assert!(node.is_durable, "{peer} is volatile, but writes {write:?}");
@@ -217,7 +217,7 @@ impl Harness {
             }
             Output::Backup(backup) => node.backed_up = Some(backup.version.generation),
             Output::Claim(claim) => node.claim = claim.clone(),
-            Output::Send(..) | Output::Event(_) | Output::Overstepped(_) => {}
+            Output::Send(..) | Output::Event(_) | Output::AccessViolation(_) => {}
         }
     }
 
@@ -228,8 +228,8 @@ impl Harness {
     /// `seen` to find the changes of this step.
     pub fn begin_check<S: Recorded>(&mut self, machine: &GroupMachine<S>) {
         let status = machine.status();
-        if self.members == Members::Byzantine {
-            is_in_order(&status);
+        if self.members == MemberBehavior::Byzantine {
+            check_index_order(&status);
         } else {
             let (node, ledger) = self.parts(&status.me.peer);
             // A follower applies the rest of its old log for a backup, and then replaces that
@@ -241,7 +241,7 @@ impl Harness {
             if has_switched && status.role != Role::Leader {
                 node.seen.effects = machine.state().effects().len();
             }
-            ledger.meets(&status, &mut node.seen);
+            ledger.begin_step(&status, &mut node.seen);
         }
     }
 
@@ -254,12 +254,12 @@ impl Harness {
         let node = self.node_mut(&peer);
         let ended = std::mem::take(&mut node.ended);
         let ready = std::mem::take(&mut node.ready);
-        if self.members != Members::Byzantine {
+        if self.members != MemberBehavior::Byzantine {
             let mut seen = std::mem::take(&mut self.node_mut(&peer).seen);
             let disk = |peer: &PeerId| self.nodes.get(peer)?.durable();
             self.ledger.step(machine, &mut seen, disk);
             for (command, outcome) in &ended {
-                self.ledger.ended(&seen, command, outcome);
+                self.ledger.record_outcome(&seen, command, outcome);
             }
             for (_, version, floor) in &ready {
                 self.ledger.read(machine, &mut seen, version, floor);
@@ -272,7 +272,7 @@ impl Harness {
     /// Checks a member against the commands that were acknowledged since its last step.
     pub(super) fn check_acknowledged<S: Recorded>(&mut self, machine: &GroupMachine<S>) {
         let (node, ledger) = self.parts(&machine.status().me.peer);
-        ledger.keeps_acknowledged(machine, &mut node.seen);
+        ledger.check_acknowledged(machine, &mut node.seen);
     }
 
     fn parts(&mut self, peer: &PeerId) -> (&mut Node, &mut Ledger) {
@@ -282,12 +282,12 @@ impl Harness {
 }
 
 /// Checks that a node has a valid reason to stop, and erases its disk if it has left the group.
-fn stop(node: &mut Node, ledger: &mut Ledger, members: Members, reason: &StopReason) {
+fn stop(node: &mut Node, ledger: &mut Ledger, members: MemberBehavior, reason: &StopReason) {
     match reason {
         StopReason::Left => {
             node.disk.erase();
             if let Some(me) = node.seen.me {
-                ledger.has_left(me);
+                ledger.record_left(me);
             }
         }
         StopReason::Deleted => node.disk.erase(),
@@ -297,7 +297,7 @@ fn stop(node: &mut Node, ledger: &mut Ledger, members: Members, reason: &StopRea
             "a node stops although its disk has not failed: {error}"
         ),
         StopReason::Snapshot(_) | StopReason::Differs(_) | StopReason::Diverged(_) => assert!(
-            members != Members::Compatible,
+            members != MemberBehavior::Compatible,
             "a node stops although all members are compatible: {reason:?}"
         ),
     }
@@ -308,7 +308,7 @@ fn is_allowed_after_stop(output: &Output) -> bool {
     match output {
         Output::Ended(_, outcome) => matches!(
             outcome,
-            Outcome::Rejected(Rejection::Stopped) | Outcome::Unknown | Outcome::GivenUp
+            Outcome::Rejected(Rejection::Stopped) | Outcome::Unknown | Outcome::Cancelled
         ),
         Output::ReadFailed(_, error) => *error == ReadError::Stopped,
         _ => false,

@@ -19,7 +19,7 @@ impl Image {
     ///
     /// # Panics
     /// Panics if the write is inconsistent with the current contents.
-    pub(super) fn carry_out(&mut self, write: Write) {
+    pub(super) fn apply(&mut self, write: Write) {
         if write.reset {
             self.configuration = None;
         }
@@ -27,7 +27,7 @@ impl Image {
             self.configuration = Some(manifest.configuration.clone());
         }
         self.hard_state = write.hard_state.or(self.hard_state);
-        if let Err(error) = self.store.carry_out(write) {
+        if let Err(error) = self.store.apply(write) {
             panic!("{error}");
         }
     }
@@ -37,7 +37,7 @@ impl Image {
     ///
     /// # Panics
     /// Panics if the state machine differs from the image.
-    pub(super) fn is_found<S: StateMachine>(&self, machine: &GroupMachine<S>) {
+    pub(super) fn check_restored<S: StateMachine>(&self, machine: &GroupMachine<S>) {
         let Some(hard_state) = self.hard_state() else {
             return;
         };
@@ -69,20 +69,20 @@ impl Image {
         }
     }
 
-    /// Checks that `write` revokes no promise of this run or an earlier one. `wait` yields the
+    /// Checks that `write` revokes no promise of this run or an earlier one. `unsynced` yields the
     /// unsynced writes that precede it, and `is_first` is set for the first write of a run.
     ///
     /// # Panics
     /// Panics if the term decreases, a vote is lost, or the first write changes the term, the vote
     /// or the generation.
-    pub(super) fn keeps_promises<'a>(
+    pub(super) fn check_promises<'a>(
         &self,
-        wait: impl DoubleEndedIterator<Item = &'a Write>,
+        unsynced: impl DoubleEndedIterator<Item = &'a Write>,
         write: &Write,
         is_first: bool,
     ) {
-        let waits = wait.rev().find_map(|write| write.hard_state.as_ref());
-        let (Some(before), Some(now)) = (waits.or(self.hard_state()), &write.hard_state) else {
+        let pending = unsynced.rev().find_map(|write| write.hard_state.as_ref());
+        let (Some(before), Some(now)) = (pending.or(self.hard_state()), &write.hard_state) else {
             return;
         };
         if before.incarnation != now.incarnation {
@@ -109,7 +109,7 @@ impl Image {
 
     /// Discards the staged snapshot chunks, as a restart does.
     pub(super) fn forget_staged(&mut self) {
-        self.store.forget_staged();
+        self.store.discard_staged();
     }
 
     /// Returns the state that a node recovers when it starts from this image.
@@ -124,27 +124,27 @@ impl Image {
         self.hard_state.as_ref()
     }
 
-    fn covered(&self) -> Index {
-        self.store.outline().snapshot().unwrap_or_default()
+    fn snapshot_index(&self) -> Index {
+        self.store.metadata().snapshot().unwrap_or_default()
     }
 
     /// Returns the last index that the log or the snapshot covers.
     #[must_use]
     pub fn last(&self) -> Index {
-        let end = self.store.outline().log().map(|(_, last)| last);
-        end.unwrap_or_default().max(self.covered())
+        let end = self.store.metadata().log().map(|(_, last)| last);
+        end.unwrap_or_default().max(self.snapshot_index())
     }
 
     /// Returns whether the log contains the entry at `at`, or the snapshot covers its index.
     #[must_use]
     pub fn has(&self, at: Position) -> bool {
         let entry = self.store.entry(at.index);
-        at.index <= self.covered() || entry.is_some_and(|entry| entry.term == at.term)
+        at.index <= self.snapshot_index() || entry.is_some_and(|entry| entry.term == at.term)
     }
 
     /// Returns the entries after the snapshot.
     pub fn entries(&self) -> impl Iterator<Item = &Entry> {
-        let indexes = self.covered().0 + 1..=self.last().0;
+        let indexes = self.snapshot_index().0 + 1..=self.last().0;
         indexes.filter_map(|index| self.store.entry(Index(index)))
     }
 

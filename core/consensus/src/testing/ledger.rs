@@ -6,18 +6,18 @@ use bytes::Bytes;
 use smalti_base::Machine as _;
 use smalti_base::id::PeerId;
 
-use super::agreed::{Agreed, Gone, Origin};
+use super::agreed::{Departures, GenerationHistory, RecoveryOrigin};
 use super::image::Image;
 use super::record::Recorded;
-use super::seen::{Seen, is_in_order};
+use super::seen::{LastStatus, check_index_order};
 use super::{
-    Configuration, Generation, GroupMachine, Index, Member, Payload, Phase, Position, Recovery,
-    Role, Status,
+    Configuration, Generation, GenerationPhase, GroupMachine, Index, Member, Payload, Position,
+    Recovery, Role, Status,
 };
 
 /// Optional properties that the ledger checks in addition to the safety rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Expected {
+pub struct LedgerOptions {
     /// Whether members with the same state must produce identical snapshots.
     pub is_canonical: bool,
 }
@@ -29,21 +29,21 @@ pub struct Expected {
 /// names the rule.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    pub(super) expected: Expected,
-    pub(super) generations: BTreeMap<Generation, Agreed>,
+    pub(super) expected: LedgerOptions,
+    pub(super) generations: BTreeMap<Generation, GenerationHistory>,
     /// Commands that were reported as cancelled or rejected, and must never be applied.
-    pub(super) never: BTreeSet<Bytes>,
-    gone: Gone,
+    pub(super) never_applied: BTreeSet<Bytes>,
+    departures: Departures,
     /// Members that have left.
     left: BTreeSet<Member>,
     /// Members whose disks were rolled back.
-    forgetful: BTreeSet<Member>,
+    rolled_back: BTreeSet<Member>,
 }
 
 impl Ledger {
     /// Creates an empty ledger.
     #[must_use]
-    pub fn new(expected: Expected) -> Self {
+    pub fn new(expected: LedgerOptions) -> Self {
         Self {
             expected,
             ..Self::default()
@@ -53,33 +53,33 @@ impl Ledger {
     // ---- Generations ----
 
     /// Returns the history of every observed generation.
-    pub fn generations(&self) -> impl Iterator<Item = &Agreed> {
+    pub fn generations(&self) -> impl Iterator<Item = &GenerationHistory> {
         self.generations.values()
     }
 
     /// Returns the history of a generation, if the generation was observed.
     #[must_use]
-    pub fn find(&self, generation: &Generation) -> Option<&Agreed> {
+    pub fn find(&self, generation: &Generation) -> Option<&GenerationHistory> {
         self.generations.get(generation)
     }
 
-    pub(super) fn agreed(&mut self, generation: Generation) -> &mut Agreed {
+    pub(super) fn agreed(&mut self, generation: Generation) -> &mut GenerationHistory {
         let agreed = self.generations.entry(generation);
-        agreed.or_insert_with(|| Agreed::new(generation))
+        agreed.or_insert_with(|| GenerationHistory::new(generation))
     }
 
     /// Records the origin of a recovered generation to which a member has switched.
     pub(super) fn recovered(&mut self, recovery: &Recovery) {
         let parent = recovery.parent.generation;
         let origin = &mut self.agreed(recovery.generation).origin;
-        origin.get_or_insert(Origin {
+        origin.get_or_insert(RecoveryOrigin {
             parent,
             at: recovery.at,
         });
     }
 
     /// Records the proof that a generation can never have a leader again.
-    pub fn is_over(&mut self, generation: Generation) {
+    pub fn mark_ended(&mut self, generation: Generation) {
         self.agreed(generation).is_over = true;
     }
 
@@ -89,7 +89,7 @@ impl Ledger {
         let origin = |of: &Generation| self.find(of)?.origin;
         let mut at = *of;
         // The loop ends, because each generation is created once, from an older generation.
-        while let Some(Origin { parent, .. }) = origin(&at) {
+        while let Some(RecoveryOrigin { parent, .. }) = origin(&at) {
             at = parent;
             if at == *from {
                 return true;
@@ -101,54 +101,54 @@ impl Ledger {
     // ---- Members ----
 
     /// Records that a peer was asked to leave.
-    pub(super) fn leaves(&mut self, peer: PeerId) {
-        self.gone.leaving.insert(peer);
+    pub(super) fn record_leaving(&mut self, peer: PeerId) {
+        self.departures.leaving.insert(peer);
     }
 
     /// Records that an operator has removed a peer.
-    pub(super) fn removes(&mut self, peer: PeerId) {
-        self.gone.removed.insert(peer);
+    pub(super) fn record_removal(&mut self, peer: PeerId) {
+        self.departures.removed.insert(peer);
     }
 
     /// Returns whether a peer was asked to leave.
     #[must_use]
     pub fn is_leaving(&self, peer: &PeerId) -> bool {
-        self.gone.leaving.contains(peer)
+        self.departures.leaving.contains(peer)
     }
 
     /// Records that a member has left.
-    pub(super) fn has_left(&mut self, member: Member) {
+    pub(super) fn record_left(&mut self, member: Member) {
         self.left.insert(member);
     }
 
     /// Records that a member's disk was rolled back, so that the member has lost its promises.
-    pub(super) fn forgets(&mut self, member: Member) {
-        self.forgetful.insert(member);
+    pub(super) fn record_rollback(&mut self, member: Member) {
+        self.rolled_back.insert(member);
     }
 
     /// Returns whether a member's disk was ever rolled back.
     #[must_use]
-    pub fn has_forgotten(&self, member: &Member) -> bool {
-        self.forgetful.contains(member)
+    pub fn was_rolled_back(&self, member: &Member) -> bool {
+        self.rolled_back.contains(member)
     }
 
     // ---- Steps ----
 
     /// Detects whether a member has changed its incarnation or generation in a step. Call this
     /// before [`step`](Self::step).
-    pub(super) fn meets(&mut self, status: &Status<'_>, seen: &mut Seen) {
+    pub(super) fn begin_step(&mut self, status: &Status<'_>, seen: &mut LastStatus) {
         seen.is_new = seen.me != Some(status.me) || seen.generation != status.generation;
         if !seen.is_new {
             return;
         }
-        if seen.me != Some(status.me) && !seen.reads_only {
-            self.changes_over(status, seen);
+        if seen.me != Some(status.me) && !seen.is_read_only {
+            self.check_generation_switch(status, seen);
         }
-        seen.begins_anew(status);
+        seen.reset(status);
     }
 
     /// Checks that a member with a new incarnation was allowed to leave its previous generation.
-    fn changes_over(&self, status: &Status<'_>, seen: &Seen) {
+    fn check_generation_switch(&self, status: &Status<'_>, seen: &LastStatus) {
         let (Some(before), Some(now)) = (seen.generation, status.generation) else {
             return;
         };
@@ -160,7 +160,7 @@ impl Ledger {
         // lost its quorum.
         assert!(
             seen.last == Position::ZERO
-                || agreed.merging.had_ended()
+                || agreed.merging.was_sealed()
                 || self.descends(&before, &now)
                 || agreed.last() <= Index(1),
             "{} discards {before} for {now}, but no seal was observed",
@@ -173,7 +173,7 @@ impl Ledger {
     pub(super) fn step<'a, S: Recorded>(
         &mut self,
         machine: &GroupMachine<S>,
-        seen: &mut Seen,
+        seen: &mut LastStatus,
         disk: impl Fn(&PeerId) -> Option<&'a Image>,
     ) {
         machine.check_invariants();
@@ -186,49 +186,49 @@ impl Ledger {
             status.term
         );
         if let Some(generation) = status.generation {
-            is_in_order(&status);
-            seen.goes_on(&status);
-            leads_by_the_rules(machine, seen);
-            self.keeps_durable_writes(machine, seen);
+            check_index_order(&status);
+            seen.check_monotonic(&status);
+            check_leader_rules(machine, seen);
+            self.check_durable_writes(machine, seen);
             let agreed = self.generations.entry(generation);
-            let agreed = agreed.or_insert_with(|| Agreed::new(generation));
-            agreed.logs(machine, seen);
-            let newest = agreed.commits(machine, seen, &self.gone);
-            agreed.elections(machine, seen);
-            agreed.states(machine, seen, &self.never);
-            agreed.keeps_acknowledged(machine, seen);
-            agreed.merging.has_seen(status.commands);
+            let agreed = agreed.or_insert_with(|| GenerationHistory::new(generation));
+            agreed.check_log(machine, seen);
+            let newest = agreed.check_commits(machine, seen, &self.departures);
+            agreed.check_election(machine, seen);
+            agreed.check_state(machine, seen, &self.never_applied);
+            agreed.check_acknowledged(machine, seen);
+            agreed.merging.record_command_count(status.commands);
             if let Some(newest) = newest
                 && status.role == Role::Leader
                 && disk(&status.me.peer).is_some()
             {
-                self.is_held(&status, seen, newest, disk);
+                self.check_durable_on_quorum(&status, seen, newest, disk);
             }
-            self.phases(&status, seen);
+            self.record_phase(&status, seen);
         }
-        seen.takes_note(&status);
+        seen.update(&status);
     }
 
-    fn phases(&mut self, status: &Status<'_>, seen: &Seen) {
+    fn record_phase(&mut self, status: &Status<'_>, seen: &LastStatus) {
         match status.phase {
-            Phase::Sealed(seal) if seen.phase != status.phase => {
+            GenerationPhase::Sealed(seal) if seen.phase != status.phase => {
                 self.agreed(seal.generation()).merging.seal(seal);
-                self.somebody_stays(&seal);
+                self.check_no_seal_cycle(&seal);
             }
-            Phase::Sealed(_) => {}
-            Phase::Open | Phase::Conflicted(_) => {
+            GenerationPhase::Sealed(_) => {}
+            GenerationPhase::Open | GenerationPhase::Conflicted(_) => {
                 if let Some(generation) = status.generation {
-                    self.agreed(generation).merging.goes_on(status.applied);
+                    self.agreed(generation).merging.record_open(status.applied);
                 }
             }
         }
     }
 
     /// Checks that an entry is durable on a quorum when the leader first reports it as committed.
-    fn is_held<'a>(
+    fn check_durable_on_quorum<'a>(
         &self,
         status: &Status<'_>,
-        seen: &Seen,
+        seen: &LastStatus,
         newest: Position,
         disk: impl Fn(&PeerId) -> Option<&'a Image>,
     ) {
@@ -243,16 +243,16 @@ impl Ledger {
             let hard_state = image.and_then(Image::hard_state);
             // The voter may have switched to a generation that was recovered without this leader,
             // while its acknowledgement was in flight.
-            let went_on = hard_state.and_then(|state| state.generation);
+            let stored_generation = hard_state.and_then(|state| state.generation);
             let is_recovered = status
                 .generation
-                .zip(went_on)
+                .zip(stored_generation)
                 .is_some_and(|(this, now)| this != now && self.descends(&this, &now));
             let is_same = hard_state.is_some_and(|state| state.incarnation == voter.incarnation);
             // A voter whose disk was rolled back may have had the entry when it acknowledged it. A
             // learner that left without knowing of its promotion never votes again, so any quorum
             // without it includes a voter that has the entry.
-            self.has_forgotten(voter)
+            self.was_rolled_back(voter)
                 || self.left.contains(voter)
                 || is_recovered
                 || is_same && image.is_some_and(|image| image.has(newest))
@@ -271,7 +271,7 @@ impl Ledger {
 
     /// Runs the checks that require the complete run.
     pub fn close(&self) {
-        self.winners_have_writes();
+        self.check_winners_have_writes();
     }
 }
 
@@ -280,9 +280,9 @@ impl Ledger {
 /// A leader commits only through an entry of its current term. It changes the voters only after it
 /// has committed such an entry, and only after the previous change has committed. A violation
 /// causes harm only in rare schedules with several leaders, but this check detects it immediately.
-fn leads_by_the_rules<S: Recorded>(machine: &GroupMachine<S>, seen: &Seen) {
+fn check_leader_rules<S: Recorded>(machine: &GroupMachine<S>, seen: &LastStatus) {
     let status = machine.status();
-    if !seen.led(&status) {
+    if !seen.is_still_leader(&status) {
         return;
     }
     let is_of_its_term = |index: Index| {
@@ -314,7 +314,7 @@ fn leads_by_the_rules<S: Recorded>(machine: &GroupMachine<S>, seen: &Seen) {
             status.me
         );
         assert!(
-            status.configuration.is_sound(),
+            status.configuration.is_valid(),
             "{} appends an invalid configuration: {:?}",
             status.me,
             status.configuration
@@ -322,18 +322,21 @@ fn leads_by_the_rules<S: Recorded>(machine: &GroupMachine<S>, seen: &Seen) {
     }
 }
 
-impl Agreed {
+impl GenerationHistory {
     /// Records the new entries in a member's log.
-    fn logs<S: Recorded>(&mut self, machine: &GroupMachine<S>, seen: &Seen) {
+    fn check_log<S: Recorded>(&mut self, machine: &GroupMachine<S>, seen: &LastStatus) {
         let status = machine.status();
         if status.last == seen.last {
             return;
         }
-        let first = seen.kept_up_to(machine).next().max(status.first_retained);
+        let first = seen
+            .unchanged_up_to(machine)
+            .next()
+            .max(status.first_retained);
         let mut previous = machine.entry(first.previous()).map(|entry| entry.term);
         for index in (first.0..=status.last.index.0).map(Index) {
             if let Some(entry) = machine.entry(index) {
-                self.appends(status.me, entry, previous);
+                self.record_append(status.me, entry, previous);
                 previous = Some(entry.term);
             }
         }
@@ -341,11 +344,11 @@ impl Agreed {
 
     /// Records the entries that a member newly reports as committed. Returns the last entry that no
     /// member had reported before.
-    fn commits<S: Recorded>(
+    fn check_commits<S: Recorded>(
         &mut self,
         machine: &GroupMachine<S>,
-        seen: &Seen,
-        gone: &Gone,
+        seen: &LastStatus,
+        departures: &Departures,
     ) -> Option<Position> {
         let status = machine.status();
         if status.commit == seen.commit {
@@ -360,19 +363,19 @@ impl Agreed {
                     status.me, status.first_retained
                 );
             };
-            if self.commit(status.me, status.term, entry, gone) {
+            if self.commit(status.me, status.term, entry, departures) {
                 newest = Some(entry.position());
             }
         }
         newest
     }
 
-    fn elections<S: Recorded>(&mut self, machine: &GroupMachine<S>, seen: &Seen) {
+    fn check_election<S: Recorded>(&mut self, machine: &GroupMachine<S>, seen: &LastStatus) {
         let status = machine.status();
-        if status.role != Role::Leader || seen.led(&status) {
+        if status.role != Role::Leader || seen.is_still_leader(&status) {
             return;
         }
-        self.leads(status.term, status.me, seen.run);
+        self.record_leader(status.term, status.me, seen.run);
         assert!(
             status.last.term == status.term,
             "{} leads term {}, but its log ends at {}, so earlier entries may never commit",
@@ -380,16 +383,16 @@ impl Agreed {
             status.term,
             status.last
         );
-        self.is_complete(status.term, status.me, status.first_retained, |index| {
+        self.check_leader_completeness(status.term, status.me, status.first_retained, |index| {
             machine.entry(index)
         });
     }
 
-    fn states<S: Recorded>(
+    fn check_state<S: Recorded>(
         &mut self,
         machine: &GroupMachine<S>,
-        seen: &mut Seen,
-        never: &BTreeSet<Bytes>,
+        seen: &mut LastStatus,
+        never_applied: &BTreeSet<Bytes>,
     ) {
         let status = machine.status();
         if status.applied == seen.applied {
@@ -398,16 +401,16 @@ impl Agreed {
         let effects = machine.state().effects();
         // Commands that the creator applied before the recovery are part of the inherited state.
         let began_at = self.origin.map_or(Index::ZERO, |origin| origin.at.index);
-        let news = effects[seen.effects.min(effects.len())..].iter();
-        for effect in news.filter(|effect| effect.index > began_at) {
+        let new_effects = effects[seen.effects.min(effects.len())..].iter();
+        for effect in new_effects.filter(|effect| effect.index > began_at) {
             assert!(
-                !never.contains(&effect.command),
+                !never_applied.contains(&effect.command),
                 "{} has {effect:?}, which was cancelled or rejected",
                 status.me
             );
             self.effect(status.me, effect);
         }
         seen.effects = effects.len();
-        self.applied(status.me, status.applied, machine.state().digest());
+        self.record_applied(status.me, status.applied, machine.state().digest());
     }
 }

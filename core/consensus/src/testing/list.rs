@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use smalti_base::id::UniqueId;
 
-use super::record::{Effect, Record, Recorded, digest_with};
+use super::record::{Effect, EffectLog, Recorded, digest_with};
 use super::{ApplyContext, FrozenState, RestoreError, StateMachine};
 
 /// A state machine that stores all commands in order.
@@ -13,14 +13,14 @@ use super::{ApplyContext, FrozenState, RestoreError, StateMachine};
 pub struct List {
     commands: Vec<Bytes>,
     digest: u64,
-    record: Record,
+    record: EffectLog,
     signature: [u8; 32],
 }
 
 impl List {
     /// Sets a different signature, to simulate an application whose commands have another meaning.
     #[must_use]
-    pub const fn called(mut self, name: u8) -> Self {
+    pub const fn with_signature(mut self, name: u8) -> Self {
         self.signature = [name; 32];
         self
     }

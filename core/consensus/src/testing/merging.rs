@@ -2,19 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::agreed::Agreed;
+use super::agreed::GenerationHistory;
 use super::ledger::Ledger;
 use super::record::Recorded;
-use super::seen::Seen;
+use super::seen::LastStatus;
 use super::{
-    Config, Discarded, Entry, Generation, GroupMachine, Index, Payload, Phase, Position, Seal,
-    Summary,
+    Config, Discarded, Entry, Generation, GenerationPhase, GroupMachine, Index, Payload, Position,
+    Seal, Summary,
 };
-use crate::Verdict;
+use crate::ConflictDecision;
 
 /// The observed seals and reopenings of one generation.
 #[derive(Debug, Default)]
-pub struct Merging {
+pub struct SealHistory {
     /// The committed `Sealed` entries, each with its target.
     targets: BTreeMap<Index, Summary>,
     /// The committed `Reopened` entries, each with the position of the seal that it lifts.
@@ -29,7 +29,7 @@ pub struct Merging {
     commands: u64,
 }
 
-impl Merging {
+impl SealHistory {
     pub(super) fn commit(&mut self, entry: &Entry) {
         match &entry.payload {
             Payload::Sealed { target } => {
@@ -61,24 +61,24 @@ impl Merging {
     }
 
     /// Returns whether the generation was ever sealed, which allows a member to leave it.
-    pub(super) fn had_ended(&self) -> bool {
+    pub(super) fn was_sealed(&self) -> bool {
         !self.seals.is_empty()
     }
 
     /// Returns the number of committed `Sealed` entries that had no effect.
     #[must_use]
-    pub fn void_seals(&self) -> u64 {
+    pub fn ineffective_seals(&self) -> u64 {
         let has_no_effect = |index: &&Index| !self.seals.contains_key(index);
         self.targets.keys().filter(has_no_effect).count() as u64
     }
 
     /// Records the command count of a member.
-    pub(super) fn has_seen(&mut self, commands: u64) {
+    pub(super) fn record_command_count(&mut self, commands: u64) {
         self.commands = self.commands.max(commands);
     }
 
     /// Records that a member has applied the log up to `index` and its generation is not sealed.
-    pub(super) fn goes_on(&mut self, index: Index) {
+    pub(super) fn record_open(&mut self, index: Index) {
         self.open_at = self.open_at.max(index);
     }
 
@@ -90,9 +90,9 @@ impl Merging {
     /// Checks and records a seal that a member has applied.
     pub(super) fn seal(&mut self, seal: Seal) {
         if let Some(target) = self.targets.get(&seal.at.index) {
-            let verdict = seal.summary.verdict(target, &Config::default());
+            let verdict = seal.summary.decision(target, &Config::default());
             assert!(
-                verdict == Verdict::Switch && seal.into == target.generation,
+                verdict == ConflictDecision::Switch && seal.into == target.generation,
                 "{seal:?} is not justified by its target {target:?}"
             );
         }
@@ -111,9 +111,9 @@ impl Merging {
     }
 }
 
-impl Agreed {
+impl GenerationHistory {
     /// Checks that no seal prevents a command from being applied at `index`.
-    pub(super) fn is_allowed(&self, index: Index) {
+    pub(super) fn check_not_sealed(&self, index: Index) {
         if let Some(seal) = self.merging.sealed_before(index) {
             assert!(
                 !self.has_all(seal.at.index, index),
@@ -126,7 +126,7 @@ impl Agreed {
 
 impl Ledger {
     /// Checks that sealed generations form no cycle.
-    pub(super) fn somebody_stays(&self, seal: &Seal) {
+    pub(super) fn check_no_seal_cycle(&self, seal: &Seal) {
         // A lagging member can apply a seal that has since been lifted. That seal was checked when
         // the first member applied it, and it cannot form a cycle with later seals.
         let own = self.find(&seal.generation());
@@ -161,13 +161,13 @@ impl Ledger {
 
     /// Checks that a generation in conflict applies nothing, and that a durable member discards
     /// acknowledged writes only on behalf of an operator.
-    pub(super) fn keeps_durable_writes<S: Recorded>(
+    pub(super) fn check_durable_writes<S: Recorded>(
         &self,
         machine: &GroupMachine<S>,
-        seen: &mut Seen,
+        seen: &mut LastStatus,
     ) {
         let status = machine.status();
-        if matches!(seen.phase, Phase::Conflicted(_)) && seen.phase == status.phase {
+        if matches!(seen.phase, GenerationPhase::Conflicted(_)) && seen.phase == status.phase {
             let is_unchanged = machine.state().effects().len() == seen.effects;
             assert!(is_unchanged, "{} applies commands in a conflict", status.me);
         }
@@ -187,15 +187,15 @@ impl Ledger {
     }
 
     /// Checks the event that a member emits when it discards its generation for another.
-    pub(super) fn discarded(&self, given_up: &Discarded, reads_only: bool) {
+    pub(super) fn discarded(&self, event: &Discarded, reads_only: bool) {
         let Discarded {
             version,
             total_commands,
             ..
-        } = given_up;
+        } = event;
         let agreed = self.find(&version.generation);
         assert!(
-            reads_only || agreed.is_some_and(|agreed| agreed.merging.had_ended()),
+            reads_only || agreed.is_some_and(|agreed| agreed.merging.was_sealed()),
             "{version:?} is discarded, but no seal was observed"
         );
         let is_sealed = agreed.and_then(|agreed| agreed.merging.sealed()).is_some();
@@ -207,7 +207,7 @@ impl Ledger {
     }
 
     /// Checks that no generation with writes has yielded to an empty one.
-    pub(super) fn winners_have_writes(&self) {
+    pub(super) fn check_winners_have_writes(&self) {
         for seal in self.generations().filter_map(|it| it.merging.sealed()) {
             let commands = self.find(&seal.into).map_or(0, |it| it.merging.commands);
             assert!(

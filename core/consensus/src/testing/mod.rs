@@ -44,29 +44,31 @@ mod seen;
 #[cfg(test)]
 mod tests;
 
-pub use agreed::Agreed;
+pub use agreed::GenerationHistory;
 pub use bonds::{BondsNode, instant_transport};
-use calls::Floor;
+use calls::ReadFloor;
 pub use cluster::{Cluster, Hooks, Packet, node_of, peer};
 pub use disk::Disk;
-pub use harness::{Harness, Members};
+pub use harness::{Harness, MemberBehavior};
 pub use image::Image;
-pub use ledger::{Expected, Ledger};
+pub use ledger::{Ledger, LedgerOptions};
 pub use list::{FrozenList, List};
-pub use merging::Merging;
+pub use merging::SealHistory;
 pub use node::{Access, Boot, Node};
 pub use record::{Effect, Recorded};
-pub use registers::{Command, CommandId, FrozenRegisters, Operation, Registers, Rules, value_of};
-pub use seen::Seen;
-use seen::is_in_order;
+pub use registers::{
+    Command, CommandId, FrozenRegisters, Operation, RegisterOptions, Registers, value_of,
+};
+pub use seen::LastStatus;
+use seen::check_index_order;
 
-use crate::group::{Former, GroupMachine, Reply};
+use crate::group::{DepartedMember, DepartedReply, GroupMachine};
 use crate::keys::WriteKey;
 use crate::raft::StoreImage;
 use crate::{
     AppendOutcome, ApplyContext, CallId, Claim, Config, Configuration, Creation, Discarded, Entry,
-    Envelope, Event, FrozenState, Generation, HardState, Identity, Index, Input,
-    LeadershipPreference, Manifest, Member, Message, Outcome, Output, Payload, Phase, Position,
+    Envelope, Event, FrozenState, Generation, GenerationPhase, HardState, Identity, Index, Input,
+    LeadershipPreference, Manifest, Member, Message, Outcome, Output, Payload, Position,
     RULES_RELEASE, ReadError, ReadId, Recovered, Recovery, Rejection, Relay, RestoreError, Role,
     Seal, StateMachine, Status, StopReason, StorageClass, StorageError, Summary, Term, Version,
     Vote, Write, WriteId,

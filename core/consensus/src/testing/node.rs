@@ -8,9 +8,9 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Instant;
 
 use super::{
-    CallId, Claim, Config, Disk, Floor, Former, Generation, GroupMachine, Identity, Image,
-    LeadershipPreference, Outcome, RULES_RELEASE, ReadId, Recovered, RestoreError, Seen,
-    StateMachine, StopReason, Version, WriteKey,
+    CallId, Claim, Config, DepartedMember, Disk, Generation, GroupMachine, Identity, Image,
+    LastStatus, LeadershipPreference, Outcome, RULES_RELEASE, ReadFloor, ReadId, Recovered,
+    RestoreError, StateMachine, StopReason, Version, WriteKey,
 };
 
 /// The write permission of a node.
@@ -80,7 +80,7 @@ impl<S: StateMachine> Boot<S> {
         now: Instant,
         recovered: Option<Recovered>,
     ) -> Result<GroupMachine<S>, RestoreError> {
-        let mut machine = GroupMachine::of_release(
+        let mut machine = GroupMachine::with_release(
             self.release,
             now,
             self.identity,
@@ -94,8 +94,8 @@ impl<S: StateMachine> Boot<S> {
         }
         Ok(match self.access {
             Access::Open | Access::Impostor => machine,
-            Access::Writer(key) => machine.writing_with(key),
-            Access::Reader => machine.reading_only(),
+            Access::Writer(key) => machine.with_write_key(key),
+            Access::Reader => machine.read_only(),
         })
     }
 }
@@ -106,9 +106,9 @@ pub struct Node {
     /// The disk, which survives crashes.
     pub disk: Disk,
     /// The status after the last step.
-    pub seen: Seen,
+    pub seen: LastStatus,
     /// If set, the node has left the group, and this responder handles its messages.
-    pub former: Option<Former>,
+    pub departed: Option<DepartedMember>,
     pub(super) claim: Claim,
     /// The bonded peers that may write.
     pub(super) bonds: BTreeSet<PeerId>,
@@ -120,10 +120,10 @@ pub struct Node {
     pub(super) stopped: Option<StopReason>,
     pub(super) calls: BTreeMap<CallId, Bytes>,
     /// Pending reads, each with the acknowledgements that preceded the request.
-    pub(super) reads: BTreeMap<ReadId, Floor>,
+    pub(super) reads: BTreeMap<ReadId, ReadFloor>,
     /// Results of the current step. The ledger can only check them after it has seen the step.
     pub(super) ended: Vec<(Bytes, Outcome)>,
-    pub(super) ready: Vec<(ReadId, Version, Floor)>,
+    pub(super) ready: Vec<(ReadId, Version, ReadFloor)>,
 }
 
 impl Node {

@@ -9,7 +9,7 @@ use super::{AppendOutcome, Envelope, Manifest, Member, Message, Relay, Term, Vot
 impl Ledger {
     /// Checks a message that a member sends in the given run of its node. `disk` is the node's
     /// durable state, or `None` if the node uses volatile storage.
-    pub(super) fn says(
+    pub(super) fn check_message(
         &mut self,
         (from, run): (PeerId, u32),
         to: PeerId,
@@ -31,7 +31,7 @@ impl Ledger {
             Message::Manifest(Some(manifest)) => self.snapshot(manifest),
             Message::RequestVote(request) => {
                 // A candidate votes for itself, and requests votes only after that vote is durable.
-                self.votes(envelope, request.term, me, me, run);
+                self.record_vote(envelope, request.term, me, me, run);
             }
             Message::Vote(Vote {
                 term,
@@ -44,7 +44,7 @@ impl Ledger {
                 };
                 let peer = to;
                 let candidate = Member { peer, incarnation };
-                self.votes(envelope, *term, me, candidate, run);
+                self.record_vote(envelope, *term, me, candidate, run);
                 let is_durable = hard_state.is_some_and(|state| {
                     state.term > *term || state.term == *term && state.vote == Some(candidate)
                 });
@@ -69,7 +69,7 @@ impl Ledger {
         }
     }
 
-    fn votes(
+    fn record_vote(
         &mut self,
         envelope: &Envelope,
         term: Term,
@@ -80,7 +80,7 @@ impl Ledger {
         let Some(generation) = envelope.generation else {
             panic!("{voter} votes without belonging to a generation: {envelope:?}");
         };
-        if !self.has_forgotten(&voter) {
+        if !self.was_rolled_back(&voter) {
             self.agreed(generation).votes(term, voter, candidate, run);
         }
     }

@@ -31,11 +31,11 @@ pub trait Recorded: StateMachine {
 
 /// The effects of one state machine.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Record {
+pub(super) struct EffectLog {
     effects: Vec<Effect>,
 }
 
-impl Record {
+impl EffectLog {
     /// Records an applied command.
     ///
     /// # Panics

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::wire::{decode, encode};
 
-use super::record::{Effect, Record, Recorded, digest_with};
+use super::record::{Effect, EffectLog, Recorded, digest_with};
 use super::{ApplyContext, FrozenState, RestoreError, StateMachine};
 
 /// A command id that is unique across all runs of all nodes. The numbers of a client increase
@@ -36,7 +36,7 @@ pub enum Operation {
 impl Operation {
     /// Returns the result of applying the operation to `value`.
     #[must_use]
-    pub fn of(self, value: u64) -> u64 {
+    pub fn apply_to(self, value: u64) -> u64 {
         match self {
             Self::Put(new) => new,
             Self::Swap(expected, new) if expected == value => new,
@@ -90,7 +90,7 @@ struct Contents {
 
 /// The options of [`Registers`], which are the same on all members of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rules {
+pub struct RegisterOptions {
     /// Whether all commands come from correct clients, which send each command once and in order.
     /// If not, invalid and repeated commands are ignored.
     pub is_honest: bool,
@@ -104,18 +104,18 @@ pub struct Rules {
 #[derive(Clone, Debug)]
 pub struct Registers {
     contents: Arc<Contents>,
-    rules: Rules,
-    record: Record,
+    rules: RegisterOptions,
+    record: EffectLog,
 }
 
 impl Registers {
     /// Creates registers that all hold 0.
     #[must_use]
-    pub fn new(rules: Rules) -> Self {
+    pub fn new(rules: RegisterOptions) -> Self {
         Self {
             contents: Arc::default(),
             rules,
-            record: Record::default(),
+            record: EffectLog::default(),
         }
     }
 
@@ -158,9 +158,9 @@ impl StateMachine for Registers {
         contents.clients.insert(client, number);
         let value = contents.values.entry(command.key).or_default();
         let before = value.to_le_bytes();
-        *value = command.operation.of(*value);
-        let place = context.index.0.to_le_bytes();
-        contents.digest = digest_with(contents.digest, &[&place, bytes]);
+        *value = command.operation.apply_to(*value);
+        let index_bytes = context.index.0.to_le_bytes();
+        contents.digest = digest_with(contents.digest, &[&index_bytes, bytes]);
         let output = Bytes::copy_from_slice(&before);
         let effect = Effect {
             index: context.index,
@@ -223,7 +223,7 @@ mod tests {
     use super::super::{Index, Term};
     use super::*;
 
-    const RULES: Rules = Rules {
+    const RULES: RegisterOptions = RegisterOptions {
         is_honest: true,
         is_canonical: true,
         chunk_len: 8,
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn repeated_command_is_ignored_with_dishonest_clients() {
-        let mut registers = Registers::new(Rules {
+        let mut registers = Registers::new(RegisterOptions {
             is_honest: false,
             ..RULES
         });

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{
-    Configuration, Generation, GroupMachine, Index, Member, Phase, Position, Role, Seal,
+    Configuration, Generation, GenerationPhase, GroupMachine, Index, Member, Position, Role, Seal,
     StateMachine, Status, Term,
 };
 
 /// The status of a member after its last step. Each start of a node creates a new one.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct LastStatus {
     /// The member's identity, or `None` before its first step.
     pub me: Option<Member>,
     /// The member's generation.
@@ -29,7 +29,7 @@ pub struct Seen {
     /// The applied index.
     pub applied: Index,
     /// The phase of the generation.
-    pub phase: Phase,
+    pub phase: GenerationPhase,
     /// The configuration in effect.
     pub configuration: Configuration,
     /// The number of effects that the application state machine had recorded.
@@ -37,7 +37,7 @@ pub struct Seen {
     /// The number of the node's run.
     pub(super) run: u32,
     /// Whether the member is read-only, and therefore follows the writers to any generation.
-    pub(super) reads_only: bool,
+    pub(super) is_read_only: bool,
     /// Whether the member changed its incarnation or generation in its last step.
     pub(super) is_new: bool,
     /// The seal that was in effect both before and after the last step.
@@ -47,16 +47,16 @@ pub struct Seen {
     /// The number of the generation's acknowledgements that the member was checked against.
     pub(super) acks: usize,
     /// Acknowledged commands that the member has not applied yet.
-    pub(super) owed: BTreeSet<(Index, Bytes)>,
+    pub(super) unapplied: BTreeSet<(Index, Bytes)>,
 }
 
-impl Default for Seen {
+impl Default for LastStatus {
     fn default() -> Self {
         Self::new(0)
     }
 }
 
-impl Seen {
+impl LastStatus {
     /// Creates the initial status for the given run of a node.
     #[must_use]
     pub fn new(run: u32) -> Self {
@@ -69,16 +69,16 @@ impl Seen {
             last: Position::ZERO,
             commit: Index::ZERO,
             applied: Index::ZERO,
-            phase: Phase::Open,
+            phase: GenerationPhase::Open,
             configuration: Configuration::default(),
             effects: 0,
             run,
-            reads_only: false,
+            is_read_only: false,
             is_new: false,
             stays_sealed: None,
             discarded: None,
             acks: 0,
-            owed: BTreeSet::new(),
+            unapplied: BTreeSet::new(),
         }
     }
 
@@ -89,12 +89,12 @@ impl Seen {
     }
 
     /// Returns whether the member was the leader before the step and still is, in the same term.
-    pub(super) fn led(&self, status: &Status<'_>) -> bool {
+    pub(super) fn is_still_leader(&self, status: &Status<'_>) -> bool {
         self.leads() && status.role == Role::Leader && self.term == status.term
     }
 
     /// Checks that the commit index and the applied index never decrease.
-    pub(super) fn goes_on(&self, status: &Status<'_>) {
+    pub(super) fn check_monotonic(&self, status: &Status<'_>) {
         assert!(
             status.commit >= self.commit && status.applied >= self.applied,
             "{} regresses from commit {} and applied {} to {} and {}",
@@ -107,9 +107,9 @@ impl Seen {
     }
 
     /// Returns the index up to which the log is unchanged since the last step.
-    pub(super) fn kept_up_to<S: StateMachine>(&self, machine: &GroupMachine<S>) -> Index {
-        let there = machine.entry(self.last.index).map(|entry| entry.term);
-        if self.last == Position::ZERO || there == Some(self.last.term) {
+    pub(super) fn unchanged_up_to<S: StateMachine>(&self, machine: &GroupMachine<S>) -> Index {
+        let term_at_last = machine.entry(self.last.index).map(|entry| entry.term);
+        if self.last == Position::ZERO || term_at_last == Some(self.last.term) {
             self.last.index
         } else {
             // Committed entries are never truncated.
@@ -118,7 +118,7 @@ impl Seen {
     }
 
     /// Resets the status after a change of incarnation or generation.
-    pub(super) fn begins_anew(&mut self, status: &Status<'_>) {
+    pub(super) fn reset(&mut self, status: &Status<'_>) {
         if self.me != Some(status.me) {
             // The member has left its generation, and its new incarnation has made no promises.
             self.term = Term::ZERO;
@@ -128,13 +128,13 @@ impl Seen {
         self.last = Position::ZERO;
         self.commit = Index::ZERO;
         self.applied = Index::ZERO;
-        self.phase = Phase::Open;
+        self.phase = GenerationPhase::Open;
         self.acks = 0;
-        self.owed.clear();
+        self.unapplied.clear();
     }
 
     /// Stores the status at the end of a step.
-    pub(super) fn takes_note(&mut self, status: &Status<'_>) {
+    pub(super) fn update(&mut self, status: &Status<'_>) {
         self.role = status.role;
         self.term = status.term;
         self.leader = status.leader;
@@ -153,7 +153,7 @@ impl Seen {
 ///
 /// # Panics
 /// Panics if the indexes are out of order.
-pub(super) fn is_in_order(status: &Status<'_>) {
+pub(super) fn check_index_order(status: &Status<'_>) {
     assert!(
         status.applied <= status.commit && status.commit <= status.last.index,
         "{} has applied {}, committed {}, and its log ends at {}",

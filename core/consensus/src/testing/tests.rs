@@ -1,7 +1,7 @@
 use bytes::Bytes;
 use smalti_base::id::{Digest, Incarnation, PeerId};
 
-use super::agreed::Gone;
+use super::agreed::Departures;
 use super::*;
 use crate::OutputsBuilder;
 
@@ -9,8 +9,8 @@ fn generation(number: u8) -> Generation {
     Generation(Digest::from_bytes([number; 32]))
 }
 
-fn agreed() -> Agreed {
-    Agreed::new(generation(1))
+fn agreed() -> GenerationHistory {
+    GenerationHistory::new(generation(1))
 }
 
 fn member(number: u8) -> Member {
@@ -43,7 +43,7 @@ fn configuration(numbers: &[u8]) -> Configuration {
 }
 
 /// Commits the configurations in order.
-fn configure(configurations: &[Configuration], gone: &Gone) -> Agreed {
+fn configure(configurations: &[Configuration], gone: &Departures) -> GenerationHistory {
     let mut agreed = agreed();
     for (index, configuration) in (1..).zip(configurations) {
         let entry = entry(index, 1, Payload::Configuration(configuration.clone()));
@@ -59,8 +59,8 @@ fn change(old: &[u8], new: &[u8]) -> [Configuration; 3] {
     [old, joint, new]
 }
 
-fn commit(agreed: &mut Agreed, entry: &Entry) -> bool {
-    agreed.commit(member(0), entry.term, entry, &Gone::default())
+fn commit(agreed: &mut GenerationHistory, entry: &Entry) -> bool {
+    agreed.commit(member(0), entry.term, entry, &Departures::default())
 }
 
 fn effect(index: u64) -> Effect {
@@ -80,7 +80,7 @@ fn acknowledge(ledger: &mut Ledger, effect: &Effect) {
     let mut outputs = OutputsBuilder::default();
     outputs.push(&effect.output);
     let outcome = Outcome::Applied(version, outputs.finish(effect.index));
-    ledger.ended(&Seen::new(0), &effect.command, &outcome);
+    ledger.record_outcome(&LastStatus::new(0), &effect.command, &outcome);
 }
 
 fn seal(of: u8, into: u8, index: u64) -> Seal {
@@ -112,17 +112,17 @@ fn detects_different_entries_at_committed_index() {
 #[should_panic(expected = "election safety")]
 fn detects_two_leaders_in_one_term() {
     let mut agreed = agreed();
-    agreed.leads(Term(2), member(1), 0);
-    agreed.leads(Term(3), member(2), 0);
-    agreed.leads(Term(2), member(2), 0);
+    agreed.record_leader(Term(2), member(1), 0);
+    agreed.record_leader(Term(3), member(2), 0);
+    agreed.record_leader(Term(2), member(2), 0);
 }
 
 #[test]
 #[should_panic(expected = "election safety")]
 fn detects_leader_resuming_term_after_restart() {
     let mut agreed = agreed();
-    agreed.leads(Term(2), member(1), 0);
-    agreed.leads(Term(2), member(1), 1);
+    agreed.record_leader(Term(2), member(1), 0);
+    agreed.record_leader(Term(2), member(1), 1);
 }
 
 #[test]
@@ -132,26 +132,26 @@ fn logs_may_differ_at_entries_of_different_terms() {
         entry(3, 2, Payload::Blank),
         entry(3, 3, Payload::SnapshotPoint),
     );
-    agreed.appends(member(1), &blank, None);
-    agreed.appends(member(2), &point, Some(Term(1)));
-    agreed.appends(member(2), &blank, Some(Term(2)));
-    agreed.appends(member(3), &point, Some(Term(1)));
+    agreed.record_append(member(1), &blank, None);
+    agreed.record_append(member(2), &point, Some(Term(1)));
+    agreed.record_append(member(2), &blank, Some(Term(2)));
+    agreed.record_append(member(3), &point, Some(Term(1)));
 }
 
 #[test]
 #[should_panic(expected = "log matching")]
 fn detects_different_entries_with_same_index_and_term() {
     let mut agreed = agreed();
-    agreed.appends(member(1), &entry(3, 2, Payload::Blank), None);
-    agreed.appends(member(2), &entry(3, 2, Payload::SnapshotPoint), None);
+    agreed.record_append(member(1), &entry(3, 2, Payload::Blank), None);
+    agreed.record_append(member(2), &entry(3, 2, Payload::SnapshotPoint), None);
 }
 
 #[test]
 #[should_panic(expected = "log matching")]
 fn detects_different_predecessors_of_same_entry() {
     let mut agreed = agreed();
-    agreed.appends(member(1), &entry(3, 2, Payload::Blank), Some(Term(2)));
-    agreed.appends(member(2), &entry(3, 2, Payload::Blank), Some(Term(1)));
+    agreed.record_append(member(1), &entry(3, 2, Payload::Blank), Some(Term(2)));
+    agreed.record_append(member(2), &entry(3, 2, Payload::Blank), Some(Term(1)));
 }
 
 #[test]
@@ -160,10 +160,10 @@ fn detects_leader_missing_committed_entry() {
     let mut agreed = agreed();
     let committed = entry(1, 2, Payload::Blank);
     commit(&mut agreed, &committed);
-    agreed.is_complete(Term(2), member(1), Index(1), |_| None);
-    agreed.is_complete(Term(3), member(1), Index(1), |_| Some(&committed));
-    agreed.is_complete(Term(3), member(1), Index(2), |_| None);
-    agreed.is_complete(Term(3), member(1), Index(1), |_| None);
+    agreed.check_leader_completeness(Term(2), member(1), Index(1), |_| None);
+    agreed.check_leader_completeness(Term(3), member(1), Index(1), |_| Some(&committed));
+    agreed.check_leader_completeness(Term(3), member(1), Index(2), |_| None);
+    agreed.check_leader_completeness(Term(3), member(1), Index(1), |_| None);
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn detects_two_votes_in_one_term() {
 
 #[test]
 fn voters_change_through_a_joint_configuration() {
-    let mut gone = Gone::default();
+    let mut gone = Departures::default();
     configure(&change(&[1, 2, 3], &[3, 4, 5]), &gone);
     gone.leaving.insert(member(3).peer);
     let agreed = configure(&change(&[1, 2, 3], &[1, 2]), &gone);
@@ -189,29 +189,32 @@ fn voters_change_through_a_joint_configuration() {
 #[should_panic(expected = "joint consensus: at 2")]
 fn detects_change_without_joint_configuration() {
     let [old, _, new] = change(&[1, 2, 3], &[1, 2, 4]);
-    configure(&[old, new], &Gone::default());
+    configure(&[old, new], &Departures::default());
 }
 
 #[test]
 #[should_panic(expected = "joint consensus: at 3")]
 fn detects_wrong_successor_of_joint_configuration() {
     let [old, joint, _] = change(&[1, 2, 3], &[1, 2, 4]);
-    configure(&[old, joint, configuration(&[1, 2, 5])], &Gone::default());
+    configure(
+        &[old, joint, configuration(&[1, 2, 5])],
+        &Departures::default(),
+    );
 }
 
 #[test]
 #[should_panic(expected = "3 voters become 2")]
 fn detects_demotion_to_two_voters() {
-    configure(&change(&[1, 2, 3], &[1, 2]), &Gone::default());
+    configure(&change(&[1, 2, 3], &[1, 2]), &Departures::default());
 }
 
 #[test]
 #[should_panic(expected = "state diverged")]
 fn detects_diverged_states() {
     let mut agreed = agreed();
-    agreed.applied(member(1), Index(7), 5);
-    agreed.applied(member(2), Index(8), 6);
-    agreed.applied(member(2), Index(7), 6);
+    agreed.record_applied(member(1), Index(7), 5);
+    agreed.record_applied(member(2), Index(8), 6);
+    agreed.record_applied(member(2), Index(7), 6);
 }
 
 #[test]
@@ -248,7 +251,7 @@ fn late_seal_ignores_commands_after_reopening() {
     let mut agreed = agreed();
     agreed.merging.seal(seal(1, 2, 1));
     commit(&mut agreed, &entry(2, 1, Payload::Reopened { seal: at(1) }));
-    agreed.merging.has_seen(9);
+    agreed.merging.record_command_count(9);
     agreed.merging.seal(seal(1, 2, 1));
 }
 
@@ -256,7 +259,7 @@ fn late_seal_ignores_commands_after_reopening() {
 #[should_panic(expected = "has applied 9 commands")]
 fn detects_seal_that_counts_too_few_commands() {
     let mut agreed = agreed();
-    agreed.merging.has_seen(9);
+    agreed.merging.record_command_count(9);
     agreed.merging.seal(seal(1, 2, 1));
 }
 
@@ -267,7 +270,7 @@ fn detects_cycle_of_seals() {
     for (of, into) in [(1, 2), (2, 3), (3, 1)] {
         let seal = seal(of, into, 1);
         ledger.agreed(seal.generation()).merging.seal(seal);
-        ledger.somebody_stays(&seal);
+        ledger.check_no_seal_cycle(&seal);
     }
 }
 
@@ -281,14 +284,14 @@ fn ledger_with_a_lifted_seal(last_target: u8) -> Ledger {
         .commit(&entry(2, 1, Payload::Reopened { seal: at(1) }));
     for seal in [seal(2, 1, 1), seal(1, last_target, 3)] {
         ledger.agreed(seal.generation()).merging.seal(seal);
-        ledger.somebody_stays(&seal);
+        ledger.check_no_seal_cycle(&seal);
     }
     ledger
 }
 
 #[test]
 fn lifted_seal_that_a_lagging_member_applies_forms_no_cycle() {
-    ledger_with_a_lifted_seal(3).somebody_stays(&seal(1, 2, 1));
+    ledger_with_a_lifted_seal(3).check_no_seal_cycle(&seal(1, 2, 1));
 }
 
 #[test]
@@ -319,18 +322,18 @@ fn detects_acknowledgement_at_wrong_index() {
 fn detects_applied_command_reported_as_cancelled() {
     let mut ledger = Ledger::default();
     ledger.agreed(generation(1)).effect(member(1), &effect(2));
-    ledger.ended(&Seen::new(0), &effect(2).command, &Outcome::GivenUp);
+    ledger.record_outcome(&LastStatus::new(0), &effect(2).command, &Outcome::Cancelled);
 }
 
 #[test]
 #[should_panic(expected = "was proved to have ended")]
 fn detects_acknowledgement_in_ended_generation() {
     let mut ledger = Ledger::default();
-    ledger.is_over(generation(1));
+    ledger.mark_ended(generation(1));
     let version = Version {
         generation: generation(1),
         index: Index(2),
     };
-    ledger.acknowledges(&version, || true);
-    ledger.acknowledges(&version, || false);
+    ledger.check_late_acknowledgement(&version, || true);
+    ledger.check_late_acknowledgement(&version, || false);
 }

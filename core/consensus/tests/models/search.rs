@@ -46,7 +46,7 @@ pub(crate) struct Report {
     /// Whether the search visited all states, without finding a violation or reaching its limit.
     pub(crate) complete: bool,
     pub(crate) goals: usize,
-    pub(crate) broken: Option<Broken>,
+    pub(crate) broken: Option<Violation>,
     /// The number of stuck states. Unexpanded states count as goals.
     pub(crate) stuck: usize,
     /// The shortest trace to a stuck state.
@@ -54,7 +54,7 @@ pub(crate) struct Report {
 }
 
 /// A violated rule.
-pub(crate) struct Broken {
+pub(crate) struct Violation {
     pub(crate) rule: &'static str,
     /// The shortest trace to the violation.
     pub(crate) trace: String,
@@ -83,7 +83,7 @@ impl Display for Report {
             "{} states, {} steps, depth {}, {extent}; {} goals, {} stuck",
             self.states, self.steps, self.depth, self.goals, self.stuck
         )?;
-        if let Some(Broken { rule, trace }) = &self.broken {
+        if let Some(Violation { rule, trace }) = &self.broken {
             write!(f, "\nbroken: {rule}\n{trace}")?;
         }
         if let Some(trace) = &self.stuck_trace {
@@ -101,7 +101,7 @@ pub(crate) fn search<M: Model>(model: &M, states_max: usize) -> Report {
     let mut expanded = 0;
     while search.broken.is_none()
         && search.found.len() <= states_max
-        && let Some(state) = search.waiting.pop_front()
+        && let Some(state) = search.frontier.pop_front()
     {
         model.steps(&state, &mut steps);
         steps_seen += steps.len();
@@ -116,11 +116,11 @@ pub(crate) fn search<M: Model>(model: &M, states_max: usize) -> Report {
         states: search.found.len(),
         steps: steps_seen,
         depth: search.found.last().map_or(0, |found| found.depth),
-        complete: search.broken.is_none() && search.waiting.is_empty(),
+        complete: search.broken.is_none() && search.frontier.is_empty(),
         goals: search.found.iter().filter(|found| found.is_goal).count(),
         stuck: reaches_goal.iter().filter(|reaches| !**reaches).count(),
         stuck_trace: stuck.map(|state| search.trace(state)),
-        broken: search.broken.map(|(rule, state)| Broken {
+        broken: search.broken.map(|(rule, state)| Violation {
             rule,
             trace: search.trace(state),
         }),
@@ -131,16 +131,16 @@ struct Search<'a, M: Model> {
     model: &'a M,
     known: Fingerprints,
     /// All discovered states, indexed by number.
-    found: Vec<Found>,
+    found: Vec<DiscoveredState>,
     /// The states that have not been expanded yet.
-    waiting: VecDeque<M::State>,
+    frontier: VecDeque<M::State>,
     /// Fair steps, as (to, from).
     fair: Vec<(u32, u32)>,
     /// The first violated rule, and the state that violates it.
     broken: Option<(&'static str, usize)>,
 }
 
-struct Found {
+struct DiscoveredState {
     origin: Origin,
     depth: u32,
     is_goal: bool,
@@ -161,7 +161,7 @@ impl<'a, M: Model> Search<'a, M> {
             model,
             known: Fingerprints::new(),
             found: Vec::new(),
-            waiting: VecDeque::new(),
+            frontier: VecDeque::new(),
             fair: Vec::new(),
             broken: None,
         };
@@ -180,12 +180,12 @@ impl<'a, M: Model> Search<'a, M> {
                 self.broken = self.model.broken_by(&state).map(|rule| (rule, new));
             }
             let is_goal = self.model.is_goal(&state);
-            self.found.push(Found {
+            self.found.push(DiscoveredState {
                 origin,
                 depth,
                 is_goal,
             });
-            self.waiting.push_back(state);
+            self.frontier.push_back(state);
         }
         number
     }
@@ -220,19 +220,19 @@ impl<'a, M: Model> Search<'a, M> {
 
     /// Formats the shortest path to a state, as each action followed by the resulting state.
     fn trace(&self, mut state: usize) -> String {
-        let mut way = Vec::new();
+        let mut path = Vec::new();
         let start = loop {
             match self.found[state].origin {
                 Origin::Start(number) => break number,
                 Origin::Step { from, number } => {
-                    way.push(number);
+                    path.push(number);
                     state = from;
                 }
             }
         };
         let mut state = self.model.starts().swap_remove(start);
         let mut trace = format!("  {state:?}\n");
-        for number in way.into_iter().rev() {
+        for number in path.into_iter().rev() {
             let mut steps = Vec::new();
             self.model.steps(&state, &mut steps);
             let step = steps.swap_remove(number);

@@ -13,7 +13,7 @@ use smalti_base::id::{Digest, GroupId, Incarnation};
 use smalti_base::time::Duration;
 use smalti_consensus::keys::WriteKey;
 use smalti_consensus::testing::{
-    Access, Boot, Cluster, Expected, Harness, Image, List, Members, peer,
+    Access, Boot, Cluster, Harness, Image, LedgerOptions, List, MemberBehavior, peer,
 };
 use smalti_consensus::{
     CallId, CommandsBuilder, Config, Index, Input, LeadershipPreference, LocalName, NodeName,
@@ -37,7 +37,7 @@ pub(crate) struct Interpreter {
     cluster: Cluster<List, Trace>,
     config: Config,
     /// The latest release of the rules that newly started members support.
-    knows: u16,
+    supported_release: u16,
     /// The signature of the application state machine of newly started members.
     machine: u8,
     /// The nodes that have been started, each with the last backup of its disk.
@@ -51,17 +51,17 @@ pub(crate) struct Interpreter {
 }
 
 /// The result of a command. An error means that the script is invalid.
-type Carried = Result<(), String>;
+type CommandResult = Result<(), String>;
 
 impl Interpreter {
     /// Creates an interpreter without members. The `config` command modifies `config`.
     pub(crate) fn new(config: Config) -> Self {
-        let expected = Expected { is_canonical: true };
-        let harness = Harness::new(expected, Members::Misconfigured);
+        let expected = LedgerOptions { is_canonical: true };
+        let harness = Harness::new(expected, MemberBehavior::Misconfigured);
         Self {
             cluster: Cluster::new(harness, Trace::default()),
             config,
-            knows: RULES_RELEASE,
+            supported_release: RULES_RELEASE,
             machine: 0,
             backups: BTreeMap::new(),
             observers: BTreeSet::new(),
@@ -81,13 +81,13 @@ impl Interpreter {
     }
 
     /// Runs one command.
-    pub(crate) fn command(&mut self, line: &str) -> Carried {
-        self.carry_out_command(line)?;
+    pub(crate) fn command(&mut self, line: &str) -> CommandResult {
+        self.dispatch(line)?;
         self.cluster.check_acknowledged();
         Ok(())
     }
 
-    fn carry_out_command(&mut self, line: &str) -> Carried {
+    fn dispatch(&mut self, line: &str) -> CommandResult {
         let mut words: Vec<&str> = line.split_whitespace().collect();
         let name = words.remove(0);
         self.cluster.hooks.detail = match name {
@@ -111,7 +111,7 @@ impl Interpreter {
             "config" => self.configure(&words),
             "start" | "restart" => self.start(&words),
             "crash" => self.crash(&words),
-            "backup" | "restore" => self.keep_image(name, &words),
+            "backup" | "restore" => self.backup_or_restore(name, &words),
             "bond" | "unbond" => self.bond(name, &words),
             "hear" | "miss" => self.hear(name == "hear", &words),
             "deliver" | "drop" | "duplicate" => self.deliver_some(name, &words),
@@ -143,7 +143,7 @@ impl Interpreter {
                 let input = match name {
                     "recover" => Input::Recover,
                     "depart" => Input::Depart,
-                    "stop?" => Input::AskToStop,
+                    "stop?" => Input::RequestStop,
                     _ => Input::LeaveBy(self.cluster.now + SHUTDOWN_TIMEOUT),
                 };
                 self.each(&words, |this, node| this.input(node, [input.clone()]))
@@ -173,8 +173,8 @@ impl Interpreter {
     fn each(
         &mut self,
         words: &[&str],
-        mut act: impl FnMut(&mut Self, usize) -> Carried,
-    ) -> Carried {
+        mut act: impl FnMut(&mut Self, usize) -> CommandResult,
+    ) -> CommandResult {
         let nodes = match words {
             [] => self.cluster.running(),
             _ => self.started(words)?,
@@ -192,20 +192,20 @@ impl Interpreter {
     }
 
     /// Runs one step of a node. Fails if the node is down.
-    fn input(&mut self, node: usize, inputs: impl IntoIterator<Item = Input>) -> Carried {
+    fn input(&mut self, node: usize, inputs: impl IntoIterator<Item = Input>) -> CommandResult {
         self.require_up(node)?;
         self.cluster.inputs(node, inputs);
         Ok(())
     }
 
-    fn require_up(&self, node: usize) -> Carried {
+    fn require_up(&self, node: usize) -> CommandResult {
         let is_up = self.cluster.is_up(node).then_some(());
         is_up.ok_or_else(|| format!("{} is not up", name(node)))
     }
 
     // ---- Members ----
 
-    fn configure(&mut self, words: &[&str]) -> Carried {
+    fn configure(&mut self, words: &[&str]) -> CommandResult {
         let config = &mut self.config;
         for word in words {
             let (key, value) = word.split_once('=').ok_or("expected key=value")?;
@@ -230,7 +230,7 @@ impl Interpreter {
                 "recover_after" => config.recover_after = Some(time(value)?),
                 "storage" if value == "durable" => config.storage = StorageClass::Durable,
                 "storage" if value == "memory" => config.storage = StorageClass::Volatile,
-                "knows" => self.knows = count()? as u16,
+                "knows" => self.supported_release = count()? as u16,
                 "machine" => self.machine = count()? as u8,
                 _ => return Err(format!("unknown setting {word}")),
             }
@@ -242,7 +242,7 @@ impl Interpreter {
     /// set. The words `reader`, `posing` and `writer` select the [`Access`]. A `forging` member
     /// serves forged state, and a `probed` member performs the readiness check. A `named` member
     /// has a node name, which is that of `nN` with `as=N`, and `uptime=S` seconds of uptime.
-    fn start(&mut self, words: &[&str]) -> Carried {
+    fn start(&mut self, words: &[&str]) -> CommandResult {
         let kinds = [
             "apart", "observer", "reader", "posing", "writer", "forging", "probed", "named",
         ];
@@ -269,9 +269,9 @@ impl Interpreter {
             let starts = u64::from(self.cluster.node_mut(node).starts());
             let rng = ChaCha8Rng::seed_from_u64((node as u64 + 1) * 1_000 + starts + 1);
             let (group, state) = (GroupId::named("scripts"), List::default());
-            let state = state.called(self.machine);
+            let state = state.with_signature(self.machine);
             let mut boot = Boot::new(group, peer(node), self.config.clone(), state, rng);
-            boot.release = self.knows;
+            boot.release = self.supported_release;
             boot.checks_readiness = is_probed;
             boot.identity.name = is_named.then(|| LocalName {
                 name: NodeName::of(&alias.unwrap_or(node + 1).to_string()),
@@ -300,11 +300,11 @@ impl Interpreter {
     }
 
     /// Crashes members. Unsynced writes are lost, except for the oldest `written=N`.
-    fn crash(&mut self, words: &[&str]) -> Carried {
+    fn crash(&mut self, words: &[&str]) -> CommandResult {
         let written = value(words, "written")?.unwrap_or(0);
         for node in self.started(words)? {
             self.cluster.crash(node, written);
-            let is_held = |packet: &_| self.held.iter().any(|it| it.fits(packet));
+            let is_held = |packet: &_| self.held.iter().any(|it| it.matches(packet));
             self.cluster.wire.retain(|it| it.to != node || is_held(it));
             self.cluster.disconnect(node);
         }
@@ -312,7 +312,7 @@ impl Interpreter {
     }
 
     /// Backs up disks, or rolls them back to their backups.
-    fn keep_image(&mut self, command: &str, words: &[&str]) -> Carried {
+    fn backup_or_restore(&mut self, command: &str, words: &[&str]) -> CommandResult {
         for node in self.started(words)? {
             if command == "backup" {
                 let image = self.cluster.node(node).disk.image.clone();
@@ -326,7 +326,7 @@ impl Interpreter {
     }
 
     /// Resolves the conflict that a node reports, in favor of the `sealed` or `active` generation.
-    fn resolve(&mut self, words: &[&str]) -> Carried {
+    fn resolve(&mut self, words: &[&str]) -> CommandResult {
         let [node, side] = words else {
             return Err("resolve requires a node, and `sealed` or `active`".to_owned());
         };
@@ -345,18 +345,18 @@ impl Interpreter {
     }
 
     /// Lets a node that has left the group respond as a departed member.
-    fn answer(&mut self, node: usize) -> Carried {
+    fn answer(&mut self, node: usize) -> CommandResult {
         let machine = self.cluster.machine(node).ok_or("the node is down")?;
         if machine.status().role != Role::Stopped {
             return Err(format!("{} has not left", name(node)));
         }
-        let former = machine.former(Incarnation::from_bytes([201 + node as u8; 16]));
-        self.cluster.node_mut(node).former = former;
+        let former = machine.departed_member(Incarnation::from_bytes([201 + node as u8; 16]));
+        self.cluster.node_mut(node).departed = former;
         Ok(())
     }
 
     /// Creates or ends the bonds between all pairs of the named nodes.
-    fn bond(&mut self, command: &str, words: &[&str]) -> Carried {
+    fn bond(&mut self, command: &str, words: &[&str]) -> CommandResult {
         let nodes = numbers(words)?;
         for (i, one) in nodes.iter().enumerate() {
             for other in &nodes[i + 1..] {
@@ -372,15 +372,15 @@ impl Interpreter {
     }
 
     /// Reports the named nodes as reachable or unreachable to all others, or with `by=4` to `n4`.
-    fn hear(&mut self, is_heard: bool, words: &[&str]) -> Carried {
+    fn hear(&mut self, is_heard: bool, words: &[&str]) -> CommandResult {
         let by = value(words, "by")?;
         for node in numbers(words)? {
             for other in self.cluster.running() {
                 if other != node && by.is_none_or(|by| by == other + 1) {
                     let input = if is_heard {
-                        Input::Heard
+                        Input::Reachable
                     } else {
-                        Input::Silent
+                        Input::Unreachable
                     };
                     self.cluster.input(other, input(peer(node)));
                 }
@@ -391,7 +391,7 @@ impl Interpreter {
 
     // ---- Disks ----
 
-    fn disk(&mut self, command: &str, words: &[&str]) -> Carried {
+    fn disk(&mut self, command: &str, words: &[&str]) -> CommandResult {
         let count = value(words, "count")?.unwrap_or(usize::MAX);
         for node in self.started(words)? {
             match command {
@@ -415,7 +415,7 @@ impl Interpreter {
     // ---- Time ----
 
     /// Advances time on all nodes, and delivers messages.
-    fn run(&mut self, words: &[&str]) -> Carried {
+    fn run(&mut self, words: &[&str]) -> CommandResult {
         self.pass(
             words.first().ok_or("missing duration")?,
             &self.cluster.running(),
@@ -424,12 +424,12 @@ impl Interpreter {
     }
 
     /// Advances time without delivering messages. Only the timers of the named nodes expire.
-    fn advance(&mut self, words: &[&str]) -> Carried {
+    fn advance(&mut self, words: &[&str]) -> CommandResult {
         let (duration, nodes) = words.split_first().ok_or("missing duration")?;
         self.pass(duration, &numbers(nodes)?, false)
     }
 
-    fn pass(&mut self, duration: &str, nodes: &[usize], delivers: bool) -> Carried {
+    fn pass(&mut self, duration: &str, nodes: &[usize], delivers: bool) -> CommandResult {
         let until = self.cluster.now + time(duration)?;
         for _ in 0..STEPS_MAX {
             if delivers {
@@ -450,7 +450,7 @@ impl Interpreter {
 
     // ---- Calls ----
 
-    fn calls(&mut self, name: &str, words: &[&str]) -> Carried {
+    fn calls(&mut self, name: &str, words: &[&str]) -> CommandResult {
         let (node, rest) = words.split_first().ok_or("missing node")?;
         let node = number(node)?;
         let mut inputs = Vec::new();
@@ -460,7 +460,7 @@ impl Interpreter {
                 "giveup" => {
                     let mut calls = self.cluster.hooks.calls.iter();
                     let index = calls.position(|it| it == word).ok_or("no such call")?;
-                    Input::GiveUp(CallId(index as u64 + 1))
+                    Input::Cancel(CallId(index as u64 + 1))
                 }
                 _ => {
                     let reads = &mut self.cluster.hooks.reads;
@@ -473,14 +473,14 @@ impl Interpreter {
     }
 
     /// `transfer LEADER [TARGET]`
-    fn transfer(&mut self, words: &[&str]) -> Carried {
+    fn transfer(&mut self, words: &[&str]) -> CommandResult {
         let (node, rest) = words.split_first().ok_or("missing node")?;
         let target = numbers(rest)?.first().map(|it| peer(*it));
         self.input(number(node)?, [Input::TransferLeadership(target)])
     }
 
     /// `prefer NODE normal|reluctant|observer`
-    fn prefer(&mut self, words: &[&str]) -> Carried {
+    fn prefer(&mut self, words: &[&str]) -> CommandResult {
         let preference = match words {
             [_, "normal"] => LeadershipPreference::Normal,
             [_, "reluctant"] => LeadershipPreference::Reluctant { factor: 100 },
@@ -491,7 +491,7 @@ impl Interpreter {
     }
 
     /// `interm NODE COMMAND term=TERM`
-    fn execute_in_term(&mut self, words: &[&str]) -> Carried {
+    fn execute_in_term(&mut self, words: &[&str]) -> CommandResult {
         let ([node, command, _], Some(term)) = (words, value(words, "term")?) else {
             return Err("interm requires a node, a command and a term".to_owned());
         };
@@ -523,7 +523,7 @@ impl Interpreter {
 
     /// Executes the commands `x1`, `x2` and so on in separate turns, and delivers all messages
     /// after each.
-    fn many(&mut self, words: &[&str]) -> Carried {
+    fn many(&mut self, words: &[&str]) -> CommandResult {
         let [node, prefix, count] = words else {
             return Err("many requires a node, a prefix and a count".to_owned());
         };
@@ -540,7 +540,7 @@ impl Interpreter {
 
     /// Acts as the bootstrap quorum. After `manual`, the named nodes need the commands `create` and
     /// `confirm`, until `automatic`.
-    fn creation(&mut self, command: &str, words: &[&str]) -> Carried {
+    fn creation(&mut self, command: &str, words: &[&str]) -> CommandResult {
         for node in numbers(words)? {
             match command {
                 "manual" => {
@@ -558,7 +558,7 @@ impl Interpreter {
 
     // ---- Inspection ----
 
-    fn show(&mut self, what: &str, words: &[&str]) -> Carried {
+    fn show(&mut self, what: &str, words: &[&str]) -> CommandResult {
         self.each(words, |this, node| {
             let mut names = std::mem::take(&mut this.cluster.hooks.names);
             let line = match what {

@@ -288,7 +288,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
 ];
 
 /// Runs a script, and returns its panic or first difference. Returns `None` if it passes.
-fn noticed(name: &str, mutant: Option<Mutant>) -> Option<String> {
+fn first_failure(name: &str, mutant: Option<Mutant>) -> Option<String> {
     let config = Config::default().with_mutant(mutant);
     let run = catch_unwind(AssertUnwindSafe(|| script::run(name, config)));
     match run {
@@ -305,8 +305,8 @@ fn noticed(name: &str, mutant: Option<Mutant>) -> Option<String> {
 fn scripts_detect_deliberate_bugs() {
     let mut missed = Vec::new();
     for (mutant, name) in CAUGHT {
-        assert_eq!(noticed(name, None), None, "{name} without a bug");
-        let how = noticed(name, Some(*mutant));
+        assert_eq!(first_failure(name, None), None, "{name} without a bug");
+        let how = first_failure(name, Some(*mutant));
         let Some(how) = how else {
             missed.push((mutant, name));
             continue;

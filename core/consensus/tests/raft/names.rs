@@ -9,7 +9,7 @@ use smalti_consensus::{Configuration, Generation, Member, Position};
 #[derive(Default)]
 pub(crate) struct Names {
     /// The incarnations of each node, in the order in which they started.
-    lives: BTreeMap<usize, Vec<Member>>,
+    incarnations: BTreeMap<usize, Vec<Member>>,
     generations: Vec<Generation>,
 }
 
@@ -20,21 +20,23 @@ pub(crate) fn name(node: usize) -> String {
 
 impl Names {
     /// Registers an incarnation.
-    pub(crate) fn born(&mut self, member: Member) {
-        let lives = self.lives.entry(node_of(&member.peer)).or_default();
-        if !lives.contains(&member) {
-            lives.push(member);
+    pub(crate) fn register(&mut self, member: Member) {
+        let incarnations = self.incarnations.entry(node_of(&member.peer)).or_default();
+        if !incarnations.contains(&member) {
+            incarnations.push(member);
         }
     }
 
     /// Returns `n1` for the first incarnation of a node, `n1'` for the second, and so on.
     pub(crate) fn member(&self, member: &Member) -> String {
         let node = node_of(&member.peer);
-        let lives = self.lives.get(&node).map_or(&[][..], Vec::as_slice);
-        let life = lives.iter().position(|life| life == member);
-        life.map_or_else(
+        let incarnations = self.incarnations.get(&node).map_or(&[][..], Vec::as_slice);
+        let incarnation = incarnations
+            .iter()
+            .position(|incarnation| incarnation == member);
+        incarnation.map_or_else(
             || format!("{}?", name(node)),
-            |life| name(node) + &"'".repeat(life),
+            |incarnation| name(node) + &"'".repeat(incarnation),
         )
     }
 

@@ -3,9 +3,9 @@
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::testing::{List, node_of};
 use smalti_consensus::{
-    Append, AppendOutcome, AppendReply, Discarded, Entry, Event, Index, Inquiry, Kept, Member,
-    Merge, Message, Outcome, Payload, Phase, Recovery, Rejection, Remains, Stalled, Status,
-    Summary, TransferError, Vote, VoteRequest, Write,
+    Append, AppendOutcome, AppendReply, CertifiedMessage, Discarded, Entry, Event, GenerationPhase,
+    Index, Member, Merge, Message, Outcome, Payload, ProbeMessage, QuorumLoss, Recovery, Rejection,
+    Status, Summary, SurvivingState, TransferError, Vote, VoteRequest, Write,
 };
 
 use crate::names::{Names, name, position};
@@ -15,7 +15,7 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
     match message {
         Message::Hello(_) => "hello",
         Message::Schema { .. } => "schema",
-        Message::Holds { .. } => "holds",
+        Message::StateDigest { .. } => "holds",
         Message::PreVote(_) => "prevote",
         Message::RequestVote(_) => "vote",
         Message::Vote(Vote { pre: true, .. }) => "prevoted",
@@ -30,32 +30,34 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
         Message::ReadIndexReply { .. } => "readreply",
         Message::Fetch { .. } => "fetch",
         Message::Fetched { .. } => "fetched",
-        Message::Gone { .. } => "gone",
+        Message::EntriesUnavailable { .. } => "gone",
         Message::FetchManifest => "fetchmanifest",
         Message::Manifest(_) => "manifest",
         Message::FetchChunk { .. } => "fetchchunk",
         Message::Chunk { .. } => "chunk",
         Message::FetchState { .. } => "fetchstate",
         Message::Merge(merge) => match merge {
-            Merge::Ask { .. } => "asksummary",
+            Merge::Request { .. } => "asksummary",
             Merge::Summary { .. } => "summary",
             Merge::Resolve { .. } => "resolve",
         },
         Message::Recovery(recover) => match **recover {
-            Inquiry::Ask { .. } => "ask",
-            Inquiry::Answer { .. } => "answer",
+            ProbeMessage::Request { .. } => "ask",
+            ProbeMessage::Response { .. } => "answer",
         },
         Message::Cleared(_) => "cleared",
-        Message::Farewell => "farewell",
-        Message::AskToStop => "may I stop",
+        Message::Leave => "farewell",
+        Message::RequestStop => "may I stop",
         Message::MayStop => "you may stop",
-        Message::Sleep { .. } => "sleep",
-        Message::Kept(kept) => match **kept {
-            Kept::Certificate(_) => "certificate",
-            Kept::Ask => "askkept",
-            Kept::Offer(_) => "offer",
-            Kept::FetchChunks { .. } | Kept::FetchEntries { .. } => "fetchkept",
-            Kept::Chunks { .. } | Kept::Entries { .. } => "kept",
+        Message::Quiesce { .. } => "sleep",
+        Message::Certified(kept) => match **kept {
+            CertifiedMessage::Certificate(_) => "certificate",
+            CertifiedMessage::RequestOffer => "askkept",
+            CertifiedMessage::Offer(_) => "offer",
+            CertifiedMessage::FetchChunks { .. } | CertifiedMessage::FetchEntries { .. } => {
+                "fetchkept"
+            }
+            CertifiedMessage::Chunks { .. } | CertifiedMessage::Entries { .. } => "kept",
         },
     }
 }
@@ -155,7 +157,7 @@ impl Names {
             Message::Fetched {
                 entries, commit, ..
             } => format!("{kind} [{}] commit {commit}", self.entries(entries)),
-            Message::Gone {
+            Message::EntriesUnavailable {
                 first,
                 first_retained,
                 commit,
@@ -191,29 +193,31 @@ impl Names {
             }
             Message::Merge(Merge::Summary { summary, .. }) => self.summary(summary),
             Message::Recovery(recover) => self.recover(kind, recover),
-            Message::Kept(kept) => match &**kept {
-                Kept::Certificate(certificate) => format!("{kind} {}", position(certificate.at)),
-                Kept::Offer(Some(offer)) => {
+            Message::Certified(kept) => match &**kept {
+                CertifiedMessage::Certificate(certificate) => {
+                    format!("{kind} {}", position(certificate.at))
+                }
+                CertifiedMessage::Offer(Some(offer)) => {
                     format!("{kind} {}", position(offer.certificate.at))
                 }
-                Kept::Offer(None) => format!("{kind} nothing"),
+                CertifiedMessage::Offer(None) => format!("{kind} nothing"),
                 _ => kind.to_owned(),
             },
-            Message::Merge(Merge::Ask { .. } | Merge::Resolve { .. })
+            Message::Merge(Merge::Request { .. } | Merge::Resolve { .. })
             | Message::OpenSession { .. }
             | Message::Schema { .. }
-            | Message::Holds { .. }
-            | Message::Farewell
-            | Message::AskToStop
+            | Message::StateDigest { .. }
+            | Message::Leave
+            | Message::RequestStop
             | Message::MayStop
-            | Message::Sleep { .. }
+            | Message::Quiesce { .. }
             | Message::FetchManifest => kind.to_owned(),
         }
     }
 
-    fn recover(&mut self, kind: &str, recover: &Inquiry) -> String {
+    fn recover(&mut self, kind: &str, recover: &ProbeMessage) -> String {
         match recover {
-            Inquiry::Ask {
+            ProbeMessage::Request {
                 of,
                 floor,
                 forced,
@@ -230,15 +234,19 @@ impl Names {
                 });
                 format!("{kind} of {of} floor {floor}{ordered}{promise}")
             }
-            Inquiry::Answer { of, remains, .. } => {
+            ProbeMessage::Response {
+                of,
+                surviving: surviving_state,
+                ..
+            } => {
                 let of = self.generation(Some(of));
-                format!("{kind} of {of}: {}", self.remains(remains))
+                format!("{kind} of {of}: {}", self.surviving_state(surviving_state))
             }
         }
     }
 
-    fn remains(&mut self, remains: &Remains) -> String {
-        let part = remains.part.as_ref().map_or_else(
+    fn surviving_state(&mut self, surviving_state: &SurvivingState) -> String {
+        let part = surviving_state.log.as_ref().map_or_else(
             || "no member".to_owned(),
             |part| {
                 let lacks = if part.has_floor { "" } else { " lacks it" };
@@ -247,23 +255,23 @@ impl Names {
                 format!("last {last} commit {commit}{lacks} names {named}")
             },
         );
-        let goes_on = if remains.goes_on {
+        let goes_on = if surviving_state.has_leader {
             ", has a leader"
         } else {
             ""
         };
-        let gone_over = if remains.has_gone_over {
+        let gone_over = if surviving_state.has_switched {
             ", has switched"
         } else {
             ""
         };
-        let rolled_back = match &remains.rolled_back[..] {
+        let rolled_back = match &surviving_state.rolled_back[..] {
             [] => String::new(),
             rolled_back => format!(", rolled back {}", self.members(rolled_back)),
         };
         format!(
             "{part}, knows {}{rolled_back}{goes_on}{gone_over}",
-            self.members(&remains.knows)
+            self.members(&surviving_state.bonded)
         )
     }
 
@@ -416,14 +424,14 @@ impl Names {
             },
             Event::Voting(true) => "votes".to_owned(),
             Event::Voting(false) => "votes no longer".to_owned(),
-            Event::Discarded(given_up) => {
+            Event::Discarded(discarded) => {
                 let Discarded {
                     version,
                     into,
                     commands,
                     total_commands,
                     state,
-                } = &**given_up;
+                } = &**discarded;
                 let generation = self.generation(Some(&version.generation));
                 let into = self.generation(Some(into));
                 let state: Vec<_> = state.iter().map(|command| text(command)).collect();
@@ -433,8 +441,8 @@ impl Names {
                     version.index
                 )
             }
-            Event::Stalled(stalled) => {
-                let Stalled {
+            Event::QuorumLost(stalled) => {
+                let QuorumLoss {
                     generation,
                     missing,
                 } = &**stalled;
@@ -484,7 +492,7 @@ impl Names {
                 text(&outputs.get(0).unwrap_or_default())
             ),
             Outcome::OutputLost { .. } => "applied, output lost".to_owned(),
-            Outcome::GivenUp => "cancelled".to_owned(),
+            Outcome::Cancelled => "cancelled".to_owned(),
             Outcome::Rejected(Rejection::Conflict(_)) => "rejected: conflict".to_owned(),
             Outcome::Rejected(rejection) => format!("rejected: {rejection}"),
             Outcome::Unknown => "unknown".to_owned(),
@@ -500,8 +508,8 @@ impl Names {
     pub(crate) fn status(&mut self, status: &Status<'_>) -> String {
         let generation = self.generation(status.generation.as_ref());
         let phase = match status.phase {
-            Phase::Open | Phase::Conflicted(_) => "",
-            Phase::Sealed(_) => " (sealed)",
+            GenerationPhase::Open | GenerationPhase::Conflicted(_) => "",
+            GenerationPhase::Sealed(_) => " (sealed)",
         };
         let conflict = status.conflict.map_or_else(String::new, |it| {
             let sealed = self.generation(Some(&it.sealed));
@@ -510,7 +518,7 @@ impl Names {
                 self.generation(Some(&it.active))
             )
         });
-        let stalled = if status.stalled.is_some() {
+        let stalled = if status.quorum_loss.is_some() {
             " (stalled)"
         } else {
             ""
@@ -543,7 +551,7 @@ fn acked(reply: AppendReply) -> String {
     let outcome = match reply.outcome {
         AppendOutcome::Matched(index) => format!("matched {index}"),
         AppendOutcome::Conflict {
-            refused,
+            rejected: refused,
             hint,
             catching_up,
         } => {

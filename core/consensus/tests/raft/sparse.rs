@@ -44,7 +44,7 @@ impl Run {
     }
 
     /// Connects the members in a random order, as a ring or as two bridged halves.
-    fn thin_out(&mut self) {
+    fn make_sparse(&mut self) {
         let mut left: Vec<u64> = (1..=NODES).collect();
         let mut order = Vec::new();
         while !left.is_empty() {
@@ -64,7 +64,7 @@ impl Run {
         }
     }
 
-    fn trouble(&mut self, step: u32) {
+    fn random_step(&mut self, step: u32) {
         let (one, other) = (self.node(), self.node());
         match self.below(16) {
             0..4 => self.command(&format!("execute n{one} c{step}")),
@@ -77,7 +77,7 @@ impl Run {
             10 if one != other => self.command(&format!("unbond n{one} n{other}")),
             11 if one != other => self.command(&format!("bond n{one} n{other}")),
             12 => {
-                self.thin_out();
+                self.make_sparse();
                 true
             }
             13 => {
@@ -91,7 +91,7 @@ impl Run {
     }
 
     /// Runs a command and returns its trace.
-    fn shown(&mut self, line: &str) -> String {
+    fn trace_of(&mut self, line: &str) -> String {
         self.cluster.take_trace();
         assert!(self.command(line), "{line}, after\n{}", self.script);
         self.cluster.take_trace()
@@ -109,18 +109,18 @@ fn all_members_make_progress_after_random_faults() {
         run.command("config storage=durable");
         run.command("start n1 n2 n3 n4 n5");
         run.command("run 6s quiet");
-        run.thin_out();
+        run.make_sparse();
         for step in 0..STEPS {
-            run.trouble(step);
+            run.random_step(step);
         }
         run.command("release");
-        run.thin_out();
+        run.make_sparse();
         run.command("run 30s quiet");
         for node in 1..=NODES {
             run.command(&format!("execute n{node} last{node}"));
             run.command(&format!("read n{node} now{node}"));
         }
-        let answers = run.shown("run 3s");
+        let answers = run.trace_of("run 3s");
         for node in 1..=NODES {
             for answer in [
                 format!("call last{node} applied"),
@@ -135,7 +135,7 @@ fn all_members_make_progress_after_random_faults() {
             }
         }
         // The leader remains stable from now on.
-        let changes = run.shown("run 30s");
+        let changes = run.trace_of("run 30s");
         assert_eq!(changes, "ok\n", "seed {seed}, after\n{}", run.script);
     }
 }

@@ -8,19 +8,19 @@ use smalti_base::wire::PeerAddr;
 
 use super::super::context::Context;
 use super::super::io::{Output, RequestError, RequestId};
-use super::super::overlay::views::Change;
-use super::super::sync::{Ended, OUTGOING_MAX};
+use super::super::overlay::views::NeighbourChange;
+use super::super::sync::{OUTGOING_MAX, SessionOutcome};
 use super::Discovery;
 
 /// How long a leaving node searches for a neighbour that can receive its leave message.
-const ALONE_MAX: Duration = Duration::from_secs(2);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number of peers that are dialled concurrently, because some may not respond.
-const ASKED_AT_ONCE: usize = 3;
+const CONCURRENT_DIALS: usize = 3;
 
 /// How long a leaving node remains connected to a neighbour. If the neighbour evicts the node
 /// during this time, the leave message may be lost.
-const STAY: Duration = Duration::from_millis(250);
+const LINGER: Duration = Duration::from_millis(250);
 
 /// After this time, a first contact is connected to the overlay and receives its broadcasts.
 const FIRST_CONTACT_TTL: Duration = Duration::from_secs(10);
@@ -52,7 +52,7 @@ pub(super) struct Leaving {
     /// The deadline of the search for a neighbour.
     until: Instant,
     /// The time by which a neighbour is assumed to have received the leave message.
-    heard_at: Instant,
+    delivered_at: Instant,
     /// The number of open sync sessions that deliver the leave message to first contacts.
     notifications: usize,
     /// The deadline of these sessions.
@@ -62,7 +62,7 @@ pub(super) struct Leaving {
 impl Leaving {
     fn ends_at(&self) -> Instant {
         match self.notifications {
-            0 => self.until.min(self.heard_at),
+            0 => self.until.min(self.delivered_at),
             _ => self.notifications_until,
         }
     }
@@ -70,12 +70,12 @@ impl Leaving {
 
 impl Discovery {
     /// Returns whether this node has left or is leaving.
-    pub(super) const fn leaves(&self) -> bool {
+    pub(super) const fn is_leaving(&self) -> bool {
         self.has_left || self.leaving.is_some()
     }
 
-    /// Returns the next deadline of [`go_on_leaving`](Self::go_on_leaving).
-    pub(super) fn leaves_at(&self) -> Instant {
+    /// Returns the next deadline of [`advance_leave`](Self::advance_leave).
+    pub(super) fn leave_deadline(&self) -> Instant {
         let leaving = self.leaving.as_ref();
         leaving.map_or(Instant::FAR_FUTURE, Leaving::ends_at)
     }
@@ -90,25 +90,25 @@ impl Discovery {
     pub(super) fn leave(&mut self, now: Instant, request: RequestId) {
         self.own.depart(self.records.wall(now));
         self.records.put_own(now, self.own.entry().clone());
-        let is_anybody_there = self.catalog().peers_count() > 0 || self.views.knows_anybody();
+        let has_peers = self.catalog().peers_count() > 0 || self.views.has_peers();
         let neighbours = self.views.active().len();
-        let needs_neighbour = self.is_known && neighbours <= 1 && is_anybody_there;
+        let needs_neighbour = self.is_known && neighbours <= 1 && has_peers;
         let notifications = self.notify_first_contacts(now, request);
         if !needs_neighbour && notifications == 0 {
-            self.say_farewell(now, request);
+            self.finish_leave(now, request);
             return;
         }
-        self.push_farewell(now);
+        self.push_leave_message(now);
         self.leaving = Some(Leaving {
             request,
             until: if needs_neighbour {
-                now + ALONE_MAX
+                now + LEAVE_TIMEOUT
             } else {
                 now
             },
-            heard_at: Instant::FAR_FUTURE,
+            delivered_at: Instant::FAR_FUTURE,
             notifications,
-            notifications_until: now + ALONE_MAX,
+            notifications_until: now + LEAVE_TIMEOUT,
         });
         self.announce_at = Instant::FAR_FUTURE;
         self.publish_at = Instant::FAR_FUTURE;
@@ -116,7 +116,7 @@ impl Discovery {
             return;
         }
         let local = self.own.id();
-        for _ in 0..ASKED_AT_ONCE {
+        for _ in 0..CONCURRENT_DIALS {
             let mut ctx = context!(self, now);
             let peer = ctx.random_peer(|peer| *peer != local);
             if let Some(address) = peer.or_else(|| self.views.random_passive(&mut ctx)) {
@@ -145,7 +145,7 @@ impl Discovery {
     }
 
     /// Returns whether `ended` was a session with a first contact, and stops waiting for it.
-    pub(super) fn end_notification(&mut self, ended: &Ended) -> bool {
+    pub(super) fn end_notification(&mut self, ended: &SessionOutcome) -> bool {
         match &mut self.leaving {
             Some(leaving) if ended.request == Some(leaving.request) => {
                 leaving.notifications -= 1;
@@ -159,7 +159,7 @@ impl Discovery {
     ///
     /// A neighbour closes the link when it receives the leave message. A neighbour that only evicts
     /// this node sends `Disconnect` first, and is no longer in the active view at this point.
-    pub(super) fn note_heard(&mut self, now: Instant, peer: &PeerId) {
+    pub(super) fn acknowledge_leave(&mut self, now: Instant, peer: &PeerId) {
         if let Some(leaving) = &mut self.leaving
             && self.views.is_active(peer)
         {
@@ -169,30 +169,30 @@ impl Discovery {
 
     /// Completes the departure once a neighbour has received the leave message or the search has
     /// timed out. Each new neighbour is sent the message.
-    pub(super) fn go_on_leaving(&mut self, now: Instant) {
+    pub(super) fn advance_leave(&mut self, now: Instant) {
         let Some(leaving) = &mut self.leaving else {
             return;
         };
         if self.views.active().is_empty() {
-            leaving.heard_at = Instant::FAR_FUTURE;
+            leaving.delivered_at = Instant::FAR_FUTURE;
         } else {
-            leaving.heard_at = leaving.heard_at.min(now + STAY);
+            leaving.delivered_at = leaving.delivered_at.min(now + LINGER);
         }
         if leaving.ends_at() <= now {
             let request = leaving.request;
-            self.say_farewell(now, request);
+            self.finish_leave(now, request);
         }
     }
 
-    fn push_farewell(&mut self, now: Instant) {
+    fn push_leave_message(&mut self, now: Instant) {
         if let Some(record) = self.records.aged_of(now, &self.own.id()) {
             self.broadcast.push_to_all(&record);
         }
         self.broadcast.flush(now, &mut self.outputs);
     }
 
-    fn say_farewell(&mut self, now: Instant, request: RequestId) {
-        self.push_farewell(now);
+    fn finish_leave(&mut self, now: Instant, request: RequestId) {
+        self.push_leave_message(now);
         for ended in self.sessions.close_all(&mut self.outputs) {
             if let Some(request) = ended.request.filter(|other| *other != request) {
                 let result = Err(RequestError::Left);
@@ -201,7 +201,7 @@ impl Discovery {
         }
         self.views.close_all(&mut context!(self, now));
         while let Some(change) = self.views.poll_change() {
-            if let Change::Down(peer) = change {
+            if let NeighbourChange::Down(peer) = change {
                 self.broadcast.neighbour_down(&peer);
             }
         }

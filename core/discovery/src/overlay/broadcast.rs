@@ -14,7 +14,7 @@ use smalti_base::time::{Duration, Instant};
 
 use super::super::entry::{EntryVersion, VerifiedEntry};
 use super::super::io::Output;
-use super::super::messages::{Aged, EntryId, LIST_MAX, MESSAGE_BYTES_AIM, Message};
+use super::super::messages::{Aged, EntryId, LIST_MAX, MESSAGE_BYTES_TARGET, Message};
 
 /// The batching delay for announcements of renewals. A renewal that the tree has lost is not
 /// urgent.
@@ -34,11 +34,11 @@ pub(in super::super) struct Broadcast {
     neighbours: Vec<Neighbour>,
     lazy_at: Instant,
     /// The entries that were announced but have not arrived.
-    missing: BTreeMap<PeerId, Missing>,
+    missing: BTreeMap<PeerId, MissingEntry>,
     /// The deadlines for requesting missing entries, in order. There is at most one item per
     /// missing entry and timeout.
-    asking: VecDeque<(Instant, PeerId)>,
-    retrying: VecDeque<(Instant, PeerId)>,
+    graft_deadlines: VecDeque<(Instant, PeerId)>,
+    retry_deadlines: VecDeque<(Instant, PeerId)>,
     flush: bool,
 }
 
@@ -52,7 +52,7 @@ struct Neighbour {
     prune: bool,
 }
 
-struct Missing {
+struct MissingEntry {
     version: EntryVersion,
     holders: Vec<PeerId>,
 }
@@ -63,8 +63,8 @@ impl Broadcast {
             neighbours: Vec::new(),
             lazy_at: Instant::FAR_FUTURE,
             missing: BTreeMap::new(),
-            asking: VecDeque::new(),
-            retrying: VecDeque::new(),
+            graft_deadlines: VecDeque::new(),
+            retry_deadlines: VecDeque::new(),
             flush: false,
         }
     }
@@ -197,14 +197,14 @@ impl Broadcast {
         }
     }
 
-    /// Handles an announcement by `from`. `is_news` returns whether an entry may be newer than the
+    /// Handles an announcement by `from`. `is_newer` returns whether an entry may be newer than the
     /// local one.
     pub(in super::super) fn announced(
         &mut self,
         now: Instant,
         from: &PeerId,
         entries: &[EntryId],
-        is_news: impl Fn(&EntryId) -> bool,
+        is_newer: impl Fn(&EntryId) -> bool,
     ) {
         let Some(neighbour) = self.neighbour(from) else {
             return;
@@ -214,17 +214,17 @@ impl Broadcast {
             .announced
             .retain(|mine| entries.binary_search_by(|theirs| mine.cmp(theirs)).is_err());
         for id in entries {
-            if is_news(id) {
+            if is_newer(id) {
                 self.await_entry(now, from, *id);
             }
         }
     }
 
     fn await_entry(&mut self, now: Instant, from: &PeerId, id: EntryId) {
-        let room = self.missing.len() < MISSING_MAX && self.asking.len() < 2 * MISSING_MAX;
+        let room = self.missing.len() < MISSING_MAX && self.graft_deadlines.len() < 2 * MISSING_MAX;
         match self.missing.get_mut(&id.peer) {
             Some(missing) if missing.version < id.version => {
-                *missing = Missing {
+                *missing = MissingEntry {
                     version: id.version,
                     holders: vec![*from],
                 };
@@ -236,12 +236,13 @@ impl Broadcast {
                 }
             }
             None if room => {
-                let missing = Missing {
+                let missing = MissingEntry {
                     version: id.version,
                     holders: vec![*from],
                 };
                 self.missing.insert(id.peer, missing);
-                self.asking.push_back((now + GRAFT_TIMEOUT, id.peer));
+                self.graft_deadlines
+                    .push_back((now + GRAFT_TIMEOUT, id.peer));
             }
             None => {}
         }
@@ -249,28 +250,28 @@ impl Broadcast {
 
     /// Returns the next deadline of [`handle_timeout`](Self::handle_timeout) and its reason.
     pub(in super::super) fn deadline(&self) -> (Instant, &'static str) {
-        let asking = self
-            .asking
+        let graft_deadlines = self
+            .graft_deadlines
             .front()
             .map_or(Instant::FAR_FUTURE, |(at, _)| *at);
-        let retrying = self
-            .retrying
+        let retry_deadlines = self
+            .retry_deadlines
             .front()
             .map_or(Instant::FAR_FUTURE, |(at, _)| *at);
-        (self.lazy_at, "ihave").min((asking.min(retrying), "graft"))
+        (self.lazy_at, "ihave").min((graft_deadlines.min(retry_deadlines), "graft"))
     }
 
     pub(in super::super) fn handle_timeout(&mut self, now: Instant) {
-        while let Some((_, peer)) = pop_due(&mut self.asking, now) {
-            self.ask(now, peer);
+        while let Some((_, peer)) = pop_due(&mut self.graft_deadlines, now) {
+            self.request_missing(now, peer);
         }
-        while let Some((_, peer)) = pop_due(&mut self.retrying, now) {
-            self.ask(now, peer);
+        while let Some((_, peer)) = pop_due(&mut self.retry_deadlines, now) {
+            self.request_missing(now, peer);
         }
         self.flush |= self.lazy_at <= now;
     }
 
-    fn ask(&mut self, now: Instant, peer: PeerId) {
+    fn request_missing(&mut self, now: Instant, peer: PeerId) {
         let Some(missing) = self.missing.get_mut(&peer) else {
             return;
         };
@@ -280,7 +281,7 @@ impl Broadcast {
                 neighbour.eager = true;
                 neighbour.grafts.push(peer);
                 self.flush = true;
-                self.retrying.push_back((now + GRAFT_RETRY, peer));
+                self.retry_deadlines.push_back((now + GRAFT_RETRY, peer));
                 return;
             }
         }
@@ -357,7 +358,7 @@ impl Broadcast {
             );
         }
         assert!(
-            self.missing.len() <= self.asking.len() + self.retrying.len(),
+            self.missing.len() <= self.graft_deadlines.len() + self.retry_deadlines.len(),
             "a missing entry has no graft deadline"
         );
     }
@@ -378,7 +379,7 @@ pub(in super::super) fn split(
         let mut bytes = record_len(&list[0]);
         while let Some(record) = records.peek() {
             bytes += record_len(record);
-            if bytes > MESSAGE_BYTES_AIM || list.len() == LIST_MAX {
+            if bytes > MESSAGE_BYTES_TARGET || list.len() == LIST_MAX {
                 break;
             }
             list.extend(records.next());

@@ -34,18 +34,18 @@ const LOST_BACKOFF_MAX: Duration = Duration::from_secs(600);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum age up to which an entry counts as fresh, regardless of this node's announce
 /// interval. Peers with the default settings renew their entries twice in this time.
-const HEARD_WITHIN_MIN: Duration = Duration::from_secs(45);
+const FRESH_AGE_MIN: Duration = Duration::from_secs(45);
 /// The number of attempts for a manually dialled peer.
 const DIAL_ATTEMPTS: u32 = 8;
 /// The maximum number of seeds that are dialled at the same time.
-const AT_ONCE_MAX: usize = 3;
+const CONCURRENT_DIALS_MAX: usize = 3;
 
 pub(in super::super) struct Seeds {
     /// The age up to which an entry indicates that its peer is alive.
-    heard_within: Duration,
+    fresh_age: Duration,
     seeds: Vec<Seed>,
     seeds_at: Instant,
-    lost: VecDeque<Lost>,
+    lost: VecDeque<LostPeer>,
     lost_at: Instant,
 }
 
@@ -53,12 +53,12 @@ struct Seed {
     /// The address to dial. For a bootstrap peer without an id, the id is a placeholder.
     address: PeerAddr,
     /// The peer that last responded to the placeholder id. Another peer may respond next time.
-    answered: Option<PeerId>,
+    identified: Option<PeerId>,
     next_at: Instant,
     /// The earliest time of the next attempt if the current one fails.
     retry_at: Instant,
     backoff: Duration,
-    until: Until,
+    expiry: SeedExpiry,
     /// The version of the peer's entry when it was last lost as a neighbour. Only a newer entry
     /// indicates that the peer is alive.
     lost: Option<EntryVersion>,
@@ -66,19 +66,19 @@ struct Seed {
 
 /// The condition under which a seed is no longer dialled.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Until {
+enum SeedExpiry {
     /// A bootstrap peer, which is dialled whenever it has no fresh entry.
-    Ever,
+    Never,
     /// A manually dialled peer, which is dialled until it is a neighbour or this many attempts have
     /// failed.
     Attempts(u32),
     /// A peer from the previous run, which is dialled until it has a fresh entry.
-    Heard,
+    WhenDiscovered,
     /// A seed that is about to be removed.
     Now,
 }
 
-struct Lost {
+struct LostPeer {
     address: PeerAddr,
     /// The version of the peer's entry when it was lost. A newer entry shows that the peer is
     /// reachable.
@@ -93,19 +93,19 @@ impl Seeds {
             .announce_interval
             .mul_f64(1.0 + config.announce_jitter);
         let mut seeds = Self {
-            heard_within: HEARD_WITHIN_MIN.max(announce_max * 2),
+            fresh_age: FRESH_AGE_MIN.max(announce_max * 2),
             seeds: Vec::new(),
             seeds_at: Instant::FAR_FUTURE,
             lost: VecDeque::new(),
             lost_at: Instant::FAR_FUTURE,
         };
         let bootstrap = config.bootstrap.iter();
-        let bootstrap = bootstrap.map(|peer| (peer.stand_in(), Until::Ever));
+        let bootstrap = bootstrap.map(|peer| (peer.peer_or_placeholder(), SeedExpiry::Never));
         let remembered = config.remembered.iter().cloned();
-        let remembered = remembered.map(|peer| (peer, Until::Heard));
-        for (address, until) in bootstrap.chain(remembered) {
+        let remembered = remembered.map(|peer| (peer, SeedExpiry::WhenDiscovered));
+        for (address, expiry) in bootstrap.chain(remembered) {
             if address.id != *local {
-                seeds.add_seed(now, address, until);
+                seeds.add_seed(now, address, expiry);
             }
         }
         seeds
@@ -113,10 +113,10 @@ impl Seeds {
 
     /// Adds a manually dialled peer, which is due immediately.
     pub(super) fn dial(&mut self, now: Instant, address: PeerAddr) {
-        self.add_seed(now, address, Until::Attempts(DIAL_ATTEMPTS));
+        self.add_seed(now, address, SeedExpiry::Attempts(DIAL_ATTEMPTS));
     }
 
-    fn add_seed(&mut self, now: Instant, address: PeerAddr, until: Until) {
+    fn add_seed(&mut self, now: Instant, address: PeerAddr, expiry: SeedExpiry) {
         self.seeds_at = self.seeds_at.min(now);
         let has_room = self.seeds.len() < SEEDS_MAX;
         match self
@@ -138,18 +138,18 @@ impl Seeds {
                 }
                 seed.next_at = now;
                 seed.backoff = BACKOFF_MIN;
-                if seed.until != Until::Ever {
-                    seed.until = until;
+                if seed.expiry != SeedExpiry::Never {
+                    seed.expiry = expiry;
                 }
             }
             None if has_room => {
                 self.seeds.push(Seed {
                     address,
-                    answered: None,
+                    identified: None,
                     next_at: now,
                     retry_at: now,
                     backoff: BACKOFF_MIN,
-                    until,
+                    expiry,
                     lost: None,
                 });
             }
@@ -160,7 +160,7 @@ impl Seeds {
     /// Records that `peer` has become a neighbour.
     pub(super) fn reached(&mut self, peer: &PeerId) {
         self.seeds
-            .retain(|seed| seed.until == Until::Ever || seed.address.id != *peer);
+            .retain(|seed| seed.expiry == SeedExpiry::Never || seed.address.id != *peer);
         for seed in &mut self.seeds {
             if seed.peer() == peer {
                 seed.backoff = BACKOFF_MIN;
@@ -171,10 +171,10 @@ impl Seeds {
     }
 
     /// Records that `peer` has responded to the dial of a placeholder id.
-    pub(super) fn answered(&mut self, stand_in: &PeerId, peer: PeerId) {
+    pub(super) fn identified(&mut self, placeholder: &PeerId, peer: PeerId) {
         let mut seeds = self.seeds.iter_mut();
-        if let Some(seed) = seeds.find(|seed| seed.address.id == *stand_in) {
-            seed.answered = Some(peer);
+        if let Some(seed) = seeds.find(|seed| seed.address.id == *placeholder) {
+            seed.identified = Some(peer);
         }
     }
 
@@ -198,13 +198,14 @@ impl Seeds {
     /// peer may respond at its address.
     fn dial_soon(&mut self, ctx: &mut Context<'_>, peer: &PeerId) -> bool {
         let mut seeds = self.seeds.iter_mut();
-        let Some(seed) = seeds.find(|seed| seed.peer() == peer && seed.until == Until::Ever) else {
+        let Some(seed) = seeds.find(|seed| seed.peer() == peer && seed.expiry == SeedExpiry::Never)
+        else {
             return false;
         };
         seed.next_at = ctx.now + ctx.jittered(BACKOFF_MIN, 0.5);
         seed.lost = version_of(ctx, peer);
         self.seeds_at = self.seeds_at.min(seed.next_at);
-        seed.answered.is_none()
+        seed.identified.is_none()
     }
 
     /// Records that a neighbour has disconnected without a leave message.
@@ -218,7 +219,7 @@ impl Seeds {
         }
         let version = version_of(ctx, &address.id);
         let next_at = ctx.now + BACKOFF_MIN;
-        self.lost.push_back(Lost {
+        self.lost.push_back(LostPeer {
             address,
             version,
             next_at,
@@ -252,22 +253,25 @@ impl Seeds {
                 continue;
             }
             let known = ctx.records.catalog().record(seed.peer());
-            let is_present = !matches!(seed.until, Until::Attempts(_))
+            let is_present = !matches!(seed.expiry, SeedExpiry::Attempts(_))
                 && known.is_some_and(|r| {
                     // The entry of a peer that has crashed stays in the catalog for minutes.
                     !r.entry.is_departed()
                         && Some(r.version) > seed.lost
-                        && ctx.records.age(ctx.now, r) <= self.heard_within
+                        && ctx.records.age(ctx.now, r) <= self.fresh_age
                 });
-            if is_present && seed.until == Until::Heard {
-                seed.until = Until::Now;
+            if is_present && seed.expiry == SeedExpiry::WhenDiscovered {
+                seed.expiry = SeedExpiry::Now;
                 continue;
             }
             // The peer that previously responded at this address may have been removed permanently,
             // so dialling that peer must not prevent dialling the address.
-            let counts_dials = seed.answered.is_none();
-            if is_linked(seed.peer(), counts_dials) || is_present || due.len() == AT_ONCE_MAX {
-                let wait = if due.len() == AT_ONCE_MAX {
+            let counts_dials = seed.identified.is_none();
+            if is_linked(seed.peer(), counts_dials)
+                || is_present
+                || due.len() == CONCURRENT_DIALS_MAX
+            {
+                let wait = if due.len() == CONCURRENT_DIALS_MAX {
                     BACKOFF_MIN
                 } else {
                     CHECK_INTERVAL
@@ -275,24 +279,24 @@ impl Seeds {
                 seed.next_at = ctx.now + ctx.jittered(wait, 0.5);
                 continue;
             }
-            due.push(seed.address_now(ctx));
+            due.push(seed.current_address(ctx));
             seed.retry_at = ctx.now + ctx.jittered(seed.backoff, 0.5);
             seed.next_at = seed.retry_at;
-            let longest = match &mut seed.until {
-                Until::Ever => BOOTSTRAP_BACKOFF_MAX,
-                Until::Heard => LOST_BACKOFF_MAX,
-                Until::Attempts(left) if *left > 1 => {
+            let longest = match &mut seed.expiry {
+                SeedExpiry::Never => BOOTSTRAP_BACKOFF_MAX,
+                SeedExpiry::WhenDiscovered => LOST_BACKOFF_MAX,
+                SeedExpiry::Attempts(left) if *left > 1 => {
                     *left -= 1;
                     DIAL_BACKOFF_MAX
                 }
-                Until::Attempts(_) | Until::Now => {
-                    seed.until = Until::Now;
+                SeedExpiry::Attempts(_) | SeedExpiry::Now => {
+                    seed.expiry = SeedExpiry::Now;
                     continue;
                 }
             };
             seed.backoff = Backoff::exponential(BACKOFF_MIN, longest).after(seed.backoff);
         }
-        self.seeds.retain(|seed| seed.until != Until::Now);
+        self.seeds.retain(|seed| seed.expiry != SeedExpiry::Now);
         self.seeds_at = earliest(self.seeds.iter().map(|seed| seed.next_at));
         due
     }
@@ -336,11 +340,11 @@ impl Seeds {
 
 impl Seed {
     fn peer(&self) -> &PeerId {
-        self.answered.as_ref().unwrap_or(&self.address.id)
+        self.identified.as_ref().unwrap_or(&self.address.id)
     }
 
     /// Returns the addresses from the peer's latest entry combined with the configured addresses.
-    fn address_now(&self, ctx: &Context<'_>) -> PeerAddr {
+    fn current_address(&self, ctx: &Context<'_>) -> PeerAddr {
         let Some(mut address) = ctx.records.address_of(&self.address.id) else {
             return self.address.clone();
         };

@@ -46,7 +46,7 @@ const REPAIR_BACKOFF_MIN: Duration = Duration::from_millis(250);
 
 pub(in super::super) struct Views {
     local: PeerAddr,
-    links: BTreeMap<PeerId, Link>,
+    links: BTreeMap<PeerId, OverlayLink>,
     active: Vec<PeerId>,
     passive: Vec<PeerAddr>,
     /// The deadlines of links that are not active yet, in order. Links that have since become
@@ -57,22 +57,22 @@ pub(in super::super) struct Views {
     /// The previous delay between repairs, or zero if the backoff was reset.
     repair_backoff: Duration,
     shuffle_at: Instant,
-    changes: VecDeque<Change>,
+    changes: VecDeque<NeighbourChange>,
 }
 
-struct Link {
+struct OverlayLink {
     address: PeerAddr,
-    state: State,
+    state: OverlayLinkState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum OverlayLinkState {
     /// The link is being dialled. A neighbour request with this priority follows.
     Dialing { priority: Priority, until: Instant },
     /// The link is up. This node has sent a neighbour request with the priority `asked`, or waits
     /// for the peer's request.
-    Agreeing {
-        asked: Option<Priority>,
+    Handshaking {
+        requested: Option<Priority>,
         until: Instant,
     },
     /// The peer is a neighbour.
@@ -81,7 +81,7 @@ enum State {
 
 /// A change of the active view.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in super::super) enum Change {
+pub(in super::super) enum NeighbourChange {
     /// The peer has become a neighbour.
     Up(PeerId),
     /// The peer is no longer a neighbour.
@@ -114,7 +114,7 @@ impl Views {
     }
 
     /// Returns whether there is a link or a passive peer.
-    pub(in super::super) fn knows_anybody(&self) -> bool {
+    pub(in super::super) fn has_peers(&self) -> bool {
         !self.links.is_empty() || !self.passive.is_empty()
     }
 
@@ -134,7 +134,7 @@ impl Views {
         peers.iter().for_each(|peer| self.close(ctx, peer));
     }
 
-    pub(in super::super) fn poll_change(&mut self) -> Option<Change> {
+    pub(in super::super) fn poll_change(&mut self) -> Option<NeighbourChange> {
         self.changes.pop_front()
     }
 
@@ -174,11 +174,11 @@ impl Views {
 
     pub(in super::super) fn connected(&mut self, ctx: &mut Context<'_>, peer: PeerId) {
         let until = ctx.now + LINK_TIMEOUT;
-        let asked = match self.links.get(&peer).map(|link| link.state) {
-            Some(State::Dialing { priority, .. }) => Some(priority),
-            Some(State::Agreeing { asked, .. }) => asked,
+        let requested = match self.links.get(&peer).map(|link| link.state) {
+            Some(OverlayLinkState::Dialing { priority, .. }) => Some(priority),
+            Some(OverlayLinkState::Handshaking { requested, .. }) => requested,
             // The link was replaced and its in-flight messages are lost, so repeat the handshake.
-            Some(State::Active) => {
+            Some(OverlayLinkState::Active) => {
                 self.deactivate(ctx, &peer);
                 Some(Priority::High)
             }
@@ -188,13 +188,13 @@ impl Views {
             }
             None => None,
         };
-        let link = self.links.entry(peer).or_insert_with(|| Link {
+        let link = self.links.entry(peer).or_insert_with(|| OverlayLink {
             address: PeerAddr::new(peer, []),
-            state: State::Active,
+            state: OverlayLinkState::Active,
         });
-        link.state = State::Agreeing { asked, until };
+        link.state = OverlayLinkState::Handshaking { requested, until };
         self.deadlines.push_back((until, peer));
-        if let Some(priority) = asked {
+        if let Some(priority) = requested {
             ctx.send(
                 peer,
                 Message::Neighbor {
@@ -206,12 +206,17 @@ impl Views {
     }
 
     /// Transfers the dial of a placeholder id to `peer`, which has responded to it.
-    pub(in super::super) fn answered(&mut self, now: Instant, stand_in: &PeerId, peer: PeerId) {
-        self.seeds.answered(stand_in, peer);
-        let Some(mut link) = self.links.remove(stand_in) else {
+    pub(in super::super) fn identified(
+        &mut self,
+        now: Instant,
+        placeholder: &PeerId,
+        peer: PeerId,
+    ) {
+        self.seeds.identified(placeholder, peer);
+        let Some(mut link) = self.links.remove(placeholder) else {
             return;
         };
-        if let State::Dialing { until, .. } = &mut link.state
+        if let OverlayLinkState::Dialing { until, .. } = &mut link.state
             && let Entry::Vacant(vacant) = self.links.entry(peer)
         {
             *until = now + LINK_TIMEOUT;
@@ -222,8 +227,8 @@ impl Views {
     }
 
     pub(in super::super) fn connect_failed(&mut self, ctx: &mut Context<'_>, peer: &PeerId) {
-        if let Some(Link {
-            state: State::Dialing { .. },
+        if let Some(OverlayLink {
+            state: OverlayLinkState::Dialing { .. },
             ..
         }) = self.links.get(peer)
         {
@@ -239,11 +244,11 @@ impl Views {
             return;
         };
         let address = link.address.clone();
-        if link.state == State::Active {
+        if link.state == OverlayLinkState::Active {
             self.deactivate(ctx, peer);
             let current = ctx.records.address_of(peer).unwrap_or(address);
             self.seeds.lost(ctx, current);
-        } else if matches!(link.state, State::Dialing { .. }) {
+        } else if matches!(link.state, OverlayLinkState::Dialing { .. }) {
             // An earlier link has ended, and the dial is still in progress.
             return;
         }
@@ -266,15 +271,15 @@ impl Views {
             link.address = sender.clone();
         }
         let wanted = match link.state {
-            State::Agreeing { asked, .. } => asked.is_some(),
-            State::Active => true,
-            State::Dialing { .. } => return,
+            OverlayLinkState::Handshaking { requested, .. } => requested.is_some(),
+            OverlayLinkState::Active => true,
+            OverlayLinkState::Dialing { .. } => return,
         };
         let accepted = wanted || priority != Priority::Low || self.active.len() < ACTIVE_MAX;
         let summary = ctx.records.catalog().summary();
         ctx.send(from, Message::NeighborReply { accepted, summary });
         if !accepted {
-            self.remember(ctx, sender);
+            self.add_passive(ctx, sender);
             return;
         }
         self.activate(ctx, from);
@@ -305,12 +310,15 @@ impl Views {
             return false;
         };
         let priority = match link.state {
-            State::Agreeing {
-                asked: Some(priority),
+            OverlayLinkState::Handshaking {
+                requested: Some(priority),
                 ..
             } => priority,
-            State::Active => return accepted,
-            State::Agreeing { asked: None, .. } | State::Dialing { .. } => return false,
+            OverlayLinkState::Active => return accepted,
+            OverlayLinkState::Handshaking {
+                requested: None, ..
+            }
+            | OverlayLinkState::Dialing { .. } => return false,
         };
         if !accepted {
             self.close(ctx, &from);
@@ -331,7 +339,7 @@ impl Views {
         if let Some(link) = self.links.get(from) {
             let address = link.address.clone();
             self.close(ctx, from);
-            self.remember(ctx, address);
+            self.add_passive(ctx, address);
         }
     }
 
@@ -346,7 +354,7 @@ impl Views {
             return;
         }
         if ttl == WALK_PASSIVE {
-            self.remember(ctx, peer.clone());
+            self.add_passive(ctx, peer.clone());
         }
         let mut onward = self.active.clone();
         onward.retain(|other| other != from && *other != peer.id);
@@ -390,7 +398,9 @@ impl Views {
                 path.pop();
                 let offer = ctx.sample(&mut self.passive, peers.len().min(SHUFFLE_MAX));
                 ctx.send(*from, Message::ShuffleReply { path, peers: offer });
-                peers.into_iter().for_each(|peer| self.remember(ctx, peer));
+                peers
+                    .into_iter()
+                    .for_each(|peer| self.add_passive(ctx, peer));
             }
         }
     }
@@ -406,7 +416,9 @@ impl Views {
                 ctx.send(next, Message::ShuffleReply { path, peers });
             }
             Some(_) => {}
-            None => peers.into_iter().for_each(|peer| self.remember(ctx, peer)),
+            None => peers
+                .into_iter()
+                .for_each(|peer| self.add_passive(ctx, peer)),
         }
     }
 
@@ -441,7 +453,9 @@ impl Views {
         let links = &self.links;
         let is_linked = |peer: &PeerId, counts_dials| {
             let state = links.get(peer).map(|link| link.state);
-            state.is_some_and(|state| counts_dials || !matches!(state, State::Dialing { .. }))
+            state.is_some_and(|state| {
+                counts_dials || !matches!(state, OverlayLinkState::Dialing { .. })
+            })
         };
         for address in self.seeds.due_seeds(ctx, is_linked) {
             self.connect(ctx, address, Priority::Join);
@@ -483,16 +497,16 @@ impl Views {
     /// Dials candidates if the active view is not full.
     fn repair(&mut self, ctx: &mut Context<'_>) {
         self.repair_at = Instant::FAR_FUTURE;
-        let under_way = self
+        let in_progress = self
             .links
             .values()
-            .filter(|link| link.state.is_asking())
+            .filter(|link| link.state.is_requesting())
             .count();
-        let room = ACTIVE_MAX.saturating_sub(self.active.len() + under_way);
+        let room = ACTIVE_MAX.saturating_sub(self.active.len() + in_progress);
         if self.active.len() >= ACTIVE_MAX {
             return;
         }
-        for _ in 0..room.min(REPAIRS_MAX.saturating_sub(under_way)) {
+        for _ in 0..room.min(REPAIRS_MAX.saturating_sub(in_progress)) {
             let Some(address) = self.candidate(ctx) else {
                 break;
             };
@@ -558,10 +572,10 @@ impl Views {
             return;
         }
         let until = ctx.now + LINK_TIMEOUT;
-        let state = State::Dialing { priority, until };
+        let state = OverlayLinkState::Dialing { priority, until };
         self.links.insert(
             peer,
-            Link {
+            OverlayLink {
                 address: address.clone(),
                 state,
             },
@@ -582,15 +596,15 @@ impl Views {
             self.close(ctx, &other);
             address
                 .into_iter()
-                .for_each(|address| self.remember(ctx, address));
+                .for_each(|address| self.add_passive(ctx, address));
         }
         if let Some(link) = self.links.get_mut(&peer) {
-            link.state = State::Active;
+            link.state = OverlayLinkState::Active;
         }
         self.active.push(peer);
         self.passive.retain(|other| other.id != peer);
         self.seeds.reached(&peer);
-        self.changes.push_back(Change::Up(peer));
+        self.changes.push_back(NeighbourChange::Up(peer));
         self.repair_backoff = Duration::ZERO;
         if self.active.len() < ACTIVE_MAX {
             self.repair_soon(ctx);
@@ -605,7 +619,7 @@ impl Views {
     /// Removes a neighbour from the active view without closing its link.
     fn deactivate(&mut self, ctx: &mut Context<'_>, peer: &PeerId) {
         self.active.retain(|other| other != peer);
-        self.changes.push_back(Change::Down(*peer));
+        self.changes.push_back(NeighbourChange::Down(*peer));
         self.repair_backoff = Duration::ZERO;
         self.repair_at = Instant::FAR_FUTURE;
         self.repair_soon(ctx);
@@ -622,14 +636,14 @@ impl Views {
     }
 
     /// Adds `peer` to the passive view, evicting a random peer if the view is full.
-    fn remember(&mut self, ctx: &mut Context<'_>, peer: PeerAddr) {
-        let is_gone = ctx
+    fn add_passive(&mut self, ctx: &mut Context<'_>, peer: PeerAddr) {
+        let is_departed = ctx
             .records
             .catalog()
             .record(&peer.id)
             .is_some_and(|r| r.entry.is_departed());
         if peer.id == self.local.id
-            || is_gone
+            || is_departed
             || peer.addresses.is_empty()
             || self.is_active(&peer.id)
             || self.passive.iter().any(|other| other.id == peer.id)
@@ -656,7 +670,11 @@ impl Views {
         );
         for peer in &self.active {
             let state = self.links.get(peer).map(|link| link.state);
-            assert_eq!(state, Some(State::Active), "a neighbour has no active link");
+            assert_eq!(
+                state,
+                Some(OverlayLinkState::Active),
+                "a neighbour has no active link"
+            );
             assert!(
                 self.passive.iter().all(|other| other.id != *peer),
                 "a neighbour is passive"
@@ -665,7 +683,7 @@ impl Views {
         let active = self
             .links
             .values()
-            .filter(|link| link.state == State::Active)
+            .filter(|link| link.state == OverlayLinkState::Active)
             .count();
         assert_eq!(active, self.active.len(), "an active link has no neighbour");
         assert!(
@@ -676,18 +694,22 @@ impl Views {
     }
 }
 
-impl State {
+impl OverlayLinkState {
     const fn until(&self) -> Option<Instant> {
         match self {
-            Self::Dialing { until, .. } | Self::Agreeing { until, .. } => Some(*until),
+            Self::Dialing { until, .. } | Self::Handshaking { until, .. } => Some(*until),
             Self::Active => None,
         }
     }
 
-    const fn is_asking(&self) -> bool {
+    const fn is_requesting(&self) -> bool {
         matches!(
             self,
-            Self::Dialing { .. } | Self::Agreeing { asked: Some(_), .. }
+            Self::Dialing { .. }
+                | Self::Handshaking {
+                    requested: Some(_),
+                    ..
+                }
         )
     }
 }

@@ -16,17 +16,17 @@ pub const RELAY_ALPN: Alpn = Alpn::new("/smalti/relay/1");
 
 /// The relay information in a node's catalog entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reachable {
+pub struct Reachability {
     /// Whether the node is a relay.
-    pub relays: bool,
+    pub is_relay: bool,
     /// The relays through which the node can be reached.
-    pub through: BTreeSet<PeerId>,
+    pub via_relays: BTreeSet<PeerId>,
     /// The node's public address, if all its relays observe the same address and the node does not
     /// listen on it. Some NATs and clouds forward packets from that address to the node.
-    pub seen: Option<SocketAddr>,
+    pub public_address: Option<SocketAddr>,
 }
 
-impl Reachable {
+impl Reachability {
     /// The number of the catalog entry extension that holds this value.
     pub const EXTENSION: u16 = 1;
 

@@ -34,20 +34,20 @@ impl fmt::Debug for RelayedPath {
 
 /// The port of all synthetic addresses. Some clouds assign addresses from the reserved range to
 /// real hosts, but no node listens on this port.
-const MADE_UP_PORT: u16 = 1;
+const SYNTHETIC_PORT: u16 = 1;
 
 /// Returns the synthetic address with the given number, from the reserved range 240.0.0.0/4 (RFC
 /// 1112, section 4).
 #[must_use]
-pub fn made_up_address(number: u32) -> SocketAddr {
+pub fn synthetic_address(number: u32) -> SocketAddr {
     let ip = Ipv4Addr::from_bits(0xf000_0000 | (number & 0x07ff_ffff));
-    SocketAddr::new(ip.into(), MADE_UP_PORT)
+    SocketAddr::new(ip.into(), SYNTHETIC_PORT)
 }
 
 /// Returns whether `address` is synthetic, and therefore meaningless to other nodes.
 #[must_use]
-pub const fn is_made_up(address: &SocketAddr) -> bool {
-    address.port() == MADE_UP_PORT
+pub const fn is_synthetic(address: &SocketAddr) -> bool {
+    address.port() == SYNTHETIC_PORT
         && matches!(address.ip().to_canonical(), IpAddr::V4(ip) if ip.octets()[0] >> 3 == 0x1e)
 }
 
@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn synthetic_addresses_are_distinguished_from_real_ones() {
-        assert!(is_made_up(&made_up_address(0)) && is_made_up(&made_up_address(u32::MAX)));
+        assert!(is_synthetic(&synthetic_address(0)) && is_synthetic(&synthetic_address(u32::MAX)));
         for real in [
             "192.0.2.1:1",
             "255.255.255.255:1",
@@ -65,7 +65,7 @@ mod tests {
             "239.1.1.1:1",
             "240.0.0.1:4433",
         ] {
-            assert!(!is_made_up(&real.parse().unwrap()), "{real}");
+            assert!(!is_synthetic(&real.parse().unwrap()), "{real}");
         }
     }
 }

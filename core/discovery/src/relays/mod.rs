@@ -79,11 +79,11 @@ struct Relay {
     rtt: Option<Duration>,
     /// The number of consecutive links that failed or did not last.
     failures: u32,
-    state: State,
+    state: RelayLinkState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum RelayLinkState {
     Idle,
     Connecting(LinkId),
     Connected {
@@ -94,7 +94,7 @@ enum State {
     BackingOff(Instant),
 }
 
-impl State {
+impl RelayLinkState {
     const fn link(self) -> Option<LinkId> {
         match self {
             Self::Connecting(link) | Self::Connected { link, .. } => Some(link),
@@ -144,7 +144,7 @@ impl RelaySelection {
             let new = Relay {
                 rtt,
                 failures: 0,
-                state: State::Idle,
+                state: RelayLinkState::Idle,
             };
             self.relays.entry(peer).or_insert(new).rtt = rtt;
         }
@@ -155,10 +155,10 @@ impl RelaySelection {
             return;
         };
         let since = match relay.state {
-            State::Connected { since, .. } => since,
+            RelayLinkState::Connected { since, .. } => since,
             _ => now,
         };
-        relay.state = State::Connected {
+        relay.state = RelayLinkState::Connected {
             link,
             since,
             observed,
@@ -171,13 +171,14 @@ impl RelaySelection {
         };
         // Only a lasting link resets the backoff. Otherwise a relay that accepts and immediately
         // drops the node would cause a flood of announcements.
-        if let State::Connected { since, .. } = relay.state
+        if let RelayLinkState::Connected { since, .. } = relay.state
             && now.since(since) >= self.backoff.max()
         {
             relay.failures = 0;
         }
         relay.failures = relay.failures.saturating_add(1);
-        relay.state = State::BackingOff(now + self.backoff.delay(relay.failures, &mut self.rng));
+        relay.state =
+            RelayLinkState::BackingOff(now + self.backoff.delay(relay.failures, &mut self.rng));
     }
 
     fn links(&self) -> usize {
@@ -189,7 +190,8 @@ impl RelaySelection {
     /// Connects to the best idle relays until all slots are in use.
     fn fill_slots(&mut self) {
         for _ in self.links()..RELAYS_MAX {
-            let idle = (self.relays.iter_mut()).filter(|(_, relay)| relay.state == State::Idle);
+            let idle =
+                (self.relays.iter_mut()).filter(|(_, relay)| relay.state == RelayLinkState::Idle);
             // Failures rank first because a dead relay can remain in the catalog for minutes. Near
             // dead relays would otherwise take turns and exclude a working one.
             let best = idle.min_by_key(|(peer, relay)| {
@@ -201,7 +203,7 @@ impl RelaySelection {
             };
             let link = LinkId(self.next_link);
             self.next_link += 1;
-            relay.state = State::Connecting(link);
+            relay.state = RelayLinkState::Connecting(link);
             self.outputs
                 .push_back(Output::Connect { link, relay: peer });
         }
@@ -209,7 +211,7 @@ impl RelaySelection {
 
     fn announcement(&self) -> Announcement {
         let connected = (self.relays.iter()).filter_map(|(peer, relay)| match relay.state {
-            State::Connected { observed, .. } => Some((*peer, observed)),
+            RelayLinkState::Connected { observed, .. } => Some((*peer, observed)),
             _ => None,
         });
         let mut addresses = (connected.clone().map(|(_, address)| address))
@@ -258,8 +260,8 @@ impl Machine for RelaySelection {
 
     fn handle_timeout(&mut self, now: Instant) {
         for relay in self.relays.values_mut() {
-            if matches!(relay.state, State::BackingOff(until) if until <= now) {
-                relay.state = State::Idle;
+            if matches!(relay.state, RelayLinkState::BackingOff(until) if until <= now) {
+                relay.state = RelayLinkState::Idle;
             }
         }
         self.fill_slots();
@@ -267,7 +269,7 @@ impl Machine for RelaySelection {
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let deadlines = self.relays.values().filter_map(|relay| match relay.state {
-            State::BackingOff(until) => Some((until, "next try at a relay")),
+            RelayLinkState::BackingOff(until) => Some((until, "next try at a relay")),
             _ => None,
         });
         deadlines.min()
@@ -281,7 +283,11 @@ impl Machine for RelaySelection {
         let links = self.links();
         assert!(links <= RELAYS_MAX, "the number of links is bounded");
         assert!(
-            links == RELAYS_MAX || self.relays.values().all(|it| it.state != State::Idle),
+            links == RELAYS_MAX
+                || self
+                    .relays
+                    .values()
+                    .all(|it| it.state != RelayLinkState::Idle),
             "no slot is free while a relay is available"
         );
         assert_eq!(

@@ -4,7 +4,7 @@ use smalti_base::id::Tag;
 use smalti_base::time::{Duration, WallTime};
 
 use super::super::*;
-use super::harness::Net;
+use super::harness::TestNetwork;
 use crate::testing::EPOCH;
 
 const SIZE: usize = 6;
@@ -19,27 +19,27 @@ fn announce_interval() -> Duration {
 }
 
 /// Starts node `index` with a clock that is `ahead`, and with a tag that no earlier run has used.
-fn start(net: &mut Net, index: usize, ahead: Duration, says: &str) {
+fn start(net: &mut TestNetwork, index: usize, ahead: Duration, tag: &str) {
     let config = Config {
         bootstrap: (index > 0)
             .then(|| net.address(0).into())
             .into_iter()
             .collect(),
-        tags: vec![Tag::from(says)],
+        tags: vec![Tag::from(tag)],
         purge_after: PURGE_AFTER,
         ..Config::default()
     };
     net.start_with(index, config, net.wall() + ahead);
 }
 
-fn converges(net: &mut Net, case: &str) {
+fn assert_converges(net: &mut TestNetwork, case: &str) {
     let end = net.now + announce_interval();
-    assert!(net.run_until(end, Net::has_converged), "{case}");
+    assert!(net.run_until(end, TestNetwork::has_converged), "{case}");
 }
 
 /// Asserts that membership is stable for longer than the metadata of purged entries is retained.
-fn stays(net: &mut Net, case: &str) {
-    let events = |net: &Net| {
+fn assert_stable(net: &mut TestNetwork, case: &str) {
+    let events = |net: &TestNetwork| {
         let events = (0..SIZE).flat_map(|index| net.events(index));
         events
             .filter(|event| !matches!(event, Event::ClockBehind { .. }))
@@ -63,7 +63,7 @@ fn catalogs_converge_before_and_after_clocks_are_corrected() {
         for (who, wrong) in [("one", one..one + 1), ("all", 0..SIZE)] {
             for down_for in restarts {
                 let case = format!("{who} ahead by {ahead:?}, one down for {down_for:?}");
-                let mut net = Net::new(seed as u64, SIZE);
+                let mut net = TestNetwork::new(seed as u64, SIZE);
                 for index in 0..SIZE {
                     let ahead = if wrong.contains(&index) {
                         ahead
@@ -72,7 +72,7 @@ fn catalogs_converge_before_and_after_clocks_are_corrected() {
                     };
                     start(&mut net, index, ahead, "before");
                 }
-                converges(&mut net, &case);
+                assert_converges(&mut net, &case);
                 net.run(MINUTE);
                 assert!(
                     net.has_converged(),
@@ -85,9 +85,9 @@ fn catalogs_converge_before_and_after_clocks_are_corrected() {
                     net.crash(one);
                     net.run(down_for);
                     start(&mut net, one, Duration::ZERO, "after");
-                    converges(&mut net, &case);
+                    assert_converges(&mut net, &case);
                 }
-                stays(&mut net, &case);
+                assert_stable(&mut net, &case);
             }
         }
     }
@@ -95,11 +95,11 @@ fn catalogs_converge_before_and_after_clocks_are_corrected() {
 
 #[test]
 fn clock_jumps_do_not_change_membership() {
-    let mut net = Net::new(1, SIZE);
+    let mut net = TestNetwork::new(1, SIZE);
     for index in 0..SIZE {
         start(&mut net, index, Duration::ZERO, "before");
     }
-    converges(&mut net, "before");
+    assert_converges(&mut net, "before");
     let before = net.machine(3).local().version();
     for round in 0..60 {
         let ahead = if round % 2 == 0 { DAY } else { Duration::ZERO };
@@ -117,29 +117,29 @@ fn clock_jumps_do_not_change_membership() {
 
 #[test]
 fn restarts_with_ever_earlier_clocks_are_discovered() {
-    let mut net = Net::new(2, SIZE);
+    let mut net = TestNetwork::new(2, SIZE);
     for index in 0..SIZE {
         start(&mut net, index, Duration::ZERO, "first");
     }
-    converges(&mut net, "first");
+    assert_converges(&mut net, "first");
     for round in 1..10 {
         net.crash(3);
-        let says = format!("round {round}");
+        let tag = format!("round {round}");
         let config = Config {
             bootstrap: vec![net.address(0).into()],
-            tags: vec![Tag::from(says.as_str())],
+            tags: vec![Tag::from(tag.as_str())],
             purge_after: PURGE_AFTER,
             ..Config::default()
         };
         net.start_with(3, config, WallTime::from_micros(EPOCH / (1 << round)));
-        converges(&mut net, &says);
+        assert_converges(&mut net, &tag);
     }
-    stays(&mut net, "last restart");
+    assert_stable(&mut net, "last restart");
 }
 
 #[test]
 fn replayed_entry_does_not_resurrect_a_departed_node() {
-    let mut net = Net::new(3, SIZE);
+    let mut net = TestNetwork::new(3, SIZE);
     for index in 0..SIZE {
         start(
             &mut net,
@@ -148,10 +148,10 @@ fn replayed_entry_does_not_resurrect_a_departed_node() {
             "here",
         );
     }
-    converges(&mut net, "all");
+    assert_converges(&mut net, "all");
     let replayed = net.machine(3).local().clone();
     net.request(3, 0, Command::Leave);
-    converges(
+    assert_converges(
         &mut net,
         "the departure must converge although the node's clock is ahead",
     );

@@ -4,25 +4,25 @@ use smalti_base::id::Tag;
 use smalti_base::time::{Duration, Instant, WallTime};
 
 use super::super::*;
-use super::harness::Net;
+use super::harness::TestNetwork;
 
 fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
 }
 
 /// Creates a network in which all nodes start simultaneously and bootstrap from the first node.
-fn started(seed: u64, size: usize) -> Net {
-    let mut net = Net::new(seed, size);
+fn started(seed: u64, size: usize) -> TestNetwork {
+    let mut net = TestNetwork::new(seed, size);
     for index in 0..size {
         net.start(index, (index > 0).then_some(0));
     }
     net
 }
 
-fn converged(seed: u64, size: usize) -> Net {
+fn converged(seed: u64, size: usize) -> TestNetwork {
     let mut net = started(seed, size);
     assert!(
-        net.run_until(Instant::ZERO + secs(10), Net::has_converged),
+        net.run_until(Instant::ZERO + secs(10), TestNetwork::has_converged),
         "{size} nodes"
     );
     net
@@ -35,11 +35,11 @@ fn nodes_that_start_together_find_each_other() {
             let mut net = started(seed, size);
             let end = Instant::ZERO + secs(within);
             assert!(
-                net.run_until(end, Net::has_converged),
+                net.run_until(end, TestNetwork::has_converged),
                 "{size} nodes, seed {seed}"
             );
             assert!(
-                net.run_until(end + secs(20), Net::is_connected),
+                net.run_until(end + secs(20), TestNetwork::is_connected),
                 "{size} nodes, seed {seed}"
             );
         }
@@ -54,7 +54,7 @@ fn change_reaches_all_nodes_within_a_second() {
     let tags = vec![Tag::from("new")];
     net.request(7, 1, Command::Local(LocalChange::AddTags(tags)));
     assert!(!net.has_converged());
-    assert!(net.run_until(at + secs(1), Net::has_converged));
+    assert!(net.run_until(at + secs(1), TestNetwork::has_converged));
     assert_eq!(net.nodes[&net.ids[7]].done[&1], Ok(()));
 }
 
@@ -66,7 +66,7 @@ fn departure_reaches_all_nodes_within_a_second() {
     net.request(5, 1, Command::Leave);
     assert!(net.nodes[&left].has_left);
     assert_eq!(net.nodes[&left].done[&1], Ok(()));
-    assert!(net.run_until(at + secs(1), Net::has_converged));
+    assert!(net.run_until(at + secs(1), TestNetwork::has_converged));
     for index in (0..16).filter(|index| *index != 5) {
         let departures = net
             .events(index)
@@ -74,7 +74,7 @@ fn departure_reaches_all_nodes_within_a_second() {
             .filter(|event| **event == Event::PeerDeparted(left));
         assert_eq!(departures.count(), 1, "node {index}");
     }
-    assert!(net.run_until(net.now + secs(10), Net::is_connected));
+    assert!(net.run_until(net.now + secs(10), TestNetwork::is_connected));
 }
 
 #[test]
@@ -88,8 +88,8 @@ fn crashed_node_is_purged_everywhere_and_does_not_reappear() {
         !net.has_converged(),
         "an unresponsive peer remains until purge_after"
     );
-    assert!(net.run_until(at + secs(305), Net::has_converged));
-    let events = |net: &Net| {
+    assert!(net.run_until(at + secs(305), TestNetwork::has_converged));
+    let events = |net: &TestNetwork| {
         (0..16)
             .filter(|i| *i != 5)
             .map(|i| net.events(i).len())
@@ -107,7 +107,7 @@ fn node_that_missed_a_departure_does_not_resurrect_the_peer() {
     net.run(secs(20));
     // Node 11 is partitioned while node 5 leaves.
     for other in 0..11 {
-        net.set_cut(11, other, true);
+        net.set_pair_partitioned(11, other, true);
     }
     net.run(secs(5));
     net.request(5, 1, Command::Leave);
@@ -117,7 +117,7 @@ fn node_that_missed_a_departure_does_not_resurrect_the_peer() {
         net.machine(11).catalog().get(&left).is_some(),
         "node 11 has missed the departure"
     );
-    let events = |net: &Net| {
+    let events = |net: &TestNetwork| {
         (0..11)
             .filter(|i| *i != 5)
             .map(|i| net.events(i).len())
@@ -125,9 +125,9 @@ fn node_that_missed_a_departure_does_not_resurrect_the_peer() {
     };
     let before = events(&net);
     for other in 0..11 {
-        net.set_cut(11, other, false);
+        net.set_pair_partitioned(11, other, false);
     }
-    assert!(net.run_until(net.now + secs(60), Net::has_converged));
+    assert!(net.run_until(net.now + secs(60), TestNetwork::has_converged));
     net.run(secs(400));
     assert!(net.has_converged());
     assert_eq!(
@@ -150,7 +150,7 @@ fn a_restart_under_an_earlier_clock_is_not_ignored() {
     let wall = WallTime::from_micros(net.wall().as_micros() - 9_000_000);
     assert!(wall.as_micros() < before.run);
     net.start_with(5, config, wall);
-    assert!(net.run_until(net.now + secs(2), Net::has_converged));
+    assert!(net.run_until(net.now + secs(2), TestNetwork::has_converged));
     assert!(net.machine(5).local().version() > before);
 }
 
@@ -161,21 +161,24 @@ fn a_restart_after_leaving_is_a_discovery() {
     net.run(secs(2));
     net.crash(5);
     net.start(5, Some(0));
-    assert!(net.run_until(net.now + secs(5), Net::has_converged));
+    assert!(net.run_until(net.now + secs(5), TestNetwork::has_converged));
 }
 
 #[test]
 fn restarted_bootstrap_peer_is_found_within_seconds() {
     // The peer restarts either before or long after its entry is purged.
-    for (seed, away) in [(1, 10), (2, 60), (3, 200), (4, 1_000)] {
+    for (seed, downtime) in [(1, 10), (2, 60), (3, 200), (4, 1_000)] {
         let mut net = converged(seed, 8);
         net.run(secs(30));
         net.crash(0);
-        net.run(secs(away));
+        net.run(secs(downtime));
         // The restarted node has no bootstrap peer.
         net.start(0, None);
         let end = net.now + secs(5);
-        assert!(net.run_until(end, Net::has_converged), "{away} s");
+        assert!(
+            net.run_until(end, TestNetwork::has_converged),
+            "{downtime} s"
+        );
     }
 }
 
@@ -183,26 +186,29 @@ fn restarted_bootstrap_peer_is_found_within_seconds() {
 fn network_converges_after_a_partition() {
     // The partition is either shorter than `purge_after`, or so long that each side purges the
     // other.
-    for (seed, cut) in [(1, 30), (2, 120), (3, 700), (4, 700)] {
+    for (seed, partition_secs) in [(1, 30), (2, 120), (3, 700), (4, 700)] {
         let mut net = converged(seed, 24);
         net.run(secs(20));
-        net.set_split(12, true);
-        net.run(secs(cut));
-        if cut > 300 {
+        net.set_partition(12, true);
+        net.run(secs(partition_secs));
+        if partition_secs > 300 {
             assert_eq!(net.machine(0).catalog().peers_count(), 11);
         }
-        net.set_split(12, false);
+        net.set_partition(12, false);
         let tags = vec![Tag::from("since")];
         net.request(20, 1, Command::Local(LocalChange::AddTags(tags)));
         let end = net.now + secs(120);
-        assert!(net.run_until(end, Net::has_converged), "seed {seed}");
-        assert!(net.run_until(end, Net::is_connected), "seed {seed}");
+        assert!(
+            net.run_until(end, TestNetwork::has_converged),
+            "seed {seed}"
+        );
+        assert!(net.run_until(end, TestNetwork::is_connected), "seed {seed}");
     }
 }
 
 #[test]
 fn partition_heals_without_a_common_bootstrap_peer() {
-    let mut net = Net::new(12, 16);
+    let mut net = TestNetwork::new(12, 16);
     for index in 0..16 {
         let bootstrap = [0, 8]
             .into_iter()
@@ -212,36 +218,36 @@ fn partition_heals_without_a_common_bootstrap_peer() {
     net.run(secs(5));
     let peers = vec![net.address(0)];
     net.request(8, 1, Command::Dial(peers));
-    assert!(net.run_until(net.now + secs(30), Net::has_converged));
+    assert!(net.run_until(net.now + secs(30), TestNetwork::has_converged));
     net.run(secs(60));
-    net.set_split(8, true);
+    net.set_partition(8, true);
     net.run(secs(700));
     assert_eq!(net.machine(3).catalog().peers_count(), 7);
-    net.set_split(8, false);
-    assert!(net.run_until(net.now + secs(120), Net::has_converged));
+    net.set_partition(8, false);
+    assert!(net.run_until(net.now + secs(120), TestNetwork::has_converged));
 }
 
 #[test]
 fn inserted_entry_is_dialled() {
-    let entry = |net: &Net, index| {
+    let entry = |net: &TestNetwork, index| {
         let network = smalti_base::id::NetworkId::from("test");
         Command::Insert(PeerEntry::new(network, net.address(index)))
     };
-    let mut net = Net::new(13, 2);
+    let mut net = TestNetwork::new(13, 2);
     net.start(0, None);
     net.start(1, None);
     net.request(0, 1, entry(&net, 1));
-    assert!(net.run_until(Instant::ZERO + secs(2), Net::has_converged));
+    assert!(net.run_until(Instant::ZERO + secs(2), TestNetwork::has_converged));
 
     // Two disjoint networks merge.
-    let mut net = Net::new(14, 16);
+    let mut net = TestNetwork::new(14, 16);
     for index in 0..16 {
         net.start(index, (index % 8 > 0).then_some(index / 8 * 8));
     }
     net.run(secs(20));
     assert!(!net.has_converged());
     net.request(3, 1, entry(&net, 12));
-    assert!(net.run_until(net.now + secs(30), Net::has_converged));
+    assert!(net.run_until(net.now + secs(30), TestNetwork::has_converged));
 }
 
 #[test]
@@ -249,7 +255,7 @@ fn departure_immediately_after_joining_is_delivered() {
     const MILLISECOND: Duration = Duration::from_millis(1);
     for seed in 0..600 {
         let size = 2 + seed as usize % 14;
-        let mut net = Net::new(seed, size + 1);
+        let mut net = TestNetwork::new(seed, size + 1);
         for index in 0..size {
             net.start(index, (index > 0).then_some(0));
         }
@@ -259,7 +265,8 @@ fn departure_immediately_after_joining_is_delivered() {
         }
         net.start(size, Some(seed as usize % size));
         let id = net.ids[size];
-        let is_known = |net: &Net| (0..size).any(|i| net.machine(i).catalog().get(&id).is_some());
+        let is_known =
+            |net: &TestNetwork| (0..size).any(|i| net.machine(i).catalog().get(&id).is_some());
         while !is_known(&net) {
             net.run(MILLISECOND);
         }
@@ -275,8 +282,8 @@ fn departure_immediately_after_joining_is_delivered() {
 #[test]
 fn two_cliques_with_full_views_find_each_other() {
     // Twelve nodes form two cliques, with no link between them.
-    let mut net = Net::new(7, 12);
-    net.set_split(6, true);
+    let mut net = TestNetwork::new(7, 12);
+    net.set_partition(6, true);
     for index in 0..12 {
         net.start(index, Some(if index < 6 { 0 } else { 6 }));
     }
@@ -284,11 +291,11 @@ fn two_cliques_with_full_views_find_each_other() {
     for index in 0..12 {
         assert_eq!(net.machine(index).neighbours().len(), 5);
     }
-    net.set_split(6, false);
+    net.set_partition(6, false);
     let entry = net.machine(0).local().clone();
     net.request(7, 1, Command::Feed(entry));
-    assert!(net.run_until(net.now + secs(60), Net::has_converged));
-    assert!(net.run_until(net.now + secs(60), Net::is_connected));
+    assert!(net.run_until(net.now + secs(60), TestNetwork::has_converged));
+    assert!(net.run_until(net.now + secs(60), TestNetwork::is_connected));
 }
 
 #[test]
@@ -308,8 +315,8 @@ fn failed_links_are_replaced() {
         );
         net.run(Duration::from_millis(700));
     }
-    assert!(net.run_until(net.now + secs(3), Net::has_converged));
-    assert!(net.run_until(net.now + secs(3), Net::is_connected));
+    assert!(net.run_until(net.now + secs(3), TestNetwork::has_converged));
+    assert!(net.run_until(net.now + secs(3), TestNetwork::is_connected));
 }
 
 #[test]
@@ -319,11 +326,11 @@ fn overlay_stays_connected_after_mass_crashes() {
         net.run(secs(30));
         (1..20).for_each(|index| net.crash(index));
         assert!(
-            net.run_until(net.now + secs(40), Net::is_connected),
+            net.run_until(net.now + secs(40), TestNetwork::is_connected),
             "seed {seed}"
         );
         assert!(
-            net.run_until(net.now + secs(310), Net::has_converged),
+            net.run_until(net.now + secs(310), TestNetwork::has_converged),
             "seed {seed}"
         );
     }
@@ -331,7 +338,7 @@ fn overlay_stays_connected_after_mass_crashes() {
 
 #[test]
 fn duplicate_key_is_reported_without_an_announcement_storm() {
-    let mut net = Net::new(9, 4);
+    let mut net = TestNetwork::new(9, 4);
     for index in 0..3 {
         net.start(index, (index > 0).then_some(0));
     }
@@ -379,7 +386,7 @@ fn announcement_cost_is_bounded_by_size_and_fan_out() {
     let mut net = converged(10, 150);
     net.check = false;
     net.run(secs(20));
-    let announced = |net: &Net| {
+    let announced = |net: &TestNetwork| {
         let versions = net
             .nodes
             .values()
@@ -429,10 +436,10 @@ fn catalogs_converge_after_random_churn() {
                 0 if net.nodes.contains_key(&net.ids[a]) => net.crash(a),
                 0 | 1 if !net.nodes.contains_key(&net.ids[a]) => net.start(a, Some(0)),
                 2 => net.request(a, round, Command::Leave),
-                3 | 4 if a != b => net.set_cut(a, b, round % 2 == 0),
+                3 | 4 if a != b => net.set_pair_partitioned(a, b, round % 2 == 0),
                 5 => net.break_link(net.ids[a], net.ids[b]),
-                6 => net.set_split(1 + b.min(size - 2), true),
-                7 => net.set_split(1 + b.min(size - 2), false),
+                6 => net.set_partition(1 + b.min(size - 2), true),
+                7 => net.set_partition(1 + b.min(size - 2), false),
                 _ => {
                     let tags = vec![Tag::from(round.to_string())];
                     net.request(a, round, Command::Local(LocalChange::AddTags(tags)));
@@ -442,19 +449,19 @@ fn catalogs_converge_after_random_churn() {
         }
         for a in 0..size {
             for b in 0..a {
-                net.set_cut(a, b, false);
+                net.set_pair_partitioned(a, b, false);
             }
         }
         let end = net.now + secs(360);
         assert!(
-            net.run_until(end, Net::has_converged),
+            net.run_until(end, TestNetwork::has_converged),
             "seed {seed} does not converge"
         );
         assert!(
-            net.run_until(end, Net::is_connected),
+            net.run_until(end, TestNetwork::is_connected),
             "seed {seed} is not connected"
         );
-        let events = |net: &Net| {
+        let events = |net: &TestNetwork| {
             net.nodes
                 .values()
                 .map(|node| node.events.len())

@@ -22,20 +22,20 @@ pub(super) struct Node {
     timer: Instant,
 }
 
-pub(super) struct Net {
+pub(super) struct TestNetwork {
     pub(super) now: Instant,
     pub(super) nodes: BTreeMap<PeerId, Node>,
     keys: Vec<SecretKey>,
     pub(super) ids: Vec<PeerId>,
     /// The pending events, ordered by time and then by the order of scheduling.
-    queue: BTreeMap<(Instant, u64), Happening>,
+    queue: BTreeMap<(Instant, u64), ScheduledEvent>,
     next: u64,
     rng: ChaCha8Rng,
     /// The open links by their endpoints, each with a unique number.
     links: BTreeMap<(PeerId, PeerId), u64>,
     sessions: BTreeMap<(PeerId, SessionId), (PeerId, SessionId)>,
     /// The pairs of nodes that are partitioned from each other.
-    cut: BTreeSet<(PeerId, PeerId)>,
+    partitioned: BTreeSet<(PeerId, PeerId)>,
     runs: u32,
     latency: Duration,
     /// The encoded bytes of gossip messages by sender, if counting is enabled.
@@ -46,14 +46,14 @@ pub(super) struct Net {
     pub(super) check: bool,
 }
 
-enum Happening {
+enum ScheduledEvent {
     Timer(PeerId, u32),
     Input(PeerId, u32, Option<u64>, Box<Input>),
     Dial(PeerId, PeerId),
     Open(PeerId, SessionId, PeerId),
 }
 
-impl Net {
+impl TestNetwork {
     pub(super) fn new(seed: u64, size: usize) -> Self {
         let keys: Vec<_> = (0..size)
             .map(|i| SecretKey::from(format!("node {i}").as_str()))
@@ -68,7 +68,7 @@ impl Net {
             rng: ChaCha8Rng::seed_from_u64(seed),
             links: BTreeMap::new(),
             sessions: BTreeMap::new(),
-            cut: BTreeSet::new(),
+            partitioned: BTreeSet::new(),
             runs: 0,
             latency: Duration::from_millis(20),
             gossip_bytes: None,
@@ -132,23 +132,23 @@ impl Net {
     }
 
     /// Partitions `a` from `b`, or heals that partition.
-    pub(super) fn set_cut(&mut self, a: usize, b: usize, is_partitioned: bool) {
+    pub(super) fn set_pair_partitioned(&mut self, a: usize, b: usize, is_partitioned: bool) {
         let (a, b) = (self.ids[a], self.ids[b]);
         if is_partitioned {
-            self.cut.extend([(a, b), (b, a)]);
+            self.partitioned.extend([(a, b), (b, a)]);
             self.unlink(a, b, true);
             self.break_sessions(|x, y| (x, y) == (a, b) || (x, y) == (b, a));
         } else {
-            self.cut.remove(&(a, b));
-            self.cut.remove(&(b, a));
+            self.partitioned.remove(&(a, b));
+            self.partitioned.remove(&(b, a));
         }
     }
 
     /// Partitions the nodes below `half` from the others, or heals that partition.
-    pub(super) fn set_split(&mut self, half: usize, is_partitioned: bool) {
+    pub(super) fn set_partition(&mut self, half: usize, is_partitioned: bool) {
         for a in 0..half {
             for b in half..self.ids.len() {
-                self.set_cut(a, b, is_partitioned);
+                self.set_pair_partitioned(a, b, is_partitioned);
             }
         }
     }
@@ -171,11 +171,11 @@ impl Net {
         self.input_later(node, None, Input::SyncClosed { session, cause });
     }
 
-    fn unlink(&mut self, a: PeerId, b: PeerId, tell_both: bool) {
+    fn unlink(&mut self, a: PeerId, b: PeerId, notify_both: bool) {
         if self.links.remove(&(a, b)).is_some() {
             self.links.remove(&(b, a));
             self.input_later(b, None, Input::Disconnected(a));
-            if tell_both {
+            if notify_both {
                 self.input_later(a, None, Input::Disconnected(b));
             }
         }
@@ -201,9 +201,9 @@ impl Net {
         self.drain(id);
     }
 
-    fn schedule(&mut self, at: Instant, happening: Happening) {
+    fn schedule(&mut self, at: Instant, scheduled: ScheduledEvent) {
         self.next += 1;
-        self.queue.insert((at, self.next), happening);
+        self.queue.insert((at, self.next), scheduled);
     }
 
     fn input_later(&mut self, to: PeerId, link: Option<u64>, input: Input) {
@@ -211,7 +211,7 @@ impl Net {
             return;
         };
         let at = self.now + self.latency;
-        self.schedule(at, Happening::Input(to, run, link, Box::new(input)));
+        self.schedule(at, ScheduledEvent::Input(to, run, link, Box::new(input)));
     }
 
     fn drain(&mut self, id: PeerId) {
@@ -231,18 +231,18 @@ impl Net {
         {
             node.timer = at;
             let run = node.run;
-            self.schedule(at, Happening::Timer(id, run));
+            self.schedule(at, ScheduledEvent::Timer(id, run));
         }
         outputs
             .into_iter()
-            .for_each(|output| self.carry_out(id, output));
+            .for_each(|output| self.execute(id, output));
     }
 
-    fn carry_out(&mut self, id: PeerId, output: Output) {
+    fn execute(&mut self, id: PeerId, output: Output) {
         match output {
             Output::Connect(peer) => {
                 let at = self.now + self.latency;
-                self.schedule(at, Happening::Dial(id, peer.id));
+                self.schedule(at, ScheduledEvent::Dial(id, peer.id));
             }
             Output::Disconnect(peer) => self.unlink(id, peer, false),
             Output::Send(peer, message) => {
@@ -256,7 +256,7 @@ impl Net {
             }
             Output::SyncOpen { session, peer } => {
                 let at = self.now + self.latency;
-                self.schedule(at, Happening::Open(id, session, peer.id));
+                self.schedule(at, ScheduledEvent::Open(id, session, peer.id));
                 // Register the session now, so that messages sent immediately arrive after it has
                 // opened.
                 self.sessions
@@ -299,7 +299,7 @@ impl Net {
 
     fn can_reach(&self, a: &PeerId, b: &PeerId) -> bool {
         let is_up = self.nodes.get(b).is_some_and(|node| !node.has_left);
-        is_up && !self.cut.contains(&(*a, *b))
+        is_up && !self.partitioned.contains(&(*a, *b))
     }
 
     /// Runs for `time`.
@@ -310,10 +310,10 @@ impl Net {
 
     /// Runs until `condition` holds or `end` is reached, and returns whether the condition holds.
     pub(super) fn run_until(&mut self, end: Instant, condition: impl Fn(&Self) -> bool) -> bool {
-        let mut last_look = self.now;
+        let mut last_check = self.now;
         loop {
-            if self.now.since(last_look) >= Duration::from_millis(100) {
-                last_look = self.now;
+            if self.now.since(last_check) >= Duration::from_millis(100) {
+                last_check = self.now;
                 if condition(self) {
                     return true;
                 }
@@ -322,16 +322,16 @@ impl Net {
                 self.now = end;
                 return condition(self);
             };
-            let ((at, _), happening) = next.remove_entry();
+            let ((at, _), scheduled) = next.remove_entry();
             self.now = at;
-            self.step(happening);
+            self.step(scheduled);
         }
     }
 
-    fn step(&mut self, happening: Happening) {
+    fn step(&mut self, scheduled: ScheduledEvent) {
         let now = self.now;
-        match happening {
-            Happening::Timer(id, run) => {
+        match scheduled {
+            ScheduledEvent::Timer(id, run) => {
                 let Some(node) = self.nodes.get_mut(&id).filter(|node| node.run == run) else {
                     return;
                 };
@@ -344,7 +344,7 @@ impl Net {
                 }
                 self.drain(id);
             }
-            Happening::Input(id, run, link, input) => {
+            ScheduledEvent::Input(id, run, link, input) => {
                 if self
                     .nodes
                     .get(&id)
@@ -356,13 +356,13 @@ impl Net {
                     && link.is_some()
                     && self.links.get(&(id, *from)).copied() != link
                     // Messages sent before a graceful close are still delivered.
-                    && self.cut.contains(&(id, *from))
+                    && self.partitioned.contains(&(id, *from))
                 {
                     return;
                 }
                 self.input(id, *input);
             }
-            Happening::Dial(id, peer) => {
+            ScheduledEvent::Dial(id, peer) => {
                 if self.links.contains_key(&(id, peer)) || !self.nodes.contains_key(&id) {
                     return;
                 }
@@ -376,7 +376,7 @@ impl Net {
                 self.input(id, Input::Connected(peer));
                 self.input(peer, Input::Connected(id));
             }
-            Happening::Open(id, session, peer) => {
+            ScheduledEvent::Open(id, session, peer) => {
                 let Some((_, other)) = self.sessions.get(&(id, session)).copied() else {
                     return;
                 };

@@ -7,7 +7,7 @@ use smalti_base::time::{Duration, Instant, WallTime};
 use super::super::catalog::Catalog;
 use super::super::entry::Content;
 use super::super::io::EntryRefusal;
-use super::super::records::{Merged, Records};
+use super::super::records::{MergeOutcome, Records};
 use super::super::*;
 use crate::testing::EPOCH;
 
@@ -21,7 +21,7 @@ pub(super) fn entry(
     started: u64,
     sequence: u64,
     variant: u8,
-    gone: bool,
+    is_departed: bool,
 ) -> VerifiedEntry {
     let key = key(index);
     let entry = PeerEntry {
@@ -34,7 +34,7 @@ pub(super) fn entry(
             sequence,
         },
         updated_at: WallTime::from_micros(EPOCH + started),
-        status: if gone {
+        status: if is_departed {
             Status::Departed
         } else {
             Status::Alive
@@ -82,7 +82,9 @@ pub(super) fn records(now: Instant) -> Records {
 
 fn any_entry() -> impl Strategy<Value = VerifiedEntry> {
     (0..6u64, 0..3u64, 0..3u64, 0..2u8, any::<bool>()).prop_map(
-        |(peer, started, sequence, variant, gone)| entry(peer, started, sequence, variant, gone),
+        |(peer, started, sequence, variant, is_departed)| {
+            entry(peer, started, sequence, variant, is_departed)
+        },
     )
 }
 
@@ -147,8 +149,8 @@ proptest! {
             all.insert(position, tombstone.clone());
             let records = merged(&all);
             prop_assert_eq!(records.catalog().get(tombstone.id()), None);
-            let kept = records.catalog().record(tombstone.id()).map(|record| &record.entry);
-            prop_assert_eq!(kept, Some(&tombstone));
+            let stored = records.catalog().record(tombstone.id()).map(|record| &record.entry);
+            prop_assert_eq!(stored, Some(&tombstone));
         }
     }
 
@@ -159,7 +161,7 @@ proptest! {
         let mut records = records(Instant::ZERO);
         for (entry, is_removal) in changes {
             if is_removal {
-                records.bury(Instant::ZERO, entry.id());
+                records.evict(Instant::ZERO, entry.id());
             } else {
                 let _refused = records.accept(Instant::ZERO, entry, 0);
             }
@@ -176,14 +178,19 @@ fn stale_and_foreign_entries_are_rejected() {
     foreign.network = NetworkId::from("other");
     let foreign = VerifiedEntry::sign(foreign, &key(1)).unwrap();
     for (what, entry, age_ms, expected) in [
-        ("now", entry(1, 0, 0, 0, false), 0, Ok(Merged::New)),
+        ("now", entry(1, 0, 0, 0, false), 0, Ok(MergeOutcome::New)),
         (
             "from the future",
             entry(1, year, 0, 0, false),
             0,
-            Ok(Merged::New),
+            Ok(MergeOutcome::New),
         ),
-        ("old", entry(1, 0, 0, 0, false), 299_999, Ok(Merged::New)),
+        (
+            "old",
+            entry(1, 0, 0, 0, false),
+            299_999,
+            Ok(MergeOutcome::New),
+        ),
         (
             "too old",
             entry(1, 0, 0, 0, false),
@@ -233,7 +240,7 @@ fn purged_peer_returns_only_with_a_newer_entry() {
     );
     assert_eq!(
         records.accept(purged, entry(1, 0, 6, 0, false), 1),
-        Ok(Merged::New)
+        Ok(MergeOutcome::New)
     );
     records.check_invariants();
     // The metadata of a purged entry expires after another `purge_after`.
@@ -249,17 +256,17 @@ fn later_incarnation_is_recognized_by_age_after_a_purge() {
     // The clock of incarnation 7 was an hour ahead, and that of incarnation 8 was correct.
     let before = entry(1, 3_600_000_000, 5, 7, false);
     let after = entry(1, 0, 0, 8, false);
-    for (made_after, expected) in [(11, Ok(Merged::New)), (10, Err(EntryRefusal::Stale))] {
+    for (created_after, expected) in [(11, Ok(MergeOutcome::New)), (10, Err(EntryRefusal::Stale))] {
         let mut records = records(Instant::ZERO);
         records.accept(at(20), before.clone(), 0).unwrap();
-        records.bury(at(40), before.id());
+        records.evict(at(40), before.id());
         // A lower version of the same incarnation is known to be older.
         let same_run = entry(1, 3_600_000_000, 4, 7, false);
         assert_eq!(
             records.accept(at(40), same_run, 0),
             Err(EntryRefusal::Stale)
         );
-        let age_ms = 20_000 - made_after * 1_000;
+        let age_ms = 20_000 - created_after * 1_000;
         assert_eq!(records.accept(at(40), after.clone(), age_ms), expected);
         assert_eq!(
             records.accept(at(40), before.clone(), 0),

@@ -6,14 +6,14 @@ use smalti_base::wire::PeerAddr;
 
 use super::super::*;
 use super::laws::entry;
-use super::single::Single;
+use super::single::SingleNode;
 use crate::testing::identity;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
 #[test]
 fn clock_correction_does_not_start_a_new_run() {
-    let mut single = Single::new(Config::default());
+    let mut single = SingleNode::new(Config::default());
     let before = single.machine.local().clone();
     let right = WallTime::from_micros(before.started_at().as_micros() - HOUR.as_micros() as u64);
     single.input(Input::Wall(right));
@@ -29,9 +29,9 @@ fn clock_correction_does_not_start_a_new_run() {
 
 #[test]
 fn node_exceeds_the_version_of_an_earlier_run_with_a_fast_clock() {
-    let mut single = Single::with_neighbours(1);
+    let mut single = SingleNode::with_neighbours(1);
     let future = single.machine.local().started_at() + HOUR * 24 * 365;
-    let former = Discovery::new(
+    let previous = Discovery::new(
         single.now,
         Identity {
             wall: future,
@@ -40,15 +40,15 @@ fn node_exceeds_the_version_of_an_earlier_run_with_a_fast_clock() {
         Config::default(),
         rand::SeedableRng::seed_from_u64(2),
     );
-    single.gossip(0, former.local().clone());
+    single.gossip(0, previous.local().clone());
     let local = single.machine.local();
-    assert!(local.version().run > former.local().version().run);
+    assert!(local.version().run > previous.local().version().run);
     assert!(local.started_at() < future);
 }
 
 #[test]
 fn immediate_dial_failures_do_not_cause_a_busy_loop() {
-    let mut single = Single::new(Config::default());
+    let mut single = SingleNode::new(Config::default());
     // Feed the entries of peers that are no longer running.
     for index in 0..40 {
         let known = entry(index, 0, 0, 0, false);
@@ -70,7 +70,7 @@ fn immediate_dial_failures_do_not_cause_a_busy_loop() {
 
 #[test]
 fn the_catalog_is_bounded_in_bytes_and_still_accepts_renewals() {
-    let mut single = Single::new(Config::default());
+    let mut single = SingleNode::new(Config::default());
     let network = single.machine.local().network;
     let large = |index: u32, renewals: u32| {
         let key = SecretKey::from(format!("large {index}").as_str());

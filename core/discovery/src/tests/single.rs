@@ -14,11 +14,11 @@ use smalti_base::wire::PeerAddr;
 use super::super::*;
 use super::laws::{entry, key};
 use crate::testing::{self, Node, identity, isolated};
-use crate::tickets::{Mark, Marks};
+use crate::tickets::{TicketVersionTag, TicketVersionTags};
 
-pub(super) struct Single(Driver<Node>);
+pub(super) struct SingleNode(Driver<Node>);
 
-impl Deref for Single {
+impl Deref for SingleNode {
     type Target = Driver<Node>;
 
     fn deref(&self) -> &Driver<Node> {
@@ -26,13 +26,13 @@ impl Deref for Single {
     }
 }
 
-impl DerefMut for Single {
+impl DerefMut for SingleNode {
     fn deref_mut(&mut self) -> &mut Driver<Node> {
         &mut self.0
     }
 }
 
-impl Single {
+impl SingleNode {
     pub(super) fn new(config: Config) -> Self {
         let identity = identity("test", "single", Incarnation::from_bytes([9; 16]));
         let now = Instant::ZERO + Duration::from_secs(1);
@@ -122,7 +122,7 @@ fn full_view_rejects_only_low_priority_requests() {
         (Priority::High, true),
         (Priority::Join, true),
     ] {
-        let mut single = Single::with_neighbours(5);
+        let mut single = SingleNode::with_neighbours(5);
         let outputs = single.neighbour(9, priority);
         assert_eq!(accepted(&outputs), Some(expected), "{priority:?}");
         assert_eq!(single.machine.neighbours().len(), 5);
@@ -131,11 +131,11 @@ fn full_view_rejects_only_low_priority_requests() {
             .iter()
             .filter(|output| matches!(output, Output::Disconnect(_)));
         assert_eq!(evicted.count(), usize::from(expected));
-        let told =
+        let notified =
             |(_, message): &&(PeerId, &Message)| matches!(message, Message::ForwardJoin { .. });
-        let told = sent(&outputs).iter().filter(told).count();
+        let notified = sent(&outputs).iter().filter(notified).count();
         assert_eq!(
-            told,
+            notified,
             if priority == Priority::Join { 4 } else { 0 },
             "{priority:?}"
         );
@@ -144,7 +144,7 @@ fn full_view_rejects_only_low_priority_requests() {
 
 #[test]
 fn join_walk_is_forwarded_and_its_last_hop_dials_the_joiner() {
-    let mut single = Single::with_neighbours(3);
+    let mut single = SingleNode::with_neighbours(3);
     let joiner = peer(9);
     let walk = |ttl| Message::ForwardJoin {
         peer: joiner.clone(),
@@ -158,13 +158,13 @@ fn join_walk_is_forwarded_and_its_last_hop_dials_the_joiner() {
     // The joiner is already being dialled.
     assert_eq!(single.message(peer(1).id, walk(0)), []);
     // Walks from non-neighbours are ignored.
-    let mut single = Single::with_neighbours(3);
+    let mut single = SingleNode::with_neighbours(3);
     assert_eq!(single.message(peer(5).id, walk(0)), []);
 }
 
 #[test]
 fn shuffle_is_forwarded_and_its_reply_follows_the_reverse_path() {
-    let mut single = Single::with_neighbours(2);
+    let mut single = SingleNode::with_neighbours(2);
     let (left, right) = (peer(0).id, peer(1).id);
     let peers = vec![peer(7), peer(8)];
     let shuffle = Message::Shuffle {
@@ -212,7 +212,7 @@ fn shuffle_is_forwarded_and_its_reply_follows_the_reverse_path() {
 
 #[test]
 fn link_without_a_neighbour_request_times_out() {
-    let mut single = Single::new(Config::default());
+    let mut single = SingleNode::new(Config::default());
     single.input(Input::Connected(peer(1).id));
     let closed = single.advance(Duration::from_secs(11));
     assert!(
@@ -225,16 +225,16 @@ fn link_without_a_neighbour_request_times_out() {
 
 #[test]
 fn entries_are_pushed_on_tree_links_and_announced_on_others() {
-    let mut single = Single::with_neighbours(3);
+    let mut single = SingleNode::with_neighbours(3);
     let ids: Vec<_> = (0..3).map(|index| peer(index).id).collect();
-    let news = |sequence| entry(9, 0, sequence, 0, false);
-    let outputs = single.gossip(0, news(0));
+    let new_entry = |sequence| entry(9, 0, sequence, 0, false);
+    let outputs = single.gossip(0, new_entry(0));
     assert_eq!(spread(&outputs), (vec![ids[1], ids[2]], vec![]));
     // A duplicate indicates a cycle, so both sides remove the link from the tree.
-    let outputs = single.gossip(1, news(0));
+    let outputs = single.gossip(1, new_entry(0));
     assert_eq!(outputs, [Output::Send(ids[1], Message::Prune)]);
     single.message(ids[2], Message::Prune);
-    let outputs = single.gossip(0, news(1));
+    let outputs = single.gossip(0, new_entry(1));
     assert_eq!(spread(&outputs), (vec![], vec![]));
     let later: Vec<_> = single
         .advance(Duration::from_secs(3))
@@ -244,19 +244,22 @@ fn entries_are_pushed_on_tree_links_and_announced_on_others() {
     assert_eq!(spread(&later), (vec![], vec![ids[1], ids[2]]));
     // A graft returns the current entry and adds the link to the tree again.
     let graft = Message::Graft {
-        peers: vec![*news(0).id()],
+        peers: vec![*new_entry(0).id()],
     };
     let outputs = single.message(ids[2], graft);
     let [(to, Message::Gossip { records })] = &sent(&outputs)[..] else {
         panic!("{outputs:?}")
     };
-    assert_eq!((*to, &records[0].entry), (ids[2], &news(1)));
-    assert_eq!(spread(&single.gossip(0, news(2))), (vec![ids[2]], vec![]));
+    assert_eq!((*to, &records[0].entry), (ids[2], &new_entry(1)));
+    assert_eq!(
+        spread(&single.gossip(0, new_entry(2))),
+        (vec![ids[2]], vec![])
+    );
 }
 
 #[test]
 fn missing_announced_entry_is_grafted() {
-    let mut single = Single::with_neighbours(3);
+    let mut single = SingleNode::with_neighbours(3);
     let missing = entry(9, 0, 3, 0, false);
     let id = EntryId {
         peer: *missing.id(),
@@ -271,8 +274,8 @@ fn missing_announced_entry_is_grafted() {
             []
         );
     }
-    let asked = single.advance(Duration::from_secs(3));
-    let asked: Vec<_> = asked
+    let grafted = single.advance(Duration::from_secs(3));
+    let grafted: Vec<_> = grafted
         .into_iter()
         .filter_map(|(_, output)| match output {
             Output::Send(to, message) if message == graft => Some(to),
@@ -280,7 +283,7 @@ fn missing_announced_entry_is_grafted() {
         })
         .collect();
     assert_eq!(
-        asked,
+        grafted,
         [peer(1).id, peer(2).id],
         "the holders are tried in order"
     );
@@ -297,7 +300,7 @@ fn missing_announced_entry_is_grafted() {
 
 #[test]
 fn sender_of_an_outdated_entry_receives_the_current_one() {
-    let mut single = Single::with_neighbours(2);
+    let mut single = SingleNode::with_neighbours(2);
     single.gossip(0, entry(9, 0, 5, 0, false));
     let outputs = single.gossip(1, entry(9, 0, 4, 0, false));
     let [(to, Message::Gossip { records })] = &sent(&outputs)[..] else {
@@ -311,7 +314,7 @@ fn sender_of_an_outdated_entry_receives_the_current_one() {
 
 #[test]
 fn announcements_are_spread_around_their_interval() {
-    let mut single = Single::with_neighbours(1);
+    let mut single = SingleNode::with_neighbours(1);
     let outputs = single.advance(Duration::from_secs(3_000));
     let announced: Vec<_> = outputs
         .iter()
@@ -340,7 +343,7 @@ fn announcements_are_spread_around_their_interval() {
 
 #[test]
 fn rapid_changes_are_coalesced() {
-    let mut single = Single::with_neighbours(1);
+    let mut single = SingleNode::with_neighbours(1);
     let mut pushed = 0;
     for index in 0..100 {
         let tags = vec![Tag::from(index.to_string())];
@@ -362,11 +365,12 @@ fn rapid_changes_are_coalesced() {
 
 #[test]
 fn local_changes_are_applied_idempotently() {
-    let mut single = Single::new(Config::default());
+    let mut single = SingleNode::new(Config::default());
     let class = |name: &str| UniqueId::from(name);
     let tickets = |name: &str| {
-        let marks = Marks::default().with(class(name), Some(Mark::default()));
-        LocalChange::extension(Marks::EXTENSION, marks.to_bytes())
+        let marks =
+            TicketVersionTags::default().with(class(name), Some(TicketVersionTag::default()));
+        LocalChange::extension(TicketVersionTags::EXTENSION, marks.to_bytes())
     };
     let stream = StreamInfo {
         schema: smalti_base::id::Digest::of("x", &[]),
@@ -384,7 +388,7 @@ fn local_changes_are_applied_idempotently() {
         LocalChange::SetGroup(GroupId::from("g"), member),
         LocalChange::RemoveGroup(GroupId::from("h")),
         tickets("x"),
-        LocalChange::extension(Marks::EXTENSION, None),
+        LocalChange::extension(TicketVersionTags::EXTENSION, None),
         tickets("y"),
         LocalChange::SetExtension(7, "later".into()),
         LocalChange::SetAddresses(vec![([10, 0, 0, 2], 2).into(); 2]),
@@ -417,31 +421,31 @@ fn local_changes_are_applied_idempotently() {
 
 #[test]
 fn leave_message_is_sent_before_links_close() {
-    let mut single = Single::with_neighbours(3);
+    let mut single = SingleNode::with_neighbours(3);
     let command = Command::Leave;
     let outputs = single.input(Input::Request {
         request: RequestId(7),
         command,
     });
-    let place = |which: &dyn Fn(&Output) -> bool| {
-        let places: Vec<_> = outputs
+    let positions_of = |which: &dyn Fn(&Output) -> bool| {
+        let positions: Vec<_> = outputs
             .iter()
             .enumerate()
             .filter(|(_, o)| which(o))
             .collect();
         (
-            places.len(),
-            places.first().unwrap().0,
-            places.last().unwrap().0,
+            positions.len(),
+            positions.first().unwrap().0,
+            positions.last().unwrap().0,
         )
     };
-    let (told, _, last_told) = place(&|output| match output {
+    let (notified, _, last_notified) = positions_of(&|output| match output {
         Output::Send(_, Message::Gossip { records }) => records[0].entry.is_departed(),
         _ => false,
     });
-    let (closed, first_closed, last_closed) = place(&|o| matches!(o, Output::Disconnect(_)));
-    assert_eq!((told, closed), (3, 3));
-    assert!(last_told < first_closed && last_closed < outputs.len() - 1);
+    let (closed, first_closed, last_closed) = positions_of(&|o| matches!(o, Output::Disconnect(_)));
+    assert_eq!((notified, closed), (3, 3));
+    assert!(last_notified < first_closed && last_closed < outputs.len() - 1);
     assert_eq!(outputs.last(), Some(&Output::Left));
     assert_eq!(single.machine.poll_timeout(), None);
     assert_eq!(
@@ -454,7 +458,7 @@ fn leave_message_is_sent_before_links_close() {
 #[test]
 fn peers_are_hidden_while_they_exceed_max_rtt() {
     let limit = Duration::from_millis(100);
-    let mut single = Single::new(Config::builder().with_max_rtt(limit).build().unwrap());
+    let mut single = SingleNode::new(Config::builder().with_max_rtt(limit).build().unwrap());
     single
         .request(Command::Feed(entry(1, 0, 0, 0, false)))
         .unwrap();
@@ -478,13 +482,13 @@ fn peers_are_hidden_while_they_exceed_max_rtt() {
 
 #[test]
 fn unsigned_entries_stay_local_and_yield_to_signed_ones() {
-    let mut single = Single::with_neighbours(2);
-    let by_hand = PeerEntry::new(NetworkId::from("test"), peer(9)).with_tags([Tag::from("mine")]);
-    assert_eq!(single.request(Command::Insert(by_hand.clone())), Ok(()));
+    let mut single = SingleNode::with_neighbours(2);
+    let unsigned = PeerEntry::new(NetworkId::from("test"), peer(9)).with_tags([Tag::from("mine")]);
+    assert_eq!(single.request(Command::Insert(unsigned.clone())), Ok(()));
     let info = single.machine.catalog().info(&peer(9).id).unwrap();
     assert_eq!(
         (info.entry, info.is_signed, info.rtt),
-        (&by_hand, false, None)
+        (&unsigned, false, None)
     );
     let outputs = single.advance(Duration::from_secs(60));
     let is_mine = |output: &Output| match output {
@@ -501,7 +505,7 @@ fn unsigned_entries_stay_local_and_yield_to_signed_ones() {
         "the unsigned entry was gossiped"
     );
     let catalog = single.machine.catalog().clone();
-    assert_eq!(catalog.get(&peer(9).id), Some(&by_hand));
+    assert_eq!(catalog.get(&peer(9).id), Some(&unsigned));
     assert_eq!(
         (catalog.unsigned_peers().count(), catalog.peers_count()),
         (1, 3)
@@ -532,7 +536,7 @@ fn unsigned_entries_stay_local_and_yield_to_signed_ones() {
 
 #[test]
 fn requests_that_target_the_local_node_are_rejected() {
-    let mut single = Single::new(Config::default());
+    let mut single = SingleNode::new(Config::default());
     let local = single.machine.local().address();
     for command in [
         Command::SyncWith(local.clone()),
@@ -545,7 +549,7 @@ fn requests_that_target_the_local_node_are_rejected() {
 
 #[test]
 fn failed_session_is_reported_to_the_requester() {
-    let mut single = Single::new(Config::default());
+    let mut single = SingleNode::new(Config::default());
     let command = Command::SyncWith(peer(1));
     let outputs = single.input(Input::Request {
         request: RequestId(7),
@@ -578,7 +582,7 @@ fn behind(outputs: &[Output]) -> Vec<(usize, Duration)> {
 
 #[test]
 fn slow_clock_is_reported_once_a_minute() {
-    let mut single = Single::new(Config::default());
+    let mut single = SingleNode::new(Config::default());
     single.neighbour(0, Priority::Low);
     let mut reports = Vec::new();
     for second in 0..90 {
@@ -597,7 +601,7 @@ fn slow_clock_is_reported_once_a_minute() {
 
 #[test]
 fn minority_of_fast_clocks_is_not_reported() {
-    let mut single = Single::with_neighbours(3);
+    let mut single = SingleNode::with_neighbours(3);
     for second in 0..30 {
         for index in 0..3 {
             let ahead = entry(7 + index, (second + 100) * 1_000_000, 0, 0, false);
@@ -609,7 +613,7 @@ fn minority_of_fast_clocks_is_not_reported() {
 
 #[test]
 fn setting_the_clock_resets_skew_detection() {
-    let mut single = Single::new(Config::default());
+    let mut single = SingleNode::new(Config::default());
     single.neighbour(0, Priority::Low);
     let ahead = |second: u64| entry(1, (second + 100) * 1_000_000, 0, 0, false);
     assert_eq!(behind(&single.gossip(0, ahead(0))), []);
@@ -623,13 +627,13 @@ fn setting_the_clock_resets_skew_detection() {
 
 #[test]
 fn unexpected_inputs_are_ignored() {
-    let mut single = Single::with_neighbours(2);
-    let stranger = peer(7);
+    let mut single = SingleNode::with_neighbours(2);
+    let unknown = peer(7);
     for message in [
         Message::Disconnect,
         Message::Prune,
         Message::Graft {
-            peers: vec![stranger.id],
+            peers: vec![unknown.id],
         },
         Message::NeighborReply {
             accepted: true,
@@ -637,7 +641,7 @@ fn unexpected_inputs_are_ignored() {
         },
         Message::Neighbor {
             priority: Priority::High,
-            sender: stranger.clone(),
+            sender: unknown.clone(),
         },
         Message::Shuffle {
             path: vec![],
@@ -645,20 +649,20 @@ fn unexpected_inputs_are_ignored() {
             peers: vec![],
         },
         Message::ShuffleReply {
-            path: vec![stranger.id],
+            path: vec![unknown.id],
             peers: vec![],
         },
         Message::Gossip { records: vec![] },
         Message::IHave { entries: vec![] },
     ] {
         assert_eq!(
-            single.message(stranger.id, message.clone()),
+            single.message(unknown.id, message.clone()),
             [],
             "{message:?}"
         );
     }
-    assert_eq!(single.input(Input::ConnectFailed(stranger.id)), []);
-    assert_eq!(single.input(Input::Disconnected(stranger.id)), []);
+    assert_eq!(single.input(Input::ConnectFailed(unknown.id)), []);
+    assert_eq!(single.input(Input::Disconnected(unknown.id)), []);
     assert_eq!(
         single.input(Input::SyncClosed {
             session: SessionId::Incoming(3),
@@ -668,7 +672,7 @@ fn unexpected_inputs_are_ignored() {
     );
     assert_eq!(
         single.input(Input::Rtt {
-            peer: stranger.id,
+            peer: unknown.id,
             sample: None
         }),
         []
@@ -679,10 +683,10 @@ fn unexpected_inputs_are_ignored() {
 #[test]
 fn lost_neighbour_is_redialled_until_it_renews_its_entry() {
     // The active view is full, so the node has no other reason to dial.
-    let mut single = Single::with_neighbours(5);
+    let mut single = SingleNode::with_neighbours(5);
     single.input(Input::Disconnected(peer(0).id));
     single.neighbour(7, Priority::Low);
-    let dials = |single: &mut Single, time| {
+    let dials = |single: &mut SingleNode, time| {
         let mut dials = Vec::new();
         for _ in 0..time {
             for (at, output) in single.advance(Duration::from_millis(100)) {

@@ -10,14 +10,14 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::PeerAddr;
 
 use super::super::context::Context;
-use super::super::messages::{ListItem, Question};
+use super::super::messages::{ListItem, RangeQuery};
 use super::super::records::{PEERS_MAX, Records};
-use super::super::sync::{Ended, OUTGOING_MAX, Sessions};
+use super::super::sync::{OUTGOING_MAX, SessionOutcome, Sessions};
 use super::super::*;
 use super::laws::{entry, key, records};
 
 /// Two catalogs and the session between them.
-struct Pair {
+struct SyncPair {
     records: [Records; 2],
     sessions: [Sessions; 2],
     outputs: [VecDeque<Output>; 2],
@@ -29,7 +29,7 @@ struct Pair {
 
 const IDS: [SessionId; 2] = [SessionId::Outgoing(0), SessionId::Incoming(0)];
 
-impl Pair {
+impl SyncPair {
     fn new(left: &[VerifiedEntry], right: &[VerifiedEntry]) -> Self {
         let filled = |entries: &[VerifiedEntry]| {
             let mut records = records(Instant::ZERO);
@@ -64,7 +64,7 @@ impl Pair {
     }
 
     /// Runs one session over encoded messages, and returns the opener's outcome.
-    fn sync(&mut self) -> Ended {
+    fn sync(&mut self) -> SessionOutcome {
         let peer = PeerAddr::new(PeerId::from_bytes([1; 32]), []);
         assert!(self.with(0, |sessions, ctx| sessions.open(
             ctx,
@@ -140,7 +140,7 @@ fn ten_differences_among_a_thousand_cost_less_than_40_kb() {
         ),
         ("both", all[..995].to_vec(), all[5..].to_vec()),
     ] {
-        let mut pair = Pair::new(&left, &right);
+        let mut pair = SyncPair::new(&left, &right);
         assert!(pair.sync().failure.is_none());
         assert_eq!(pair.contents(0), pair.contents(1), "{what}");
         assert_eq!(pair.contents(0).len(), 1_000, "{what}");
@@ -153,7 +153,7 @@ fn ten_differences_among_a_thousand_cost_less_than_40_kb() {
 #[test]
 fn equal_catalogs_sync_in_under_200_bytes() {
     let all = entries(0..1_000, 0);
-    let mut pair = Pair::new(&all, &all);
+    let mut pair = SyncPair::new(&all, &all);
     assert!(pair.sync().failure.is_none());
     assert!(pair.bytes < 200, "{} bytes", pair.bytes);
     assert_eq!(pair.messages, 2);
@@ -164,7 +164,7 @@ fn initial_sync_has_little_overhead() {
     let all = entries(0..1_000, 0);
     let size: usize = all.iter().map(VerifiedEntry::wire_len).sum();
     for (left, right) in [(&[][..], &all[..]), (&all[..], &[][..])] {
-        let mut pair = Pair::new(left, right);
+        let mut pair = SyncPair::new(left, right);
         assert!(pair.sync().failure.is_none());
         assert_eq!(pair.contents(0), all_sorted(&all));
         assert_eq!(pair.contents(1), all_sorted(&all));
@@ -174,7 +174,7 @@ fn initial_sync_has_little_overhead() {
             pair.bytes
         );
         assert!(
-            pair.longest <= MESSAGE_BYTES_AIM + ENTRY_BYTES_MAX,
+            pair.longest <= MESSAGE_BYTES_TARGET + ENTRY_BYTES_MAX,
             "{} bytes",
             pair.longest
         );
@@ -189,14 +189,14 @@ fn all_sorted(entries: &[VerifiedEntry]) -> Vec<VerifiedEntry> {
 
 #[test]
 fn new_entries_do_not_count_as_missed_broadcasts() {
-    let mut pair = Pair::new(&entries(0..4, 0), &entries(0..8, 0));
+    let mut pair = SyncPair::new(&entries(0..4, 0), &entries(0..8, 0));
     pair.records[0].set_wall(
         Instant::ZERO,
         smalti_base::time::WallTime::from_micros(u64::MAX / 2),
     );
     let ended = pair.sync();
     // All entries are new, so none counts as a missed broadcast.
-    assert_eq!((ended.tally.missed, ended.request), (0, Some(RequestId(1))));
+    assert_eq!((ended.stats.missed, ended.request), (0, Some(RequestId(1))));
 }
 
 proptest! {
@@ -220,7 +220,7 @@ proptest! {
         for entry in left.iter().chain(&right) {
             join.accept(Instant::ZERO, entry.clone(), 0).unwrap();
         }
-        let mut pair = Pair::new(&left, &right);
+        let mut pair = SyncPair::new(&left, &right);
         prop_assert!(pair.sync().failure.is_none());
         prop_assert_eq!(pair.contents(0), pair.contents(1));
         let join: Vec<_> = join.catalog().records(&Range::ALL).map(|r| r.entry.clone()).collect();
@@ -257,7 +257,7 @@ proptest! {
     fn arbitrary_queries_get_a_response_or_close_the_session(
         ranges in proptest::collection::vec((any::<[u8; 32]>(), 0..=64u8, 0..3u8, 0..20u32), 0..6)
     ) {
-        let mut pair = Pair::new(&entries(0..50, 0), &[]);
+        let mut pair = SyncPair::new(&entries(0..50, 0), &[]);
         pair.with(0, |sessions, ctx| sessions.opened(ctx, IDS[1], PeerId::from_bytes([2; 32])));
         let questions = ranges.into_iter().map(|(bytes, nibbles, kind, count)| {
             let id = PeerId::from_bytes(bytes);
@@ -268,15 +268,15 @@ proptest! {
             let mut fingerprint = Fingerprint::default();
             fingerprint.count = count;
             match kind {
-                0 => Question::Whole { range, fingerprint },
-                1 => Question::Split { range, parts: vec![fingerprint; count as usize] },
+                0 => RangeQuery::Whole { range, fingerprint },
+                1 => RangeQuery::Split { range, parts: vec![fingerprint; count as usize] },
                 _ => {
                     let id = EntryId { peer: id, version: EntryVersion::default() };
-                    Question::List { range, items: vec![ListItem { id, digest: [0; 8] }; 1] }
+                    RangeQuery::List { range, items: vec![ListItem { id, digest: [0; 8] }; 1] }
                 }
             }
         });
-        let message = SyncMessage { questions: questions.collect(), ..SyncMessage::default() };
+        let message = SyncMessage { queries: questions.collect(), ..SyncMessage::default() };
         let age = Duration::from_secs(5);
         let ended = pair.with(0, |sessions, ctx| sessions.message(ctx, IDS[1], message, age));
         prop_assert!(ended.is_some() || !pair.outputs[0].is_empty());
@@ -286,17 +286,17 @@ proptest! {
 
 #[test]
 fn overlapping_ranges_are_a_protocol_violation() {
-    let mut pair = Pair::new(&entries(0..50, 0), &[]);
+    let mut pair = SyncPair::new(&entries(0..50, 0), &[]);
     pair.with(0, |sessions, ctx| {
         sessions.opened(ctx, IDS[1], PeerId::from_bytes([2; 32]));
     });
-    let question = Question::Whole {
+    let question = RangeQuery::Whole {
         range: Range::ALL,
         fingerprint: Fingerprint::default(),
     };
     let questions = vec![question.clone(), question];
     let message = SyncMessage {
-        questions,
+        queries: questions,
         ..SyncMessage::default()
     };
     let age = Duration::from_secs(5);
@@ -312,12 +312,12 @@ fn overlapping_ranges_are_a_protocol_violation() {
 
 #[test]
 fn turn_that_exceeds_the_peer_limit_is_a_protocol_violation() {
-    type Ask = fn(Range) -> Question;
-    let kinds: [Ask; 2] = [
+    type BuildQuery = fn(Range) -> RangeQuery;
+    let kinds: [BuildQuery; 2] = [
         |range| {
             let mut fingerprint = Fingerprint::default();
             fingerprint.count = 1;
-            Question::Whole { range, fingerprint }
+            RangeQuery::Whole { range, fingerprint }
         },
         |range| {
             let version = EntryVersion::default();
@@ -326,11 +326,11 @@ fn turn_that_exceeds_the_peer_limit_is_a_protocol_violation() {
                 version,
             };
             let items = vec![ListItem { id, digest: [0; 8] }];
-            Question::List { range, items }
+            RangeQuery::List { range, items }
         },
     ];
     for kind in kinds {
-        let mut pair = Pair::new(&entries(0..50, 0), &[]);
+        let mut pair = SyncPair::new(&entries(0..50, 0), &[]);
         pair.with(0, |sessions, ctx| {
             sessions.opened(ctx, IDS[1], PeerId::from_bytes([2; 32]));
         });
@@ -343,7 +343,7 @@ fn turn_that_exceeds_the_peer_limit_is_a_protocol_violation() {
         let mut ranges = ranges.chunks(LIST_MAX);
         let asked = ranges.position(|ranges| {
             let message = SyncMessage {
-                questions: ranges.iter().map(|range| kind(*range)).collect(),
+                queries: ranges.iter().map(|range| kind(*range)).collect(),
                 more: true,
                 ..SyncMessage::default()
             };
@@ -360,8 +360,8 @@ fn turn_that_exceeds_the_peer_limit_is_a_protocol_violation() {
 
 #[test]
 fn one_peer_cannot_exhaust_incoming_sessions() {
-    let mut pair = Pair::new(&[], &[]);
-    let open = |pair: &mut Pair, number, peer| {
+    let mut pair = SyncPair::new(&[], &[]);
+    let open = |pair: &mut SyncPair, number, peer| {
         let (id, peer) = (SessionId::Incoming(number), PeerId::from_bytes([peer; 32]));
         pair.with(0, |sessions, ctx| sessions.opened(ctx, id, peer));
         pair.sessions[0].peer(id) == Some(peer)
@@ -374,7 +374,7 @@ fn one_peer_cannot_exhaust_incoming_sessions() {
 
 #[test]
 fn session_with_an_unresponsive_peer_times_out() {
-    let mut pair = Pair::new(&[], &[]);
+    let mut pair = SyncPair::new(&[], &[]);
     let peer = PeerAddr::new(PeerId::from_bytes([1; 32]), []);
     pair.with(0, |sessions, ctx| {
         sessions.open(ctx, peer, Some(RequestId(1)))

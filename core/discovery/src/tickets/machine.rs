@@ -9,30 +9,30 @@ use smalti_base::backoff::Backoff;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant, WallTime};
 
-use super::{Expiration, Mark, Marks, TicketClass};
+use super::{Expiration, TicketClass, TicketVersionTag, TicketVersionTags};
 
 /// The minimum interval between two requests for a peer's tickets of one class, even if they change
 /// more often.
-const ASK_AT_MOST_EVERY: Duration = Duration::from_secs(1);
+const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// How long the decisions on a peer are retained while the peer is not in the catalog.
-const STRANGER_FOR: Duration = Duration::from_secs(600);
+const ABSENT_PEER_TTL: Duration = Duration::from_secs(600);
 /// The maximum number of tracked peers that are not in the catalog. The oldest is evicted first.
-const STRANGERS_MAX: usize = 4_096;
+const ABSENT_PEERS_MAX: usize = 4_096;
 /// The maximum interval between two readings of the wall clock, which determines expiry and can
 /// jump.
-const LOOK_AT_CLOCK_EVERY: Duration = Duration::from_secs(60);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The initial backoff for validating rejected tickets again, which doubles each time. A ticket may
 /// become valid later, or the clock may have been wrong.
-const JUDGE_AGAIN_FIRST: Duration = Duration::from_secs(1);
+const REVALIDATE_BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The maximum backoff for validating rejected tickets again.
-const JUDGE_AGAIN_MAX: Duration = Duration::from_secs(60);
+const REVALIDATE_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// The id of a gate of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GateId(pub u64);
 
 /// The tickets that a peer has presented, by class.
-pub type Shown = BTreeMap<TicketClass, Arc<[Bytes]>>;
+pub type PresentedTickets = BTreeMap<TicketClass, Arc<[Bytes]>>;
 
 /// An input of the ticket state machine.
 #[derive(Clone, Debug)]
@@ -56,30 +56,30 @@ pub enum Input {
         peer: PeerId,
         /// The peer's ticket versions from the catalog, or `None` if the peer is not in the
         /// catalog.
-        marks: Option<Marks>,
+        version_tags: Option<TicketVersionTags>,
     },
     /// A peer's ticket versions in the catalog have changed.
-    Marked {
+    VersionsChanged {
         /// The peer.
         peer: PeerId,
         /// The new ticket versions, or `None` if the peer is not in the catalog.
-        marks: Option<Marks>,
+        version_tags: Option<TicketVersionTags>,
     },
-    /// The result of [`Output::Ask`].
-    Answered {
+    /// The result of [`Output::Fetch`].
+    Fetched {
         /// The peer whose tickets were requested.
         peer: PeerId,
         /// The requested class.
         class: TicketClass,
         /// The version for which the tickets were requested.
-        mark: Mark,
+        version_tag: TicketVersionTag,
         /// The presented tickets, or `None` if the peer is unreachable or did not respond.
         tickets: Option<Arc<[Bytes]>>,
     },
     /// The validation keys of the gate have changed.
     KeysChanged(GateId),
-    /// The result of [`Output::Judge`].
-    Judged {
+    /// The result of [`Output::Validate`].
+    Validated {
         /// The gate.
         gate: GateId,
         /// The peer.
@@ -92,23 +92,23 @@ pub enum Input {
 /// An output of the ticket state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Request a peer's tickets, and report the result with [`Input::Answered`].
-    Ask {
+    /// Request a peer's tickets, and report the result with [`Input::Fetched`].
+    Fetch {
         /// The peer.
         peer: PeerId,
         /// The class to request.
         class: TicketClass,
         /// The version of the tickets according to the catalog.
-        mark: Mark,
+        version_tag: TicketVersionTag,
     },
-    /// Validate a peer's tickets, and immediately report the result with [`Input::Judged`].
-    Judge {
+    /// Validate a peer's tickets, and immediately report the result with [`Input::Validated`].
+    Validate {
         /// The gate whose validators must be used.
         gate: GateId,
         /// The peer.
         peer: PeerId,
         /// The peer's tickets of all classes that the gate requires.
-        tickets: Shown,
+        tickets: PresentedTickets,
     },
     /// A gate's decision on a peer has changed.
     Decided {
@@ -135,48 +135,48 @@ pub enum Decision {
 #[derive(Debug)]
 struct Gate {
     classes: BTreeSet<TicketClass>,
-    peers: BTreeMap<PeerId, Standing>,
+    peers: BTreeMap<PeerId, PeerAdmission>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Standing {
+struct PeerAdmission {
     decision: Decision,
     /// The expiry of the admission, if the peer is admitted.
     expires: Expiration,
     /// The number of consecutive rejections.
     refusals: u32,
     /// The time at which the same tickets are validated again.
-    again_at: Option<Instant>,
+    revalidate_at: Option<Instant>,
 }
 
-impl Standing {
+impl PeerAdmission {
     const UNDECIDED: Self = Self {
         decision: Decision::Undecided,
         expires: Expiration::Never,
         refusals: 0,
-        again_at: None,
+        revalidate_at: None,
     };
 }
 
 /// The ticket state of one peer.
 #[derive(Debug)]
 struct Holder {
-    marks: Option<Marks>,
+    version_tags: Option<TicketVersionTags>,
     /// The time since which the peer has been absent from the catalog.
-    stranger_since: Option<Instant>,
+    absent_since: Option<Instant>,
     gates: BTreeSet<GateId>,
-    classes: BTreeMap<TicketClass, Known>,
+    classes: BTreeMap<TicketClass, ClassTickets>,
 }
 
 /// The state of a peer's tickets of one class.
 #[derive(Debug)]
-struct Known {
+struct ClassTickets {
     /// The most recently presented tickets, and the version for which they were requested.
-    shown: Option<(Mark, Arc<[Bytes]>)>,
+    presented: Option<(TicketVersionTag, Arc<[Bytes]>)>,
     /// The version for which a request is in flight.
-    asked: Option<Mark>,
+    in_flight: Option<TicketVersionTag>,
     /// The earliest time of the next request.
-    ask_at: Instant,
+    fetch_at: Instant,
     failures: u32,
     last: Option<Attempt>,
 }
@@ -184,17 +184,17 @@ struct Known {
 /// A completed request for the tickets of a peer.
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
-    mark: Mark,
+    version_tag: TicketVersionTag,
     ended: Instant,
-    is_answered: bool,
+    is_success: bool,
 }
 
-impl Known {
+impl ClassTickets {
     const fn new() -> Self {
         Self {
-            shown: None,
-            asked: None,
-            ask_at: Instant::ZERO,
+            presented: None,
+            in_flight: None,
+            fetch_at: Instant::ZERO,
             failures: 0,
             last: None,
         }
@@ -211,7 +211,7 @@ pub struct Machine {
     gates: BTreeMap<GateId, Gate>,
     holders: BTreeMap<PeerId, Holder>,
     /// The peers that are absent from the catalog, ordered by the start of their absence.
-    strangers: BTreeSet<(Instant, PeerId)>,
+    absent: BTreeSet<(Instant, PeerId)>,
     /// The admitted peers, ordered by the expiry of their admission.
     expirations: BTreeSet<(WallTime, GateId, PeerId)>,
     /// The times at which a peer may need a request, a validation or eviction.
@@ -233,7 +233,7 @@ impl Machine {
             wall: (Instant::ZERO, WallTime::default()),
             gates: BTreeMap::new(),
             holders: BTreeMap::new(),
-            strangers: BTreeSet::new(),
+            absent: BTreeSet::new(),
             expirations: BTreeSet::new(),
             deadlines: BTreeSet::new(),
             outputs: VecDeque::new(),
@@ -247,125 +247,147 @@ impl Machine {
         let (Some(gate), Some(holder)) = (self.gates.get(&gate), self.holders.get(peer)) else {
             return false;
         };
-        let Some(marks) = &holder.marks else {
+        let Some(version_tags) = &holder.version_tags else {
             return false;
         };
         gate.classes.iter().all(|class| {
             let last = holder.classes.get(class).and_then(|known| known.last);
-            let is_fetched = |mark| last.is_some_and(|it| it.is_answered && it.mark == mark);
-            marks.get(*class).is_none_or(is_fetched)
+            let is_fetched =
+                |version_tag| last.is_some_and(|it| it.is_success && it.version_tag == version_tag);
+            version_tags.get(*class).is_none_or(is_fetched)
         })
     }
 
-    fn want(&mut self, now: Instant, gate: GateId, peer: PeerId, marks: Option<Marks>) {
-        let is_new_stranger = marks.is_none() && !self.holders.contains_key(&peer);
-        if is_new_stranger
-            && self.strangers.len() >= STRANGERS_MAX
-            && let Some(&(_, oldest)) = self.strangers.first()
+    fn want(
+        &mut self,
+        now: Instant,
+        gate: GateId,
+        peer: PeerId,
+        version_tags: Option<TicketVersionTags>,
+    ) {
+        let is_new_absent = version_tags.is_none() && !self.holders.contains_key(&peer);
+        if is_new_absent
+            && self.absent.len() >= ABSENT_PEERS_MAX
+            && let Some(&(_, oldest)) = self.absent.first()
         {
             self.forget(oldest);
         }
         let Some(state) = self.gates.get_mut(&gate) else {
             return;
         };
-        state.peers.entry(peer).or_insert(Standing::UNDECIDED);
+        state.peers.entry(peer).or_insert(PeerAdmission::UNDECIDED);
         let holder = self.holders.entry(peer).or_insert_with(|| Holder {
-            marks: None,
-            stranger_since: None,
+            version_tags: None,
+            absent_since: None,
             gates: BTreeSet::new(),
             classes: BTreeMap::new(),
         });
         for class in &state.classes {
-            holder.classes.entry(*class).or_insert_with(Known::new);
+            holder
+                .classes
+                .entry(*class)
+                .or_insert_with(ClassTickets::new);
         }
-        self.update_version_tags(now, peer, marks);
+        self.update_version_tags(now, peer, version_tags);
         let holder = self.holders.get_mut(&peer);
         if holder.is_some_and(|holder| holder.gates.insert(gate)) {
-            self.judge(gate, peer);
+            self.validate(gate, peer);
         }
     }
 
-    fn update_version_tags(&mut self, now: Instant, peer: PeerId, marks: Option<Marks>) {
+    fn update_version_tags(
+        &mut self,
+        now: Instant,
+        peer: PeerId,
+        version_tags: Option<TicketVersionTags>,
+    ) {
         let Some(holder) = self.holders.get_mut(&peer) else {
             return;
         };
-        let is_back = holder.marks.is_none();
-        holder.marks = marks;
-        if holder.marks.is_some() {
-            if let Some(since) = holder.stranger_since.take() {
-                self.strangers.remove(&(since, peer));
+        let is_back = holder.version_tags.is_none();
+        holder.version_tags = version_tags;
+        if holder.version_tags.is_some() {
+            if let Some(since) = holder.absent_since.take() {
+                self.absent.remove(&(since, peer));
             }
-        } else if holder.stranger_since.is_none() {
-            holder.stranger_since = Some(now);
-            self.strangers.insert((now, peer));
-            self.deadlines.insert((now + STRANGER_FOR, peer));
+        } else if holder.absent_since.is_none() {
+            holder.absent_since = Some(now);
+            self.absent.insert((now, peer));
+            self.deadlines.insert((now + ABSENT_PEER_TTL, peer));
         }
-        self.pursue(now, peer);
+        self.fetch_changed(now, peer);
         if is_back {
             // Gates could not validate the peer while it was absent from the catalog. An admitted
             // peer is not validated again, regardless of how often it leaves and re-enters the
             // catalog.
-            self.judge_if(peer, |it| {
-                it.decision != Decision::Admitted && it.again_at.is_none_or(|at| at <= now)
+            self.validate_if(peer, |it| {
+                it.decision != Decision::Admitted && it.revalidate_at.is_none_or(|at| at <= now)
             });
         }
     }
 
     /// Requests validation of `peer` by each gate whose state satisfies `is_due`.
-    fn judge_if(&mut self, peer: PeerId, is_due: impl Fn(&Standing) -> bool) {
+    fn validate_if(&mut self, peer: PeerId, is_due: impl Fn(&PeerAdmission) -> bool) {
         let gates = self.holders.get(&peer).map(|it| it.gates.iter().copied());
         let gates: Vec<GateId> = gates.into_iter().flatten().collect();
         for gate in gates {
-            let standing = self.gates.get(&gate).and_then(|it| it.peers.get(&peer));
-            if standing.is_some_and(&is_due) {
-                self.judge(gate, peer);
+            let admission = self.gates.get(&gate).and_then(|it| it.peers.get(&peer));
+            if admission.is_some_and(&is_due) {
+                self.validate(gate, peer);
             }
         }
     }
 
     /// Requests the peer's changed tickets, and validates the peer again if it has removed tickets.
-    fn pursue(&mut self, now: Instant, peer: PeerId) {
+    fn fetch_changed(&mut self, now: Instant, peer: PeerId) {
         let Some(holder) = self.holders.get_mut(&peer) else {
             return;
         };
-        let Some(marks) = &holder.marks else {
+        let Some(version_tags) = &holder.version_tags else {
             return;
         };
-        let mut given_up = BTreeSet::<TicketClass>::new();
+        let mut removed = BTreeSet::<TicketClass>::new();
         for (class, known) in &mut holder.classes {
-            let Some(mark) = marks.get(*class) else {
+            let Some(version_tag) = version_tags.get(*class) else {
                 // A node that announces no tickets of this class has none, so no request is needed.
                 let had_any = known
-                    .shown
+                    .presented
                     .take()
-                    .is_none_or(|(_, shown)| !shown.is_empty());
-                known.shown = Some((Mark::default(), Arc::default()));
+                    .is_none_or(|(_, presented)| !presented.is_empty());
+                known.presented = Some((TicketVersionTag::default(), Arc::default()));
                 if had_any {
-                    given_up.insert(*class);
+                    removed.insert(*class);
                 }
                 continue;
             };
-            let is_known = known.shown.as_ref().is_some_and(|(of, _)| *of == mark);
-            if is_known || known.asked.is_some() {
+            let is_known = known
+                .presented
+                .as_ref()
+                .is_some_and(|(of, _)| *of == version_tag);
+            if is_known || known.in_flight.is_some() {
                 continue;
             }
             // The backoff for earlier tickets must not delay a request that depends on a new one.
-            if let Some(last) = known.last.filter(|last| last.mark != mark) {
-                known.ask_at = last.ended + ASK_AT_MOST_EVERY;
+            if let Some(last) = known.last.filter(|last| last.version_tag != version_tag) {
+                known.fetch_at = last.ended + FETCH_INTERVAL_MIN;
             }
-            if now < known.ask_at {
-                self.deadlines.insert((known.ask_at, peer));
+            if now < known.fetch_at {
+                self.deadlines.insert((known.fetch_at, peer));
                 continue;
             }
-            known.asked = Some(mark);
+            known.in_flight = Some(version_tag);
             let class = *class;
-            self.outputs.push_back(Output::Ask { peer, class, mark });
+            self.outputs.push_back(Output::Fetch {
+                peer,
+                class,
+                version_tag,
+            });
         }
-        self.judge_by(peer, &given_up);
+        self.validate_classes(peer, &removed);
     }
 
     /// Requests validation of `peer` by each gate that requires one of `classes`.
-    fn judge_by(&mut self, peer: PeerId, classes: &BTreeSet<TicketClass>) {
+    fn validate_classes(&mut self, peer: PeerId, classes: &BTreeSet<TicketClass>) {
         let Some(holder) = self.holders.get(&peer) else {
             return;
         };
@@ -375,22 +397,22 @@ impl Machine {
         });
         let gates: Vec<GateId> = gates.copied().collect();
         for gate in gates {
-            self.judge(gate, peer);
+            self.validate(gate, peer);
         }
     }
 
     /// Requests validation of `peer` by `gate`, if the peer's tickets of all required classes are
     /// known.
-    fn judge(&mut self, gate: GateId, peer: PeerId) {
+    fn validate(&mut self, gate: GateId, peer: PeerId) {
         let (Some(state), Some(holder)) = (self.gates.get(&gate), self.holders.get(&peer)) else {
             return;
         };
-        let shown = state.classes.iter().map(|class| {
-            let (_, tickets) = holder.classes.get(class)?.shown.as_ref()?;
+        let presented = state.classes.iter().map(|class| {
+            let (_, tickets) = holder.classes.get(class)?.presented.as_ref()?;
             Some((*class, tickets.clone()))
         });
-        if let Some(tickets) = shown.collect::<Option<Shown>>() {
-            let output = Output::Judge {
+        if let Some(tickets) = presented.collect::<Option<PresentedTickets>>() {
+            let output = Output::Validate {
                 gate,
                 peer,
                 tickets,
@@ -399,11 +421,11 @@ impl Machine {
         }
     }
 
-    fn answered(
+    fn fetched(
         &mut self,
         now: Instant,
         peer: PeerId,
-        (class, mark): (TicketClass, Mark),
+        (class, version_tag): (TicketClass, TicketVersionTag),
         tickets: Option<Arc<[Bytes]>>,
     ) {
         let known = self.holders.get_mut(&peer);
@@ -411,46 +433,50 @@ impl Machine {
             return;
         };
         // The response to an earlier request does not describe the peer's current tickets.
-        if known.asked != Some(mark) {
+        if known.in_flight != Some(version_tag) {
             return;
         }
-        known.asked = None;
+        known.in_flight = None;
         known.last = Some(Attempt {
-            mark,
+            version_tag,
             ended: now,
-            is_answered: tickets.is_some(),
+            is_success: tickets.is_some(),
         });
         let has_any = tickets.as_ref().is_some_and(|tickets| !tickets.is_empty());
         if has_any {
             known.failures = 0;
-            known.ask_at = now + ASK_AT_MOST_EVERY;
+            known.fetch_at = now + FETCH_INTERVAL_MIN;
         } else {
             known.failures = known.failures.saturating_add(1);
-            known.ask_at = now + self.backoff.delay(known.failures, &mut self.rng);
+            known.fetch_at = now + self.backoff.delay(known.failures, &mut self.rng);
         }
         if let Some(tickets) = tickets {
             // If the peer withholds its tickets from this node, it may present them later. Storing
             // the default version causes another request.
-            let mark = if has_any { mark } else { Mark::default() };
-            known.shown = Some((mark, tickets));
-            self.judge_by(peer, &BTreeSet::from([class]));
+            let version_tag = if has_any {
+                version_tag
+            } else {
+                TicketVersionTag::default()
+            };
+            known.presented = Some((version_tag, tickets));
+            self.validate_classes(peer, &BTreeSet::from([class]));
         }
-        self.pursue(now, peer);
+        self.fetch_changed(now, peer);
     }
 
     fn decide(&mut self, gate: GateId, peer: PeerId, decision: Decision, expires: Expiration) {
-        let standing = self.gates.get_mut(&gate);
-        let Some(standing) = standing.and_then(|gate| gate.peers.get_mut(&peer)) else {
+        let admission = self.gates.get_mut(&gate);
+        let Some(admission) = admission.and_then(|gate| gate.peers.get_mut(&peer)) else {
             return;
         };
-        if let Expiration::At(at) = standing.expires {
+        if let Expiration::At(at) = admission.expires {
             self.expirations.remove(&(at, gate, peer));
         }
-        let before = standing.decision;
-        *standing = Standing {
+        let before = admission.decision;
+        *admission = PeerAdmission {
             decision,
             expires,
-            ..*standing
+            ..*admission
         };
         if let Expiration::At(at) = expires {
             self.expirations.insert((at, gate, peer));
@@ -466,24 +492,30 @@ impl Machine {
     }
 
     /// Records the result of a validation.
-    fn judged(&mut self, now: Instant, gate: GateId, peer: PeerId, admitted: Option<Expiration>) {
-        let standing = self.gates.get_mut(&gate);
-        let Some(standing) = standing.and_then(|gate| gate.peers.get_mut(&peer)) else {
+    fn validated(
+        &mut self,
+        now: Instant,
+        gate: GateId,
+        peer: PeerId,
+        admitted: Option<Expiration>,
+    ) {
+        let admission = self.gates.get_mut(&gate);
+        let Some(admission) = admission.and_then(|gate| gate.peers.get_mut(&peer)) else {
             return;
         };
-        if let Some(until) = admitted.filter(|until| !until.is_over(self.wall.1)) {
-            (standing.refusals, standing.again_at) = (0, None);
+        if let Some(until) = admitted.filter(|until| !until.is_expired(self.wall.1)) {
+            (admission.refusals, admission.revalidate_at) = (0, None);
             self.decide(gate, peer, Decision::Admitted, until);
             return;
         }
-        let shown = self.holders.get(&peer).map(|it| it.classes.values());
-        let mut shown = shown.into_iter().flatten().flat_map(|it| &it.shown);
-        if shown.any(|(_, tickets)| !tickets.is_empty()) {
-            let backoff = Backoff::exponential(JUDGE_AGAIN_FIRST, JUDGE_AGAIN_MAX);
-            let again_at = now + backoff.nth(standing.refusals);
-            standing.refusals = standing.refusals.saturating_add(1);
-            standing.again_at = Some(again_at);
-            self.deadlines.insert((again_at, peer));
+        let presented = self.holders.get(&peer).map(|it| it.classes.values());
+        let mut presented = presented.into_iter().flatten().flat_map(|it| &it.presented);
+        if presented.any(|(_, tickets)| !tickets.is_empty()) {
+            let backoff = Backoff::exponential(REVALIDATE_BACKOFF_MIN, REVALIDATE_BACKOFF_MAX);
+            let revalidate_at = now + backoff.nth(admission.refusals);
+            admission.refusals = admission.refusals.saturating_add(1);
+            admission.revalidate_at = Some(revalidate_at);
+            self.deadlines.insert((revalidate_at, peer));
         }
         self.decide(gate, peer, Decision::Refused, Expiration::Never);
     }
@@ -500,7 +532,7 @@ impl Machine {
         {
             self.expirations.pop_first();
             self.decide(gate, peer, Decision::Refused, Expiration::Never);
-            self.judge(gate, peer);
+            self.validate(gate, peer);
         }
     }
 
@@ -508,8 +540,8 @@ impl Machine {
         let Some(closed) = self.gates.remove(&gate) else {
             return;
         };
-        for (peer, standing) in closed.peers {
-            if let Expiration::At(at) = standing.expires {
+        for (peer, admission) in closed.peers {
+            if let Expiration::At(at) = admission.expires {
                 self.expirations.remove(&(at, gate, peer));
             }
             let Some(holder) = self.holders.get_mut(&peer) else {
@@ -524,8 +556,8 @@ impl Machine {
 
     fn remove(&mut self, peer: PeerId) -> Option<Holder> {
         let holder = self.holders.remove(&peer)?;
-        if let Some(since) = holder.stranger_since {
-            self.strangers.remove(&(since, peer));
+        if let Some(since) = holder.absent_since {
+            self.absent.remove(&(since, peer));
         }
         Some(holder)
     }
@@ -559,21 +591,27 @@ impl smalti_base::Machine for Machine {
                 self.gates.insert(gate, Gate { classes, peers });
             }
             Input::Closed(gate) => self.close(gate),
-            Input::Wanted { gate, peer, marks } => self.want(now, gate, peer, marks),
-            Input::Marked { peer, marks } => self.update_version_tags(now, peer, marks),
-            Input::Answered {
+            Input::Wanted {
+                gate,
+                peer,
+                version_tags,
+            } => self.want(now, gate, peer, version_tags),
+            Input::VersionsChanged { peer, version_tags } => {
+                self.update_version_tags(now, peer, version_tags);
+            }
+            Input::Fetched {
                 peer,
                 class,
-                mark,
+                version_tag,
                 tickets,
-            } => self.answered(now, peer, (class, mark), tickets),
+            } => self.fetched(now, peer, (class, version_tag), tickets),
             Input::KeysChanged(gate) => {
                 let peers = self.gates.get(&gate).into_iter();
                 let peers: Vec<PeerId> = peers.flat_map(|it| it.peers.keys()).copied().collect();
                 for peer in peers {
                     let holder = self.holders.get(&peer);
-                    if holder.is_some_and(|holder| holder.marks.is_some()) {
-                        self.judge(gate, peer);
+                    if holder.is_some_and(|holder| holder.version_tags.is_some()) {
+                        self.validate(gate, peer);
                     } else {
                         // The peer cannot be validated until it is back in the catalog, and the old
                         // keys must not admit it.
@@ -581,11 +619,11 @@ impl smalti_base::Machine for Machine {
                     }
                 }
             }
-            Input::Judged {
+            Input::Validated {
                 gate,
                 peer,
                 admitted,
-            } => self.judged(now, gate, peer, admitted),
+            } => self.validated(now, gate, peer, admitted),
         }
     }
 
@@ -594,13 +632,13 @@ impl smalti_base::Machine for Machine {
             && at <= now
         {
             self.deadlines.remove(&(at, peer));
-            let since = self.holders.get(&peer).and_then(|it| it.stranger_since);
+            let since = self.holders.get(&peer).and_then(|it| it.absent_since);
             match since {
-                Some(since) if now.since(since) >= STRANGER_FOR => self.forget(peer),
+                Some(since) if now.since(since) >= ABSENT_PEER_TTL => self.forget(peer),
                 Some(_) => {}
                 None => {
-                    self.pursue(now, peer);
-                    self.judge_if(peer, |it| it.again_at.is_some_and(|at| at <= now));
+                    self.fetch_changed(now, peer);
+                    self.validate_if(peer, |it| it.revalidate_at.is_some_and(|at| at <= now));
                 }
             }
         }
@@ -609,7 +647,7 @@ impl smalti_base::Machine for Machine {
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let (at, wall) = self.wall;
         let expiration = self.expirations.first().map(|(expires, _, _)| {
-            let left = expires.since(wall).min(LOOK_AT_CLOCK_EVERY);
+            let left = expires.since(wall).min(CLOCK_CHECK_INTERVAL);
             (at + left, "expiration of a ticket")
         });
         let deadline = self.deadlines.first().map(|(at, _)| (*at, "tickets"));
@@ -622,22 +660,22 @@ impl smalti_base::Machine for Machine {
 
     fn check_invariants(&self) {
         for (id, gate) in &self.gates {
-            for (peer, standing) in &gate.peers {
+            for (peer, admission) in &gate.peers {
                 let holder = self.holders.get(peer);
                 assert!(
                     holder.is_some_and(|holder| holder.gates.contains(id)),
                     "a gate has a decision on an untracked peer"
                 );
-                let is_admitted = standing.decision == Decision::Admitted;
+                let is_admitted = admission.decision == Decision::Admitted;
                 assert!(
-                    is_admitted || standing.expires == Expiration::Never,
+                    is_admitted || admission.expires == Expiration::Never,
                     "only admissions have an expiry"
                 );
                 assert!(
-                    !standing.expires.is_over(self.wall.1),
+                    !admission.expires.is_expired(self.wall.1),
                     "a peer is admitted by a ticket that has expired"
                 );
-                if let Expiration::At(at) = standing.expires {
+                if let Expiration::At(at) = admission.expires {
                     let expiration = (at, *id, *peer);
                     assert!(
                         self.expirations.contains(&expiration),
@@ -646,10 +684,10 @@ impl smalti_base::Machine for Machine {
                 }
             }
         }
-        let strangers = self.holders.values().filter(|it| it.marks.is_none());
+        let absent = self.holders.values().filter(|it| it.version_tags.is_none());
         assert_eq!(
-            strangers.count(),
-            self.strangers.len(),
+            absent.count(),
+            self.absent.len(),
             "the index of absent peers is stale"
         );
         let known = self.gates.values().flat_map(|gate| gate.peers.values());

@@ -1,6 +1,6 @@
 //! Tickets, the credentials that a node presents to peers that require authorization.
 //!
-//! The catalog lists the classes of a node's tickets, each with a [`Mark`] that changes whenever
+//! The catalog lists the classes of a node's tickets, each with a [`TicketVersionTag`] that changes whenever
 //! the tickets do. The catalog does not contain the tickets themselves, because other nodes could
 //! copy them.
 //!
@@ -27,10 +27,10 @@ mod ticket;
 mod tests;
 
 use bytes::Bytes;
-pub use machine::{Decision, GateId, Input, Machine, Output, Shown};
+pub use machine::{Decision, GateId, Input, Machine, Output, PresentedTickets};
 use serde::{Deserialize, Serialize};
 use smalti_base::wire::Alpn;
-pub use ticket::{Expiration, Mark, Marks, Ticket, TicketClass};
+pub use ticket::{Expiration, Ticket, TicketClass, TicketVersionTag, TicketVersionTags};
 
 /// The protocol for requesting a peer's tickets.
 pub const TICKETS_ALPN: Alpn = Alpn::new("/smalti/tickets/1");
@@ -43,9 +43,9 @@ pub const MESSAGE_LEN_MAX: usize = TICKET_BYTES_MAX + 256;
 
 /// A message of the ticket protocol. Each link carries one request and one response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Message {
+pub enum TicketMessage {
     /// A request for the tickets of a class.
-    Ask(TicketClass),
+    Request(TicketClass),
     /// The requested tickets. The list is empty if the holder has none for the requester.
-    Show(Vec<Bytes>),
+    Response(Vec<Bytes>),
 }

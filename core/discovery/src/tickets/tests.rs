@@ -22,55 +22,58 @@ fn class() -> TicketClass {
 }
 
 /// A state machine and its driver. A ticket is the number of the second at which it expires.
-struct Case {
+struct TicketFixture {
     machine: Machine,
     now: Instant,
     /// The offset of the wall clock from `now`.
     wall: Duration,
-    asked: Vec<(PeerId, TicketClass)>,
+    requests: Vec<(PeerId, TicketClass)>,
     /// The version of the latest request, which is used for the response.
-    asked_for: Mark,
-    judged: usize,
+    requested_version: TicketVersionTag,
+    validations: usize,
     decided: Vec<Decision>,
 }
 
-fn marks(ticket: u64) -> Option<Marks> {
+fn marks(ticket: u64) -> Option<TicketVersionTags> {
     let data = Bytes::copy_from_slice(&ticket.to_le_bytes());
-    let mark = Mark::of(&[0; 16], [(0, &data)].into_iter());
-    Some(Marks::default().with(class(), Some(mark)))
+    let mark = TicketVersionTag::of(&[0; 16], [(0, &data)].into_iter());
+    Some(TicketVersionTags::default().with(class(), Some(mark)))
 }
 
-fn shows(ticket: u64) -> Input {
+fn presents(ticket: u64) -> Input {
     let data = Bytes::copy_from_slice(&ticket.to_le_bytes());
-    Input::Answered {
+    Input::Fetched {
         peer: PEER,
         class: class(),
-        mark: Mark::default(),
+        version_tag: TicketVersionTag::default(),
         tickets: Some(Arc::new([data])),
     }
 }
 
-fn wants(marks: Option<Marks>) -> Input {
+fn wants(marks: Option<TicketVersionTags>) -> Input {
     Input::Wanted {
         gate: GATE,
         peer: PEER,
-        marks,
+        version_tags: marks,
     }
 }
 
-fn says(marks: Option<Marks>) -> Input {
-    Input::Marked { peer: PEER, marks }
+fn announces(marks: Option<TicketVersionTags>) -> Input {
+    Input::VersionsChanged {
+        peer: PEER,
+        version_tags: marks,
+    }
 }
 
-impl Case {
+impl TicketFixture {
     fn new() -> Self {
         let mut case = Self {
             machine: Machine::new(ChaCha8Rng::seed_from_u64(1)),
             now: Instant::ZERO,
             wall: Duration::ZERO,
-            asked: Vec::new(),
-            asked_for: Mark::default(),
-            judged: 0,
+            requests: Vec::new(),
+            requested_version: TicketVersionTag::default(),
+            validations: 0,
             decided: Vec::new(),
         };
         let classes = BTreeSet::from([class()]);
@@ -84,8 +87,11 @@ impl Case {
     }
 
     fn input(&mut self, mut input: Input) {
-        if let Input::Answered { mark, .. } = &mut input {
-            *mark = self.asked_for;
+        if let Input::Fetched {
+            version_tag: mark, ..
+        } = &mut input
+        {
+            *mark = self.requested_version;
         }
         self.machine.handle(self.now, Input::Wall(self.wall()));
         self.drain();
@@ -96,28 +102,32 @@ impl Case {
     fn drain(&mut self) {
         while let Some(output) = self.machine.poll_output() {
             match output {
-                Output::Ask { peer, class, mark } => {
-                    self.asked.push((peer, class));
-                    self.asked_for = mark;
+                Output::Fetch {
+                    peer,
+                    class,
+                    version_tag: mark,
+                } => {
+                    self.requests.push((peer, class));
+                    self.requested_version = mark;
                 }
-                Output::Judge {
+                Output::Validate {
                     gate,
                     peer,
                     tickets,
                 } => {
-                    self.judged += 1;
+                    self.validations += 1;
                     let until = tickets[&class()].first().map(|ticket| {
                         let seconds = u64::from_le_bytes(ticket[..].try_into().unwrap());
                         Expiration::At(
                             WallTime::default() + SECOND * u32::try_from(seconds).unwrap(),
                         )
                     });
-                    let judged = Input::Judged {
+                    let validations = Input::Validated {
                         gate,
                         peer,
-                        admitted: until.filter(|until| !until.is_over(self.wall())),
+                        admitted: until.filter(|until| !until.is_expired(self.wall())),
                     };
-                    self.machine.handle(self.now, judged);
+                    self.machine.handle(self.now, validations);
                 }
                 Output::Decided { decision, .. } => self.decided.push(decision),
             }
@@ -126,7 +136,7 @@ impl Case {
     }
 
     /// Advances time to `second`, and handles all timeouts until then.
-    fn pass_to(&mut self, second: u64) {
+    fn advance_to(&mut self, second: u64) {
         let end = Instant::ZERO + SECOND * u32::try_from(second).unwrap();
         while let Some((at, _)) = self.machine.poll_timeout()
             && at <= end
@@ -140,8 +150,8 @@ impl Case {
         self.now = end;
     }
 
-    fn asked(&mut self) -> usize {
-        std::mem::take(&mut self.asked).len()
+    fn requests(&mut self) -> usize {
+        std::mem::take(&mut self.requests).len()
     }
 
     fn decided(&mut self) -> Vec<Decision> {
@@ -151,17 +161,17 @@ impl Case {
 
 #[test]
 fn ticket_admits_until_it_expires() {
-    let mut case = Case::new();
+    let mut case = TicketFixture::new();
     case.input(wants(marks(100)));
-    assert_eq!((case.asked(), case.decided()), (1, vec![]));
-    case.input(shows(100));
+    assert_eq!((case.requests(), case.decided()), (1, vec![]));
+    case.input(presents(100));
     assert_eq!(case.decided(), [Decision::Admitted]);
-    case.pass_to(99);
+    case.advance_to(99);
     assert_eq!(case.decided(), []);
-    case.pass_to(100);
+    case.advance_to(100);
     assert_eq!(case.decided(), [Decision::Refused]);
     assert_eq!(
-        (case.asked(), case.judged),
+        (case.requests(), case.validations),
         (0, 2),
         "the known tickets are validated again on expiry, without a request"
     );
@@ -169,31 +179,31 @@ fn ticket_admits_until_it_expires() {
 
 #[test]
 fn timely_renewal_preserves_admission_and_late_renewal_restores_it() {
-    let mut case = Case::new();
+    let mut case = TicketFixture::new();
     case.input(wants(marks(100)));
-    case.input(shows(100));
-    case.pass_to(67);
-    case.input(says(marks(200)));
-    case.pass_to(80);
+    case.input(presents(100));
+    case.advance_to(67);
+    case.input(announces(marks(200)));
+    case.advance_to(80);
     // The decision remains in effect while the new tickets are fetched.
     assert_eq!(
-        (case.asked(), case.decided()),
+        (case.requests(), case.decided()),
         (2, vec![Decision::Admitted])
     );
-    case.input(shows(200));
-    case.pass_to(200);
+    case.input(presents(200));
+    case.advance_to(200);
     assert_eq!(case.decided(), [Decision::Refused]);
-    case.input(says(marks(300)));
-    case.input(shows(300));
+    case.input(announces(marks(300)));
+    case.input(presents(300));
     assert_eq!(case.decided(), [Decision::Admitted]);
-    case.input(says(Some(Marks::default())));
+    case.input(announces(Some(TicketVersionTags::default())));
     assert_eq!(
         case.decided(),
         [Decision::Refused],
         "the peer has removed its tickets"
     );
     assert_eq!(
-        case.asked(),
+        case.requests(),
         1,
         "tickets that the catalog does not list are not requested"
     );
@@ -201,50 +211,57 @@ fn timely_renewal_preserves_admission_and_late_renewal_restores_it() {
 
 #[test]
 fn forward_clock_jump_expires_admissions() {
-    let mut case = Case::new();
+    let mut case = TicketFixture::new();
     case.input(wants(marks(10_000)));
-    case.input(shows(10_000));
+    case.input(presents(10_000));
     case.wall = SECOND * 20_000;
-    case.pass_to(61);
+    case.advance_to(61);
     assert_eq!(case.decided(), [Decision::Admitted, Decision::Refused]);
 }
 
 #[test]
 fn peer_is_admitted_after_the_clock_is_corrected() {
-    let mut case = Case::new();
+    let mut case = TicketFixture::new();
     case.wall = SECOND * 20_000;
     case.input(wants(marks(10_000)));
-    case.input(shows(10_000));
+    case.input(presents(10_000));
     assert_eq!(case.decided(), [Decision::Refused]);
-    case.pass_to(600);
-    assert!(case.judged < 20, "validated {} times", case.judged);
+    case.advance_to(600);
+    assert!(
+        case.validations < 20,
+        "validated {} times",
+        case.validations
+    );
     case.wall = Duration::ZERO;
-    case.pass_to(661);
+    case.advance_to(661);
     assert_eq!(case.decided(), [Decision::Admitted]);
-    assert_eq!(case.asked(), 1);
+    assert_eq!(case.requests(), 1);
 }
 
 #[test]
 fn flapping_peer_is_not_validated_each_time() {
-    let mut case = Case::new();
+    let mut case = TicketFixture::new();
     case.input(wants(marks(9_999)));
-    case.input(shows(9_999));
+    case.input(presents(9_999));
     for _ in 0..100 {
-        case.input(says(None));
-        case.input(says(marks(9_999)));
+        case.input(announces(None));
+        case.input(announces(marks(9_999)));
     }
-    assert_eq!(case.judged, 1);
+    assert_eq!(case.validations, 1);
     // After a key change, the peer is validated again when it returns.
-    case.input(says(None));
+    case.input(announces(None));
     case.input(Input::KeysChanged(GATE));
     assert_eq!(case.decided(), [Decision::Admitted, Decision::Undecided]);
-    case.input(says(marks(9_999)));
-    assert_eq!((case.judged, case.decided()), (2, vec![Decision::Admitted]));
+    case.input(announces(marks(9_999)));
+    assert_eq!(
+        (case.validations, case.decided()),
+        (2, vec![Decision::Admitted])
+    );
 }
 
 #[test]
 fn absent_peers_are_bounded_and_the_newest_are_retained() {
-    let mut case = Case::new();
+    let mut case = TicketFixture::new();
     for number in 0..5_000_u32 {
         let mut id = [0; 32];
         id[..4].copy_from_slice(&number.to_le_bytes());
@@ -255,55 +272,55 @@ fn absent_peers_are_bounded_and_the_newest_are_retained() {
             Input::Wanted {
                 gate: GATE,
                 peer,
-                marks: None,
+                version_tags: None,
             },
         );
     }
     case.input(wants(None));
-    case.input(says(marks(9_999)));
-    case.input(shows(9_999));
+    case.input(announces(marks(9_999)));
+    case.input(presents(9_999));
     assert_eq!(case.decided().last(), Some(&Decision::Admitted));
 }
 
 #[test]
 fn unresponsive_holder_is_retried_with_backoff_and_stays_undecided() {
-    let mut case = Case::new();
+    let mut case = TicketFixture::new();
     case.input(wants(marks(9_999)));
-    let silence = || Input::Answered {
+    let no_response = || Input::Fetched {
         peer: PEER,
         class: class(),
-        mark: Mark::default(),
+        version_tag: TicketVersionTag::default(),
         tickets: None,
     };
     let mut times = 0;
     for second in 1..=600 {
-        let asked = case.asked();
-        times += asked;
-        (0..asked).for_each(|_| case.input(silence()));
-        case.pass_to(second);
+        let requests = case.requests();
+        times += requests;
+        (0..requests).for_each(|_| case.input(no_response()));
+        case.advance_to(second);
     }
     assert!((20..60).contains(&times), "{times} requests in ten minutes");
     assert_eq!(case.decided(), []);
     // A peer that changes its tickets constantly receives one request per second.
-    let mut case = Case::new();
+    let mut case = TicketFixture::new();
     case.input(wants(marks(9_999)));
     for n in 0..100 {
-        case.input(shows(9_999));
-        case.input(says(marks(10_000 + n)));
+        case.input(presents(9_999));
+        case.input(announces(marks(10_000 + n)));
     }
-    assert_eq!(case.asked(), 1);
-    case.pass_to(2);
-    assert_eq!(case.asked(), 1);
+    assert_eq!(case.requests(), 1);
+    case.advance_to(2);
+    assert_eq!(case.requests(), 1);
 }
 
 #[test]
 fn late_response_is_ignored_and_withheld_tickets_are_requested_again() {
-    let mut case = Case::new();
+    let mut case = TicketFixture::new();
     case.input(wants(marks(100)));
-    let late = Input::Answered {
+    let late = Input::Fetched {
         peer: PEER,
         class: class(),
-        mark: case.asked_for,
+        version_tag: case.requested_version,
         tickets: Some(Arc::default()),
     };
     let classes = BTreeSet::from([class()]);
@@ -315,47 +332,47 @@ fn late_response_is_ignored_and_withheld_tickets_are_requested_again() {
     case.input(wants(marks(200)));
     case.machine.handle(case.now, late);
     case.drain();
-    assert_eq!((case.asked(), case.decided()), (2, vec![]));
-    case.input(Input::Answered {
+    assert_eq!((case.requests(), case.decided()), (2, vec![]));
+    case.input(Input::Fetched {
         peer: PEER,
         class: class(),
-        mark: case.asked_for,
+        version_tag: case.requested_version,
         tickets: Some(Arc::default()),
     });
     assert_eq!(case.decided(), [Decision::Refused]);
-    case.pass_to(3);
-    assert_eq!(case.asked(), 1);
-    case.input(shows(200));
+    case.advance_to(3);
+    assert_eq!(case.requests(), 1);
+    case.input(presents(200));
     assert_eq!(case.decided(), [Decision::Admitted]);
 }
 
 #[test]
 fn key_change_revalidates_known_tickets() {
-    let mut case = Case::new();
+    let mut case = TicketFixture::new();
     case.input(wants(marks(100)));
-    case.input(shows(100));
+    case.input(presents(100));
     case.input(Input::KeysChanged(GATE));
-    assert_eq!((case.asked(), case.judged), (1, 2));
+    assert_eq!((case.requests(), case.validations), (1, 2));
 }
 
 #[test]
 fn absent_peer_is_evicted_after_its_ttl() {
-    let mut case = Case::new();
+    let mut case = TicketFixture::new();
     case.input(wants(None));
-    case.input(says(marks(9_999)));
-    case.input(shows(9_999));
+    case.input(announces(marks(9_999)));
+    case.input(presents(9_999));
     assert_eq!(case.decided(), [Decision::Admitted]);
-    case.input(says(None));
-    case.pass_to(599);
+    case.input(announces(None));
+    case.advance_to(599);
     assert_eq!(
         case.decided(),
         [],
         "the peer may still be connected although it is not in the catalog"
     );
-    case.pass_to(601);
+    case.advance_to(601);
     assert_eq!(case.decided(), [Decision::Undecided]);
     case.input(wants(marks(9_999)));
-    case.input(shows(9_999));
+    case.input(presents(9_999));
     assert_eq!(case.decided(), [Decision::Admitted]);
 }
 
@@ -363,7 +380,7 @@ fn absent_peer_is_evicted_after_its_ttl() {
 enum Step {
     Want,
     Mark(Option<u64>),
-    Gone,
+    Absent,
     Answer(bool),
     SetClock(u64),
     Pass(u64),
@@ -374,7 +391,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
         2 => Just(Step::Want),
         3 => prop::option::weighted(0.8, 0..2_000u64).prop_map(Step::Mark),
-        1 => Just(Step::Gone),
+        1 => Just(Step::Absent),
         6 => prop::bool::weighted(0.8).prop_map(Step::Answer),
         1 => (0..1_000u64).prop_map(Step::SetClock),
         3 => (0..200u64).prop_map(Step::Pass),
@@ -388,37 +405,37 @@ proptest! {
     /// peer responds again, the decision matches its latest ticket.
     #[test]
     fn decision_matches_the_latest_ticket(steps in steps()) {
-        let mut case = Case::new();
+        let mut case = TicketFixture::new();
         let mut has = None;
         let mut second = 0;
         let mut last = Decision::Undecided;
-        let answer = |case: &mut Case, has: Option<u64>, answers: bool| {
-            for _ in 0..case.asked() {
+        let answer = |case: &mut TicketFixture, has: Option<u64>, answers: bool| {
+            for _ in 0..case.requests() {
                 case.input(match has {
-                    Some(ticket) if answers => shows(ticket),
-                    _ => Input::Answered {
+                    Some(ticket) if answers => presents(ticket),
+                    _ => Input::Fetched {
                         peer: PEER,
                         class: class(),
-                        mark: Mark::default(),
+                        version_tag: TicketVersionTag::default(),
                         tickets: answers.then(Arc::default),
                     },
                 });
             }
         };
-        let named = |has: Option<u64>| has.map_or(Some(Marks::default()), marks);
+        let named = |has: Option<u64>| has.map_or(Some(TicketVersionTags::default()), marks);
         for step in steps {
             match step {
                 Step::Want => case.input(wants(named(has))),
                 Step::Mark(ticket) => {
                     has = ticket;
-                    case.input(says(named(has)));
+                    case.input(announces(named(has)));
                 }
-                Step::Gone => case.input(says(None)),
+                Step::Absent => case.input(announces(None)),
                 Step::Answer(answers) => answer(&mut case, has, answers),
                 Step::SetClock(ahead) => case.wall = SECOND * u32::try_from(ahead).unwrap(),
                 Step::Pass(seconds) => {
                     second += seconds;
-                    case.pass_to(second);
+                    case.advance_to(second);
                 }
                 Step::Reopen => {
                     case.input(Input::Closed(GATE));
@@ -434,7 +451,7 @@ proptest! {
         for _ in 0..100 {
             answer(&mut case, has, true);
             second += 1;
-            case.pass_to(second);
+            case.advance_to(second);
         }
         last = case.decided().pop().unwrap_or(last);
         let wall = case.wall().as_micros() / 1_000_000;

@@ -72,7 +72,7 @@ pub enum Expiration {
 impl Expiration {
     /// Returns `true` if the expiry is at or before `now`.
     #[must_use]
-    pub fn is_over(self, now: WallTime) -> bool {
+    pub fn is_expired(self, now: WallTime) -> bool {
         matches!(self, Self::At(at) if at <= now)
     }
 }
@@ -82,22 +82,22 @@ impl Expiration {
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct Mark([u8; 4]);
+pub struct TicketVersionTag([u8; 4]);
 
-impl Mark {
+impl TicketVersionTag {
     /// Computes the version tag of `tickets`, each of which has a serial number.
     ///
-    /// `run` is a secret salt that is generated for each run of the node. Without it, any reader of
+    /// `salt` is a secret salt that is generated for each run of the node. Without it, any reader of
     /// the catalog could test guesses of a ticket.
     #[must_use]
-    pub fn of<'a>(run: &[u8; 16], tickets: impl Iterator<Item = (u64, &'a Bytes)>) -> Self {
+    pub fn of<'a>(salt: &[u8; 16], tickets: impl Iterator<Item = (u64, &'a Bytes)>) -> Self {
         let tickets: Vec<_> = tickets.map(|(it, data)| (it.to_le_bytes(), data)).collect();
         let tickets = tickets.iter().flat_map(|(it, data)| [&it[..], &data[..]]);
-        let parts: Vec<&[u8]> = std::iter::once(&run[..]).chain(tickets).collect();
+        let parts: Vec<&[u8]> = std::iter::once(&salt[..]).chain(tickets).collect();
         let digest = Digest::of("mark of tickets", &parts);
-        let mut mark = [0; 4];
-        mark.copy_from_slice(&digest.as_bytes()[..4]);
-        Self(mark)
+        let mut version_tag = [0; 4];
+        version_tag.copy_from_slice(&digest.as_bytes()[..4]);
+        Self(version_tag)
     }
 }
 
@@ -107,9 +107,9 @@ type ShortClass = [u8; 8];
 
 /// The version tag of each of a node's ticket classes, as stored in its catalog entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Marks(BTreeMap<ShortClass, Mark>);
+pub struct TicketVersionTags(BTreeMap<ShortClass, TicketVersionTag>);
 
-impl Marks {
+impl TicketVersionTags {
     /// The number of the catalog entry extension that holds this value.
     pub const EXTENSION: u16 = 3;
 
@@ -122,15 +122,15 @@ impl Marks {
 
     /// Returns the version tag of `class`, or `None` if the node has no tickets of that class.
     #[must_use]
-    pub fn get(&self, class: TicketClass) -> Option<Mark> {
+    pub fn get(&self, class: TicketClass) -> Option<TicketVersionTag> {
         self.0.get(&Self::shorten(class)).copied()
     }
 
     /// Sets or removes the version tag of `class`.
     #[must_use]
-    pub fn with(mut self, class: TicketClass, mark: Option<Mark>) -> Self {
-        match mark {
-            Some(mark) => self.0.insert(Self::shorten(class), mark),
+    pub fn with(mut self, class: TicketClass, version_tag: Option<TicketVersionTag>) -> Self {
+        match version_tag {
+            Some(version_tag) => self.0.insert(Self::shorten(class), version_tag),
             None => self.0.remove(&Self::shorten(class)),
         };
         self

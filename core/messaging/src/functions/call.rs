@@ -8,10 +8,10 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::pool::{Candidates, Pool, rendezvous};
-use super::{CallRefusal, Key, Repeats};
+use super::{CallRefusal, Key, PriorAttempt};
 
 /// The pause before handlers that have refused a call or a job are tried again.
-pub(super) const PAUSE: Backoff =
+pub(super) const RETRY_BACKOFF: Backoff =
     Backoff::exponential(Duration::from_millis(10), Duration::from_secs(1));
 
 /// The maximum number of running calls of one caller or dispatcher. A connection has a limited
@@ -67,8 +67,8 @@ pub struct Attempt {
 impl Attempt {
     /// Returns the description of the first attempt for the handler.
     #[must_use]
-    pub fn repeats(&self, now: Instant) -> Option<Repeats> {
-        self.first.map(|(run, at)| Repeats {
+    pub fn repeats(&self, now: Instant) -> Option<PriorAttempt> {
+        self.first.map(|(run, at)| PriorAttempt {
             run,
             ago: now.since(at),
         })
@@ -119,7 +119,7 @@ impl Redirect {
 
 /// The reason why an attempt ended without an answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Setback {
+pub enum AttemptError {
     /// The request was not sent, because the handler is unreachable or suspected.
     Unreachable,
     /// The request was not sent, because the handler's ticket has expired.
@@ -137,7 +137,7 @@ pub enum Setback {
 
 /// The next action for a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum RouterAction {
     /// Start an attempt. Report its end to [`Pool::end`], and any error to [`Router::report`].
     Send(Attempt),
     /// Wait for this long, or until a new handler appears.
@@ -148,7 +148,7 @@ pub enum Step {
 
 /// The settings of a call.
 #[derive(Clone, Copy, Debug)]
-pub struct Options {
+pub struct CallOptions {
     /// The deadline, which covers all attempts.
     pub deadline: Instant,
     /// Whether the function may run more than once.
@@ -162,7 +162,7 @@ pub struct Options {
 /// The state machine that selects the handler of each attempt and decides when a call fails.
 #[derive(Debug)]
 pub struct Router {
-    options: Options,
+    options: CallOptions,
     /// The first attempt of a call with a key that may have started. The call stays at its handler.
     first: Option<(PeerId, (Incarnation, Instant))>,
     /// Whether this call chose the handler of its key, so that no earlier call has used the key.
@@ -185,7 +185,7 @@ pub struct Router {
 
 impl Router {
     /// Creates the state machine of a new call.
-    pub fn new(options: Options, pool: &mut Pool) -> Self {
+    pub fn new(options: CallOptions, pool: &mut Pool) -> Self {
         pool.earn_retry();
         Self {
             options,
@@ -210,8 +210,13 @@ impl Router {
     }
 
     /// Returns the next action.
-    pub fn next(&mut self, now: Instant, pool: &mut Pool, candidates: &Candidates<'_>) -> Step {
-        let Options {
+    pub fn next(
+        &mut self,
+        now: Instant,
+        pool: &mut Pool,
+        candidates: &Candidates<'_>,
+    ) -> RouterAction {
+        let CallOptions {
             deadline,
             is_idempotent,
             key,
@@ -234,7 +239,7 @@ impl Router {
             self.full.clear();
             self.overflowing.clear();
             self.pauses += 1;
-            return Step::Wait(PAUSE.nth(self.pauses - 1).min(deadline.since(now)));
+            return RouterAction::Wait(RETRY_BACKOFF.nth(self.pauses - 1).min(deadline.since(now)));
         };
         let redirect = match key {
             None => Redirect::of(is_idempotent, pool),
@@ -245,7 +250,7 @@ impl Router {
         let has_others =
             redirect != Redirect::Never && candidates.handlers.len() > self.excluded.len() + 1;
         pool.begin(now, peer, candidates);
-        Step::Send(Attempt {
+        RouterAction::Send(Attempt {
             peer,
             number: self.attempts,
             may_wait,
@@ -264,8 +269,8 @@ impl Router {
         })
     }
 
-    fn fail(&mut self) -> Step {
-        Step::Fail(self.loss.take().unwrap_or_else(|| self.reason.clone()))
+    fn fail(&mut self) -> RouterAction {
+        RouterAction::Fail(self.loss.take().unwrap_or_else(|| self.reason.clone()))
     }
 
     /// Returns a handler, and whether the call may queue there.
@@ -276,7 +281,7 @@ impl Router {
         candidates: &Candidates<'_>,
     ) -> Option<(PeerId, bool)> {
         let mut peers = pool.healthiest(now, candidates, &self.excluded);
-        let Options { key, route, .. } = self.options;
+        let CallOptions { key, route, .. } = self.options;
         let route = route
             .as_ref()
             .map(|it| &it.as_bytes()[..])
@@ -310,34 +315,43 @@ impl Router {
     }
 
     /// Handles the end of `attempt` without an answer.
-    pub fn report(&mut self, now: Instant, pool: &mut Pool, attempt: &Attempt, setback: Setback) {
+    pub fn report(
+        &mut self,
+        now: Instant,
+        pool: &mut Pool,
+        attempt: &Attempt,
+        attempt_error: AttemptError,
+    ) {
         let (peer, is_repeated) = (attempt.peer, self.first.is_some());
-        if let (Some(key), None, Setback::Refused(_)) = (self.options.key, attempt.first, &setback)
+        if let (Some(key), None, AttemptError::Refused(_)) =
+            (self.options.key, attempt.first, &attempt_error)
         {
             pool.pin(key, peer, None);
         }
-        match setback {
-            Setback::TimedOut => self.end_with(Failure::TimedOut),
-            Setback::Unauthorized if is_repeated => self.end_with(Failure::HandlerTicketExpired),
+        match attempt_error {
+            AttemptError::TimedOut => self.end_with(Failure::TimedOut),
+            AttemptError::Unauthorized if is_repeated => {
+                self.end_with(Failure::HandlerTicketExpired);
+            }
             // The handler is no longer a candidate.
-            Setback::Unauthorized => {}
-            Setback::Unreachable | Setback::Refused(CallRefusal::Busy) if is_repeated => {
+            AttemptError::Unauthorized => {}
+            AttemptError::Unreachable | AttemptError::Refused(CallRefusal::Busy) if is_repeated => {
                 self.must_pause = true;
             }
             // The handler does not know the outcome of the first attempt.
-            Setback::Refused(_) if is_repeated => self.is_over = true,
-            Setback::Refused(CallRefusal::Forgotten) => self.end_with(Failure::Unknown),
-            Setback::Unreachable => self.exclude(peer),
-            Setback::Refused(CallRefusal::Busy) => {
+            AttemptError::Refused(_) if is_repeated => self.is_over = true,
+            AttemptError::Refused(CallRefusal::Forgotten) => self.end_with(Failure::Unknown),
+            AttemptError::Unreachable => self.exclude(peer),
+            AttemptError::Refused(CallRefusal::Busy) => {
                 pool.mark_full(now, peer);
                 self.full.insert(peer);
                 self.overflowing.extend(attempt.may_wait.then_some(peer));
                 (self.reason, self.may_succeed) = (Failure::Busy, true);
             }
-            Setback::Refused(CallRefusal::KeyReused) => {
+            AttemptError::Refused(CallRefusal::KeyReused) => {
                 self.abort(Failure::Rejected(CallRefusal::KeyReused));
             }
-            Setback::Refused(refusal) => {
+            AttemptError::Refused(refusal) => {
                 // Another handler may have other types, or accept other tickets.
                 self.excluded.insert(peer);
                 if refusal != CallRefusal::UnknownFunction && self.reason == Failure::Unavailable {
@@ -345,11 +359,11 @@ impl Router {
                 }
             }
             // The retry budget does not apply, because all calls must leave a crashed handler.
-            Setback::Suspected => {
+            AttemptError::Suspected => {
                 (self.attempts, self.loss) = (self.attempts + 1, Some(Failure::Unknown));
                 self.exclude(peer);
             }
-            Setback::Lost(first, failure) => {
+            AttemptError::Lost(first, failure) => {
                 (self.attempts, self.loss) = (self.attempts + 1, Some(failure));
                 // Safety: a function that is not idempotent must not run twice. Only the same
                 // handler can recognize the call, and only by its key.

@@ -32,7 +32,7 @@ pub enum Message {
     /// The handler has not started the function and will not start it.
     Refused(CallRefusal),
     /// The schemas of the replies and errors that follow. Sent only if the caller has other types.
-    Described(Types),
+    Described(ReplyTypes),
     /// A reply follows, and it is not the last one.
     Item,
     /// The last reply follows.
@@ -76,7 +76,7 @@ pub struct Call {
     /// The idempotency key, if the call has one.
     pub key: Option<Key>,
     /// The first attempt, if this call is a retry and the outcome of that attempt is unknown.
-    pub repeats: Option<Repeats>,
+    pub repeats: Option<PriorAttempt>,
     /// The version of the caller's catalog entry that announced its current tickets, or `None` if
     /// it has no tickets. The handler does not reject the call based on older tickets.
     pub tickets: Option<EntryVersion>,
@@ -86,7 +86,7 @@ pub struct Call {
 
 /// An earlier attempt of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Repeats {
+pub struct PriorAttempt {
     /// The incarnation of the handler's node that the attempt was sent to.
     pub run: Incarnation,
     /// The time since the attempt was sent.
@@ -95,7 +95,7 @@ pub struct Repeats {
 
 /// The reply and error types of a handler.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Types {
+pub struct ReplyTypes {
     /// The reply type.
     pub reply: Described,
     /// The error type.
@@ -196,9 +196,9 @@ pub enum CallRefusal {
 /// The functions that a node serves and the digests of their types, as listed in the node's catalog
 /// entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offered(BTreeMap<FunctionId, Digest>);
+pub struct ServedFunctions(BTreeMap<FunctionId, Digest>);
 
-impl Offered {
+impl ServedFunctions {
     /// The key of this list among the [extensions](PeerEntry::extensions) of an entry.
     pub const EXTENSION: u16 = smalti_discovery::FUNCTIONS_EXTENSION;
 

@@ -35,5 +35,5 @@ mod tests;
 
 pub use message::{
     CALL_LEN_MAX, Call, CallRefusal, Described, FUNCTIONS_ALPN, FUNCTIONS_MAX, Key, Message,
-    Offered, PAYLOAD_LEN_MAX, Repeats, Types,
+    PAYLOAD_LEN_MAX, PriorAttempt, ReplyTypes, ServedFunctions,
 };

@@ -8,10 +8,10 @@ use smalti_base::id::{Digest, Incarnation, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use super::{Key, Repeats};
+use super::{Key, PriorAttempt};
 
 /// The time for which outcomes are retained.
-pub const KEPT_FOR: Duration = Duration::from_secs(120);
+pub const OUTCOME_TTL: Duration = Duration::from_secs(120);
 /// The maximum number of retained outcomes.
 const COUNT_MAX: usize = 4_096;
 /// The maximum total size of the retained outcomes in bytes.
@@ -34,7 +34,7 @@ pub struct Outcomes<T> {
     done: VecDeque<(Instant, (PeerId, Key), usize)>,
     bytes: usize,
     /// The completion time of the most recently evicted call.
-    forgotten_at: Option<Instant>,
+    evicted_at: Option<Instant>,
     /// The last time at which a call was recorded or completed.
     used_at: Option<Instant>,
     #[cfg(feature = "testing")]
@@ -43,11 +43,11 @@ pub struct Outcomes<T> {
 
 /// The result of looking up a call.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Known<T> {
+pub enum CallLookup<T> {
     /// The call is new. Its record has been stored, and the handler must start it.
     New,
     /// The call has already started. The value is its record.
-    Begun(T),
+    Started(T),
     /// The call may have started in an earlier incarnation of the node, or its outcome may have
     /// been evicted.
     Forgotten,
@@ -64,7 +64,7 @@ impl<T: Clone> Outcomes<T> {
             known: BTreeMap::new(),
             done: VecDeque::new(),
             bytes: 0,
-            forgotten_at: None,
+            evicted_at: None,
             used_at: None,
             #[cfg(feature = "testing")]
             mutant: None,
@@ -74,18 +74,18 @@ impl<T: Clone> Outcomes<T> {
     /// Records that the node has discarded outcomes, of which the newest was from `used_at`.
     #[must_use]
     pub const fn after_discarded(mut self, used_at: Option<Instant>) -> Self {
-        self.forgotten_at = used_at;
+        self.evicted_at = used_at;
         self
     }
 
     /// Returns the last time at which a call was recorded or completed. The table may be discarded
-    /// [`KEPT_FOR`] later, if its successor is [notified](Self::after_discarded).
+    /// [`OUTCOME_TTL`] later, if its successor is [notified](Self::after_discarded).
     #[must_use]
     pub const fn used_at(&self) -> Option<Instant> {
         self.used_at
     }
 
-    /// Looks up a call that was received at `arrived`, and stores `kept` if the call is new.
+    /// Looks up a call that was received at `arrived`, and stores `record` if the call is new.
     ///
     /// Safety: a call is started only if this incarnation of the node can prove that it is new.
     pub fn take(
@@ -93,30 +93,30 @@ impl<T: Clone> Outcomes<T> {
         now: Instant,
         arrived: Instant,
         call: (PeerId, Key),
-        repeats: Option<Repeats>,
-        (request, kept): (Digest, T),
-    ) -> Known<T> {
-        self.forget(now);
+        repeats: Option<PriorAttempt>,
+        (request, record): (Digest, T),
+    ) -> CallLookup<T> {
+        self.evict(now);
         if let Some((first, known)) = self.known.get(&call) {
             // Safety: returning the first outcome would acknowledge a request that never ran.
             return match *first == request || mutant!(self, KeyNotBoundToRequest) {
-                true => Known::Begun(known.clone()),
-                false => Known::Conflict,
+                true => CallLookup::Started(known.clone()),
+                false => CallLookup::Conflict,
             };
         }
-        if let Some(Repeats { run, ago }) = repeats {
+        if let Some(PriorAttempt { run, ago }) = repeats {
             // The earliest time at which the first attempt can have been sent. It is computed from
             // `arrived` instead of `now`, because the retry may have been queued for a long time.
             let first = arrived - ago - DELAY_MAX;
-            let may_be_forgotten = self.forgotten_at.is_some_and(|at| at >= first);
-            let is_of_before = run != self.run && !mutant!(self, CallOfFormerRunBegun);
-            if is_of_before || may_be_forgotten {
-                return Known::Forgotten;
+            let may_be_evicted = self.evicted_at.is_some_and(|at| at >= first);
+            let is_earlier_run = run != self.run && !mutant!(self, CallOfFormerRunBegun);
+            if is_earlier_run || may_be_evicted {
+                return CallLookup::Forgotten;
             }
         }
-        self.known.insert(call, (request, kept));
+        self.known.insert(call, (request, record));
         self.used_at = Some(now);
-        Known::New
+        CallLookup::New
     }
 
     /// Records that a call has completed with an outcome of `bytes` bytes.
@@ -124,17 +124,19 @@ impl<T: Clone> Outcomes<T> {
         self.done.push_back((now, call, bytes));
         self.bytes += bytes;
         self.used_at = Some(now);
-        self.forget(now);
+        self.evict(now);
     }
 
-    fn forget(&mut self, now: Instant) {
+    fn evict(&mut self, now: Instant) {
         while let Some(&(at, call, bytes)) = self.done.front()
-            && (now.since(at) >= KEPT_FOR || self.done.len() > COUNT_MAX || self.bytes > BYTES_MAX)
+            && (now.since(at) >= OUTCOME_TTL
+                || self.done.len() > COUNT_MAX
+                || self.bytes > BYTES_MAX)
         {
             self.done.pop_front();
             self.known.remove(&call);
             self.bytes -= bytes;
-            self.forgotten_at = Some(at);
+            self.evicted_at = Some(at);
         }
     }
 }
@@ -152,22 +154,22 @@ mod tests {
     const REQUEST: Digest = Digest::from_bytes([1; 32]);
     const RUN: Incarnation = Incarnation::from_bytes([1; 16]);
 
-    fn again(run: Incarnation, seconds: u64) -> Option<Repeats> {
+    fn again(run: Incarnation, seconds: u64) -> Option<PriorAttempt> {
         let ago = Duration::from_secs(seconds);
-        Some(Repeats { run, ago })
+        Some(PriorAttempt { run, ago })
     }
 
     #[test]
     fn a_call_that_may_have_run_is_not_started_again() {
-        nothing_is_begun_twice(Outcomes::new(RUN));
+        no_call_starts_twice(Outcomes::new(RUN));
     }
 
     #[cfg(feature = "testing")]
     #[test]
     fn deliberate_bugs_are_detected() {
         let noticed_by: [smalti_base::MutantTest<Outcomes<&'static str>>; 2] = [
-            (Mutant::CallOfFormerRunBegun, nothing_is_begun_twice),
-            (Mutant::KeyNotBoundToRequest, nothing_is_begun_twice),
+            (Mutant::CallOfFormerRunBegun, no_call_starts_twice),
+            (Mutant::KeyNotBoundToRequest, no_call_starts_twice),
         ];
         smalti_base::assert_noticed(&noticed_by, |mutant| Outcomes {
             mutant: Some(mutant),
@@ -175,11 +177,11 @@ mod tests {
         });
     }
 
-    fn nothing_is_begun_twice(mut outcomes: Outcomes<&'static str>) {
+    fn no_call_starts_twice(mut outcomes: Outcomes<&'static str>) {
         let second = |n| Instant::ZERO + Duration::from_secs(n);
         assert_eq!(
             outcomes.take(second(101), second(101), call(1), None, (REQUEST, "a")),
-            Known::New
+            CallLookup::New
         );
         let repeated = outcomes.take(
             second(102),
@@ -188,7 +190,7 @@ mod tests {
             again(RUN, 1),
             (REQUEST, "b"),
         );
-        assert_eq!(repeated, Known::Begun("a"));
+        assert_eq!(repeated, CallLookup::Started("a"));
         outcomes.done(second(103), call(1), 10);
         let done = outcomes.take(
             second(104),
@@ -197,11 +199,11 @@ mod tests {
             again(RUN, 3),
             (REQUEST, "b"),
         );
-        assert_eq!(done, Known::Begun("a"));
+        assert_eq!(done, CallLookup::Started("a"));
         let other = (Digest::from_bytes([2; 32]), "b");
         assert_eq!(
             outcomes.take(second(104), second(104), call(1), None, other),
-            Known::Conflict
+            CallLookup::Conflict
         );
         // The first attempt never arrived.
         assert_eq!(
@@ -212,13 +214,13 @@ mod tests {
                 again(RUN, 2),
                 (REQUEST, "c")
             ),
-            Known::New
+            CallLookup::New
         );
         // The previous incarnation may have started the call, no matter how recently it was sent.
         let before = again(Incarnation::from_bytes([2; 16]), 0);
         assert_eq!(
             outcomes.take(second(104), second(104), call(3), before, (REQUEST, "d")),
-            Known::Forgotten
+            CallLookup::Forgotten
         );
         // The retry arrived in time, but was queued until the first outcome had been evicted.
         assert_eq!(
@@ -229,7 +231,7 @@ mod tests {
                 again(RUN, 3),
                 (REQUEST, "e")
             ),
-            Known::Forgotten
+            CallLookup::Forgotten
         );
         // The call completed, and its outcome has been evicted.
         let late = outcomes.take(
@@ -239,7 +241,7 @@ mod tests {
             again(RUN, 199),
             (REQUEST, "e"),
         );
-        assert_eq!(late, Known::Forgotten);
+        assert_eq!(late, CallLookup::Forgotten);
     }
 
     #[test]
@@ -248,7 +250,7 @@ mod tests {
         let now = |n: u32| Instant::ZERO + Duration::from_millis(u64::from(n) + 1);
         for number in 0..5_000 {
             let taken = outcomes.take(now(number), now(number), call(number), None, (REQUEST, ()));
-            assert_eq!(taken, Known::New);
+            assert_eq!(taken, CallLookup::New);
             outcomes.done(now(number), call(number), 1_000);
         }
         assert_eq!((outcomes.known.len(), outcomes.bytes), (4_096, 4_096_000));
@@ -260,7 +262,7 @@ mod tests {
                 again(RUN, 5),
                 (REQUEST, ())
             ),
-            Known::Forgotten
+            CallLookup::Forgotten
         );
         outcomes.done(now(5_001), call(9_999), BYTES_MAX);
         assert!(outcomes.known.is_empty());

@@ -12,19 +12,19 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::CallRefusal;
-use super::call::{Attempt, Failure, PAUSE, RUNNING_MAX, Redirect, Setback};
+use super::call::{Attempt, AttemptError, Failure, RETRY_BACKOFF, RUNNING_MAX, Redirect};
 use super::pool::{Candidates, Pool};
 
 /// The time for which a share of the jobs is held back for a new worker that has not answered yet.
 /// Otherwise the nearest worker would take all jobs of the first burst.
-const FIRST_ANSWER: Duration = Duration::from_millis(250);
+const FIRST_REPLY_GRACE: Duration = Duration::from_millis(250);
 
 /// Identifies a job. Older jobs have lower identifiers and start first.
 pub type JobId = u64;
 
 /// The settings of a dispatcher.
 #[derive(Clone, Copy, Debug)]
-pub struct Settings {
+pub struct SchedulerSettings {
     /// Whether a job may run more than once.
     pub is_idempotent: bool,
     /// The time from the submission of a job to its deadline.
@@ -70,10 +70,10 @@ struct Worker {
     /// refuses nothing and would otherwise receive all jobs.
     credit: u32,
     reservation: Reservation,
-    /// The end of the [`FIRST_ANSWER`] period, unless the worker has answered.
+    /// The end of the [`FIRST_REPLY_GRACE`] period, unless the worker has answered.
     awaited_until: Instant,
     /// The number of consecutive failed attempts and reservations.
-    setbacks: u32,
+    consecutive_errors: u32,
     paused_until: Instant,
 }
 
@@ -82,8 +82,8 @@ impl Worker {
     fn back_off(&mut self, now: Instant) {
         self.credit = 0;
         if self.paused_until <= now {
-            self.paused_until = now + PAUSE.nth(self.setbacks);
-            self.setbacks = self.setbacks.saturating_add(1);
+            self.paused_until = now + RETRY_BACKOFF.nth(self.consecutive_errors);
+            self.consecutive_errors = self.consecutive_errors.saturating_add(1);
         }
     }
 }
@@ -92,7 +92,7 @@ impl Worker {
 /// [module](self).
 #[derive(Debug)]
 pub struct Scheduler {
-    settings: Settings,
+    settings: SchedulerSettings,
     next_job: JobId,
     pending: BTreeMap<JobId, Job>,
     /// The jobs that a worker could not decode, with the time of their next attempt.
@@ -109,7 +109,7 @@ pub struct Scheduler {
 impl Scheduler {
     /// Creates a scheduler without jobs.
     #[must_use]
-    pub const fn new(settings: Settings) -> Self {
+    pub const fn new(settings: SchedulerSettings) -> Self {
         Self {
             settings,
             next_job: 0,
@@ -150,15 +150,15 @@ impl Scheduler {
     }
 
     /// Handles the result of a reservation, which is the number of further free slots or an error.
-    pub fn reserved(&mut self, now: Instant, peer: PeerId, result: Result<u32, Setback>) {
+    pub fn reserved(&mut self, now: Instant, peer: PeerId, result: Result<u32, AttemptError>) {
         let worker = self.workers.entry(peer).or_default();
         worker.awaited_until = Instant::ZERO;
         match result {
             Ok(spare) => (worker.reservation, worker.credit) = (Reservation::Granted, spare),
-            Err(setback) => {
+            Err(attempt_error) => {
                 worker.reservation = Reservation::None;
                 worker.back_off(now);
-                self.record_reason(&setback);
+                self.record_reason(&attempt_error);
             }
         }
     }
@@ -167,7 +167,7 @@ impl Scheduler {
     pub fn finished(&mut self, id: JobId) {
         if let Some((_, peer, _)) = self.running.remove(&id) {
             let worker = self.workers.entry(peer).or_default();
-            worker.setbacks = 0;
+            worker.consecutive_errors = 0;
             // Otherwise the freed slot goes to a reservation, which reports any spare slots.
             if worker.reservation == Reservation::None {
                 worker.credit = worker.credit.saturating_add(1);
@@ -176,29 +176,33 @@ impl Scheduler {
     }
 
     /// Handles an attempt that has ended without an answer.
-    pub fn report(&mut self, now: Instant, pool: &Pool, id: JobId, setback: Setback) {
+    pub fn report(&mut self, now: Instant, pool: &Pool, id: JobId, attempt_error: AttemptError) {
         let Some((mut job, peer, was_reserved)) = self.running.remove(&id) else {
             return;
         };
-        self.record_reason(&setback);
+        self.record_reason(&attempt_error);
         let worker = self.workers.entry(peer).or_default();
-        match &setback {
-            Setback::Refused(CallRefusal::Busy) if !was_reserved => worker.credit = 0,
-            Setback::Refused(CallRefusal::IncompatibleSchema(_)) | Setback::TimedOut => {}
+        match &attempt_error {
+            AttemptError::Refused(CallRefusal::Busy) if !was_reserved => worker.credit = 0,
+            AttemptError::Refused(CallRefusal::IncompatibleSchema(_)) | AttemptError::TimedOut => {}
             _ => worker.back_off(now),
         }
-        let loss = match setback {
+        let loss = match attempt_error {
             // The job waits in a separate queue, so that it cannot block later jobs.
-            Setback::Refused(CallRefusal::IncompatibleSchema(_)) => {
-                let at = now + PAUSE.nth(job.rejections);
+            AttemptError::Refused(CallRefusal::IncompatibleSchema(_)) => {
+                let at = now + RETRY_BACKOFF.nth(job.rejections);
                 job.rejections = job.rejections.saturating_add(1);
                 self.delayed.insert((at.min(job.deadline), id), job);
                 return;
             }
-            Setback::Unreachable | Setback::Unauthorized | Setback::Refused(_) => None,
-            Setback::TimedOut => return self.actions.push(Action::Fail(id, Failure::TimedOut)),
-            Setback::Suspected => Some(Failure::Unknown),
-            Setback::Lost(_, failure) => Some(failure),
+            AttemptError::Unreachable | AttemptError::Unauthorized | AttemptError::Refused(_) => {
+                None
+            }
+            AttemptError::TimedOut => {
+                return self.actions.push(Action::Fail(id, Failure::TimedOut));
+            }
+            AttemptError::Suspected => Some(Failure::Unknown),
+            AttemptError::Lost(_, failure) => Some(failure),
         };
         if let Some(loss) = loss {
             job.attempts += 1;
@@ -218,11 +222,11 @@ impl Scheduler {
         is_safe && (attempts < self.settings.max_attempts || mutant!(pool, JobRetriedWithoutLimit))
     }
 
-    fn record_reason(&mut self, setback: &Setback) {
+    fn record_reason(&mut self, attempt_error: &AttemptError) {
         if !self.is_cancelled {
-            self.reason = match setback {
-                Setback::Refused(CallRefusal::Busy) => Failure::Busy,
-                Setback::Refused(refusal) if *refusal != CallRefusal::UnknownFunction => {
+            self.reason = match attempt_error {
+                AttemptError::Refused(CallRefusal::Busy) => Failure::Busy,
+                AttemptError::Refused(refusal) if *refusal != CallRefusal::UnknownFunction => {
                     Failure::Rejected(refusal.clone())
                 }
                 _ => Failure::Unavailable,
@@ -278,7 +282,7 @@ impl Scheduler {
     fn assign(&mut self, now: Instant, pool: &mut Pool, candidates: &Candidates<'_>) {
         let mut peers = pool.healthiest(now, candidates, &BTreeSet::new());
         let new = || Worker {
-            awaited_until: now + FIRST_ANSWER,
+            awaited_until: now + FIRST_REPLY_GRACE,
             ..Worker::default()
         };
         peers.retain(|peer| self.workers.entry(*peer).or_insert_with(new).paused_until <= now);

@@ -10,20 +10,21 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::{Mutant, MutantTest, assert_noticed};
 
 use super::CallRefusal;
-use super::call::{Attempt, Failure, Options, Router, Setback, Step};
+use super::call::{Attempt, AttemptError, CallOptions, Failure, Router, RouterAction};
 use super::pool::{Candidates, Health, Pool};
-use super::scheduler::{Action, Scheduler, Settings};
+use super::scheduler::{Action, Scheduler, SchedulerSettings};
 
 const MS: u64 = 1_000_000;
 const NOW: Instant = Instant::ZERO;
-const BUSY: Setback = Setback::Refused(CallRefusal::Busy);
-const LOST: Setback = Setback::Lost((Incarnation::from_bytes([1; 16]), NOW), Failure::Unknown);
+const BUSY: AttemptError = AttemptError::Refused(CallRefusal::Busy);
+const LOST: AttemptError =
+    AttemptError::Lost((Incarnation::from_bytes([1; 16]), NOW), Failure::Unknown);
 const PEERS: [PeerId; 3] = [
     PeerId::from_bytes([1; 32]),
     PeerId::from_bytes([2; 32]),
     PeerId::from_bytes([3; 32]),
 ];
-const PLAIN: Options = Options {
+const PLAIN: CallOptions = CallOptions {
     deadline: Instant::FAR_FUTURE,
     is_idempotent: false,
     key: None,
@@ -46,14 +47,14 @@ fn pool(mutant: Option<Mutant>) -> Pool {
     pool
 }
 
-fn send(step: Step) -> Attempt {
+fn send(step: RouterAction) -> Attempt {
     match step {
-        Step::Send(attempt) => attempt,
+        RouterAction::Send(attempt) => attempt,
         other => panic!("{other:?}"),
     }
 }
 
-fn first_attempt(pool: &mut Pool, options: Options, handlers: &[PeerId]) -> (Router, Attempt) {
+fn first_attempt(pool: &mut Pool, options: CallOptions, handlers: &[PeerId]) -> (Router, Attempt) {
     let mut router = Router::new(options, pool);
     let attempt = send(router.next(NOW, pool, &healthy(handlers)));
     (router, attempt)
@@ -69,7 +70,7 @@ fn queues_only_if_all_are_full(mut pool: Pool) {
     }
     assert!(matches!(
         router.next(NOW, &mut pool, &healthy(&PEERS)),
-        Step::Wait(_)
+        RouterAction::Wait(_)
     ));
 }
 
@@ -111,14 +112,14 @@ fn tolerates_errors_of_all_handlers(mut pool: Pool) {
 
 fn a_key_stays_with_its_handler(mut pool: Pool) {
     for key in 0..20 {
-        let options = Options {
+        let options = CallOptions {
             key: Some([key; 16]),
             ..PLAIN
         };
         first_attempt(&mut pool, options, &PEERS[..1]);
         let (mut router, attempt) = first_attempt(&mut pool, options, &PEERS);
         assert_eq!(attempt.peer, PEERS[0]);
-        router.report(NOW, &mut pool, &attempt, Setback::Unreachable);
+        router.report(NOW, &mut pool, &attempt, AttemptError::Unreachable);
         assert_ne!(
             send(router.next(NOW, &mut pool, &healthy(&PEERS))).peer,
             PEERS[0]
@@ -130,7 +131,7 @@ fn a_suspicion_moves_only_safe_work(mut pool: Pool) {
     for is_idempotent in [false, true] {
         let (_, attempt) = first_attempt(
             &mut pool,
-            Options {
+            CallOptions {
                 is_idempotent,
                 ..PLAIN
             },
@@ -152,20 +153,20 @@ fn a_lost_call_is_retried_only_if_safe(mut pool: Pool) {
         let (mut router, attempt) = first_attempt(&mut pool, options, &PEERS);
         router.report(NOW, &mut pool, &attempt, LOST);
         let mut steps = std::iter::repeat_with(|| router.next(NOW, &mut pool, &healthy(&PEERS)));
-        match steps.find(|step| !matches!(step, Step::Wait(_))) {
-            Some(Step::Send(next)) => Some(next.peer == attempt.peer),
+        match steps.find(|step| !matches!(step, RouterAction::Wait(_))) {
+            Some(RouterAction::Send(next)) => Some(next.peer == attempt.peer),
             _ => None,
         }
     };
     assert_eq!(after_loss(PLAIN), None);
     assert_eq!(
-        after_loss(Options {
+        after_loss(CallOptions {
             key: Some([0; 16]),
             ..PLAIN
         }),
         Some(true)
     );
-    let idempotent = Options {
+    let idempotent = CallOptions {
         is_idempotent: true,
         ..PLAIN
     };
@@ -178,7 +179,7 @@ fn a_lost_call_is_retried_only_if_safe(mut pool: Pool) {
 }
 
 fn scheduler(is_idempotent: bool) -> Scheduler {
-    Scheduler::new(Settings {
+    Scheduler::new(SchedulerSettings {
         is_idempotent,
         timeout: Duration::from_secs(60),
         max_attempts: 3,
@@ -317,7 +318,7 @@ fn a_waiting_job_times_out() {
 fn removing_a_handler_moves_only_its_routes() {
     let (mut pool, mut moved) = (pool(None), 0);
     for route in 0..=255 {
-        let options = Options {
+        let options = CallOptions {
             route: Some(Digest::of("test", &[&[route]])),
             ..PLAIN
         };
@@ -362,10 +363,10 @@ fn latencies(seed: u64, calls_per_s: u64) -> [u64; 2] {
         } else {
             5 * MS
         };
-        let place = free[peer].iter_mut().min().unwrap();
-        *place = (*place).max(at) + work;
-        ends.push(Reverse((*place, peer, at)));
-        seen[half].push(*place - at);
+        let slot = free[peer].iter_mut().min().unwrap();
+        *slot = (*slot).max(at) + work;
+        ends.push(Reverse((*slot, peer, at)));
+        seen[half].push(*slot - at);
     }
     seen.map(|mut latencies| {
         latencies.sort_unstable();

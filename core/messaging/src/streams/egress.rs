@@ -18,7 +18,7 @@ pub struct Egress {
     /// Bytes per second, at least one.
     rate: u64,
     /// The time at which all charged bytes would have been sent at the full rate.
-    paid: Instant,
+    full_at: Instant,
 }
 
 impl Egress {
@@ -27,7 +27,7 @@ impl Egress {
     pub const fn new(rate: u64) -> Self {
         Self {
             rate: if rate == 0 { 1 } else { rate },
-            paid: Instant::ZERO,
+            full_at: Instant::ZERO,
         }
     }
 
@@ -35,7 +35,7 @@ impl Egress {
     #[must_use]
     pub fn ready_at(&self) -> Instant {
         let burst = u64::try_from(BURST.as_nanos()).unwrap_or(u64::MAX);
-        Instant::from_nanos(self.paid.as_nanos().saturating_sub(burst))
+        Instant::from_nanos(self.full_at.as_nanos().saturating_sub(burst))
     }
 
     /// Returns the burst size in bytes, which is at least one.
@@ -50,8 +50,8 @@ impl Egress {
         // Rounded up, so that the rate is never exceeded in the long run.
         let nanos = (bytes as u128 * 1_000_000_000).div_ceil(u128::from(self.rate));
         let nanos = u64::try_from(nanos).unwrap_or(u64::MAX);
-        let paid = self.paid.max(now).as_nanos().saturating_add(nanos);
-        self.paid = Instant::from_nanos(paid);
+        let full_at = self.full_at.max(now).as_nanos().saturating_add(nanos);
+        self.full_at = Instant::from_nanos(full_at);
     }
 }
 
@@ -67,14 +67,14 @@ mod tests {
         #[test]
         fn the_rate_is_reached_but_not_exceeded(
             rate in 1..10_000_000u64,
-            pieces in prop::collection::vec((1..200_000usize, 0..100u64), 1..60),
+            chunks in prop::collection::vec((1..200_000usize, 0..100u64), 1..60),
         ) {
             let mut egress = Egress::new(rate);
             let mut now = Instant::ZERO + Duration::from_secs(1);
             let mut sent: Vec<(Instant, usize)> = Vec::new();
             let start = now;
             let (mut total, mut paused) = (0usize, Duration::ZERO);
-            for (len, pause_ms) in pieces {
+            for (len, pause_ms) in chunks {
                 let pause = Duration::from_millis(pause_ms);
                 now += pause;
                 paused += pause;
@@ -85,10 +85,10 @@ mod tests {
             }
             for (n, (from, _)) in sent.iter().enumerate() {
                 let mut len = 0;
-                for (at, piece) in &sent[n..] {
+                for (at, chunk) in &sent[n..] {
                     let allowed = (at.since(*from) + BURST).as_secs_f64() * rate as f64 + 1.0;
                     prop_assert!(len as f64 <= allowed, "{len} of {allowed}");
-                    len += piece;
+                    len += chunk;
                 }
             }
             let needed = Duration::from_secs_f64(total as f64 / rate as f64);

@@ -32,8 +32,8 @@ pub use self::cursor::{CatchUp, Cursor, Source};
 pub use self::index::{FileInfo, Index, Origin};
 pub use self::record::{MessageType, Record, Run};
 pub use self::replay::{Replay, Selects};
-pub use self::scan::{Batch, Found, Scan, Step};
-use super::{Beginning, Place};
+pub use self::scan::{Batch, Scan, ScanResult, ScanStep};
+use super::{Place, StartAt};
 
 /// The default size limit of an in-memory history, 256 MiB.
 const BYTES_MAX: u64 = 256 << 20;
@@ -82,7 +82,7 @@ impl History {
     /// Returns the default history of a producer with a fold, from which views catch up after
     /// receiving the state.
     #[doc(hidden)]
-    pub const fn beside_a_state() -> Self {
+    pub const fn for_fold() -> Self {
         Self::last(1_000_000).max_bytes(BYTES_MAX / 4)
     }
 
@@ -123,11 +123,11 @@ impl History {
 
     /// Returns whether the name, if any, is valid for a durable history.
     #[doc(hidden)]
-    pub fn has_good_name(&self) -> bool {
-        let is_good = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    pub fn has_valid_name(&self) -> bool {
+        let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
         self.name
             .as_ref()
-            .is_none_or(|name| (1..=64).contains(&name.len()) && name.bytes().all(is_good))
+            .is_none_or(|name| (1..=64).contains(&name.len()) && name.bytes().all(is_valid))
     }
 
     /// Sets the maximum age of retained messages, measured with the node's wall clock.
@@ -215,11 +215,11 @@ impl Position {
 
 impl Start {
     /// Returns the start position for a producer that the consumer has no position for.
-    pub(crate) const fn beginning(&self) -> Beginning {
+    pub(crate) const fn initial_position(&self) -> StartAt {
         match self {
-            Self::Now => Beginning::Now,
-            Self::Last(messages) => Beginning::Last(*messages),
-            Self::After(_) | Self::Oldest => Beginning::Oldest,
+            Self::Now => StartAt::Now,
+            Self::Last(messages) => StartAt::Last(*messages),
+            Self::After(_) | Self::Oldest => StartAt::Oldest,
         }
     }
 }

@@ -47,7 +47,7 @@ pub struct SubscribeFrom {
     /// The request.
     pub subscribe: Subscribe,
     /// The requested start position.
-    pub beginning: Beginning,
+    pub start_at: StartAt,
     /// The version of the consumer's catalog entry that announced its current tickets, or `None` if
     /// it has no tickets. The producer does not reject the request based on older tickets.
     pub tickets: Option<EntryVersion>,
@@ -55,7 +55,7 @@ pub struct SubscribeFrom {
 
 /// The requested start of a subscription, which is limited by the producer's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Beginning {
+pub enum StartAt {
     /// Starts with the next message that is sent.
     Now,
     /// Starts with this many of the most recent messages.
@@ -81,7 +81,7 @@ pub enum Marker {
         is_live: bool,
     },
     /// The following messages belong to another run of the producer.
-    Life {
+    Run {
         /// The position at which the subscription continues.
         place: Place,
         /// The number of messages that are missing before that position.
@@ -94,7 +94,7 @@ pub enum Marker {
     /// A chunk of the producer's folded state, which covers all messages before the next one.
     State {
         /// The next bytes of the encoded state.
-        part: Bytes,
+        chunk: Bytes,
         /// Whether this is the last chunk.
         is_last: bool,
     },
@@ -204,7 +204,7 @@ mod tests {
             criteria: None,
         };
         let from = SubscribeFrom {
-            beginning: Beginning::At(Place {
+            start_at: StartAt::At(Place {
                 instance: ProducerInstance::from_bytes([0xff; 32]),
                 next: u64::MAX,
             }),

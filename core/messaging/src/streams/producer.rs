@@ -29,11 +29,11 @@ pub const CONSUMERS_MAX: usize = 16_384;
 pub const WAITING_MAX: usize = 1_024;
 
 /// The maximum time by which a slow connection extends the lag timeout.
-const HIDDEN_MAX: Duration = Duration::from_secs(30);
+const LAG_GRACE_MAX: Duration = Duration::from_secs(30);
 
 /// The number of times that a full queue is inspected per lag timeout. A stuck consumer is
 /// disconnected at most one such interval after the timeout.
-const LOOKS_PER_TIMEOUT: u32 = 8;
+const CHECKS_PER_TIMEOUT: u32 = 8;
 
 /// The configuration of a producer.
 #[derive(Clone, Debug, PartialEq)]
@@ -53,7 +53,7 @@ pub struct Config {
     pub drain_timeout: Duration,
     /// Whether the producer has a history. If so, a lagging consumer catches up from the history
     /// instead of being disconnected. Defaults to `false`.
-    pub keeps_history: bool,
+    pub has_history: bool,
 }
 
 impl Default for Config {
@@ -64,7 +64,7 @@ impl Default for Config {
             disconnect_lagging: true,
             lag_timeout: Duration::from_secs(1),
             drain_timeout: Duration::from_secs(5),
-            keeps_history: false,
+            has_history: false,
         }
     }
 }
@@ -88,7 +88,7 @@ pub enum Input {
         accepted: bool,
     },
     /// A consumer cannot decode some or all of the messages.
-    Differs {
+    SchemaDiffers {
         /// The consumer's node.
         peer: PeerId,
         /// The schema difference. `remote` describes the consumer's type.
@@ -97,7 +97,7 @@ pub enum Input {
         is_readable: bool,
     },
     /// The new predicate results for subscribed or waiting peers whose entries have changed.
-    Verdicts(BTreeMap<PeerId, bool>),
+    PredicateResults(BTreeMap<PeerId, bool>),
     /// The stream of a subscribed or waiting consumer has ended. This input is optional if the
     /// state machine ended the subscription.
     Ended(SubscriptionId),
@@ -143,7 +143,7 @@ pub enum Output {
     Finish(SubscriptionId),
     /// Remove a subscription from the live queue, and serve it from the history until it has caught
     /// up.
-    GoBack(SubscriptionId),
+    SwitchToHistory(SubscriptionId),
     /// Refuse a new or waiting request.
     Refuse {
         /// The request.
@@ -240,7 +240,7 @@ enum Phase {
 
 /// The state machine of one producer. See the [module](self).
 #[derive(Debug)]
-pub struct Machine {
+pub struct ProducerMachine {
     config: Config,
     instance: ProducerInstance,
     phase: Phase,
@@ -256,7 +256,7 @@ pub struct Machine {
     outputs: VecDeque<Output>,
 }
 
-impl Machine {
+impl ProducerMachine {
     /// Creates a producer. `instance` must be a new random id.
     #[must_use]
     pub const fn new(config: Config, instance: ProducerInstance) -> Self {
@@ -288,12 +288,12 @@ impl Machine {
             self.refuse(id, peer, refusal);
             return;
         }
-        let place = (peer, request.consumer);
-        let replaced = self.by_consumer.get(&place).copied();
-        let has_place = replaced.is_some_and(|id| self.subscriptions.contains_key(&id));
-        let waits = replaced.is_some() && !has_place;
+        let consumer_key = (peer, request.consumer);
+        let replaced = self.by_consumer.get(&consumer_key).copied();
+        let has_slot = replaced.is_some_and(|id| self.subscriptions.contains_key(&id));
+        let waits = replaced.is_some() && !has_slot;
         let max = self.max_consumers();
-        let is_full = self.subscriptions.len() >= max && !has_place;
+        let is_full = self.subscriptions.len() >= max && !has_slot;
         let max_waiting = self.config.max_waiting.min(WAITING_MAX);
         if is_full && self.waiting.len() - usize::from(waits) >= max_waiting {
             let max = max as u64;
@@ -309,7 +309,7 @@ impl Machine {
             consumer: request.consumer,
             criteria: request.criteria.clone(),
         };
-        self.by_consumer.insert(place, id);
+        self.by_consumer.insert(consumer_key, id);
         if is_full {
             self.waiting.insert(id, subscription);
             let max = max as u64;
@@ -369,7 +369,7 @@ impl Machine {
     }
 
     /// Assigns free slots to waiting consumers in FIFO order.
-    fn offer(&mut self) {
+    fn admit_waiting(&mut self) {
         while self.phase == Phase::Serving
             && self.subscriptions.len() < self.max_consumers()
             && let Some((id, subscription)) = self.waiting.pop_first()
@@ -377,7 +377,7 @@ impl Machine {
             match self.admit_criteria(subscription.criteria.as_ref()) {
                 Ok(()) => self.accept(id, subscription),
                 Err(refusal) => {
-                    self.forget_place(&subscription);
+                    self.unindex(&subscription);
                     self.refuse(id, subscription.peer, refusal);
                 }
             }
@@ -398,13 +398,13 @@ impl Machine {
             .collect();
         for id in refused {
             if let Some(waiting) = self.waiting.remove(&id) {
-                self.forget_place(&waiting);
+                self.unindex(&waiting);
                 self.refuse(id, waiting.peer, refusal.clone());
             }
         }
     }
 
-    fn forget_place(&mut self, subscription: &Subscription) {
+    fn unindex(&mut self, subscription: &Subscription) {
         self.by_consumer
             .remove(&(subscription.peer, subscription.consumer));
     }
@@ -412,12 +412,12 @@ impl Machine {
     /// Removes a subscription or waiting request.
     fn remove(&mut self, id: SubscriptionId, code: Option<CloseCode>) {
         if let Some(waiting) = self.waiting.remove(&id) {
-            self.forget_place(&waiting);
+            self.unindex(&waiting);
         }
         let Some(subscription) = self.subscriptions.remove(&id) else {
             return;
         };
-        self.forget_place(&subscription);
+        self.unindex(&subscription);
         if let Some(criteria) = &subscription.criteria
             && let Some(count) = self.criteria.get_mut(criteria)
         {
@@ -440,7 +440,7 @@ impl Machine {
 
     /// Requests an inspection of the full queue if one is due.
     fn examine(&mut self, now: Instant) {
-        let pause = self.config.lag_timeout / LOOKS_PER_TIMEOUT;
+        let pause = self.config.lag_timeout / CHECKS_PER_TIMEOUT;
         if let Some(lag) = &mut self.lag
             && now >= lag.examine_at
         {
@@ -463,23 +463,23 @@ impl Machine {
             self.lag = None;
             return;
         }
-        let former = std::mem::take(&mut lag.waiting);
+        let previous = std::mem::take(&mut lag.waiting);
         let mut stuck = Vec::new();
-        for (id, progress, hidden) in waiting {
-            let since = match former.get(&id) {
+        for (id, progress, drain_time) in waiting {
+            let since = match previous.get(&id) {
                 Some(&(before, since)) if before == progress => since,
                 Some(_) | None => now,
             };
-            let excused = hidden.min(HIDDEN_MAX);
-            if now.since(since) >= self.config.lag_timeout.saturating_add(excused) {
+            let grace = drain_time.min(LAG_GRACE_MAX);
+            if now.since(since) >= self.config.lag_timeout.saturating_add(grace) {
                 stuck.push(id);
             } else {
                 lag.waiting.insert(id, (progress, since));
             }
         }
         for id in stuck {
-            if self.can_go_back(id) {
-                self.outputs.push_back(Output::GoBack(id));
+            if self.can_switch_to_history(id) {
+                self.outputs.push_back(Output::SwitchToHistory(id));
             } else {
                 self.disconnect(id, CloseCode::STREAM_TOO_SLOW);
             }
@@ -487,8 +487,8 @@ impl Machine {
     }
 
     /// Returns whether a subscription can catch up from the history.
-    fn can_go_back(&self, id: SubscriptionId) -> bool {
-        self.config.keeps_history && self.subscriptions.contains_key(&id)
+    fn can_switch_to_history(&self, id: SubscriptionId) -> bool {
+        self.config.has_history && self.subscriptions.contains_key(&id)
     }
 
     fn end_if_drained(&mut self) {
@@ -500,7 +500,7 @@ impl Machine {
     }
 }
 
-impl smalti_base::Machine for Machine {
+impl smalti_base::Machine for ProducerMachine {
     type Input = Input;
     type Output = Output;
 
@@ -514,7 +514,7 @@ impl smalti_base::Machine for Machine {
             } => {
                 self.subscribe(id, peer, &request, accepted);
             }
-            Input::Differs {
+            Input::SchemaDiffers {
                 peer,
                 difference,
                 is_readable,
@@ -527,18 +527,18 @@ impl smalti_base::Machine for Machine {
                 };
                 self.outputs.push_back(Output::Event(event));
             }
-            Input::Verdicts(verdicts) => {
+            Input::PredicateResults(results) => {
                 let rejected: Vec<SubscriptionId> = self
                     .subscriptions
                     .iter()
-                    .filter(|(_, subscription)| verdicts.get(&subscription.peer) == Some(&false))
+                    .filter(|(_, subscription)| results.get(&subscription.peer) == Some(&false))
                     .map(|(&id, _)| id)
                     .collect();
                 for id in rejected {
                     self.disconnect(id, CloseCode::STREAM_REJECTED);
                 }
                 self.refuse_waiting(&SubscriptionRefusal::Rejected, |peer| {
-                    verdicts.get(peer) == Some(&false)
+                    results.get(peer) == Some(&false)
                 });
             }
             Input::Ended(id) => self.remove(id, None),
@@ -574,7 +574,7 @@ impl smalti_base::Machine for Machine {
         }
         // This comes last, so that a resubscribing consumer does not lose its slot to a waiting
         // one.
-        self.offer();
+        self.admit_waiting();
         self.end_if_drained();
     }
 
@@ -656,15 +656,15 @@ mod tests {
 
     const INSTANCE: ProducerInstance = ProducerInstance::from_bytes([2; 32]);
 
-    fn machine(config: Config) -> Machine {
-        Machine::new(config, INSTANCE)
+    fn machine(config: Config) -> ProducerMachine {
+        ProducerMachine::new(config, INSTANCE)
     }
 
     fn peer(n: u8) -> PeerId {
         PeerId::from_bytes([n; 32])
     }
 
-    fn ask(id: u64, peer_number: u8, consumer: u64) -> Input {
+    fn subscribe_input(id: u64, peer_number: u8, consumer: u64) -> Input {
         Input::Subscribe {
             id: SubscriptionId(id),
             peer: peer(peer_number),
@@ -679,12 +679,12 @@ mod tests {
     }
 
     /// Handles `input` and returns the outputs other than events.
-    fn handle(machine: &mut Machine, now: Instant, input: Input) -> Vec<Output> {
+    fn handle(machine: &mut ProducerMachine, now: Instant, input: Input) -> Vec<Output> {
         machine.handle(now, input);
         drain(machine)
     }
 
-    fn drain(machine: &mut Machine) -> Vec<Output> {
+    fn drain(machine: &mut ProducerMachine) -> Vec<Output> {
         machine.check_invariants();
         std::iter::from_fn(|| machine.poll_output())
             .filter(|output| !matches!(output, Output::Event(_)))
@@ -731,16 +731,28 @@ mod tests {
             ..Config::default()
         });
         let now = Instant::ZERO;
-        assert_eq!(handle(&mut machine, now, ask(0, 1, 0)), [accept(0)]);
-        assert_eq!(handle(&mut machine, now, ask(1, 1, 1)), [accept(1)]);
+        assert_eq!(
+            handle(&mut machine, now, subscribe_input(0, 1, 0)),
+            [accept(0)]
+        );
+        assert_eq!(
+            handle(&mut machine, now, subscribe_input(1, 1, 1)),
+            [accept(1)]
+        );
         for (id, peer) in [(2, 2), (3, 3), (4, 4)] {
-            assert_eq!(handle(&mut machine, now, ask(id, peer, 0)), [wait(id, 2)]);
+            assert_eq!(
+                handle(&mut machine, now, subscribe_input(id, peer, 0)),
+                [wait(id, 2)]
+            );
         }
         let full = SubscriptionRefusal::NoCapacity { max: 2 };
-        assert_eq!(handle(&mut machine, now, ask(5, 5, 0)), [refuse(5, full)]);
+        assert_eq!(
+            handle(&mut machine, now, subscribe_input(5, 5, 0)),
+            [refuse(5, full)]
+        );
         // A waiting consumer that repeats its request moves to the end of the list.
         assert_eq!(
-            handle(&mut machine, now, ask(6, 2, 0)),
+            handle(&mut machine, now, subscribe_input(6, 2, 0)),
             [disconnect(2, CloseCode::REPLACED), wait(6, 2)]
         );
         assert_eq!(handle(&mut machine, now, ended(0)), [accept(3)]);
@@ -748,7 +760,10 @@ mod tests {
         assert_eq!(handle(&mut machine, now, ended(4)), []);
         assert_eq!(handle(&mut machine, now, ended(1)), [accept(6)]);
         assert_eq!(handle(&mut machine, now, ended(3)), []);
-        assert_eq!(handle(&mut machine, now, ask(7, 7, 0)), [accept(7)]);
+        assert_eq!(
+            handle(&mut machine, now, subscribe_input(7, 7, 0)),
+            [accept(7)]
+        );
     }
 
     #[test]
@@ -759,11 +774,11 @@ mod tests {
         });
         let now = Instant::ZERO;
         for (id, peer) in [(0, 1), (1, 2), (2, 3), (3, 4)] {
-            handle(&mut machine, now, ask(id, peer, 0));
+            handle(&mut machine, now, subscribe_input(id, peer, 0));
         }
-        let verdicts = BTreeMap::from([(peer(2), false), (peer(3), true)]);
+        let results = BTreeMap::from([(peer(2), false), (peer(3), true)]);
         assert_eq!(
-            handle(&mut machine, now, Input::Verdicts(verdicts)),
+            handle(&mut machine, now, Input::PredicateResults(results)),
             [refuse(1, SubscriptionRefusal::Rejected)]
         );
         // A waiting consumer that leaves is removed without any output.
@@ -785,8 +800,8 @@ mod tests {
             ..Config::default()
         });
         let now = Instant::ZERO;
-        handle(&mut machine, now, ask(0, 1, 0));
-        handle(&mut machine, now, ask(1, 2, 0));
+        handle(&mut machine, now, subscribe_input(0, 1, 0));
+        handle(&mut machine, now, subscribe_input(1, 2, 0));
         let id = SubscriptionId(0);
         assert_eq!(
             handle(&mut machine, now, Input::Leave(id)),
@@ -799,7 +814,7 @@ mod tests {
     fn distinct_criteria_are_limited_and_equal_ones_are_shared() {
         let mut machine = machine(Config::default());
         let with_criteria = |id: u64, number: u64| {
-            let mut input = ask(id, 1, id);
+            let mut input = subscribe_input(id, 1, id);
             if let Input::Subscribe { request, .. } = &mut input {
                 request.criteria = Some(Criteria::field("n").is(number));
             }
@@ -823,7 +838,7 @@ mod tests {
             [accept(max + 1)]
         );
         assert_eq!(
-            handle(&mut machine, now, ask(max + 2, 2, 0)),
+            handle(&mut machine, now, subscribe_input(max + 2, 2, 0)),
             [accept(max + 2)]
         );
         handle(&mut machine, now, ended(1));
@@ -840,9 +855,12 @@ mod tests {
             ..Config::default()
         });
         let now = Instant::ZERO;
-        assert_eq!(handle(&mut machine, now, ask(0, 1, 7)), [accept(0)]);
         assert_eq!(
-            handle(&mut machine, now, ask(1, 1, 7)),
+            handle(&mut machine, now, subscribe_input(0, 1, 7)),
+            [accept(0)]
+        );
+        assert_eq!(
+            handle(&mut machine, now, subscribe_input(1, 1, 7)),
             [disconnect(0, CloseCode::REPLACED), accept(1)]
         );
         // A late end of the old subscription does not affect the new one.
@@ -855,7 +873,7 @@ mod tests {
 
     #[test]
     fn refusals_include_their_reason() {
-        let mut rejected = ask(0, 1, 0);
+        let mut rejected = subscribe_input(0, 1, 0);
         if let Input::Subscribe { accepted, .. } = &mut rejected {
             *accepted = false;
         }
@@ -863,7 +881,7 @@ mod tests {
         assert_eq!(refused, [refuse(0, SubscriptionRefusal::Rejected)]);
         let mut retired = machine(Config::default());
         handle(&mut retired, Instant::ZERO, Input::Retire);
-        let refused = handle(&mut retired, Instant::ZERO, ask(0, 1, 0));
+        let refused = handle(&mut retired, Instant::ZERO, subscribe_input(0, 1, 0));
         assert_eq!(refused, [refuse(0, SubscriptionRefusal::ShuttingDown)]);
     }
 
@@ -871,12 +889,16 @@ mod tests {
     fn a_peer_that_is_no_longer_accepted_loses_all_its_subscriptions() {
         let mut machine = machine(Config::default());
         let now = Instant::ZERO;
-        for input in [ask(0, 1, 0), ask(1, 1, 1), ask(2, 2, 0)] {
+        for input in [
+            subscribe_input(0, 1, 0),
+            subscribe_input(1, 1, 1),
+            subscribe_input(2, 2, 0),
+        ] {
             handle(&mut machine, now, input);
         }
-        let verdicts = BTreeMap::from([(peer(1), false), (peer(2), true), (peer(3), false)]);
+        let results = BTreeMap::from([(peer(1), false), (peer(2), true), (peer(3), false)]);
         assert_eq!(
-            handle(&mut machine, now, Input::Verdicts(verdicts)),
+            handle(&mut machine, now, Input::PredicateResults(results)),
             [
                 disconnect(0, CloseCode::STREAM_REJECTED),
                 disconnect(1, CloseCode::STREAM_REJECTED)
@@ -895,7 +917,7 @@ mod tests {
     /// Simulates a queue that stays full. `waiting` returns the progress of each blocking consumer.
     /// Returns the outputs and their times.
     fn watch(
-        machine: &mut Machine,
+        machine: &mut ProducerMachine,
         mut waiting: impl FnMut(Duration) -> Vec<(u64, u64)>,
     ) -> Vec<(Duration, Output)> {
         let mut dropped = Vec::new();
@@ -904,8 +926,8 @@ mod tests {
         while now < Instant::ZERO + Duration::from_secs(10) {
             assert_eq!(outputs, [Output::Examine]);
             let passed = now.since(Instant::ZERO);
-            let looked = handle(machine, now, examined(true, &waiting(passed)));
-            dropped.extend(looked.into_iter().map(|output| (passed, output)));
+            let outputs_now = handle(machine, now, examined(true, &waiting(passed)));
+            dropped.extend(outputs_now.into_iter().map(|output| (passed, output)));
             let (next, reason) = machine.poll_timeout().unwrap();
             assert_eq!(reason, "lag");
             assert!(next > now);
@@ -922,7 +944,7 @@ mod tests {
     fn a_consumer_that_blocks_the_queue_for_the_lag_timeout_is_disconnected() {
         let mut machine = machine(Config::default());
         for (id, peer) in [(0, 1), (1, 2), (2, 3)] {
-            handle(&mut machine, Instant::ZERO, ask(id, peer, 0));
+            handle(&mut machine, Instant::ZERO, subscribe_input(id, peer, 0));
         }
         // The first consumer is slow, the second stops after two seconds, and the third does not
         // block the queue.
@@ -940,22 +962,22 @@ mod tests {
     #[test]
     fn a_slow_consumer_is_served_from_the_history() {
         let mut machine = machine(Config {
-            keeps_history: true,
+            has_history: true,
             ..Config::default()
         });
-        handle(&mut machine, Instant::ZERO, ask(0, 1, 0));
+        handle(&mut machine, Instant::ZERO, subscribe_input(0, 1, 0));
         let outputs = watch(&mut machine, |_| vec![(0, 0)]);
-        assert_eq!(outputs[0].1, Output::GoBack(SubscriptionId(0)));
+        assert_eq!(outputs[0].1, Output::SwitchToHistory(SubscriptionId(0)));
     }
 
     #[test]
     fn a_slow_connection_extends_the_lag_timeout_up_to_a_limit() {
-        for (hidden, dropped_after) in [(0, 1), (5, 6), (3_600, 31)] {
+        for (drain_time, dropped_after) in [(0, 1), (5, 6), (3_600, 31)] {
             let mut machine = machine(Config::default());
-            handle(&mut machine, Instant::ZERO, ask(0, 1, 0));
+            handle(&mut machine, Instant::ZERO, subscribe_input(0, 1, 0));
             handle(&mut machine, Instant::ZERO, Input::QueueFull);
             let is_dropped = |seconds: &u64| {
-                let waiting = vec![(SubscriptionId(0), 7, Duration::from_secs(hidden))];
+                let waiting = vec![(SubscriptionId(0), 7, Duration::from_secs(drain_time))];
                 let now = Instant::ZERO + Duration::from_secs(*seconds);
                 let outputs = handle(
                     &mut machine,
@@ -974,7 +996,7 @@ mod tests {
     #[test]
     fn no_consumer_is_disconnected_while_it_progresses_or_if_lagging_is_allowed() {
         let mut moving = machine(Config::default());
-        handle(&mut moving, Instant::ZERO, ask(0, 1, 0));
+        handle(&mut moving, Instant::ZERO, subscribe_input(0, 1, 0));
         assert_eq!(
             watch(&mut moving, |passed| vec![(0, passed.as_millis() as u64)]),
             []
@@ -993,7 +1015,7 @@ mod tests {
             disconnect_lagging: false,
             ..Config::default()
         });
-        handle(&mut patient, Instant::ZERO, ask(0, 1, 0));
+        handle(&mut patient, Instant::ZERO, subscribe_input(0, 1, 0));
         assert_eq!(handle(&mut patient, Instant::ZERO, Input::QueueFull), []);
         assert_eq!(patient.poll_timeout(), None);
     }
@@ -1006,7 +1028,7 @@ mod tests {
             [Output::Drain, Output::Ended]
         );
         let mut taken = machine(Config::default());
-        handle(&mut taken, now, ask(0, 1, 0));
+        handle(&mut taken, now, subscribe_input(0, 1, 0));
         assert_eq!(handle(&mut taken, now, Input::Retire), [Output::Drain]);
         assert_eq!(handle(&mut taken, now, Input::Retire), []);
         assert_eq!(
@@ -1014,7 +1036,7 @@ mod tests {
             [Output::Ended]
         );
         let mut stuck = machine(Config::default());
-        handle(&mut stuck, now, ask(0, 1, 0));
+        handle(&mut stuck, now, subscribe_input(0, 1, 0));
         handle(&mut stuck, now, Input::Retire);
         let (deadline, reason) = stuck.poll_timeout().unwrap();
         assert_eq!((deadline, reason), (now + Duration::from_secs(5), "drain"));
@@ -1028,14 +1050,14 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Step {
-        Ask {
+        Subscribe {
             peer: u8,
             consumer: u64,
             accepted: bool,
         },
         End(u64),
         Leave(u64),
-        Verdict(u8, bool),
+        PredicateResult(u8, bool),
         Full,
         Examined(bool, u64),
         Wait(u64),
@@ -1045,11 +1067,11 @@ mod tests {
     fn steps() -> impl Strategy<Value = Vec<Step>> {
         let step = prop_oneof![
             8 => (0..4u8, 0..3u64, prop::bool::weighted(0.8)).prop_map(
-                |(peer, consumer, accepted)| Step::Ask { peer, consumer, accepted }
+                |(peer, consumer, accepted)| Step::Subscribe { peer, consumer, accepted }
             ),
             4 => (0..30u64).prop_map(Step::End),
             1 => (0..30u64).prop_map(Step::Leave),
-            2 => (0..4u8, any::<bool>()).prop_map(|(peer, verdict)| Step::Verdict(peer, verdict)),
+            2 => (0..4u8, any::<bool>()).prop_map(|(peer, is_accepted)| Step::PredicateResult(peer, is_accepted)),
             1 => Just(Step::Full),
             2 => (any::<bool>(), 0..30u64).prop_map(|(full, id)| Step::Examined(full, id)),
             2 => (0..3_000u64).prop_map(Step::Wait),
@@ -1062,22 +1084,22 @@ mod tests {
         /// Each request gets one reply, or is put on the waiting list and gets at most one more.
         /// The outputs, the events and the state machine agree on the set of subscriptions.
         #[test]
-        fn requests_are_answered_once_and_outputs_agree(steps in steps(), keeps_history: bool) {
-            let config = Config { max_consumers: 4, max_waiting: 3, keeps_history, ..Config::default() };
+        fn requests_are_answered_once_and_outputs_agree(steps in steps(), has_history: bool) {
+            let config = Config { max_consumers: 4, max_waiting: 3, has_history, ..Config::default() };
             let mut machine = machine(config);
             let mut now = Instant::ZERO;
-            let (mut live, mut told) = (BTreeSet::new(), BTreeSet::new());
+            let (mut live, mut reported) = (BTreeSet::new(), BTreeSet::new());
             let mut waiting = BTreeSet::new();
             let mut ended = false;
             for (n, step) in steps.into_iter().enumerate() {
                 let id = n as u64;
                 let mut unanswered = None;
                 match step {
-                    Step::Ask { peer: number, consumer, accepted: verdict } => {
+                    Step::Subscribe { peer: number, consumer, accepted: is_accepted } => {
                         unanswered = Some(SubscriptionId(id));
-                        let mut input = ask(id, number, consumer);
+                        let mut input = subscribe_input(id, number, consumer);
                         if let Input::Subscribe { accepted, .. } = &mut input {
-                            *accepted = verdict;
+                            *accepted = is_accepted;
                         }
                         machine.handle(now, input);
                     }
@@ -1090,8 +1112,8 @@ mod tests {
                         waiting.remove(&SubscriptionId(id));
                         machine.handle(now, Input::Leave(SubscriptionId(id)));
                     }
-                    Step::Verdict(number, verdict) => {
-                        machine.handle(now, Input::Verdicts(BTreeMap::from([(peer(number), verdict)])));
+                    Step::PredicateResult(number, is_accepted) => {
+                        machine.handle(now, Input::PredicateResults(BTreeMap::from([(peer(number), is_accepted)])));
                     }
                     Step::Full => machine.handle(now, Input::QueueFull),
                     Step::Examined(full, id) => machine.handle(now, examined(full, &[(id, 0)])),
@@ -1126,22 +1148,22 @@ mod tests {
                         }
                         Output::Finish(id) => prop_assert!(live.contains(&id)),
                         Output::Ended => ended = true,
-                        Output::GoBack(id) => prop_assert!(keeps_history && live.contains(&id)),
+                        Output::SwitchToHistory(id) => prop_assert!(has_history && live.contains(&id)),
                         Output::Examine | Output::Drain => {}
                         Output::Event(Event::Waiting { id, .. }) => {
                             prop_assert!(waiting.contains(&id));
                         }
                         Output::Event(Event::Subscribed { id, .. }) => {
-                            prop_assert!(told.insert(id));
+                            prop_assert!(reported.insert(id));
                         }
                         Output::Event(Event::Unsubscribed { id, .. }) => {
-                            prop_assert!(told.remove(&id));
+                            prop_assert!(reported.remove(&id));
                         }
                         Output::Event(Event::Refused { .. }) => {}
                     }
                 }
                 prop_assert_eq!(unanswered, None);
-                prop_assert_eq!(&live, &told);
+                prop_assert_eq!(&live, &reported);
                 prop_assert_eq!(live.len(), machine.subscriptions());
                 prop_assert!(!ended || live.is_empty() && waiting.is_empty());
             }

@@ -84,17 +84,17 @@ impl SegmentWriter {
     /// Starts a segment at the end of `out`. Its first message has the sequence number `first`.
     #[must_use]
     pub fn begin(out: &mut BytesMut, first: u64, at: WallTime) -> Self {
-        Self::begin_either(out, first, at, false)
+        Self::begin_with_mode(out, first, at, false)
     }
 
     /// Starts a selected segment at the end of `out`. `first` is the first sequence number that it
     /// includes or skips.
     #[must_use]
     pub fn begin_selected(out: &mut BytesMut, first: u64, at: WallTime) -> Self {
-        Self::begin_either(out, first, at, true)
+        Self::begin_with_mode(out, first, at, true)
     }
 
-    fn begin_either(out: &mut BytesMut, first: u64, at: WallTime, selected: bool) -> Self {
+    fn begin_with_mode(out: &mut BytesMut, first: u64, at: WallTime, selected: bool) -> Self {
         let start = out.len();
         out.put_u32_le(0);
         out.put_u64_le(first);
@@ -142,7 +142,7 @@ impl SegmentWriter {
     ) -> Result<(), E> {
         out.truncate(self.end);
         let before = out.len();
-        self.put_passed_over(out, sequence);
+        self.put_skipped(out, sequence);
         let header = out.len();
         out.put_u32_le(0);
         let start = out.len();
@@ -171,13 +171,13 @@ impl SegmentWriter {
         }
     }
 
-    fn put_passed_over(&self, out: &mut BytesMut, sequence: u64) {
-        let passed_over = sequence.checked_sub(self.next);
-        let passed_over = passed_over.expect("sequence numbers increase");
+    fn put_skipped(&self, out: &mut BytesMut, sequence: u64) {
+        let skipped = sequence.checked_sub(self.next);
+        let skipped = skipped.expect("sequence numbers increase");
         if self.selected {
-            out.put_u64_le(passed_over);
+            out.put_u64_le(skipped);
         } else {
-            assert_eq!(passed_over, 0, "an unfiltered segment skips no messages");
+            assert_eq!(skipped, 0, "an unfiltered segment skips no messages");
         }
     }
 
@@ -189,7 +189,7 @@ impl SegmentWriter {
     ///
     /// # Panics
     /// Panics if `sequence` is out of order.
-    pub fn seal_before(
+    pub fn seal_with_tail(
         &mut self,
         out: &mut BytesMut,
         sequence: u64,
@@ -199,7 +199,7 @@ impl SegmentWriter {
             return Err(DatumTooLarge { len });
         };
         out.truncate(self.end);
-        self.put_passed_over(out, sequence);
+        self.put_skipped(out, sequence);
         out.put_u32_le(field);
         self.end = out.len();
         self.next = sequence + 1;
@@ -240,7 +240,7 @@ impl SegmentWriter {
 
     /// Returns whether `out` still contains all messages. A faulty encoder may have truncated it.
     #[must_use]
-    pub fn is_whole(&self, out: &BytesMut) -> bool {
+    pub fn is_intact(&self, out: &BytesMut) -> bool {
         out.len() >= self.end
     }
 
@@ -308,11 +308,11 @@ pub fn marker(first: u64, marker: &Marker) -> Bytes {
 }
 
 /// Encodes a frame that contains a control message instead of messages.
-pub(crate) fn without_messages(first: u64, at: WallTime, said: &impl Serialize) -> Bytes {
+pub(crate) fn without_messages(first: u64, at: WallTime, control: &impl Serialize) -> Bytes {
     let mut out = BytesMut::new();
     let writer = SegmentWriter::begin(&mut out, first, at);
     // All control messages are serializable.
-    let encoded = encode_into(said, &mut out);
+    let encoded = encode_into(control, &mut out);
     debug_assert!(encoded.is_ok(), "control messages are serializable");
     writer.complete(&mut out, 0);
     out.freeze()
@@ -330,14 +330,14 @@ pub fn has_messages(frame: &Chunks) -> bool {
 /// # Errors
 /// Returns [`SegmentError::Count`] if the frame has neither messages nor a valid marker.
 pub fn parse_marker(frame: &[u8]) -> Result<Option<(u64, Marker)>, SegmentError> {
-    let Some((mut header, said)) = frame.split_at_checked(HEADER_LEN) else {
+    let Some((mut header, control)) = frame.split_at_checked(HEADER_LEN) else {
         return Ok(None);
     };
     let Header { first, count, .. } = Header::read(&mut header);
     if count > 0 {
         return Ok(None);
     }
-    match decode(said) {
+    match decode(control) {
         Ok(marker) => Ok(Some((first, marker))),
         Err(_) => Err(SegmentError::Count(0)),
     }
@@ -407,7 +407,7 @@ impl Segment {
     /// # Errors
     /// Returns [`SegmentError`] if the frame is not a valid segment.
     pub fn parse(frame: impl Into<Chunks>) -> Result<Self, SegmentError> {
-        Self::parse_either(frame.into(), false)
+        Self::parse_with_mode(frame.into(), false)
     }
 
     /// Parses a selected segment like [`parse`](Self::parse).
@@ -415,10 +415,10 @@ impl Segment {
     /// # Errors
     /// Returns [`SegmentError`] if the frame is not a valid selected segment.
     pub fn parse_selected(frame: impl Into<Chunks>) -> Result<Self, SegmentError> {
-        Self::parse_either(frame.into(), true)
+        Self::parse_with_mode(frame.into(), true)
     }
 
-    fn parse_either(mut frame: Chunks, selected: bool) -> Result<Self, SegmentError> {
+    fn parse_with_mode(mut frame: Chunks, selected: bool) -> Result<Self, SegmentError> {
         let len = frame.remaining();
         if len < HEADER_LEN {
             return Err(SegmentError::Malformed { len, count: 0 });
@@ -436,10 +436,8 @@ impl Segment {
         let mut end = first;
         for _ in 0..left {
             if selected {
-                let passed_over = rest.try_get_u64_le().map_err(|_| malformed)?;
-                end = end
-                    .checked_add(passed_over)
-                    .ok_or(SegmentError::Count(left))?;
+                let skipped = rest.try_get_u64_le().map_err(|_| malformed)?;
+                end = end.checked_add(skipped).ok_or(SegmentError::Count(left))?;
             }
             end = end.checked_add(1).ok_or(SegmentError::Count(left))?;
             let message_len = rest.try_get_u32_le().map_err(|_| malformed)? as usize;
@@ -461,7 +459,7 @@ impl Segment {
             selected,
             messages: frame,
         };
-        segment.pass_over();
+        segment.skip();
         Ok(segment)
     }
 
@@ -530,19 +528,19 @@ impl Segment {
         let message = self.messages.copy_to_bytes(len);
         self.next += 1;
         self.left -= 1;
-        self.pass_over();
+        self.skip();
         Some((sequence, message))
     }
 
     /// Copies the messages into one buffer, which releases the packets that they arrived in.
-    pub fn gather(&mut self) {
-        let mut gathered = BytesMut::with_capacity(self.len());
-        gathered.put(&mut self.messages);
-        self.messages = gathered.freeze().into();
+    pub fn compact(&mut self) {
+        let mut compacted = BytesMut::with_capacity(self.len());
+        compacted.put(&mut self.messages);
+        self.messages = compacted.freeze().into();
     }
 
     /// Skips the filtered sequence numbers before the next message, if there is one.
-    fn pass_over(&mut self) {
+    fn skip(&mut self) {
         if self.selected && self.left > 0 {
             self.next += self.messages.get_u64_le();
         }
@@ -595,7 +593,7 @@ impl Progress {
     ///
     /// # Errors
     /// Returns [`SegmentError::Repeated`] if `end` is before the expected sequence number.
-    pub fn pass_over(&mut self, first: u64, end: u64) -> Result<u64, SegmentError> {
+    pub fn skip(&mut self, first: u64, end: u64) -> Result<u64, SegmentError> {
         self.cover(first, end, end)
     }
 
@@ -635,7 +633,7 @@ mod tests {
                 1..5,
             ),
             packet_len in 256..600usize,
-            is_gathered: bool,
+            is_compacted: bool,
         ) {
             let at = WallTime::from_micros(5);
             let mut out = BytesMut::new();
@@ -656,8 +654,8 @@ mod tests {
                 let frame = buffer.next_frame_in_chunks().unwrap().unwrap();
                 prop_assert!(has_messages(&frame));
                 let mut segment = Segment::parse(frame).unwrap();
-                if is_gathered {
-                    segment.gather();
+                if is_compacted {
+                    segment.compact();
                 }
                 prop_assert_eq!(segment.at(), at);
                 prop_assert_eq!(position.advance(segment.next_sequence(), segment.left()), Ok(0));
@@ -682,18 +680,18 @@ mod tests {
             ),
         ) {
             let mut position = Progress::new(first);
-            let mut due = first;
-            for (messages, apart, missing) in segments {
-                due += missing;
+            let mut expected_next = first;
+            for (messages, has_tail, missing) in segments {
+                expected_next += missing;
                 let mut out = BytesMut::new();
-                let mut writer = SegmentWriter::begin_selected(&mut out, due, WallTime::default());
+                let mut writer = SegmentWriter::begin_selected(&mut out, expected_next, WallTime::default());
                 let mut expected = Vec::new();
                 let mut frame = None;
-                for (n, &(passed_over, len)) in messages.iter().enumerate() {
-                    let sequence = due + passed_over;
+                for (n, &(skipped, len)) in messages.iter().enumerate() {
+                    let sequence = expected_next + skipped;
                     let message = Bytes::from(vec![n as u8; len]);
-                    if apart && n + 1 == messages.len() {
-                        writer.seal_before(&mut out, sequence, len).unwrap();
+                    if has_tail && n + 1 == messages.len() {
+                        writer.seal_with_tail(&mut out, sequence, len).unwrap();
                         frame = Some([&out[..], &message[..]].concat());
                     } else {
                         writer.push_at::<DatumTooLarge>(&mut out, sequence, |out| {
@@ -701,7 +699,7 @@ mod tests {
                             Ok(())
                         }).unwrap();
                     }
-                    due = sequence + 1;
+                    expected_next = sequence + 1;
                     expected.push((sequence, message));
                 }
                 let frame = frame.unwrap_or_else(|| {
@@ -713,7 +711,7 @@ mod tests {
                 let frame = buffer.next_frame().unwrap().unwrap();
                 let mut segment = Segment::parse_selected(frame).unwrap();
                 prop_assert_eq!(position.advance_over(&segment), Ok(missing));
-                prop_assert_eq!(position.next(), due);
+                prop_assert_eq!(position.next(), expected_next);
                 prop_assert_eq!(
                     std::iter::from_fn(|| segment.take()).collect::<Vec<_>>(),
                     expected
@@ -727,7 +725,7 @@ mod tests {
             frame in prop::collection::vec(any::<u8>(), 0..80),
             selected: bool,
         ) {
-            if let Ok(mut segment) = Segment::parse_either(Bytes::from(frame).into(), selected) {
+            if let Ok(mut segment) = Segment::parse_with_mode(Bytes::from(frame).into(), selected) {
                 while segment.take().is_some() {}
                 prop_assert_eq!(segment.len(), 0);
             }

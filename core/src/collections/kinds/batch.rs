@@ -31,7 +31,7 @@ pub struct Batch<C> {
 /// A typed index that selects the output of one operation from the [`Results`] of a batch.
 #[derive(Clone, Copy, Debug)]
 pub struct ResultIndex<R> {
-    place: u32,
+    position: u32,
     result: PhantomData<fn() -> R>,
 }
 
@@ -61,7 +61,7 @@ impl<C: Collection> Batch<C> {
     /// Adds an operation whose output has type `R`.
     pub(crate) fn push<R>(&mut self, operation: &dyn Encode) -> ResultIndex<R> {
         ResultIndex {
-            place: self.operations.push(operation),
+            position: self.operations.push(operation),
             result: PhantomData,
         }
     }
@@ -125,7 +125,7 @@ impl Results {
     /// # Ok(()) }
     /// ```
     pub fn get<R: DeserializeOwned>(&self, ticket: &ResultIndex<R>) -> Result<R, DecodeError> {
-        let reply = self.0.get(ticket.place as usize);
+        let reply = self.0.get(ticket.position as usize);
         // A missing reply is treated as empty, which decodes only as a zero-sized type.
         decoded(reply.map_or(&[], |reply| &reply.encoded))
     }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use smalti_collections::collection::{Collection, Value};
 use smalti_collections::contents;
 use smalti_collections::contents::{AnyChange, Contents};
-use smalti_collections::element::{TypeOf, mixed};
-use smalti_collections::types::Types;
+use smalti_collections::element::{ElementDecoder, type_mismatch};
+use smalti_collections::types::ElementTypes;
 use smalti_collections::value::AnyValue;
 
-use crate::collections::kinds::typed::Typed;
+use crate::collections::kinds::typed::TypedContents;
 
 /// A replicated register that holds at most one value.
 ///
@@ -28,7 +28,7 @@ use crate::collections::kinds::typed::Typed;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct Cell<T: Value>(Typed<contents::Cell, T>);
+pub struct Cell<T: Value>(TypedContents<contents::Cell, T>);
 
 impl<T: Value> Cell<T> {
     /// Returns the value, or `None` if the cell is empty.
@@ -66,22 +66,22 @@ impl<T: Value> Collection for Cell<T> {
     /// The new value of the cell.
     type Change = Option<T>;
 
-    fn types() -> Types {
-        Types::new::<T>(Vec::new())
+    fn types() -> ElementTypes {
+        ElementTypes::new::<T>(Vec::new())
     }
 
     fn empty() -> Box<dyn Contents> {
-        Box::new(contents::Cell::new(TypeOf::value::<T>()))
+        Box::new(contents::Cell::new(ElementDecoder::value::<T>()))
     }
 
     fn of(contents: Arc<dyn Contents>) -> Self {
-        Self(Typed::of(contents))
+        Self(TypedContents::of(contents))
     }
 
     fn change(change: AnyChange) -> Option<T> {
         match change {
             AnyChange::Cell(value) => value.map(AnyValue::into_owned),
-            _ => mixed(),
+            _ => type_mismatch(),
         }
     }
 }

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use smalti_base::schema::Schema;
-use smalti_collections::element::TypeOf;
+use smalti_collections::element::ElementDecoder;
 use smalti_collections::leases::{Holder, LeaseTable};
-use smalti_collections::{AnyChange, Collection, Contents, Key, Types, Value};
+use smalti_collections::{AnyChange, Collection, Contents, ElementTypes, Key, Value};
 
-use super::typed::Typed;
+use super::typed::TypedContents;
 
 /// A [`LeaseTable`] with keys of type `K` and values of type `V`.
 #[derive(Clone)]
-pub(crate) struct TypedLeases<K, V>(Typed<LeaseTable, (K, V)>);
+pub(crate) struct TypedLeases<K, V>(TypedContents<LeaseTable, (K, V)>);
 
 impl<K, V> TypedLeases<K, V> {
     pub(crate) fn table(&self) -> &LeaseTable {
@@ -30,19 +30,22 @@ impl<K: Key, V: Value> Collection for TypedLeases<K, V> {
     type Change = ();
 
     /// The holder takes the position of a queue's priority, so that exported rows include it.
-    fn types() -> Types {
-        Types::new::<V>(vec![
+    fn types() -> ElementTypes {
+        ElementTypes::new::<V>(vec![
             ("lease", Schema::of::<Holder>()),
             ("key", Schema::of::<K>()),
         ])
     }
 
     fn empty() -> Box<dyn Contents> {
-        Box::new(LeaseTable::new((TypeOf::key::<K>(1), TypeOf::value::<V>())))
+        Box::new(LeaseTable::new((
+            ElementDecoder::key::<K>(1),
+            ElementDecoder::value::<V>(),
+        )))
     }
 
     fn of(contents: Arc<dyn Contents>) -> Self {
-        Self(Typed::of(contents))
+        Self(TypedContents::of(contents))
     }
 
     fn change(_: AnyChange) {}

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use smalti_base::schema::Schema;
 use smalti_collections::collection::{Collection, Key, Value};
-use smalti_collections::contents::{AnyChange, Contents, Entries, Probe, beside, is_ordered};
-use smalti_collections::element::{AnyKey, TypeOf, mixed};
-use smalti_collections::types::Types;
+use smalti_collections::contents::{AnyChange, Contents, Entries, Probe, comparator, is_ordered};
+use smalti_collections::element::{AnyKey, ElementDecoder, type_mismatch};
+use smalti_collections::types::ElementTypes;
 use smalti_collections::value::AnyValue;
 use smalti_collections::{MapChange, contents};
 
-use crate::collections::kinds::typed::Typed;
+use crate::collections::kinds::typed::TypedContents;
 
 /// A replicated map that is ordered by key.
 ///
@@ -31,7 +31,7 @@ use crate::collections::kinds::typed::Typed;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct Map<K: Key, V: Value>(Typed<contents::Map, (K, V)>);
+pub struct Map<K: Key, V: Value>(TypedContents<contents::Map, (K, V)>);
 
 impl<K: Key, V: Value> Map<K, V> {
     /// Returns the number of entries. O(1).
@@ -62,7 +62,7 @@ impl<K: Key, V: Value> Map<K, V> {
         K: Borrow<Q>,
     {
         self.0
-            .get(&Probe::new(&beside::<K, Q>(key)))
+            .get(&Probe::new(&comparator::<K, Q>(key)))
             .map(AnyValue::get)
     }
 
@@ -87,8 +87,8 @@ impl<K: Key, V: Value> Map<K, V> {
     /// ```
     pub fn range<R: RangeBounds<K>>(&self, range: R) -> impl DoubleEndedIterator<Item = (&K, &V)> {
         let entries = is_ordered(&range).then(|| {
-            let start = range.start_bound().map(beside::<K, K>);
-            let end = range.end_bound().map(beside::<K, K>);
+            let start = range.start_bound().map(comparator::<K, K>);
+            let end = range.end_bound().map(comparator::<K, K>);
             let range = (start.as_ref().map(Probe::new), end.as_ref().map(Probe::new));
             self.0.range(range)
         });
@@ -145,22 +145,22 @@ impl<K: Key, V: Value> Collection for Map<K, V> {
     const KIND: &'static str = "smalti map 2";
     type Change = MapChange<K, V>;
 
-    fn types() -> Types {
-        Types::new::<V>(vec![("key", Schema::of::<K>())])
+    fn types() -> ElementTypes {
+        ElementTypes::new::<V>(vec![("key", Schema::of::<K>())])
     }
 
     fn empty() -> Box<dyn Contents> {
-        let types = (TypeOf::key::<K>(0), TypeOf::value::<V>());
+        let types = (ElementDecoder::key::<K>(0), ElementDecoder::value::<V>());
         Box::new(contents::Map::new(types))
     }
 
     fn of(contents: Arc<dyn Contents>) -> Self {
-        Self(Typed::of(contents))
+        Self(TypedContents::of(contents))
     }
 
     fn change(change: AnyChange) -> MapChange<K, V> {
         let AnyChange::Map(change) = change else {
-            mixed();
+            type_mismatch();
         };
         match change {
             MapChange::Inserted(key, value) => {

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use smalti_collections::collection::{Collection, Value};
 use smalti_collections::contents;
 use smalti_collections::contents::{AnyChange, Contents};
-use smalti_collections::element::{TypeOf, mixed};
-use smalti_collections::types::Types;
+use smalti_collections::element::{ElementDecoder, type_mismatch};
+use smalti_collections::types::ElementTypes;
 use smalti_collections::value::AnyValue;
 
-use crate::collections::kinds::typed::Typed;
+use crate::collections::kinds::typed::TypedContents;
 
 /// A replicated write-once register. The first write determines the value permanently.
 ///
@@ -28,7 +28,7 @@ use crate::collections::kinds::typed::Typed;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct Once<T: Value>(Typed<contents::Once, T>);
+pub struct Once<T: Value>(TypedContents<contents::Once, T>);
 
 impl<T: Value> Once<T> {
     /// Returns the value, or `None` if it has not been written.
@@ -66,22 +66,22 @@ impl<T: Value> Collection for Once<T> {
     /// The value that was written.
     type Change = T;
 
-    fn types() -> Types {
-        Types::new::<T>(Vec::new())
+    fn types() -> ElementTypes {
+        ElementTypes::new::<T>(Vec::new())
     }
 
     fn empty() -> Box<dyn Contents> {
-        Box::new(contents::Once::new(TypeOf::value::<T>()))
+        Box::new(contents::Once::new(ElementDecoder::value::<T>()))
     }
 
     fn of(contents: Arc<dyn Contents>) -> Self {
-        Self(Typed::of(contents))
+        Self(TypedContents::of(contents))
     }
 
     fn change(change: AnyChange) -> T {
         match change {
             AnyChange::Once(value) => value.into_owned(),
-            _ => mixed(),
+            _ => type_mismatch(),
         }
     }
 }

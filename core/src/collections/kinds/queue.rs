@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use smalti_base::schema::Schema;
 use smalti_collections::collection::{Collection, Key, Value};
-use smalti_collections::contents::{AnyChange, Contents, Entries, Probe, beside};
-use smalti_collections::element::{AnyKey, TypeOf, mixed};
-use smalti_collections::types::Types;
+use smalti_collections::contents::{AnyChange, Contents, Entries, Probe, comparator};
+use smalti_collections::element::{AnyKey, ElementDecoder, type_mismatch};
+use smalti_collections::types::ElementTypes;
 use smalti_collections::value::AnyValue;
 use smalti_collections::{AnyEntry, QueueChange, contents};
 
-use crate::collections::kinds::typed::Typed;
+use crate::collections::kinds::typed::TypedContents;
 
 /// A replicated double-ended priority queue, in which each key has a priority and a value.
 ///
@@ -35,7 +35,9 @@ use crate::collections::kinds::typed::Typed;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct PriorityQueue<P: Key, K: Key, V: Value>(Typed<contents::PriorityQueue, (P, K, V)>);
+pub struct PriorityQueue<P: Key, K: Key, V: Value>(
+    TypedContents<contents::PriorityQueue, (P, K, V)>,
+);
 
 impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
     /// Returns the number of entries. O(1).
@@ -71,7 +73,7 @@ impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
     where
         K: Borrow<Q>,
     {
-        let entry = self.0.get(&Probe::new(&beside::<K, Q>(key)));
+        let entry = self.0.get(&Probe::new(&comparator::<K, Q>(key)));
         entry.map(|(_, value)| value.get())
     }
 
@@ -81,7 +83,7 @@ impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
     where
         K: Borrow<Q>,
     {
-        let entry = self.0.get(&Probe::new(&beside::<K, Q>(key)));
+        let entry = self.0.get(&Probe::new(&comparator::<K, Q>(key)));
         entry.map(|(priority, _)| priority.get())
     }
 
@@ -156,8 +158,8 @@ impl<P: Key, K: Key, V: Value> Collection for PriorityQueue<P, K, V> {
     const KIND: &'static str = "smalti priority queue 3";
     type Change = QueueChange<P, K, V>;
 
-    fn types() -> Types {
-        Types::new::<V>(vec![
+    fn types() -> ElementTypes {
+        ElementTypes::new::<V>(vec![
             ("priority", Schema::of::<P>()),
             ("key", Schema::of::<K>()),
         ])
@@ -165,20 +167,20 @@ impl<P: Key, K: Key, V: Value> Collection for PriorityQueue<P, K, V> {
 
     fn empty() -> Box<dyn Contents> {
         let types = (
-            TypeOf::key::<P>(contents::PRIORITIES),
-            TypeOf::key::<K>(1),
-            TypeOf::value::<V>(),
+            ElementDecoder::key::<P>(contents::PRIORITY_KEY_TYPE),
+            ElementDecoder::key::<K>(1),
+            ElementDecoder::value::<V>(),
         );
         Box::new(contents::PriorityQueue::new(types))
     }
 
     fn of(contents: Arc<dyn Contents>) -> Self {
-        Self(Typed::of(contents))
+        Self(TypedContents::of(contents))
     }
 
     fn change(change: AnyChange) -> QueueChange<P, K, V> {
         let AnyChange::Queue(change) = change else {
-            mixed();
+            type_mismatch();
         };
         match change {
             QueueChange::Inserted(priority, key, value) => {

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use smalti_base::schema::Schema;
 use smalti_collections::collection::{Collection, Key};
-use smalti_collections::contents::{AnyChange, Contents, Entries, Probe, beside};
-use smalti_collections::element::{AnyKey, TypeOf, mixed};
-use smalti_collections::types::Types;
+use smalti_collections::contents::{AnyChange, Contents, Entries, Probe, comparator};
+use smalti_collections::element::{AnyKey, ElementDecoder, type_mismatch};
+use smalti_collections::types::ElementTypes;
 use smalti_collections::{SetChange, contents};
 
-use crate::collections::kinds::typed::Typed;
+use crate::collections::kinds::typed::TypedContents;
 
 /// A replicated ordered set.
 ///
@@ -29,7 +29,7 @@ use crate::collections::kinds::typed::Typed;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct Set<T: Key>(Typed<contents::Set, T>);
+pub struct Set<T: Key>(TypedContents<contents::Set, T>);
 
 impl<T: Key> Set<T> {
     /// Returns the number of items. O(1).
@@ -50,7 +50,7 @@ impl<T: Key> Set<T> {
     where
         T: Borrow<Q>,
     {
-        self.0.contains(&Probe::new(&beside::<T, Q>(item)))
+        self.0.contains(&Probe::new(&comparator::<T, Q>(item)))
     }
 
     /// Returns whether `other` contains every item of this set. O(n) at most.
@@ -92,21 +92,21 @@ impl<T: Key> Collection for Set<T> {
     const KIND: &'static str = "smalti set 2";
     type Change = SetChange<T>;
 
-    fn types() -> Types {
-        Types::new::<()>(vec![("item", Schema::of::<T>())])
+    fn types() -> ElementTypes {
+        ElementTypes::new::<()>(vec![("item", Schema::of::<T>())])
     }
 
     fn empty() -> Box<dyn Contents> {
-        Box::new(contents::Set::new(TypeOf::key::<T>(0)))
+        Box::new(contents::Set::new(ElementDecoder::key::<T>(0)))
     }
 
     fn of(contents: Arc<dyn Contents>) -> Self {
-        Self(Typed::of(contents))
+        Self(TypedContents::of(contents))
     }
 
     fn change(change: AnyChange) -> SetChange<T> {
         let AnyChange::Set(change) = change else {
-            mixed();
+            type_mismatch();
         };
         match change {
             SetChange::Inserted(item) => SetChange::Inserted(item.into_owned()),

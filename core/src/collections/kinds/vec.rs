@@ -6,12 +6,12 @@ use std::vec::Vec as StdVec;
 
 use smalti_collections::collection::{Collection, Value};
 use smalti_collections::contents::{AnyChange, Contents, Entries};
-use smalti_collections::element::{TypeOf, mixed};
-use smalti_collections::types::Types;
+use smalti_collections::element::{ElementDecoder, type_mismatch};
+use smalti_collections::types::ElementTypes;
 use smalti_collections::value::AnyValue;
 use smalti_collections::{VecChange, contents};
 
-use crate::collections::kinds::typed::Typed;
+use crate::collections::kinds::typed::TypedContents;
 
 /// A replicated list whose items are accessed by index.
 ///
@@ -29,7 +29,7 @@ use crate::collections::kinds::typed::Typed;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct Vec<T: Value>(Typed<contents::Vec, T>);
+pub struct Vec<T: Value>(TypedContents<contents::Vec, T>);
 
 impl<T: Value> Vec<T> {
     /// Returns the number of items. O(1).
@@ -112,21 +112,21 @@ impl<T: Value> Collection for Vec<T> {
     const KIND: &'static str = "smalti vec 2";
     type Change = VecChange<T>;
 
-    fn types() -> Types {
-        Types::new::<T>(StdVec::new())
+    fn types() -> ElementTypes {
+        ElementTypes::new::<T>(StdVec::new())
     }
 
     fn empty() -> Box<dyn Contents> {
-        Box::new(contents::Vec::new(TypeOf::value::<T>()))
+        Box::new(contents::Vec::new(ElementDecoder::value::<T>()))
     }
 
     fn of(contents: Arc<dyn Contents>) -> Self {
-        Self(Typed::of(contents))
+        Self(TypedContents::of(contents))
     }
 
     fn change(change: AnyChange) -> VecChange<T> {
         let AnyChange::Vec(change) = change else {
-            mixed();
+            type_mismatch();
         };
         match change {
             VecChange::Inserted(index, item) => VecChange::Inserted(index, item.into_owned()),

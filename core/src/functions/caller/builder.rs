@@ -11,7 +11,7 @@ use smalti_messaging::functions::Described;
 use smalti_messaging::functions::call::RUNNING_MAX;
 use tokio::sync::Semaphore;
 
-use super::{Caller, Core, TIMEOUT};
+use super::{Caller, CallerCore, TIMEOUT};
 use crate::discovery::{PeerCondition, PeerPredicate};
 use crate::functions::{Functions, call};
 use crate::meters::FunctionRole;
@@ -184,13 +184,13 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
         }
     }
 
-    pub(in crate::functions) fn into_core(self) -> Arc<Core> {
+    pub(in crate::functions) fn into_core(self) -> Arc<CallerCore> {
         let Self {
             functions,
             function,
             ..
         } = self;
-        Arc::new(Core {
+        Arc::new(CallerCore {
             function,
             is_idempotent: self.is_idempotent,
             excludes_local: self.excludes_local,

@@ -17,12 +17,12 @@ use smalti_base::id::Digest;
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::Key;
-use smalti_messaging::functions::call::{Failure, Options, Router, Step};
+use smalti_messaging::functions::call::{CallOptions, Failure, Router, RouterAction};
 pub use when::{Condition, When};
 
 pub(super) use self::replies::ReplyReader;
-pub(super) use self::shared::Core;
-pub(super) use self::transfer::Running;
+pub(super) use self::shared::CallerCore;
+pub(super) use self::transfer::RunningAttempt;
 use super::error::{CallError, payload};
 use super::serving::CallContext;
 use crate::observer::{Activity, Span};
@@ -49,7 +49,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// ```
 #[doc(alias("rpc", "client"))]
 pub struct Caller<Q, R, E> {
-    core: Arc<Core>,
+    core: Arc<CallerCore>,
     timeout: Duration,
     not_after: Instant,
     key: Option<Key>,
@@ -264,7 +264,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
 
     async fn send(&self, request: Bytes) -> Result<ReplyReader<R, E>, CallError<E>> {
         let core = &self.core;
-        let options = Options {
+        let options = CallOptions {
             deadline: (core.now() + self.timeout).min(self.not_after),
             is_idempotent: core.is_idempotent,
             key: self.key,
@@ -283,10 +283,10 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
 
 /// Makes attempts until a handler answers or the router fails the call.
 async fn route(
-    core: &Arc<Core>,
-    options: Options,
+    core: &Arc<CallerCore>,
+    options: CallOptions,
     request: &Bytes,
-) -> Result<transfer::Answered, Failure> {
+) -> Result<transfer::AnsweredAttempt, Failure> {
     let begun = core.now();
     let permit = core.permit(options.deadline).await.ok_or(Failure::Busy)?;
     let mut router = Router::new(options, &mut core.pool());
@@ -295,21 +295,21 @@ async fn route(
             router.abort(Failure::ShuttingDown);
         }
         match core.decide(|now, pool, candidates| router.next(now, pool, candidates)) {
-            Step::Send(attempt) => {
-                let running = Running::new(core, attempt, begun);
+            RouterAction::Send(attempt) => {
+                let running = RunningAttempt::new(core, attempt, begun);
                 match running.send(None, options.key, request).await {
                     Ok(answered) => return Ok(answered.holding(permit)),
                     Err(setback) => router.report(core.now(), &mut core.pool(), &attempt, setback),
                 }
             }
-            Step::Wait(pause) => {
+            RouterAction::Wait(pause) => {
                 core.functions
                     .0
                     .tasks
-                    .timeout(pause, "pause before a call", core.newcomer())
+                    .timeout(pause, "pause before a call", core.wait_for_new_handler())
                     .await;
             }
-            Step::Fail(failure) => return Err(failure),
+            RouterAction::Fail(failure) => return Err(failure),
         }
     }
 }

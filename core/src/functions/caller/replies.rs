@@ -12,9 +12,9 @@ use smalti_messaging::functions::call::Failure;
 use smalti_messaging::functions::pool::Health;
 use tokio_util::sync::ReusableBoxFuture;
 
-use super::transfer::Answered;
+use super::transfer::AnsweredAttempt;
 use crate::functions::CallError;
-use crate::functions::attempt::Answer;
+use crate::functions::attempt::HandlerResponse;
 
 /// A [`Stream`] of the replies to one call.
 ///
@@ -33,11 +33,11 @@ use crate::functions::attempt::Answer;
 /// }
 /// # Ok(()) }
 /// ```
-pub struct Replies<R, E>(ReusableBoxFuture<'static, Received<R, E>>);
+pub struct Replies<R, E>(ReusableBoxFuture<'static, ReplyAndReader<R, E>>);
 
-type Received<R, E> = (Option<Result<R, CallError<E>>>, ReplyReader<R, E>);
+type ReplyAndReader<R, E> = (Option<Result<R, CallError<E>>>, ReplyReader<R, E>);
 
-async fn receive<R: Datum, E: Datum>(mut reader: ReplyReader<R, E>) -> Received<R, E> {
+async fn receive<R: Datum, E: Datum>(mut reader: ReplyReader<R, E>) -> ReplyAndReader<R, E> {
     (reader.recv().await, reader)
 }
 
@@ -73,46 +73,46 @@ impl<R, E> fmt::Debug for Replies<R, E> {
 
 /// Decodes the replies to one call.
 pub(in crate::functions) struct ReplyReader<R, E> {
-    call: Answered,
-    is_over: bool,
+    call: AnsweredAttempt,
+    is_finished: bool,
     types: PhantomData<fn() -> (R, E)>,
 }
 
 impl<R: Datum, E: Datum> ReplyReader<R, E> {
-    pub(in crate::functions) const fn new(call: Answered) -> Self {
+    pub(in crate::functions) const fn new(call: AnsweredAttempt) -> Self {
         Self {
             call,
-            is_over: false,
+            is_finished: false,
             types: PhantomData,
         }
     }
 
     /// Returns the next reply, or `None` after the last. Cancel safe.
     pub(in crate::functions) async fn recv(&mut self) -> Option<Result<R, CallError<E>>> {
-        if self.is_over {
+        if self.is_finished {
             return None;
         }
         let answer = self.next_answer().await;
-        self.is_over = !matches!(answer, Ok(Answer::Reply(_, true)));
+        self.is_finished = !matches!(answer, Ok(HandlerResponse::Reply(_, true)));
         let sent = &self.call.sent;
         let error = match answer {
-            Ok(Answer::Reply(bytes, _)) => {
+            Ok(HandlerResponse::Reply(bytes, _)) => {
                 return Some(sent.read_reply(bytes).map_err(CallError::Decode));
             }
-            Ok(Answer::End) => return None,
-            Ok(Answer::Failed(bytes)) => sent
+            Ok(HandlerResponse::End) => return None,
+            Ok(HandlerResponse::Failed(bytes)) => sent
                 .read_error(bytes)
                 .map_or_else(CallError::Decode, CallError::Application),
-            Ok(Answer::NoReply) => CallError::NoReply,
-            Ok(Answer::Refused(_)) => CallError::Unknown,
+            Ok(HandlerResponse::NoReply) => CallError::NoReply,
+            Ok(HandlerResponse::Refused(_)) => CallError::Unknown,
             Err(failure) => failure.into(),
         };
         self.call.running.health = Health::Failed;
         Some(Err(error))
     }
 
-    async fn next_answer(&mut self) -> Result<Answer, Failure> {
-        let Answered {
+    async fn next_answer(&mut self) -> Result<HandlerResponse, Failure> {
+        let AnsweredAttempt {
             next,
             sent,
             running,

@@ -10,7 +10,7 @@ use smalti_base::time::Instant;
 use smalti_discovery::Catalog;
 use smalti_messaging::functions::call::Failure;
 use smalti_messaging::functions::pool::{Candidates, Pool};
-use smalti_messaging::functions::{Described, FUNCTIONS_ALPN, Offered};
+use smalti_messaging::functions::{Described, FUNCTIONS_ALPN, ServedFunctions};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::discovery::{PeerCondition, PeerPredicate, satisfies};
@@ -21,7 +21,7 @@ use crate::task::stopped::Stopped;
 use crate::tickets::Gate;
 
 /// The part of a caller that does not depend on the function's types.
-pub(in crate::functions) struct Core {
+pub(in crate::functions) struct CallerCore {
     pub(in crate::functions) functions: Functions,
     pub(in crate::functions) function: FunctionId,
     pub(in crate::functions) is_idempotent: bool,
@@ -35,19 +35,19 @@ pub(in crate::functions) struct Core {
     pub(super) meter: Arc<FunctionMeter>,
     pub(super) running: Arc<Semaphore>,
     pub(super) pool: Arc<Mutex<Pool>>,
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<KnownHandlers>,
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct KnownHandlers {
     /// The catalog from which the handlers were read.
     catalog: Catalog,
     handlers: BTreeSet<PeerId>,
     /// The handlers whose types differ from the caller's.
-    pub(super) others: BTreeSet<PeerId>,
+    pub(super) with_other_types: BTreeSet<PeerId>,
 }
 
-impl State {
+impl KnownHandlers {
     /// Returns the catalog and the handlers in it, in ascending order.
     pub(super) fn seen(&self) -> (Catalog, Vec<PeerId>) {
         (
@@ -57,7 +57,7 @@ impl State {
     }
 }
 
-impl Core {
+impl CallerCore {
     pub(in crate::functions) fn now(&self) -> Instant {
         self.functions.0.tasks.runtime().now()
     }
@@ -66,7 +66,7 @@ impl Core {
         self.pool.lock().ignore_poison()
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, KnownHandlers> {
         self.state.lock().ignore_poison()
     }
 
@@ -109,7 +109,7 @@ impl Core {
                 let (liveness, runtime) = (shared.connections.liveness(), shared.tasks.runtime());
                 let _watch = liveness.watch(peer, Traffic::Probes);
                 let probe = async {
-                    let _connection = shared.connections.lease(peer, FUNCTIONS_ALPN).await;
+                    let _connection = shared.connections.guard(peer, FUNCTIONS_ALPN).await;
                     runtime
                         .sleep_until(runtime.now() + liveness.period() * 8, "recheck")
                         .await;
@@ -150,7 +150,7 @@ impl Core {
 
     /// Records that a call has ended without an answer, and returns the error for the caller.
     pub(in crate::functions) fn fail<E>(&self, failure: Failure, mut span: Span) -> CallError<E> {
-        self.meter.refuse();
+        self.meter.record_rejection();
         if span.is_open() {
             // The application's error type may not be printable.
             let error = CallError::<()>::from(failure.clone());
@@ -184,11 +184,11 @@ impl Core {
     fn served_by(&self, catalog: &Catalog, peer: &PeerId) -> Option<Digest> {
         let is_excluded = self.excludes_local && *peer == self.functions.0.discovery.local_id();
         let entry = catalog.get(peer).filter(|_| !is_excluded)?;
-        Offered::of(entry).get(&self.function)
+        ServedFunctions::of(entry).get(&self.function)
     }
 
     /// Waits until the catalog lists a handler that the last decision has not seen. Cancel safe.
-    pub(super) async fn newcomer(&self) {
+    pub(super) async fn wait_for_new_handler(&self) {
         let (seen, handlers) = self.state().seen();
         let mut catalog = self
             .functions
@@ -197,18 +197,18 @@ impl Core {
             .catalog_watch_for(&self.predicates);
         // The catalog is locked while this closure runs. Locking the state or calling a predicate
         // of the application could therefore deadlock.
-        let has_newcomer = |catalog: &Catalog| {
+        let has_new_handler = |catalog: &Catalog| {
             let mut touched = catalog.touched_since(&seen).into_iter();
             touched.any(|it| !handlers.contains(&it) && self.served_by(catalog, &it).is_some())
         };
-        if catalog.wait_for(has_newcomer).await.is_err() {
+        if catalog.wait_for(has_new_handler).await.is_err() {
             // The node is shutting down.
             std::future::pending::<()>().await;
         }
     }
 
     /// Returns the state after updating it from the current catalog.
-    pub(super) fn refreshed(&self) -> MutexGuard<'_, State> {
+    pub(super) fn refreshed(&self) -> MutexGuard<'_, KnownHandlers> {
         let catalog = self.functions.0.discovery.catalog();
         let seen = self.state().catalog.clone();
         // The application's predicates may call back into the caller, so the state is not locked
@@ -227,13 +227,13 @@ impl Core {
                 Some(schema) => {
                     state.handlers.insert(peer);
                     match schema == self.schema {
-                        true => state.others.remove(&peer),
-                        false => state.others.insert(peer),
+                        true => state.with_other_types.remove(&peer),
+                        false => state.with_other_types.insert(peer),
                     };
                 }
                 None => {
                     state.handlers.remove(&peer);
-                    state.others.remove(&peer);
+                    state.with_other_types.remove(&peer);
                 }
             }
         }

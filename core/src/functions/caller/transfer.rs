@@ -8,42 +8,42 @@ use smalti_base::id::PeerId;
 use smalti_base::liveness::Traffic;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
-use smalti_messaging::functions::call::{Attempt, Failure, Setback};
+use smalti_messaging::functions::call::{Attempt, AttemptError, Failure};
 use smalti_messaging::functions::pool::Health;
 use smalti_messaging::functions::{Call, CallRefusal, Key, Message};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::Core;
+use super::CallerCore;
 use crate::connections::LinkError;
 use crate::connections::link::Link;
-use crate::functions::attempt::{Answer, Sent};
-use crate::functions::call::Calls;
+use crate::functions::attempt::{HandlerResponse, SentCall};
+use crate::functions::call::FunctionProtocol;
 use crate::observer::Outcome;
 use crate::runtime::StreamError;
 use crate::tickets::while_admitted;
 
 /// An attempt that a state machine has started. Dropping it reports its result to the pool.
-pub(in crate::functions) struct Running {
-    pub(super) core: Arc<Core>,
+pub(in crate::functions) struct RunningAttempt {
+    pub(super) core: Arc<CallerCore>,
     pub(super) attempt: Attempt,
     /// The start time of the call, including earlier attempts.
-    call_begun: Instant,
-    begun: Instant,
+    call_started_at: Instant,
+    started_at: Instant,
     /// The time until the first answer.
     latency: Option<Duration>,
     pub(super) health: Health,
 }
 
 /// An attempt whose handler has started the function and has answered.
-pub(in crate::functions) struct Answered {
+pub(in crate::functions) struct AnsweredAttempt {
     /// The answer that the application has not received yet.
-    pub(super) next: Option<Answer>,
-    pub(super) sent: Sent,
-    pub(super) running: Running,
+    pub(super) next: Option<HandlerResponse>,
+    pub(super) sent: SentCall,
+    pub(super) running: RunningAttempt,
     permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Answered {
+impl AnsweredAttempt {
     /// Holds `permit` until the last reply has been read.
     pub(super) fn holding(mut self, permit: OwnedSemaphorePermit) -> Self {
         self.permit = Some(permit);
@@ -52,24 +52,24 @@ impl Answered {
 
     pub(in crate::functions) const fn outcome(&self) -> Outcome<'static> {
         match self.next {
-            Some(Answer::Reply(..) | Answer::End) => Outcome::Ok,
-            Some(Answer::Failed(_)) => Outcome::Failed(&"the function returned an error"),
+            Some(HandlerResponse::Reply(..) | HandlerResponse::End) => Outcome::Ok,
+            Some(HandlerResponse::Failed(_)) => Outcome::Failed(&"the function returned an error"),
             _ => Outcome::Unknown(&"no reply"),
         }
     }
 }
 
-impl Running {
+impl RunningAttempt {
     pub(in crate::functions) fn new(
-        core: &Arc<Core>,
+        core: &Arc<CallerCore>,
         attempt: Attempt,
-        call_begun: Instant,
+        call_started_at: Instant,
     ) -> Self {
         Self {
             core: core.clone(),
             attempt,
-            call_begun,
-            begun: core.now(),
+            call_started_at,
+            started_at: core.now(),
             latency: None,
             health: Health::Unknown,
         }
@@ -78,32 +78,35 @@ impl Running {
     /// Sends the request, on the link of a `reserved` slot if there is one.
     pub(in crate::functions) async fn send(
         mut self,
-        reserved: Option<Link<Calls>>,
+        reserved: Option<Link<FunctionProtocol>>,
         key: Option<Key>,
         request: &Bytes,
-    ) -> Result<Answered, Setback> {
+    ) -> Result<AnsweredAttempt, AttemptError> {
         let mut result = self.exchange(reserved, key, request).await;
         // The handler's types have changed, and the catalog does not show it yet.
-        if matches!(result, Err(Setback::Refused(CallRefusal::SchemaRequired))) {
-            self.core.state().others.insert(self.attempt.peer);
+        if matches!(
+            result,
+            Err(AttemptError::Refused(CallRefusal::SchemaRequired))
+        ) {
+            self.core.state().with_other_types.insert(self.attempt.peer);
             result = self.exchange(None, key, request).await;
         }
         self.health = match &result {
-            Ok((Answer::Reply(..) | Answer::End, _)) => Health::Succeeded,
+            Ok((HandlerResponse::Reply(..) | HandlerResponse::End, _)) => Health::Succeeded,
             Ok(_)
-            | Err(Setback::TimedOut | Setback::Refused(CallRefusal::IncompatibleSchema(_))) => {
-                Health::Failed
-            }
-            Err(Setback::Unreachable | Setback::Suspected | Setback::Lost(..)) => {
+            | Err(
+                AttemptError::TimedOut | AttemptError::Refused(CallRefusal::IncompatibleSchema(_)),
+            ) => Health::Failed,
+            Err(AttemptError::Unreachable | AttemptError::Suspected | AttemptError::Lost(..)) => {
                 Health::Unreachable
             }
-            Err(Setback::Refused(_) | Setback::Unauthorized) => Health::Unknown,
+            Err(AttemptError::Refused(_) | AttemptError::Unauthorized) => Health::Unknown,
         };
         let (answer, sent) = result?;
         let now = self.core.now();
-        self.latency = Some(now.since(self.begun));
-        self.core.meter.record(now.since(self.call_begun));
-        Ok(Answered {
+        self.latency = Some(now.since(self.started_at));
+        self.core.meter.record(now.since(self.call_started_at));
+        Ok(AnsweredAttempt {
             next: Some(answer),
             sent,
             running: self,
@@ -113,22 +116,26 @@ impl Running {
 
     async fn exchange(
         &self,
-        reserved: Option<Link<Calls>>,
+        reserved: Option<Link<FunctionProtocol>>,
         key: Option<Key>,
         request: &Bytes,
-    ) -> Result<(Answer, Sent), Setback> {
+    ) -> Result<(HandlerResponse, SentCall), AttemptError> {
         let (core, attempt) = (&*self.core, &self.attempt);
         let sending = async {
             let link = match reserved {
                 Some(link) => link,
                 None => {
-                    let opening = core.functions.0.connections.open::<Calls>(attempt.peer);
+                    let opening = core
+                        .functions
+                        .0
+                        .connections
+                        .open::<FunctionProtocol>(attempt.peer);
                     self.supervise(attempt.connect_by, false, opening)
                         .await?
                         .map_err(unreachable)?
                 }
             };
-            let sending = Sent::by(link, self.header(key, request), request.clone());
+            let sending = SentCall::send(link, self.header(key, request), request.clone());
             self.supervise(attempt.deadline, false, sending)
                 .await?
                 .map_err(unreachable)
@@ -136,22 +143,28 @@ impl Running {
         // Safety: a request may be confidential. The handler's ticket can expire while this node
         // connects, or before a call with a key is repeated.
         let sending = while_admitted(core.gate.as_ref(), &attempt.peer, sending);
-        let mut sent = sending.await.ok_or(Setback::Unauthorized)??;
+        let mut sent = sending.await.ok_or(AttemptError::Unauthorized)??;
         if let (Some(key), None) = (key, attempt.first) {
-            core.pool()
-                .pin(key, attempt.peer, Some((sent.run(), self.begun)));
+            core.pool().pin(
+                key,
+                attempt.peer,
+                Some((sent.incarnation(), self.started_at)),
+            );
         }
         let answer = core.answer(attempt.peer, &mut sent);
         match self.supervise(attempt.deadline, true, answer).await? {
-            Ok(Answer::Refused(refusal)) => Err(Setback::Refused(refusal)),
+            Ok(HandlerResponse::Refused(refusal)) => Err(AttemptError::Refused(refusal)),
             Ok(answer) => Ok((answer, sent)),
-            Err(failure) => Err(Setback::Lost((sent.run(), self.begun), failure)),
+            Err(failure) => Err(AttemptError::Lost(
+                (sent.incarnation(), self.started_at),
+                failure,
+            )),
         }
     }
 
     fn header(&self, key: Option<Key>, request: &Bytes) -> Call {
         let (core, attempt, now) = (&self.core, &self.attempt, self.core.now());
-        let has_other_types = core.state().others.contains(&attempt.peer);
+        let has_other_types = core.state().with_other_types.contains(&attempt.peer);
         Call {
             function: core.function,
             schema: core.schema,
@@ -172,7 +185,7 @@ impl Running {
         deadline: Instant,
         is_sent: bool,
         future: F,
-    ) -> Result<F::Output, Setback> {
+    ) -> Result<F::Output, AttemptError> {
         let (tasks, mut future) = (&self.core.functions.0.tasks, pin!(future));
         let left = || deadline.since(self.core.now());
         // Most calls end within one period, and never involve the failure detector.
@@ -184,8 +197,8 @@ impl Running {
             return Ok(output);
         }
         let (timed_out, suspected) = match is_sent {
-            true => (Setback::TimedOut, Setback::Suspected),
-            false => (Setback::Unreachable, Setback::Unreachable),
+            true => (AttemptError::TimedOut, AttemptError::Suspected),
+            false => (AttemptError::Unreachable, AttemptError::Unreachable),
         };
         crate::select! {
             output = tasks.timeout(left(), "call", future) => output.ok_or(timed_out),
@@ -218,10 +231,10 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningAttempt {
     fn drop(&mut self) {
         let now = self.core.now();
-        let latency = self.latency.unwrap_or_else(|| now.since(self.begun));
+        let latency = self.latency.unwrap_or_else(|| now.since(self.started_at));
         let health = match self.health {
             Health::Failed if self.attempt.is_routed => Health::Unknown,
             health => health,
@@ -236,22 +249,22 @@ impl Drop for Running {
     clippy::needless_pass_by_value,
     reason = "this function is passed to `map_err`"
 )]
-fn unreachable(error: LinkError) -> Setback {
+fn unreachable(error: LinkError) -> AttemptError {
     tracing::debug!(%error, "handler is unreachable");
-    Setback::Unreachable
+    AttemptError::Unreachable
 }
 
-impl Core {
+impl CallerCore {
     /// Waits for the next free slot of `worker`. Returns the link for the call, and the number of
     /// further free slots.
     pub(in crate::functions) async fn reserve(
         &self,
         worker: PeerId,
-    ) -> Result<(Link<Calls>, u32), Setback> {
+    ) -> Result<(Link<FunctionProtocol>, u32), AttemptError> {
         let shared = &self.functions.0;
         let mut link = shared
             .connections
-            .open::<Calls>(worker)
+            .open::<FunctionProtocol>(worker)
             .await
             .map_err(unreachable)?;
         let request = Message::Reserve {
@@ -261,13 +274,17 @@ impl Core {
         link.send(&request).await.map_err(unreachable)?;
         match link.recv().await.map_err(unreachable)? {
             Some(Message::Reserved { spare }) => Ok((link, spare)),
-            Some(Message::Refused(refusal)) => Err(Setback::Refused(refusal)),
-            _ => Err(Setback::Unreachable),
+            Some(Message::Refused(refusal)) => Err(AttemptError::Refused(refusal)),
+            _ => Err(AttemptError::Unreachable),
         }
     }
 
     /// Waits for the next answer of `handler`, while both sides have valid tickets. Cancel safe.
-    pub(super) async fn answer(&self, handler: PeerId, sent: &mut Sent) -> Result<Answer, Failure> {
+    pub(super) async fn answer(
+        &self,
+        handler: PeerId,
+        sent: &mut SentCall,
+    ) -> Result<HandlerResponse, Failure> {
         let expired = CloseCode::CALL_TICKET_EXPIRED;
         let answer = while_admitted(self.gate.as_ref(), &handler, sent.answer()).await;
         match answer {

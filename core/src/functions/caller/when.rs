@@ -9,7 +9,7 @@ use smalti_base::id::{PeerId, Tag};
 use smalti_discovery::{OneOrMany, PeerEntry};
 use tokio_util::sync::ReusableBoxFuture;
 
-use super::Core;
+use super::CallerCore;
 use crate::discovery::PeerCondition;
 use crate::task::stopped::Stopped;
 
@@ -32,7 +32,7 @@ use crate::task::stopped::Stopped;
 /// }
 /// ```
 #[derive(Clone)]
-pub struct When(pub(super) Arc<Core>);
+pub struct When(pub(super) Arc<CallerCore>);
 
 impl When {
     /// Waits until the [`online_when`](super::CallerBuilder::online_when) condition is met.
@@ -65,7 +65,7 @@ impl fmt::Debug for When {
 /// A future that resolves when enough matching handlers are available. See [`When`].
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Condition {
-    core: Arc<Core>,
+    core: Arc<CallerCore>,
     handlers: PeerCondition,
     was_met: bool,
     /// Resolves when the condition must be evaluated again.
@@ -73,7 +73,7 @@ pub struct Condition {
 }
 
 impl Condition {
-    const fn new(core: Arc<Core>, handlers: PeerCondition) -> Self {
+    const fn new(core: Arc<CallerCore>, handlers: PeerCondition) -> Self {
         Self {
             core,
             handlers,

@@ -10,16 +10,16 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_messaging::datum::Datum;
-use smalti_messaging::functions::call::{Attempt, Failure, Setback};
-use smalti_messaging::functions::scheduler::{Action, JobId, Scheduler, Settings};
+use smalti_messaging::functions::call::{Attempt, AttemptError, Failure};
+use smalti_messaging::functions::scheduler::{Action, JobId, Scheduler, SchedulerSettings};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_util::sync::ReusableBoxFuture;
 
 use super::{OnDone, OnFailed};
 use crate::connections::link::Link;
 use crate::functions::CallError;
-use crate::functions::call::Calls;
-use crate::functions::caller::{Core, ReplyReader, Running};
+use crate::functions::call::FunctionProtocol;
+use crate::functions::caller::{CallerCore, ReplyReader, RunningAttempt};
 use crate::observer::{Activity, Outcome, Span};
 use crate::task::Tasks;
 use crate::task::timer::Timer;
@@ -29,7 +29,7 @@ pub(super) struct Callbacks<Q, R, E> {
     pub(super) on_failed: OnFailed<Q, E>,
 }
 
-pub(super) struct Job<Q> {
+pub(super) struct DispatchedJob<Q> {
     request: Bytes,
     /// The original value, for the failure callback.
     value: Q,
@@ -37,7 +37,7 @@ pub(super) struct Job<Q> {
     _permit: OwnedSemaphorePermit,
 }
 
-impl<Q> Job<Q> {
+impl<Q> DispatchedJob<Q> {
     pub(super) const fn new(request: Bytes, value: Q, permit: OwnedSemaphorePermit) -> Self {
         Self {
             request,
@@ -48,23 +48,26 @@ impl<Q> Job<Q> {
 }
 
 pub(super) enum Event<Q> {
-    Submitted(Job<Q>),
+    Submitted(DispatchedJob<Q>),
     Closed,
     Dropped,
-    Reserved(PeerId, Result<(Box<Link<Calls>>, u32), Setback>),
+    Reserved(
+        PeerId,
+        Result<(Box<Link<FunctionProtocol>>, u32), AttemptError>,
+    ),
     Finished(JobId),
-    Returned(JobId, Job<Q>, Setback),
+    Returned(JobId, DispatchedJob<Q>, AttemptError),
 }
 
 /// Starts the driver, which ends once the dispatcher is closed or cancelled and no job is left.
 pub(super) fn start<Q: Datum, R: Datum, E: Datum>(
     tasks: &Tasks,
-    core: Arc<Core>,
-    settings: Settings,
+    core: Arc<CallerCore>,
+    settings: SchedulerSettings,
     callbacks: Callbacks<Q, R, E>,
 ) -> mpsc::UnboundedSender<Event<Q>> {
     let (events, queue) = mpsc::unbounded_channel();
-    let driver = Driver {
+    let driver = DispatcherDriver {
         tasks: tasks.clone(),
         reservations: tasks.child(),
         core,
@@ -79,20 +82,20 @@ pub(super) fn start<Q: Datum, R: Datum, E: Datum>(
     events
 }
 
-struct Driver<Q, R, E> {
+struct DispatcherDriver<Q, R, E> {
     tasks: Tasks,
     reservations: Tasks,
-    core: Arc<Core>,
+    core: Arc<CallerCore>,
     callbacks: Arc<Callbacks<Q, R, E>>,
     events: mpsc::UnboundedSender<Event<Q>>,
     scheduler: Scheduler,
-    waiting: BTreeMap<JobId, Job<Q>>,
+    waiting: BTreeMap<JobId, DispatchedJob<Q>>,
     /// The links of the granted reservations.
-    slots: BTreeMap<PeerId, Link<Calls>>,
+    slots: BTreeMap<PeerId, Link<FunctionProtocol>>,
     is_closed: bool,
 }
 
-impl<Q: Datum, R: Datum, E: Datum> Driver<Q, R, E> {
+impl<Q: Datum, R: Datum, E: Datum> DispatcherDriver<Q, R, E> {
     async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Event<Q>>) {
         let draining = self.core.functions.0.draining.clone();
         let mut timer = Timer::new(self.tasks.runtime().clone());
@@ -197,7 +200,7 @@ impl<Q: Datum, R: Datum, E: Datum> Driver<Q, R, E> {
         let (core, slot) = (self.core.clone(), self.slots.remove(&attempt.peer));
         let (events, callbacks) = (self.events.clone(), self.callbacks.clone());
         let (running, request) = (
-            Running::new(&core, attempt, core.now()),
+            RunningAttempt::new(&core, attempt, core.now()),
             job.request.clone(),
         );
         self.tasks.spawn_until_done("job", async move {

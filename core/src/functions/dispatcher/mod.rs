@@ -11,13 +11,13 @@ use futures_sink::Sink;
 use smalti_base::time::Duration;
 use smalti_messaging::datum::{Datum, EncodeError};
 use smalti_messaging::functions::PAYLOAD_LEN_MAX;
-use smalti_messaging::functions::scheduler::Settings;
+use smalti_messaging::functions::scheduler::SchedulerSettings;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::PollSemaphore;
 
-use self::driver::{Callbacks, Event, Job};
+use self::driver::{Callbacks, DispatchedJob, Event};
 use super::caller::CallerBuilder;
-use super::error::{CallError, Unsendable, payload};
+use super::error::{CallError, PayloadError, payload};
 use crate::runtime::BoxFuture;
 use crate::task::{Tasks, warn_limited};
 
@@ -56,7 +56,7 @@ type OnFailed<Q, E> = Box<dyn Fn(Q, CallError<E>) + Send + Sync>;
 /// ```
 pub struct Dispatcher<Q, R, E> {
     events: mpsc::UnboundedSender<Event<Q>>,
-    room: PollSemaphore,
+    capacity: PollSemaphore,
     permit: Option<OwnedSemaphorePermit>,
     tasks: Tasks,
     /// Completes when all jobs have ended.
@@ -79,11 +79,11 @@ pub enum DispatchError {
     TooLarge(usize),
 }
 
-impl From<Unsendable> for DispatchError {
-    fn from(error: Unsendable) -> Self {
+impl From<PayloadError> for DispatchError {
+    fn from(error: PayloadError) -> Self {
         match error {
-            Unsendable::Encode(error) => Self::Encode(error),
-            Unsendable::TooLarge(len) => Self::TooLarge(len),
+            PayloadError::Encode(error) => Self::Encode(error),
+            PayloadError::TooLarge(len) => Self::TooLarge(len),
         }
     }
 }
@@ -96,7 +96,7 @@ impl<Q: Datum, R: Datum, E: Datum> Sink<Q> for Dispatcher<Q, R, E> {
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), DispatchError>> {
         if self.permit.is_none() {
-            let permit = ready!(self.room.poll_acquire(cx));
+            let permit = ready!(self.capacity.poll_acquire(cx));
             self.permit = Some(permit.ok_or(DispatchError::Closed)?);
         }
         Poll::Ready(Ok(()))
@@ -104,7 +104,7 @@ impl<Q: Datum, R: Datum, E: Datum> Sink<Q> for Dispatcher<Q, R, E> {
 
     fn start_send(mut self: Pin<&mut Self>, value: Q) -> Result<(), DispatchError> {
         let permit = self.permit.take().ok_or(DispatchError::Closed)?;
-        let job = Job::new(payload(&value)?, value, permit);
+        let job = DispatchedJob::new(payload(&value)?, value, permit);
         self.events
             .send(Event::Submitted(job))
             .map_err(|_| DispatchError::Closed)
@@ -119,7 +119,7 @@ impl<Q: Datum, R: Datum, E: Datum> Sink<Q> for Dispatcher<Q, R, E> {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), DispatchError>> {
-        self.room.close();
+        self.capacity.close();
         self.permit = None;
         let (tasks, events) = (self.tasks.clone(), self.events.clone());
         let idle = self.idle.get_or_insert_with(|| {
@@ -238,7 +238,7 @@ impl<Q: Datum, R: Datum, E: Datum + fmt::Debug> DispatcherBuilder<Q, R, E> {
     pub fn build(self) -> Dispatcher<Q, R, E> {
         let timeout = self.caller.timeout.unwrap_or(TIMEOUT);
         let core = self.caller.into_core();
-        let settings = Settings {
+        let settings = SchedulerSettings {
             is_idempotent: core.is_idempotent,
             timeout,
             max_attempts: self.max_attempts,
@@ -251,10 +251,10 @@ impl<Q: Datum, R: Datum, E: Datum + fmt::Debug> DispatcherBuilder<Q, R, E> {
             on_done: self.on_done,
             on_failed: self.on_failed.unwrap_or(log),
         };
-        let room = Semaphore::new(self.in_flight.clamp(1, Semaphore::MAX_PERMITS));
+        let capacity = Semaphore::new(self.in_flight.clamp(1, Semaphore::MAX_PERMITS));
         Dispatcher {
             events: driver::start(&tasks, core, settings, callbacks),
-            room: PollSemaphore::new(Arc::new(room)),
+            capacity: PollSemaphore::new(Arc::new(capacity)),
             permit: None,
             tasks,
             idle: None,

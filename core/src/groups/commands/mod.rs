@@ -13,7 +13,7 @@
 //!     schema, command
 //! ```
 //!
-//! While the voters have different command types, [`Writer`] encodes each command so that it means
+//! While the voters have different command types, [`CommandWriter`] encodes each command so that it means
 //! the same to all of them. A member that still cannot decode a command stops, and the other
 //! members continue.
 
@@ -24,11 +24,11 @@ mod table;
 mod tests;
 mod writer;
 
-pub(super) use reader::{Reader, Unread};
+pub(super) use reader::{CommandReadError, CommandReader};
 use smalti_base::schema::Schema;
 #[cfg(test)]
-pub(super) use tests::introduced;
-pub(super) use writer::{Incompatible, Writer};
+pub(super) use tests::with_schema;
+pub(super) use writer::{CommandWriteError, CommandWriter};
 
 /// The maximum number of schemas that a group retains. This limits the number of command types
 /// since the oldest entry that any member still needs.

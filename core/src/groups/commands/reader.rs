@@ -9,14 +9,14 @@ use smalti_base::wire::{DecodeError, Values};
 use smalti_base::{text, wire};
 use smalti_consensus::RestoreError;
 
-use super::{Label, SCHEMAS_MAX, Writer};
+use super::{CommandWriter, Label, SCHEMAS_MAX};
 
 /// A command decoder that tracks the schemas in the log, most recently used first.
 ///
 /// The set of known schemas must depend only on the log, because it determines which commands are
 /// applied.
-pub(in crate::groups) struct Reader {
-    known: Vec<Known>,
+pub(in crate::groups) struct CommandReader {
+    known: Vec<KnownSchema>,
     /// The label of the current batch.
     batch: Label,
     /// Whether commands can be decoded directly. This is the case if they describe themselves, or
@@ -25,10 +25,10 @@ pub(in crate::groups) struct Reader {
     /// The label of this node's command schema.
     own: Option<Label>,
     /// The encoder, which must be notified of the schemas in the log.
-    writer: Arc<Writer>,
+    writer: Arc<CommandWriter>,
 }
 
-struct Known {
+struct KnownSchema {
     label: Label,
     /// The encoded schema from the log. Empty if the type cannot be described by a schema.
     bytes: Bytes,
@@ -38,19 +38,19 @@ struct Known {
 
 /// The reason why a command cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::groups) enum Unread {
+pub(in crate::groups) enum CommandReadError {
     /// No member can decode the command, because it does not match its schema or a type rejects its
     /// value.
-    ByAll,
+    Malformed,
     /// The command's schema is not in the log yet, or has been evicted.
-    Unknown,
+    UnknownSchema,
     /// Other members can decode the command, but this node's type cannot.
-    Here(Box<Difference>),
+    Incompatible(Box<Difference>),
 }
 
-impl Reader {
+impl CommandReader {
     /// Creates a decoder for an empty log.
-    pub(in crate::groups) fn new(writer: Arc<Writer>) -> Self {
+    pub(in crate::groups) fn new(writer: Arc<CommandWriter>) -> Self {
         let own = writer.label();
         Self {
             known: Vec::new(),
@@ -64,10 +64,10 @@ impl Reader {
     /// Sets the label of the batch whose commands are decoded next.
     pub(in crate::groups) fn expect(&mut self, label: u64) {
         self.batch = Label(label);
-        self.look_whether_plain();
+        self.update_is_plain();
     }
 
-    fn look_whether_plain(&mut self) {
+    fn update_is_plain(&mut self) {
         let latest = self.known.first().map(|known| known.label);
         self.is_plain = self
             .own
@@ -77,12 +77,12 @@ impl Reader {
     /// Decodes a command.
     ///
     /// # Errors
-    /// Returns an [`Unread`] that specifies which members cannot decode the command.
+    /// Returns an [`CommandReadError`] that specifies which members cannot decode the command.
     #[inline]
     pub(in crate::groups) fn read<C: DeserializeOwned>(
         &mut self,
         bytes: &[u8],
-    ) -> Result<C, Unread> {
+    ) -> Result<C, CommandReadError> {
         let body = match self.is_plain {
             true => bytes,
             false => match self.find_body(bytes)? {
@@ -90,12 +90,12 @@ impl Reader {
                 (body, Some(schema)) => return read_as(body, &schema),
             },
         };
-        wire::decode_bounded(body).map_err(|error| self.why_unread(body, &error))
+        wire::decode_bounded(body).map_err(|error| self.classify_error(body, &error))
     }
 
     /// Classifies a failure to decode a command that has this node's schema.
     #[cold]
-    fn why_unread(&self, command: &[u8], error: &DecodeError) -> Unread {
+    fn classify_error(&self, command: &[u8], error: &DecodeError) -> CommandReadError {
         match self.writer.schema() {
             // The type rejects a value that its schema allows. Another version of the type may
             // accept the value, so other members may have applied the command.
@@ -103,7 +103,7 @@ impl Reader {
                 let path = text::escape(schema.name().unwrap_or("command"));
                 here(path, "a value", error.to_string())
             }
-            _ => Unread::ByAll,
+            _ => CommandReadError::Malformed,
         }
     }
 
@@ -112,9 +112,9 @@ impl Reader {
     fn find_body<'a>(
         &mut self,
         bytes: &'a [u8],
-    ) -> Result<(&'a [u8], Option<Arc<Schema>>), Unread> {
+    ) -> Result<(&'a [u8], Option<Arc<Schema>>), CommandReadError> {
         let (label, rest) = match self.batch {
-            Label::FOLLOWS => Label::split(bytes).ok_or(Unread::ByAll)?,
+            Label::FOLLOWS => Label::split(bytes).ok_or(CommandReadError::Malformed)?,
             label => (label, bytes),
         };
         let body = if label == Label::FOLLOWS {
@@ -123,8 +123,8 @@ impl Reader {
             self.find(label)?;
             rest
         };
-        self.look_whether_plain();
-        let used = self.known.first().ok_or(Unread::Unknown)?;
+        self.update_is_plain();
+        let used = self.known.first().ok_or(CommandReadError::UnknownSchema)?;
         if Some(used.label) == self.own {
             return Ok((body, None));
         }
@@ -139,35 +139,35 @@ impl Reader {
     }
 
     /// Marks the schema with this label as the most recently used.
-    fn find(&mut self, label: Label) -> Result<(), Unread> {
+    fn find(&mut self, label: Label) -> Result<(), CommandReadError> {
         let at = self.known.iter().position(|known| known.label == label);
-        let at = at.ok_or(Unread::Unknown)?;
+        let at = at.ok_or(CommandReadError::UnknownSchema)?;
         if at > 0 {
             self.known[..=at].rotate_right(1);
-            self.tell();
+            self.notify_writer();
         }
         Ok(())
     }
 
     /// Registers the schema at the start of `bytes`, and returns the command that follows it.
-    fn introduce<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], Unread> {
-        let (label, rest) = Label::split(bytes).ok_or(Unread::ByAll)?;
+    fn introduce<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], CommandReadError> {
+        let (label, rest) = Label::split(bytes).ok_or(CommandReadError::Malformed)?;
         let mut values = Values::new(rest);
-        let schema: Bytes = values.next().map_err(|_| Unread::ByAll)?;
+        let schema: Bytes = values.next().map_err(|_| CommandReadError::Malformed)?;
         let command = values.rest();
         if self.find(label).is_ok() {
             return Ok(command);
         }
-        let known = Known::new(label, schema, self.own).ok_or(Unread::ByAll)?;
+        let known = KnownSchema::new(label, schema, self.own).ok_or(CommandReadError::Malformed)?;
         self.known.insert(0, known);
         self.known.truncate(SCHEMAS_MAX);
-        self.tell();
+        self.notify_writer();
         Ok(command)
     }
 
     /// Notifies the encoder of the schemas that it no longer needs to send, and of the latest
     /// schema.
-    fn tell(&self) {
+    fn notify_writer(&self) {
         let labels = self.known.iter().map(|known| known.label);
         let latest = self.known.first().and_then(|known| known.schema.clone());
         self.writer.set_in_log(labels.collect(), latest);
@@ -189,35 +189,35 @@ impl Reader {
             |why: &dyn std::fmt::Display| RestoreError(format!("invalid command schemas: {why}"));
         let known: Vec<(u64, Bytes)> = wire::decode(chunk).map_err(|error| malformed(&error))?;
         let known = known.into_iter().take(SCHEMAS_MAX);
-        let known = known.map(|(label, bytes)| Known::new(Label(label), bytes, self.own));
-        let known: Option<Vec<Known>> = known.collect();
+        let known = known.map(|(label, bytes)| KnownSchema::new(Label(label), bytes, self.own));
+        let known: Option<Vec<KnownSchema>> = known.collect();
         self.known = known.ok_or_else(|| malformed(&"a schema does not match its label"))?;
-        self.tell();
+        self.notify_writer();
         Ok(())
     }
 }
 
 /// Decodes a command that was encoded with another schema.
 #[inline(never)]
-fn read_as<C: DeserializeOwned>(body: &[u8], schema: &Schema) -> Result<C, Unread> {
+fn read_as<C: DeserializeOwned>(body: &[u8], schema: &Schema) -> Result<C, CommandReadError> {
     decode_as(body, schema).map_err(|error| match error {
-        ReadError::Differs(difference) => Unread::Here(Box::new(difference)),
+        ReadError::Differs(difference) => CommandReadError::Incompatible(Box::new(difference)),
         // The writer's type may accept the value, so other members may have applied the command.
         ReadError::Refused { path, reason } => here(path, "a value", reason),
-        ReadError::Malformed(_) => Unread::ByAll,
+        ReadError::Malformed(_) => CommandReadError::Malformed,
     })
 }
 
-fn here(path: String, there: &str, here: String) -> Unread {
+fn here(path: String, there: &str, here: String) -> CommandReadError {
     let there = there.to_owned();
-    Unread::Here(Box::new(Difference {
+    CommandReadError::Incompatible(Box::new(Difference {
         path,
         remote: there,
         local: here,
     }))
 }
 
-impl Known {
+impl KnownSchema {
     /// Parses a schema. Returns `None` if the bytes are not a schema or do not match `label`.
     fn new(label: Label, bytes: Bytes, own: Option<Label>) -> Option<Self> {
         // Every member validates the schema, even its own, so that all reach the same result.

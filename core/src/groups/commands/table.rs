@@ -8,7 +8,7 @@ use smalti_base::{unique_id, wire};
 use smalti_consensus::ApplyContext;
 
 use super::tests::{read_by, set_voter, written};
-use super::{Incompatible, Writer};
+use super::{CommandWriteError, CommandWriter};
 use crate::groups::{Serialized, Snapshot as _, StateMachine};
 
 /// A serialized type, before or after a change.
@@ -48,28 +48,31 @@ fn reads<W: Item, R: Item>(value: &W) -> bool {
 /// Returns whether a node of version `W` can execute a command that a voter of version `R` must
 /// decode.
 fn executes<W: Item, R: Item>(value: &W) -> bool {
-    let [own, theirs] = [Writer::of::<Machine<W>>(), Writer::of::<Machine<R>>()];
+    let [own, theirs] = [
+        CommandWriter::of::<Machine<W>>(),
+        CommandWriter::of::<Machine<R>>(),
+    ];
     set_voter(&own, &theirs);
     match written(&own, value) {
         Ok(written) => read_by::<Machine<R>>(&written),
-        Err(Incompatible::For(..)) => false,
-        Err(Incompatible::Unencodable(error)) => panic!("{error}"),
+        Err(CommandWriteError::IncompatibleVoter(..)) => false,
+        Err(CommandWriteError::Unencodable(error)) => panic!("{error}"),
     }
 }
 
 /// Returns whether a node of version `W` can write a collection value that a voter of version `R`
 /// must decode.
-fn keeps<W: Item, R: Item>(value: &W) -> bool {
-    let [own, theirs] = [TypeInfo::of::<W>(), TypeInfo::of::<R>()].map(Writer::of_values);
+fn writes_to_collection<W: Item, R: Item>(value: &W) -> bool {
+    let [own, theirs] = [TypeInfo::of::<W>(), TypeInfo::of::<R>()].map(CommandWriter::of_values);
     set_voter(&own, &theirs);
     let value_bytes = wire::encode(value).unwrap();
-    let judged = own.judge(
+    let checked = own.check_values(
         Schema::of::<W>(),
         &[&value_bytes[..]].into_iter(),
         &std::iter::empty(),
     );
-    assert!(judged.is_err() || reads::<W, R>(value));
-    judged.is_ok()
+    assert!(checked.is_err() || reads::<W, R>(value));
+    checked.is_ok()
 }
 
 /// Returns whether a node of version `R` can restore a snapshot of version `W`.
@@ -109,8 +112,8 @@ fn commands<Old: Item, New: Item>() -> &'static str {
 }
 
 fn collections<Old: Item, New: Item>() -> &'static str {
-    let of_old = keeps::<Old, New>(&Old::plain());
-    let of_new = [New::plain(), New::novel()].map(|value| keeps::<New, Old>(&value));
+    let of_old = writes_to_collection::<Old, New>(&Old::plain());
+    let of_new = [New::plain(), New::novel()].map(|value| writes_to_collection::<New, Old>(&value));
     // A new node must decode the values that are already in the collection.
     let opens = reads::<Old, New>(&Old::plain());
     match (of_old, of_new) {

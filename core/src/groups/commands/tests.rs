@@ -10,13 +10,13 @@ use smalti_consensus::{
     ApplyContext, CommandsBuilder, FrozenState as _, Index, StateMachine as _, Term,
 };
 
-use super::{Incompatible, Label, Reader, Writer};
-use crate::groups::bytewise::Answer;
-use crate::groups::erased::Erased;
+use super::{CommandReader, CommandWriteError, CommandWriter, Label};
+use crate::groups::bytewise::CommandReply;
+use crate::groups::erased::ErasedMachine;
 use crate::groups::{Serialized, StateMachine, Stopped};
 
 /// Prefixes arbitrary command bytes with the writer's label and schema, like a first command.
-pub(in crate::groups) fn introduced(writer: &Writer, command: &[u8]) -> Vec<u8> {
+pub(in crate::groups) fn with_schema(writer: &CommandWriter, command: &[u8]) -> Vec<u8> {
     let mut written = BytesMut::new();
     written.extend_from_slice(&Label::FOLLOWS.to_bytes());
     written.extend_from_slice(&writer.label().unwrap().to_bytes());
@@ -121,16 +121,16 @@ version!(
 
 const PEER: PeerId = PeerId::from_bytes([7; 32]);
 
-fn apply(machine: &mut Erased, command: &[u8]) -> Answer<u64> {
+fn apply(machine: &mut ErasedMachine, command: &[u8]) -> CommandReply<u64> {
     let context = ApplyContext::new(Index(1), Term(1));
-    wire::decode(&machine.apply(context, command)).unwrap_or(Answer::Unknown)
+    wire::decode(&machine.apply(context, command)).unwrap_or(CommandReply::Unknown)
 }
 
 /// Encodes a command for a batch without a label.
 pub(super) fn written<C: Serialize + serde::de::DeserializeOwned + 'static>(
-    writer: &Writer,
+    writer: &CommandWriter,
     command: &C,
-) -> Result<Bytes, Incompatible> {
+) -> Result<Bytes, CommandWriteError> {
     let mut batch = CommandsBuilder::default();
     writer.write(command, &mut batch)?;
     let written = batch.take();
@@ -139,30 +139,32 @@ pub(super) fn written<C: Serialize + serde::de::DeserializeOwned + 'static>(
 }
 
 fn write<C: Serialize + serde::de::DeserializeOwned + 'static>(
-    machine: &Erased,
+    machine: &ErasedMachine,
     command: &C,
 ) -> Result<Bytes, String> {
     write_for(machine.writer(), command)
 }
 
 fn write_for<C: Serialize + serde::de::DeserializeOwned + 'static>(
-    writer: &Writer,
+    writer: &CommandWriter,
     command: &C,
 ) -> Result<Bytes, String> {
     written(writer, command).map_err(|error| match error {
-        Incompatible::Unencodable(error) => error.to_string(),
-        Incompatible::For(_, difference) => difference.to_string(),
+        CommandWriteError::Unencodable(error) => error.to_string(),
+        CommandWriteError::IncompatibleVoter(_, difference) => difference.to_string(),
     })
 }
 
 /// Returns whether a new state machine of type `M` can decode a command.
 pub(super) fn read_by<M: StateMachine>(command: &[u8]) -> bool {
-    let writer = Arc::new(Writer::of::<M>());
-    Reader::new(writer).read::<M::Command>(command).is_ok()
+    let writer = Arc::new(CommandWriter::of::<M>());
+    CommandReader::new(writer)
+        .read::<M::Command>(command)
+        .is_ok()
 }
 
 /// Makes `writer` write for one other voter, which has the command type of `voter`.
-pub(super) fn set_voter(writer: &Writer, voter: &Writer) {
+pub(super) fn set_voter(writer: &CommandWriter, voter: &CommandWriter) {
     let info = voter.command_type().unwrap();
     let schema = Schema::from_bytes(&info.schema.to_bytes().unwrap()).unwrap();
     let command_type = CommandType {
@@ -173,7 +175,7 @@ pub(super) fn set_voter(writer: &Writer, voter: &Writer) {
 }
 
 /// Notifies `machine` of a voter that has the command type of `other`.
-fn meet(machine: &Erased, other: &Erased) {
+fn add_voter(machine: &ErasedMachine, other: &ErasedMachine) {
     set_voter(machine.writer(), other.writer());
 }
 
@@ -187,31 +189,31 @@ const fn add(n: u64) -> new::Op {
 
 #[test]
 fn commands_include_the_schema_until_it_is_in_the_log() {
-    let mut machine = Erased::new(old::Machine::default());
+    let mut machine = ErasedMachine::new(old::Machine::default());
     let command = old::Op::Add { n: 3 };
     let first = write(&machine, &command).unwrap();
-    assert_eq!(apply(&mut machine, &first), Answer::Output(3));
+    assert_eq!(apply(&mut machine, &first), CommandReply::Output(3));
     let second = write(&machine, &command).unwrap();
     // The label, the variant and the number.
     assert_eq!(second.len(), 10);
-    assert_eq!(apply(&mut machine, &second), Answer::Output(6));
+    assert_eq!(apply(&mut machine, &second), CommandReply::Output(6));
     // Other members do not know the schema yet, even if they have the same type.
     for mut other in [
-        Erased::new(old::Machine::default()),
-        Erased::new(new::Machine::default()),
+        ErasedMachine::new(old::Machine::default()),
+        ErasedMachine::new(new::Machine::default()),
     ] {
-        assert_eq!(apply(&mut other, &second), Answer::Unknown);
-        assert_eq!(apply(&mut other, &first), Answer::Output(3));
-        assert_eq!(apply(&mut other, &second), Answer::Output(6));
+        assert_eq!(apply(&mut other, &second), CommandReply::Unknown);
+        assert_eq!(apply(&mut other, &first), CommandReply::Output(3));
+        assert_eq!(apply(&mut other, &second), CommandReply::Output(6));
     }
 }
 
 #[test]
 fn members_of_two_versions_reach_the_same_state() {
-    let mut old = Erased::new(old::Machine::default());
-    let mut new = Erased::new(new::Machine::default());
-    meet(&new, &old);
-    meet(&old, &new);
+    let mut old = ErasedMachine::new(old::Machine::default());
+    let mut new = ErasedMachine::new(new::Machine::default());
+    add_voter(&new, &old);
+    add_voter(&old, &new);
     let commands = [
         write(&old, &old::Op::Add { n: 1 }),
         write(&new, &add(10)),
@@ -220,15 +222,15 @@ fn members_of_two_versions_reach_the_same_state() {
     ];
     for (command, sum) in commands.into_iter().zip([1, 11, 0, 100]) {
         let command = command.unwrap();
-        assert_eq!(apply(&mut old, &command), Answer::Output(sum));
-        assert_eq!(apply(&mut new, &command), Answer::Output(sum));
+        assert_eq!(apply(&mut old, &command), CommandReply::Output(sum));
+        assert_eq!(apply(&mut new, &command), CommandReply::Output(sum));
     }
 }
 
 #[test]
 fn command_that_a_voter_cannot_decode_is_not_written() {
-    let old = Erased::new(old::Machine::default());
-    let new = Erased::new(new::Machine::default());
+    let old = ErasedMachine::new(old::Machine::default());
+    let new = ErasedMachine::new(new::Machine::default());
     let note = Some("now".to_owned());
     let refused = [
         (
@@ -255,27 +257,27 @@ fn command_that_a_voter_cannot_decode_is_not_written() {
     for (command, _) in &refused {
         assert!(write(&new, command).is_ok());
     }
-    meet(&new, &old);
-    for (command, says) in refused {
-        assert_eq!(write(&new, &command).unwrap_err(), says);
+    add_voter(&new, &old);
+    for (command, message) in refused {
+        assert_eq!(write(&new, &command).unwrap_err(), message);
     }
     // The check also applies if the voter has announced no type and the old type wrote the log.
-    let mut first = Erased::new(new::Machine::default());
+    let mut first = ErasedMachine::new(new::Machine::default());
     apply(&mut first, &write(&old, &old::Op::Clear).unwrap());
     first.writer().set_readers(vec![(PEER, None)]);
     assert!(write(&first, &new::Op::AddMany(vec![1])).is_err());
     assert!(write(&first, &add(1)).is_ok());
     // The voter has been upgraded.
-    meet(&new, &Erased::new(new::Machine::default()));
+    add_voter(&new, &ErasedMachine::new(new::Machine::default()));
     assert!(write(&new, &new::Op::AddMany(vec![1])).is_ok());
 }
 
 #[test]
 fn batches_have_the_label_once_the_schema_is_in_the_log() {
-    let mut machine = Erased::new(old::Machine::default());
+    let mut machine = ErasedMachine::new(old::Machine::default());
     assert_eq!(machine.writer().builder().label(), 0);
     let command = write(&machine, &old::Op::Add { n: 1 }).unwrap();
-    assert_eq!(apply(&mut machine, &command), Answer::Output(1));
+    assert_eq!(apply(&mut machine, &command), CommandReply::Output(1));
     let mut batch = machine.writer().builder();
     let command = old::Op::Add { n: 2 };
     machine.writer().write(&command, &mut batch).unwrap();
@@ -283,10 +285,10 @@ fn batches_have_the_label_once_the_schema_is_in_the_log() {
     let in_log = commands.iter().next().flatten().unwrap();
     assert_eq!(in_log, wire::encode(&command).unwrap());
     machine.expect(commands.label());
-    assert_eq!(apply(&mut machine, in_log), Answer::Output(3));
+    assert_eq!(apply(&mut machine, in_log), CommandReply::Output(3));
     // The label is unknown.
     machine.expect(commands.label() ^ 1);
-    assert_eq!(apply(&mut machine, in_log), Answer::Unknown);
+    assert_eq!(apply(&mut machine, in_log), CommandReply::Unknown);
 }
 
 /// Declares types that have equal schemas but accept different values.
@@ -343,8 +345,8 @@ rules!(loose, 200);
 
 #[test]
 fn member_stops_if_its_type_rejects_an_applied_command() {
-    let mut strict = Erased::new(strict::Machine::default());
-    let mut loose = Erased::new(loose::Machine::default());
+    let mut strict = ErasedMachine::new(strict::Machine::default());
+    let mut loose = ErasedMachine::new(loose::Machine::default());
     let command = write(&loose, &loose::Percent(150)).unwrap();
     apply(&mut loose, &command);
     apply(&mut strict, &command);
@@ -358,10 +360,13 @@ fn member_stops_if_its_type_rejects_an_applied_command() {
 
 #[test]
 fn a_command_that_its_own_type_refuses_is_never_written() {
-    let mut machine = Erased::new(strict::Machine::default());
+    let mut machine = ErasedMachine::new(strict::Machine::default());
     for n in 0..20 {
         let command = write(&machine, &strict::Percent(n)).unwrap();
-        assert_eq!(apply(&mut machine, &command), Answer::Output(n.into()));
+        assert_eq!(
+            apply(&mut machine, &command),
+            CommandReply::Output(n.into())
+        );
     }
     assert!(write(&machine, &strict::Percent(150)).is_err());
     let mut batch = machine.writer().builder();
@@ -372,66 +377,66 @@ fn a_command_that_its_own_type_refuses_is_never_written() {
 
 #[test]
 fn invalid_schema_is_rejected_by_all_members_regardless_of_label() {
-    let old = Erased::new(old::Machine::default());
-    let new = Erased::new(new::Machine::default());
+    let old = ErasedMachine::new(old::Machine::default());
+    let new = ErasedMachine::new(new::Machine::default());
     let mut command = BytesMut::new();
     command.extend_from_slice(&Label::FOLLOWS.to_bytes());
     command.extend_from_slice(&new.writer().label().unwrap().to_bytes());
     wire::encode_into(&Bytes::from_static(&[0xff; 3]), &mut command).unwrap();
     wire::encode_into(&add(5), &mut command).unwrap();
     for mut machine in [old, new] {
-        let answer: Answer<u64> = apply(&mut machine, &command);
-        assert_eq!(answer, Answer::Undecodable);
+        let answer: CommandReply<u64> = apply(&mut machine, &command);
+        assert_eq!(answer, CommandReply::Undecodable);
         assert!(machine.failed().is_none());
     }
 }
 
 #[test]
 fn values_are_checked_for_voters_without_an_announced_type() {
-    let writer = Writer::of_values(TypeInfo::of::<new::Op>());
+    let writer = CommandWriter::of_values(TypeInfo::of::<new::Op>());
     let schema = Schema::of::<new::Op>();
     let value = wire::encode(&new::Op::AddMany(vec![1])).unwrap();
-    let judge = |present: &[&Schema]| {
+    let is_compatible = |present: &[&Schema]| {
         let present = present.iter().copied();
-        let judged = writer.judge(schema, &[&value[..]].into_iter(), &present);
-        judged.is_ok()
+        let checked = writer.check_values(schema, &[&value[..]].into_iter(), &present);
+        checked.is_ok()
     };
-    let there = [Schema::of::<old::Op>()];
-    assert!(judge(&there), "there is no other voter");
+    let old_schemas = [Schema::of::<old::Op>()];
+    assert!(is_compatible(&old_schemas), "there is no other voter");
     writer.set_readers(vec![(PEER, None)]);
-    assert!(judge(&[]) && !judge(&there));
-    let other = Writer::of_values(TypeInfo::of::<new::Op>());
+    assert!(is_compatible(&[]) && !is_compatible(&old_schemas));
+    let other = CommandWriter::of_values(TypeInfo::of::<new::Op>());
     set_voter(&writer, &other);
-    assert!(judge(&there), "the voter was upgraded");
+    assert!(is_compatible(&old_schemas), "the voter was upgraded");
 }
 
 #[test]
 fn only_the_member_that_cannot_decode_a_committed_command_stops() {
-    let mut old = Erased::new(old::Machine::default());
-    let mut new = Erased::new(new::Machine::default());
+    let mut old = ErasedMachine::new(old::Machine::default());
+    let mut new = ErasedMachine::new(new::Machine::default());
     let command = write(&new, &new::Op::AddMany(vec![1, 2])).unwrap();
     apply(&mut old, &command);
     let Some(Stopped::IncompatibleSchema(difference)) = old.failed() else {
         panic!("{:?}", old.failed());
     };
-    let says = "`Op::AddMany`: a variant there, unknown here";
-    assert_eq!(difference.to_string(), says);
-    assert_eq!(apply(&mut new, &command), Answer::Output(3));
+    let message = "`Op::AddMany`: a variant there, unknown here";
+    assert_eq!(difference.to_string(), message);
+    assert_eq!(apply(&mut new, &command), CommandReply::Output(3));
 }
 
 #[test]
 fn snapshot_transfers_state_and_schemas_between_versions() {
-    let mut old = Erased::new(old::Machine::default());
+    let mut old = ErasedMachine::new(old::Machine::default());
     let command = write(&old, &old::Op::Add { n: 3 }).unwrap();
     apply(&mut old, &command);
     let short = write(&old, &old::Op::Add { n: 4 }).unwrap();
     let chunks = old.freeze().chunks(16).unwrap();
-    let mut new = Erased::new(new::Machine::default());
+    let mut new = ErasedMachine::new(new::Machine::default());
     new.restore(&chunks).unwrap();
-    assert_eq!(apply(&mut new, &short), Answer::Output(7));
-    let mut back = Erased::new(old::Machine::default());
+    assert_eq!(apply(&mut new, &short), CommandReply::Output(7));
+    let mut back = ErasedMachine::new(old::Machine::default());
     back.restore(&new.freeze().chunks(16).unwrap()).unwrap();
-    assert_eq!(apply(&mut back, &short), Answer::Output(11));
+    assert_eq!(apply(&mut back, &short), CommandReply::Output(11));
 }
 
 mod flawed {

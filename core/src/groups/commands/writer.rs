@@ -29,39 +29,39 @@ use crate::groups::machine::StateMachine;
 /// without the fields that the voter does not know, and then decoded locally. If the result is a
 /// different command, the voter would misinterpret it, so it is not sent. If the voter's type has
 /// no additional fields, the command is sent in the voter's schema.
-pub(in crate::groups) struct Writer {
-    own: Option<Own>,
+pub(in crate::groups) struct CommandWriter {
+    own: Option<LocalType>,
     /// Whether checks can be skipped, because all voters have the local type and its schema is in
     /// the log.
     is_plain: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<CommandWriterState>,
 }
 
-struct Own {
+struct LocalType {
     info: TypeInfo,
     label: Label,
     /// Whether the type describes commands or values.
-    of: Of,
+    of: TypeScope,
 }
 
 /// The part of a command that a type describes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Of {
+enum TypeScope {
     /// The whole command.
     Commands,
     /// The values in a command that specifies their schema itself.
     Values,
 }
 
-impl Own {
-    fn new(info: TypeInfo, of: Of) -> Self {
+impl LocalType {
+    fn new(info: TypeInfo, of: TypeScope) -> Self {
         let label = Label::of(info.schema);
         Self { info, label, of }
     }
 }
 
 #[derive(Default)]
-struct State {
+struct CommandWriterState {
     /// The schemas in the log.
     in_log: BTreeSet<Label>,
     /// The schema of the latest command, unless it is the local schema.
@@ -71,11 +71,11 @@ struct State {
     /// The voters with a different type. A voter that has not announced its type is assumed to have
     /// the latest schema in the log. This prevents the first upgraded node from sending commands
     /// that no other member knows.
-    others: Vec<Other>,
+    others: Vec<DifferingVoter>,
 }
 
 /// A voter with a different type.
-struct Other {
+struct DifferingVoter {
     peer: PeerId,
     /// The voter's schema, without the fields that the local type lacks and the voter fills with
     /// defaults.
@@ -84,7 +84,7 @@ struct Other {
     is_whole: bool,
 }
 
-impl Other {
+impl DifferingVoter {
     fn new(peer: PeerId, theirs: &Schema, filled: &[Field], own: &Schema) -> Self {
         let shared = common(theirs, filled, own);
         let is_whole = shared.digest() == theirs.digest();
@@ -98,29 +98,29 @@ impl Other {
 
 /// The reason why a command was not written.
 #[derive(Debug)]
-pub(in crate::groups) enum Incompatible {
+pub(in crate::groups) enum CommandWriteError {
     /// The command cannot be encoded.
     Unencodable(EncodeError),
     /// This voter cannot decode the command without losing data.
-    For(PeerId, Box<Difference>),
+    IncompatibleVoter(PeerId, Box<Difference>),
 }
 
-impl Writer {
+impl CommandWriter {
     /// Creates an encoder for the commands of `M`.
     pub(in crate::groups) fn of<M: StateMachine>() -> Self {
         let own = (!M::COMMANDS_DESCRIBE_THEMSELVES)
-            .then(|| Own::new(TypeInfo::of::<M::Command>(), Of::Commands));
+            .then(|| LocalType::new(TypeInfo::of::<M::Command>(), TypeScope::Commands));
         Self::new(own)
     }
 
     /// Creates an encoder for self-describing commands that contain values of this type.
     pub(in crate::groups) fn of_values(values: TypeInfo) -> Self {
-        Self::new(Some(Own::new(values, Of::Values)))
+        Self::new(Some(LocalType::new(values, TypeScope::Values)))
     }
 
-    fn new(own: Option<Own>) -> Self {
+    fn new(own: Option<LocalType>) -> Self {
         Self {
-            is_plain: AtomicBool::new(own.as_ref().is_none_or(|own| own.of == Of::Values)),
+            is_plain: AtomicBool::new(own.as_ref().is_none_or(|own| own.of == TypeScope::Values)),
             own,
             state: Mutex::default(),
         }
@@ -128,8 +128,10 @@ impl Writer {
 
     /// Returns the command type, unless commands describe themselves.
     #[inline]
-    fn commands(&self) -> Option<&Own> {
-        self.own.as_ref().filter(|own| own.of == Of::Commands)
+    fn commands(&self) -> Option<&LocalType> {
+        self.own
+            .as_ref()
+            .filter(|own| own.of == TypeScope::Commands)
     }
 
     /// Returns the command schema, unless commands describe themselves.
@@ -147,7 +149,7 @@ impl Writer {
         self.own.as_ref().map(|own| own.info)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, CommandWriterState> {
         self.state.lock().ignore_poison()
     }
 
@@ -162,7 +164,7 @@ impl Writer {
         self.change(|state| state.readers = readers);
     }
 
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    fn change(&self, change: impl FnOnce(&mut CommandWriterState)) {
         let Some(own) = &self.own else {
             return;
         };
@@ -176,13 +178,13 @@ impl Writer {
                 None => (latest.as_ref()?, &[][..]),
             };
             let differs = schema.digest() != own.info.schema.digest();
-            differs.then(|| Other::new(*peer, schema, filled, own.info.schema))
+            differs.then(|| DifferingVoter::new(*peer, schema, filled, own.info.schema))
         });
         state.others = others.collect();
         let is_plain = state.others.is_empty()
             && match own.of {
-                Of::Commands => state.in_log.contains(&own.label),
-                Of::Values => state.readers.iter().all(|(_, theirs)| theirs.is_some()),
+                TypeScope::Commands => state.in_log.contains(&own.label),
+                TypeScope::Values => state.readers.iter().all(|(_, theirs)| theirs.is_some()),
             };
         self.is_plain.store(is_plain, Ordering::Release);
     }
@@ -194,33 +196,38 @@ impl Writer {
     ///
     /// # Errors
     /// Returns the first voter that cannot decode a value, with the schema difference.
-    pub(in crate::groups) fn judge<'a>(
+    pub(in crate::groups) fn check_values<'a>(
         &self,
         schema: &Schema,
         values: &(impl Iterator<Item = &'a [u8]> + Clone),
         present: &(impl Iterator<Item = &'a Schema> + Clone),
-    ) -> Result<(), Incompatible> {
+    ) -> Result<(), CommandWriteError> {
         if self.is_plain.load(Ordering::Acquire) {
             return Ok(());
         }
         let state = self.lock();
         let others = state.others.iter().map(|it| (it.peer, &it.shared));
-        let unheard = state.readers.iter().filter(|(_, theirs)| theirs.is_none());
-        let unheard = unheard.flat_map(|(peer, _)| present.clone().map(|theirs| (*peer, theirs)));
-        let mut all = others.chain(unheard).peekable();
+        let unannounced = state.readers.iter().filter(|(_, theirs)| theirs.is_none());
+        let unannounced =
+            unannounced.flat_map(|(peer, _)| present.clone().map(|theirs| (*peer, theirs)));
+        let mut all = others.chain(unannounced).peekable();
         if let Some((peer, _)) = all.peek()
             && schema.to_bytes().is_none()
         {
-            let difference = unlike(schema, "value", "a type that can be described");
-            return Err(Incompatible::For(*peer, Box::new(difference)));
+            let difference = mismatch(schema, "value", "a type that can be described");
+            return Err(CommandWriteError::IncompatibleVoter(
+                *peer,
+                Box::new(difference),
+            ));
         }
         for (peer, theirs) in all {
-            let refused = |difference| Incompatible::For(peer, Box::new(difference));
+            let refused =
+                |difference| CommandWriteError::IncompatibleVoter(peer, Box::new(difference));
             for value in values.clone() {
                 // Members store the value as it was written, so unknown fields are not lost.
                 recast(value, schema, theirs).map_err(|error| match error {
                     ReadError::Differs(difference) => refused(difference.reversed()),
-                    error => refused(unlike(schema, "value", &error.to_string())),
+                    error => refused(mismatch(schema, "value", &error.to_string())),
                 })?;
             }
         }
@@ -249,7 +256,7 @@ impl Writer {
         &self,
         command: &C,
         to: &mut CommandsBuilder,
-    ) -> Result<usize, Incompatible> {
+    ) -> Result<usize, CommandWriteError> {
         if to.label() == Label::FOLLOWS.0
             && let Some(own) = self.commands()
         {
@@ -260,24 +267,25 @@ impl Writer {
             true => schema::encode_into(command, out),
             false => schema::encode_readable(command, out),
         });
-        written.map_err(Incompatible::Unencodable)
+        written.map_err(CommandWriteError::Unencodable)
     }
 
     #[inline(never)]
     fn write_labelled<C: Serialize + DeserializeOwned + 'static>(
         &self,
-        own: &Own,
+        own: &LocalType,
         command: &C,
         out: &mut BytesMut,
-    ) -> Result<(), Incompatible> {
+    ) -> Result<(), CommandWriteError> {
         let mut encoded = BytesMut::new();
-        schema::encode_readable(command, &mut encoded).map_err(Incompatible::Unencodable)?;
+        schema::encode_readable(command, &mut encoded).map_err(CommandWriteError::Unencodable)?;
         let state = self.lock();
         let mut agreed = None;
         for other in &state.others {
-            let written = suits::<C>(&encoded, own.info.schema, &other.shared);
-            let written = written
-                .map_err(|difference| Incompatible::For(other.peer, Box::new(difference)))?;
+            let written = convert_losslessly::<C>(&encoded, own.info.schema, &other.shared);
+            let written = written.map_err(|difference| {
+                CommandWriteError::IncompatibleVoter(other.peer, Box::new(difference))
+            })?;
             if other.is_whole {
                 agreed.get_or_insert((&other.shared, written));
             }
@@ -293,7 +301,7 @@ impl Writer {
             out.put_slice(&Label::FOLLOWS.to_bytes());
             out.put_slice(&label.to_bytes());
             let schema = Bytes::from(schema.to_bytes().unwrap_or_default());
-            wire::encode_into(&schema, out).map_err(Incompatible::Unencodable)?;
+            wire::encode_into(&schema, out).map_err(CommandWriteError::Unencodable)?;
         }
         out.put_slice(command);
         Ok(())
@@ -301,7 +309,7 @@ impl Writer {
 }
 
 /// Returns a difference for a value that another type does not represent in the same way.
-fn unlike(own: &Schema, what: &str, there: &str) -> Difference {
+fn mismatch(own: &Schema, what: &str, there: &str) -> Difference {
     Difference {
         path: own.name().unwrap_or(what).to_owned(),
         remote: there.to_owned(),
@@ -313,12 +321,12 @@ fn unlike(own: &Schema, what: &str, there: &str) -> Difference {
 ///
 /// # Errors
 /// Fails if the conversion loses information, so that the result decodes to a different command.
-fn suits<C: Serialize + DeserializeOwned + 'static>(
+fn convert_losslessly<C: Serialize + DeserializeOwned + 'static>(
     encoded: &[u8],
     own: &Schema,
     theirs: &Schema,
 ) -> Result<Vec<u8>, Difference> {
-    let other = || unlike(own, "command", "another command");
+    let other = || mismatch(own, "command", "another command");
     let recast = recast(encoded, own, theirs).map_err(|error| match error {
         // Swap the sides, because the error is from the voter's point of view.
         ReadError::Differs(difference) => difference.reversed(),

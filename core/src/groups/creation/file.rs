@@ -7,7 +7,7 @@ use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_base::time::Duration;
 use smalti_base::wire;
-use smalti_consensus::creation::{Input, Stored};
+use smalti_consensus::creation::{Input, StoredTable};
 use tokio_util::sync::CancellationToken;
 
 use super::Creation;
@@ -21,9 +21,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reads the table. If the file is unreadable, the node starts like a node with an empty disk, and
 /// reads the table from the other bootstrap peers before it serves.
-pub(crate) async fn read(runtime: &dyn Runtime, disk: Option<Arc<dyn Disk>>) -> Stored {
+pub(crate) async fn read(runtime: &dyn Runtime, disk: Option<Arc<dyn Disk>>) -> StoredTable {
     let Some(disk) = disk else {
-        return Stored::default();
+        return StoredTable::default();
     };
     let read = move || decode(&text_file::read_bytes(&*disk, NAME, LEN_MAX)?);
     match run_blocking(runtime, "read registrations", read).await {
@@ -34,9 +34,9 @@ pub(crate) async fn read(runtime: &dyn Runtime, disk: Option<Arc<dyn Disk>>) -> 
                 %error,
                 "failed to read the group registrations; rebuilding them from other nodes"
             );
-            Stored::default()
+            StoredTable::default()
         }
-        _ => Stored::default(),
+        _ => StoredTable::default(),
     }
 }
 
@@ -82,13 +82,13 @@ fn checksum(bytes: &[u8]) -> Digest {
     Digest::of("smalti registrations 1", &[bytes])
 }
 
-pub(super) fn encode(stored: &Stored) -> Bytes {
+pub(super) fn encode(stored: &StoredTable) -> Bytes {
     let mut bytes = wire::encode(stored).expect("ids and numbers can be encoded");
     bytes.extend_from_slice(checksum(&bytes).as_bytes());
     bytes.into()
 }
 
-fn decode(bytes: &[u8]) -> io::Result<Stored> {
+fn decode(bytes: &[u8]) -> io::Result<StoredTable> {
     let body = bytes.split_last_chunk();
     let body = body.filter(|(body, sum)| checksum(body).as_bytes() == *sum);
     let stored = body.and_then(|(body, _)| wire::decode(body).ok());
@@ -101,8 +101,8 @@ mod tests {
 
     #[test]
     fn a_flipped_bit_or_a_truncation_is_detected() {
-        let bytes = encode(&Stored::default());
-        assert_eq!(decode(&bytes).unwrap(), Stored::default());
+        let bytes = encode(&StoredTable::default());
+        assert_eq!(decode(&bytes).unwrap(), StoredTable::default());
         for index in 0..bytes.len() {
             let mut corrupt = bytes.to_vec();
             corrupt[index] ^= 1;

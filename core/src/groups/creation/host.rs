@@ -14,7 +14,9 @@ use smalti_discovery::BootstrapPeer;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::links::{self, LinkId, Message, OpenLink, Registrations, Role};
+use super::links::{
+    self, LinkRole, RegistrationLink, RegistrationLinkId, RegistrationMessage, Registrations,
+};
 use super::{AfterDelete, Creation, deletions, file, unlisted};
 use crate::connections::Connections;
 use crate::connections::link::{Link, Protocol};
@@ -33,14 +35,18 @@ pub(super) enum Event {
         mpsc::UnboundedSender<inbox::Event>,
     ),
     Delete(GroupId, AfterDelete, oneshot::Sender<()>),
-    Opened(Box<Link<Registrations>>, Role),
-    Message(LinkId, Message, OwnedSemaphorePermit),
-    Closed(LinkId),
+    Opened(Box<Link<Registrations>>, LinkRole),
+    Message(
+        RegistrationLinkId,
+        RegistrationMessage,
+        OwnedSemaphorePermit,
+    ),
+    Closed(RegistrationLinkId),
     /// The sender is dropped once all links are closed.
     ShutDown(mpsc::Sender<()>),
 }
 
-struct Group {
+struct CreationGroup {
     worker: mpsc::UnboundedSender<inbox::Event>,
     deletions: Vec<oneshot::Sender<()>>,
     /// Whether a pending deletion requires the worker to stop.
@@ -50,15 +56,15 @@ struct Group {
     checking: Option<DropGuard>,
 }
 
-pub(super) struct Host {
+pub(super) struct CreationHost {
     tasks: Tasks,
     connections: Connections,
     discovery: Discovery,
     list: Vec<BootstrapPeer>,
     disk: Option<Arc<dyn Disk>>,
     creation: Creation,
-    groups: BTreeMap<GroupId, Group>,
-    links: BTreeMap<(PeerId, Role), OpenLink>,
+    groups: BTreeMap<GroupId, CreationGroup>,
+    links: BTreeMap<(PeerId, LinkRole), RegistrationLink>,
     links_opened: u64,
     /// Dropping a guard cancels the attempt to connect.
     connecting: BTreeMap<PeerId, DropGuard>,
@@ -67,7 +73,7 @@ pub(super) struct Host {
     is_shut_down: bool,
 }
 
-impl Host {
+impl CreationHost {
     pub(super) fn new(
         tasks: &Tasks,
         connections: &Connections,
@@ -92,32 +98,32 @@ impl Host {
         }
     }
 
-    fn opened(&mut self, link: Link<Registrations>, role: Role) -> Option<Input> {
+    fn opened(&mut self, link: Link<Registrations>, role: LinkRole) -> Option<Input> {
         let peer = link.peer();
-        if role == Role::Client {
+        if role == LinkRole::Client {
             // The state machine has cancelled this attempt, or a later one has succeeded.
             self.connecting.remove(&peer)?;
         }
         self.links_opened += 1;
-        let id = LinkId {
+        let id = RegistrationLinkId {
             key: (peer, role),
             number: self.links_opened,
         };
         let link = links::spawn(&self.tasks, link, id, self.creation.clone());
         self.links.insert(id.key, link);
         Some(match role {
-            Role::Client => Input::Connected(peer),
-            Role::Registrar => Input::SessionClosed(peer),
+            LinkRole::Client => Input::Connected(peer),
+            LinkRole::Registrar => Input::SessionClosed(peer),
         })
     }
 
-    fn is_current(&self, id: LinkId) -> bool {
+    fn is_current(&self, id: RegistrationLinkId) -> bool {
         self.links
             .get(&id.key)
             .is_some_and(|link| link.number == id.number)
     }
 
-    fn send(&mut self, key: (PeerId, Role), message: Message) {
+    fn send(&mut self, key: (PeerId, LinkRole), message: RegistrationMessage) {
         let link = self.links.get(&key);
         if link.is_some_and(|link| link.queue.try_send(message).is_err()) {
             // Later messages must not overtake the lost one.
@@ -141,7 +147,7 @@ impl Host {
         let (connections, creation) = (self.connections.clone(), self.creation.clone());
         self.tasks.spawn("connect to bootstrap peer", async move {
             match cancel.run_until_cancelled(connections.open(peer)).await {
-                Some(Ok(link)) => creation.push(Event::Opened(Box::new(link), Role::Client)),
+                Some(Ok(link)) => creation.push(Event::Opened(Box::new(link), LinkRole::Client)),
                 Some(Err(error)) => {
                     tracing::debug!(peer = %peer.short(), %error, "bootstrap peer unreachable");
                 }
@@ -169,7 +175,7 @@ impl Host {
                     creation.input(Input::Identified(addresses, peer.id));
                     // Discovery dials only one node of a name, which could leave several networks.
                     if is_resolved {
-                        unlisted::meet(&discovery, peer).await;
+                        unlisted::dial_if_unknown(&discovery, peer).await;
                     }
                 }
                 Err(error) => tracing::debug!(%at, %error, "bootstrap peer unreachable"),
@@ -206,7 +212,7 @@ impl Host {
     fn shut_down(&mut self, guard: mpsc::Sender<()>) {
         self.is_shut_down = true;
         let links = std::mem::take(&mut self.links).into_iter();
-        let clients = links.filter(|((_, role), _)| *role == Role::Client);
+        let clients = links.filter(|((_, role), _)| *role == LinkRole::Client);
         let ends = clients
             .map(|(_, link)| link.closed)
             .chain(self.saved.take());
@@ -220,14 +226,14 @@ impl Host {
     }
 }
 
-const fn closed((peer, role): (PeerId, Role)) -> Input {
+const fn closed((peer, role): (PeerId, LinkRole)) -> Input {
     match role {
-        Role::Client => Input::Disconnected(peer),
-        Role::Registrar => Input::SessionClosed(peer),
+        LinkRole::Client => Input::Disconnected(peer),
+        LinkRole::Registrar => Input::SessionClosed(peer),
     }
 }
 
-impl driver::Host for Host {
+impl driver::MachineHost for CreationHost {
     type Machine = Bootstrap;
     type Event = Event;
 
@@ -241,7 +247,7 @@ impl driver::Host for Host {
                 Some(input)
             }
             Event::Join(group, settings, gate, worker) => {
-                let joined = Group {
+                let joined = CreationGroup {
                     worker,
                     deletions: Vec::new(),
                     stops: false,
@@ -261,10 +267,10 @@ impl driver::Host for Host {
             Event::Opened(link, role) => self.opened(*link, role),
             Event::Message(id, message, _permit) if self.is_current(id) => {
                 match (id.key, message) {
-                    ((peer, Role::Client), Message::Reply(reply)) => {
+                    ((peer, LinkRole::Client), RegistrationMessage::Reply(reply)) => {
                         Some(Input::Reply(peer, reply))
                     }
-                    ((peer, Role::Registrar), Message::Request(it)) => {
+                    ((peer, LinkRole::Registrar), RegistrationMessage::Request(it)) => {
                         Some(Input::Request(peer, it))
                     }
                     (key, _) => self.links.remove(&key).map(|_| closed(key)),
@@ -294,11 +300,15 @@ impl driver::Host for Host {
             Output::Connect(peer) => self.connect(peer),
             Output::Disconnect(peer) => {
                 self.connecting.remove(&peer);
-                self.links.remove(&(peer, Role::Client));
+                self.links.remove(&(peer, LinkRole::Client));
             }
-            Output::Request(peer, it) => self.send((peer, Role::Client), Message::Request(it)),
-            Output::Reply(peer, it) => self.send((peer, Role::Registrar), Message::Reply(it)),
-            Output::CloseSession(peer) => drop(self.links.remove(&(peer, Role::Registrar))),
+            Output::Request(peer, it) => {
+                self.send((peer, LinkRole::Client), RegistrationMessage::Request(it));
+            }
+            Output::Reply(peer, it) => {
+                self.send((peer, LinkRole::Registrar), RegistrationMessage::Reply(it));
+            }
+            Output::CloseSession(peer) => drop(self.links.remove(&(peer, LinkRole::Registrar))),
             Output::Advertise(is_unlisted) => {
                 unlisted::advertise(&self.discovery, is_unlisted);
             }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_base::wire::Alpn;
-use smalti_consensus::creation::{Reply, Request};
+use smalti_consensus::creation::{RegistrarReply, RegistrarRequest};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::Creation;
 use super::host::Event;
-use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol, closed_for_long};
+use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol, linger_expired};
 use crate::connections::{LinkError, Listener};
 use crate::task::Tasks;
 
@@ -28,53 +28,53 @@ impl Protocol for Registrations {
     const ALPN: Alpn = Alpn::new("/smalti/registrations/1");
     const ACCESS: Access = Access::GroupKeys;
     const MESSAGE_LEN_MAX: usize = 256 << 10;
-    type Message = Message;
+    type Message = RegistrationMessage;
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Message {
-    Request(Request),
-    Reply(Reply),
+pub(crate) enum RegistrationMessage {
+    Request(RegistrarRequest),
+    Reply(RegistrarReply),
 }
 
 /// The role of this node on a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Role {
+pub(super) enum LinkRole {
     Client,
     Registrar,
 }
 
 /// Distinguishes a link from earlier links with the same peer and role.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LinkId {
-    pub(super) key: (PeerId, Role),
+pub(super) struct RegistrationLinkId {
+    pub(super) key: (PeerId, LinkRole),
     pub(super) number: u64,
 }
 
 /// The state machine's end of a link. Dropping it closes the link after the queued messages.
-pub(super) struct OpenLink {
+pub(super) struct RegistrationLink {
     pub(super) number: u64,
-    pub(super) queue: mpsc::Sender<Message>,
+    pub(super) queue: mpsc::Sender<RegistrationMessage>,
     pub(super) closed: CancellationToken,
     _closing: DropGuard,
 }
 
 pub(super) async fn accept(mut listener: Listener<Registrations>, creation: Creation) {
     while let Some(link) = listener.accept().await {
-        creation.push(Event::Opened(Box::new(link), Role::Registrar));
+        creation.push(Event::Opened(Box::new(link), LinkRole::Registrar));
     }
 }
 
 pub(super) fn spawn(
     tasks: &Tasks,
     link: Link<Registrations>,
-    id: LinkId,
+    id: RegistrationLinkId,
     creation: Creation,
-) -> OpenLink {
+) -> RegistrationLink {
     let (queue, queued) = mpsc::channel(UNSENT_MAX);
     let (closing, closed) = (CancellationToken::new(), CancellationToken::new());
-    let connection = link.lease().connection().clone();
-    let is_overdue = closed_for_long(tasks.clone(), closing.clone(), connection);
+    let connection = link.guard().connection().clone();
+    let is_overdue = linger_expired(tasks.clone(), closing.clone(), connection);
     let (sender, receiver) = link.split();
     let guard = closed.clone().drop_guard();
     tasks.spawn("registration link", async move {
@@ -89,7 +89,7 @@ pub(super) fn spawn(
         creation.push(Event::Closed(id));
         drop(guard);
     });
-    OpenLink {
+    RegistrationLink {
         number: id.number,
         queue,
         closed,
@@ -99,7 +99,7 @@ pub(super) fn spawn(
 
 async fn send(
     mut sender: LinkSender<Registrations>,
-    mut queued: mpsc::Receiver<Message>,
+    mut queued: mpsc::Receiver<RegistrationMessage>,
 ) -> Result<(), LinkError> {
     let mut batch = Vec::new();
     while queued.recv_many(&mut batch, UNHANDLED_MAX).await > 0 {
@@ -114,7 +114,7 @@ async fn send(
 
 async fn receive(
     mut receiver: LinkReceiver<Registrations>,
-    id: LinkId,
+    id: RegistrationLinkId,
     creation: &Creation,
 ) -> Result<(), LinkError> {
     let budget = Arc::new(Semaphore::new(UNHANDLED_MAX));

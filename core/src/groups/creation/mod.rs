@@ -22,13 +22,13 @@ use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::creation::{
-    Bootstrap, Config, GroupInput, GroupSettings, Input, ListEntry, Stored,
+    Bootstrap, Config, GroupInput, GroupSettings, Input, ListEntry, StoredTable,
 };
 use smalti_discovery::BootstrapPeer;
 use tokio::sync::{mpsc, oneshot};
 
 pub(crate) use self::file::read as read_registrations;
-use self::host::{Event, Host};
+use self::host::{CreationHost, Event};
 pub(crate) use self::links::Registrations;
 use super::inbox;
 use crate::connections::{Connections, Listener};
@@ -56,9 +56,9 @@ pub(crate) struct Setup {
     pub(crate) is_loopback: bool,
     pub(crate) listener: Listener<Registrations>,
     /// The search for nodes with mDNS or the DHT.
-    pub(crate) nearby: Option<Box<dyn LocalDiscovery>>,
+    pub(crate) local_discovery: Option<Box<dyn LocalDiscovery>>,
     pub(crate) disk: Option<Arc<dyn Disk>>,
-    pub(crate) stored: Stored,
+    pub(crate) stored: StoredTable,
 }
 
 impl Setup {
@@ -120,7 +120,7 @@ impl Creation {
         unlisted::start(
             tasks,
             discovery,
-            setup.nearby,
+            setup.local_discovery,
             is_unlisted,
             creation.clone(),
         );
@@ -128,7 +128,7 @@ impl Creation {
             "accept registrations",
             links::accept(setup.listener, creation.clone()),
         );
-        let host = Host::new(
+        let host = CreationHost::new(
             tasks,
             connections,
             discovery,

@@ -27,21 +27,21 @@ const CANDIDATES_MAX: usize = 32;
 pub(super) fn start(
     tasks: &Tasks,
     discovery: &Discovery,
-    nearby: Option<Box<dyn LocalDiscovery>>,
+    local_discovery: Option<Box<dyn LocalDiscovery>>,
     is_unlisted: bool,
     creation: Creation,
 ) {
     if is_unlisted {
         advertise(discovery, true);
     }
-    let search = nearby
+    let search = local_discovery
         .as_ref()
         .map_or(Duration::ZERO, |it| 2 * it.discovery_delay());
-    if let Some(mut nearby) = nearby {
+    if let Some(mut local_discovery) = local_discovery {
         let discovery = discovery.clone();
         tasks.spawn("search for nodes", async move {
             loop {
-                meet(&discovery, nearby.next().await).await;
+                dial_if_unknown(&discovery, local_discovery.next().await).await;
             }
         });
     }
@@ -66,7 +66,7 @@ pub(super) fn advertise(discovery: &Discovery, is_unlisted: bool) {
 }
 
 /// Joins the network of `found`, unless the catalog already lists that node.
-pub(super) async fn meet(discovery: &Discovery, found: PeerAddr) {
+pub(super) async fn dial_if_unknown(discovery: &Discovery, found: PeerAddr) {
     // An unsigned address must not replace the addresses that the peer has signed.
     if found.id != discovery.local_id() && discovery.catalog().get(&found.id).is_none() {
         // Fails only if the node shuts down.

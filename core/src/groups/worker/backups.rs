@@ -71,7 +71,7 @@ impl Backups {
                 // The delayed writes must never reach the store.
                 *write = Box::pin(std::future::pending());
                 return Err(StorageError::Disk {
-                    doing: "writing a backup",
+                    operation: "writing a backup",
                     cause: error.to_string(),
                 });
             }

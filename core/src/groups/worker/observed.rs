@@ -3,7 +3,7 @@
 use smalti_base::id::Digest;
 use smalti_consensus::Index;
 
-use super::Worker;
+use super::GroupWorker;
 use crate::groups::view::GroupStatus;
 use crate::observer::{self, Activity, Event, Outcome, ReplicaState, Span};
 
@@ -12,7 +12,7 @@ const REPORT_INTERVAL_MIN: u64 = 8;
 /// Digesting a large state is slow, so the interval grows by one entry per this many bytes.
 const BYTES_PER_ENTRY: u64 = 64;
 
-impl Worker {
+impl GroupWorker {
     /// Reports a digest of the state every few log entries.
     pub(super) fn report_state(&mut self) {
         let Some(version) = self.version() else {
@@ -41,7 +41,7 @@ impl Worker {
     /// Reports changes of leadership and quorum between the published status and `status`.
     pub(super) fn report_status(&mut self, status: &GroupStatus) {
         let leadership = |it: &GroupStatus| it.is_leader().then_some((it.generation, it.term));
-        if leadership(status) != leadership(&self.shown) {
+        if leadership(status) != leadership(&self.published) {
             self.leadership.end(Outcome::Ok);
             if status.is_leader() {
                 self.leadership = Span::start(Activity::Leadership {
@@ -51,7 +51,7 @@ impl Worker {
                 });
             }
         }
-        if status.quorum_lost.is_some() && self.shown.quorum_lost.is_none() {
+        if status.quorum_lost.is_some() && self.published.quorum_lost.is_none() {
             observer::report(Event::QuorumLost(&self.parts.name));
         }
     }

@@ -3,9 +3,9 @@
 //! A snapshot or an old log entry can contain values that the local types cannot decode and that
 //! later entries replace. Only the state of a member that has caught up decides whether it stops.
 
-use super::Worker;
+use super::GroupWorker;
 
-impl Worker {
+impl GroupWorker {
     /// Validates the state if this node has caught up, and announces the local command type once
     /// the state is valid. Returns whether the group may have new outputs.
     pub(super) fn validate_state(&mut self) -> bool {

@@ -42,7 +42,7 @@ impl NetworkBuilder {
         self.bootstrap_wait = self.bootstrap_wait.or(config.bootstrap_wait);
         self.bootstrap_expect = self.bootstrap_expect.or(config.bootstrap_expect);
         self.uses_dht |= config.dht;
-        self.relays |= config.relay;
+        self.is_relay |= config.relay;
         self.prometheus_addr = self.prometheus_addr.or(config.prometheus_addr);
         self.operators = self.operators.or(config.operators);
         self.discovery = ConfigBuilder::from(config.discovery).merge(self.discovery);
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
     use crate::GroupKey;
     use crate::network::Error;
-    use crate::network::alone::Alone;
+    use crate::network::isolated_runtime::IsolatedRuntime;
 
     fn parse(config: Value) -> Config {
         serde_json::from_value(config).unwrap()
@@ -92,7 +92,7 @@ mod tests {
         );
         assert_eq!(builder.network_secret.unwrap(), "hunter2");
         assert_eq!(builder.accepted_secrets, ["hunter3"]);
-        assert!(builder.is_open && builder.uses_dht && builder.relays);
+        assert!(builder.is_open && builder.uses_dht && builder.is_relay);
         assert_eq!(builder.addresses[0].port(), 1);
         assert_eq!(builder.prometheus_addr.unwrap().port(), 2);
         assert_eq!(builder.data_dir, Some("data".into()));
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn groups_use_the_consensus_settings_of_the_node() {
-        let runtime = Arc::new(Alone::default());
+        let runtime = Arc::new(IsolatedRuntime::default());
         let build = |voters: u32| {
             let config = parse(json!({ "consensus": { "max_voters": voters } }));
             runtime.run(

@@ -9,15 +9,15 @@ use smalti_discovery::{BootstrapPeer, Config, Identity};
 use tokio::sync::mpsc;
 
 use super::NetworkBuilder;
-use crate::admin::inspection::Inspected;
+use crate::admin::inspection::InspectionSources;
 use crate::connections::{Connections, Listener, LocalIdentity, Protocols};
 use crate::discovery::known_peers::{self, KnownPeers};
-use crate::discovery::wallet::Showing;
+use crate::discovery::ticket_store::TicketProtocol;
 use crate::groups::{BondLinks, Registrations, SkippedEntries};
-use crate::network::handle::{Error, Parts};
-use crate::relays::Relaying;
+use crate::network::handle::{Error, NetworkParts};
+use crate::relays::RelayProtocol;
 use crate::runtime::{
-    Both, DhtKeys, Disk, Endpoint, EndpointConfig, LocalDiscovery, Presence, Runtime,
+    DhtKeys, Disk, Endpoint, EndpointConfig, LocalDiscovery, MergedDiscovery, Presence, Runtime,
 };
 use crate::store::Store;
 use crate::task::Tasks;
@@ -33,28 +33,28 @@ struct LocalState {
 }
 
 /// The incoming links of each protocol.
-struct Listeners {
-    discovery: discovery::Listeners,
+struct ProtocolListeners {
+    discovery: discovery::DiscoveryListeners,
     streams: Listener<streams::Subscriptions>,
     bonds: Listener<BondLinks>,
     registrations: Listener<Registrations>,
-    admin: admin::Listeners,
-    tickets: Listener<Showing>,
-    calls: Listener<functions::Calls>,
-    relay: Option<Listener<Relaying>>,
+    admin: admin::AdminListeners,
+    tickets: Listener<TicketProtocol>,
+    calls: Listener<functions::FunctionProtocol>,
+    relay: Option<Listener<RelayProtocol>>,
 }
 
-impl Listeners {
+impl ProtocolListeners {
     fn register(protocols: &mut Protocols, is_relay: bool) -> Self {
         Self {
-            discovery: discovery::Listeners {
+            discovery: discovery::DiscoveryListeners {
                 gossip: protocols.listen(),
                 catalog: protocols.listen(),
             },
             streams: protocols.listen(),
             bonds: protocols.listen(),
             registrations: protocols.listen(),
-            admin: admin::Listeners {
+            admin: admin::AdminListeners {
                 inspections: protocols.listen(),
                 operations: protocols.listen(),
                 reads: protocols.listen(),
@@ -68,14 +68,14 @@ impl Listeners {
 
 impl NetworkBuilder {
     /// Opens the data directory, binds the socket, and starts each module after its dependencies.
-    pub(super) async fn start(self, runtime: Arc<dyn Runtime>) -> Result<Parts, Error> {
+    pub(super) async fn start(self, runtime: Arc<dyn Runtime>) -> Result<NetworkParts, Error> {
         let mut config = self.validate()?;
         let tasks = Tasks::new(runtime.clone());
         let state = self.open_state(&tasks, &mut config).await?;
         let secrets = self.derive_secrets();
         let incarnation = new_incarnation(&*runtime);
         let mut protocols = Protocols::default();
-        let listeners = Listeners::register(&mut protocols, self.relays);
+        let listeners = ProtocolListeners::register(&mut protocols, self.is_relay);
         let bound = self
             .bind(&*runtime, &state.secret_key, &protocols, &config, &secrets)
             .await;
@@ -83,7 +83,7 @@ impl NetworkBuilder {
             // Releases the data directory, so that the caller can retry with another address.
             store.close().await;
         }
-        let (endpoint, nearby) = bound?;
+        let (endpoint, local_discovery) = bound?;
         let name = self
             .naming
             .resolve(runtime.host_name(), &self.addresses, &endpoint.addresses());
@@ -94,7 +94,7 @@ impl NetworkBuilder {
             incarnation,
             secrets,
         };
-        let (detours, unreachable) = mpsc::unbounded_channel();
+        let (relay_requests, relay_request_receiver) = mpsc::unbounded_channel();
         let heartbeat_interval = self
             .bonds
             .as_ref()
@@ -105,7 +105,7 @@ impl NetworkBuilder {
             endpoint.clone(),
             local,
             protocols,
-            detours,
+            relay_requests,
             heartbeat_interval,
         );
         let identity = Identity {
@@ -120,7 +120,7 @@ impl NetworkBuilder {
         let (bootstrap, remembered) = (config.bootstrap.clone(), config.remembered.clone());
         let discovery =
             discovery::start(&tasks, &connections, listeners.discovery, identity, config);
-        discovery::warn_if_isolated(&tasks, &discovery, &bootstrap, nearby.is_some());
+        discovery::warn_if_isolated(&tasks, &discovery, &bootstrap, local_discovery.is_some());
         if let Some(store) = state.store.clone() {
             tasks.spawn("disk watchdog", store.report_stalls(tasks.clone()));
         }
@@ -131,7 +131,7 @@ impl NetworkBuilder {
             &endpoint,
             self.relay_mode.unwrap_or(self.config.relay_mode),
             listeners.relay,
-            unreachable,
+            relay_request_receiver,
         );
         let skipped = SkippedEntries::read(runtime.clone(), state.disk.clone()).await;
         let known_peers = state
@@ -149,7 +149,7 @@ impl NetworkBuilder {
             is_loopback: !self.addresses.is_empty()
                 && self.addresses.iter().all(|it| it.ip().is_loopback()),
             listener: listeners.registrations,
-            nearby,
+            local_discovery,
             disk: state.disk.clone(),
             stored: groups::read_registrations(&*runtime, state.disk.clone()).await,
         };
@@ -162,14 +162,14 @@ impl NetworkBuilder {
             state.disk,
             listeners.streams,
         );
-        let functions = functions::start(functions::Foundation {
+        let functions = functions::start(functions::FunctionDependencies {
             tasks: &tasks,
             connections: &connections,
             discovery: &discovery,
             gates: &gates,
             listener: listeners.calls,
         });
-        let groups = groups::start(groups::Foundation {
+        let groups = groups::start(groups::GroupsSetup {
             tasks: &tasks,
             secret_key: state.secret_key.clone(),
             name: name.clone(),
@@ -184,7 +184,7 @@ impl NetworkBuilder {
             bonds: self.bonds.unwrap_or(self.config.bonds),
             consensus: self.config.consensus,
         });
-        let inspected = Inspected {
+        let inspected = InspectionSources {
             discovery: discovery.clone(),
             groups: groups.clone(),
             streams: streams.clone(),
@@ -195,7 +195,7 @@ impl NetworkBuilder {
             "announce addresses",
             discovery.clone().announce_addresses(endpoint.clone()),
         );
-        Ok(Parts {
+        Ok(NetworkParts {
             network: self.network,
             name,
             secret_key: state.secret_key,
@@ -287,30 +287,30 @@ impl NetworkBuilder {
             network: self.network,
             peer: secret_key.peer_id(),
             addresses: endpoint.addresses(),
-            is_everywhere: self.addresses.iter().all(|it| it.ip().is_unspecified()),
+            uses_all_interfaces: self.addresses.iter().all(|it| it.ip().is_unspecified()),
         };
         let lacks_address = |peer: &BootstrapPeer| !peer.has_address();
-        let is_nearby = config.auto_bootstrap
+        let uses_mdns = config.auto_bootstrap
             && (config.bootstrap.is_empty() || config.bootstrap.iter().any(lacks_address));
         let keys = match self.uses_dht {
-            true => directory_keys(self.network, secrets),
+            true => dht_keys(self.network, secrets),
             false => Vec::new(),
         };
-        Ok((endpoint, search(runtime, &presence, is_nearby, keys)?))
+        Ok((endpoint, search(runtime, &presence, uses_mdns, keys)?))
     }
 }
 
-/// Starts mDNS discovery if `is_nearby` is set, and a DHT lookup for each of `keys`.
+/// Starts mDNS discovery if `uses_mdns` is set, and a DHT lookup for each of `keys`.
 fn search(
     runtime: &dyn Runtime,
     presence: &Presence,
-    is_nearby: bool,
+    uses_mdns: bool,
     keys: Vec<DhtKeys>,
 ) -> Result<Option<Box<dyn LocalDiscovery>>, Error> {
     let mut all: Option<Box<dyn LocalDiscovery>> = None;
-    if is_nearby {
+    if uses_mdns {
         match runtime.search_mdns(presence.clone()) {
-            Ok(nearby) => all = Some(nearby),
+            Ok(local_discovery) => all = Some(local_discovery),
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
             Err(error) => {
                 tracing::warn!(%error, "local discovery failed to start; set bootstrap peers");
@@ -321,7 +321,7 @@ fn search(
         let directory = runtime.search_dht(presence.clone(), keys);
         let directory = directory.map_err(|error| Error::Dht(error.to_string()))?;
         all = Some(match all {
-            Some(others) => Box::new(Both(others, directory)),
+            Some(others) => Box::new(MergedDiscovery(others, directory)),
             None => directory,
         });
     }
@@ -329,7 +329,7 @@ fn search(
 }
 
 /// Derives the DHT keys of the network, one pair for each secret that is valid during a rotation.
-fn directory_keys(network: NetworkId, secrets: &[NetworkSecret]) -> Vec<DhtKeys> {
+fn dht_keys(network: NetworkId, secrets: &[NetworkSecret]) -> Vec<DhtKeys> {
     let known = secrets
         .iter()
         .map(|secret| secret.derive("smalti 1 directory"));

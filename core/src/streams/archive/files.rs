@@ -20,7 +20,7 @@ const SCAN_LEN: usize = 1 << 20;
 const SEARCH_LEN: usize = 64 << 10;
 
 /// The files of a durable history that is open for writing.
-pub(super) struct Files {
+pub(super) struct HistoryFiles {
     disk: Arc<dyn Disk>,
     name: String,
     pub(super) index: Index,
@@ -35,7 +35,7 @@ pub(super) struct Files {
     is_suspect: bool,
 }
 
-impl Files {
+impl HistoryFiles {
     /// Opens the history `name`, and finds its end. A torn write after the end is never read.
     ///
     /// # Errors
@@ -61,7 +61,9 @@ impl Files {
         for number in numbers {
             let file = files.disk.open(&file_name(name, number))?;
             let len = file.len()?;
-            let Some((position, first)) = Chunk::default().find(&*file, 0, len, |_| true)? else {
+            let Some((position, first)) =
+                FileReadBuffer::default().find(&*file, 0, len, |_| true)?
+            else {
                 // Either the node crashed while it created the file, or the whole file is corrupt.
                 tracing::warn!(
                     history = name,
@@ -101,7 +103,7 @@ impl Files {
         first: u64,
         len: u64,
     ) -> io::Result<u64> {
-        let (mut chunk, mut position) = (Chunk::default(), 0);
+        let (mut chunk, mut position) = (FileReadBuffer::default(), 0);
         while position < len {
             let (record, end) = chunk.record(file, position, len, SCAN_LEN)?;
             if let Some(record) = record {
@@ -136,7 +138,7 @@ impl Files {
         now: WallTime,
     ) -> io::Result<()> {
         // Remove expired files first, because the disk may be full.
-        self.drop_old(limits, now);
+        self.remove_expired(limits, now);
         if !self.index.begin_run(instance, message_type) || self.is_full(now, limits) {
             return self.begin_file(now);
         }
@@ -155,7 +157,7 @@ impl Files {
         now: WallTime,
     ) -> io::Result<()> {
         // Remove expired files first, because the disk may be full.
-        self.drop_old(limits, now);
+        self.remove_expired(limits, now);
         if self.is_full(now, limits) {
             self.begin_file(now)?;
         }
@@ -228,7 +230,7 @@ impl Files {
     }
 
     /// Removes the oldest files while they exceed the retention limits.
-    fn drop_old(&mut self, limits: &History, now: WallTime) {
+    fn remove_expired(&mut self, limits: &History, now: WallTime) {
         while let Some(expired) = self.index.expired_file(limits, now) {
             match self.disk.remove(&file_name(&self.name, expired)) {
                 Ok(()) => {}
@@ -273,12 +275,12 @@ fn number_of(file: &str, history: &str) -> Option<u64> {
 
 /// A read buffer that holds a contiguous part of a file.
 #[derive(Default)]
-pub(super) struct Chunk {
+pub(super) struct FileReadBuffer {
     begin: u64,
     bytes: Bytes,
 }
 
-impl Chunk {
+impl FileReadBuffer {
     /// Reads the record at byte `position` of a file of `len` bytes. Returns the record, or `None`
     /// if the bytes are damaged, and the position after them. If the record is not in the chunk, at
     /// least `read_len` bytes are read.
@@ -335,9 +337,9 @@ impl Chunk {
         if offset + wanted as u64 > len {
             return Ok(None);
         }
-        let is_here =
+        let is_buffered =
             offset >= self.begin && offset + wanted as u64 <= self.begin + self.bytes.len() as u64;
-        if !is_here {
+        if !is_buffered {
             let read_len = (read_len.max(wanted) as u64).min(len - offset);
             let mut bytes = vec![0; read_len as usize];
             file.read_at(offset, &mut bytes)?;

@@ -21,12 +21,12 @@ use std::sync::{Arc, Mutex};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::streams::ProducerInstance;
-use smalti_messaging::streams::history::{Follower, Found, History, Index, MessageType};
+use smalti_messaging::streams::history::{Follower, History, Index, MessageType, ScanResult};
 use tokio::sync::Notify;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::files::Files;
-pub(super) use self::reading::Reader;
+use self::files::HistoryFiles;
+pub(super) use self::reading::ArchiveReader;
 use super::fanout::Fanout;
 use crate::runtime::{Clock, Disk, Runtime, run_blocking};
 use crate::task::log_limit::LogLimit;
@@ -39,9 +39,9 @@ const WRITE_LEN: usize = 8 << 20;
 /// The delay before retrying after a disk error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of attempts for a read, which are one second apart.
-const READS_MAX: u32 = 10;
+const READ_ATTEMPTS_MAX: u32 = 10;
 /// The time for which a closed producer retries failed writes.
-const FAREWELL_TIMEOUT: Duration = Duration::from_secs(10);
+const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A shared reference to the node's data directory, which keeps the directory open until the node
 /// closes it.
@@ -69,23 +69,23 @@ pub(super) struct Archive {
     disk: DataDir,
     name: String,
     limits: History,
-    state: watch::Sender<State>,
+    state: watch::Sender<ArchiveState>,
     /// The number of messages of this run that a caller is waiting for. They are synced without a
     /// batching delay.
-    wanted: AtomicU64,
-    /// Notified when `wanted` changes.
-    hurry: Notify,
+    sync_target: AtomicU64,
+    /// Notified when `sync_target` changes.
+    sync_requested: Notify,
 }
 
 #[derive(Clone, Default)]
-struct State {
+struct ArchiveState {
     /// The index of the readable messages, once the files are open.
     index: Option<Arc<Index>>,
     /// Whether the writer task has ended.
     has_ended: bool,
 }
 
-impl State {
+impl ArchiveState {
     /// Returns the number of durable messages of the current run.
     fn synced(&self) -> u64 {
         let index = self.index.as_ref();
@@ -94,7 +94,7 @@ impl State {
 }
 
 /// The parameters of the task that writes the files.
-pub(super) struct Writing {
+pub(super) struct ArchiveWriterParams {
     pub(super) fanout: Arc<Fanout>,
     /// Cancelled when the producer starts to drain.
     pub(super) retire: CancellationToken,
@@ -119,9 +119,9 @@ impl Archive {
             disk,
             name,
             limits,
-            state: watch::Sender::new(State::default()),
-            wanted: AtomicU64::new(0),
-            hurry: Notify::new(),
+            state: watch::Sender::new(ArchiveState::default()),
+            sync_target: AtomicU64::new(0),
+            sync_requested: Notify::new(),
         }
     }
 
@@ -146,17 +146,22 @@ impl Archive {
     /// Waits until the first `messages` messages of this run are durable. Returns `false` if the
     /// writer task ends first.
     pub(super) async fn synced(&self, messages: u64) -> bool {
-        self.wanted.fetch_max(messages, Ordering::Relaxed);
-        self.hurry.notify_one();
+        self.sync_target.fetch_max(messages, Ordering::Relaxed);
+        self.sync_requested.notify_one();
         let mut state = self.state.subscribe();
         let done = state.wait_for(|it| it.has_ended || it.synced() >= messages);
         done.await.is_ok_and(|state| state.synced() >= messages)
     }
 
-    /// Reads messages starting at `offset`, like [`Reader::read`]. If the disk error persists, the
+    /// Reads messages starting at `offset`, like [`ArchiveReader::read`]. If the disk error persists, the
     /// rest of the file is skipped.
-    pub(super) async fn read(&self, reader: &mut Reader, offset: u64, limit: usize) -> Found {
-        for _ in 0..READS_MAX {
+    pub(super) async fn read(
+        &self,
+        reader: &mut ArchiveReader,
+        offset: u64,
+        limit: usize,
+    ) -> ScanResult {
+        for _ in 0..READ_ATTEMPTS_MAX {
             let (Some(index), Some(disk)) = (self.index(), self.disk.get()) else {
                 break;
             };
@@ -190,31 +195,31 @@ impl Archive {
             }
             self.pause().await;
         }
-        Found::Nothing((self.index()).map_or(offset + 1, |index| index.skip_file(offset)))
+        ScanResult::Nothing((self.index()).map_or(offset + 1, |index| index.skip_file(offset)))
     }
 
     /// Writes messages until the producer has ended and all of them are durable. Failed writes are
     /// retried, and their messages stay in memory.
-    pub(super) async fn write(self: Arc<Self>, writing: Writing) {
+    pub(super) async fn write(self: Arc<Self>, writing: ArchiveWriterParams) {
         // Producers write in the order of their creation, whichever task is polled first.
         if let Some(predecessor) = &writing.predecessor {
             predecessor.cancelled().await;
         }
-        let mut files: Option<Files> = None;
+        let mut files: Option<HistoryFiles> = None;
         let (mut begun, mut is_failing, mut ended) = (Instant::ZERO, false, None);
         loop {
             if files.is_some() {
-                if !poll_fn(|cx| writing.fanout.poll_behind(Follower::Disk, cx)).await {
+                if !poll_fn(|cx| writing.fanout.poll_backlog(Follower::Disk, cx)).await {
                     break;
                 }
-                self.gather(begun, &writing).await;
+                self.wait_for_batch(begun, &writing).await;
             }
             begun = self.runtime.now();
-            let (there, done) = match files {
+            let (returned_files, done) = match files {
                 None => self.open(&writing).await,
                 Some(files) => self.store(files, &writing.fanout).await,
             };
-            files = there;
+            files = returned_files;
             let Err(error) = done else {
                 is_failing = false;
                 continue;
@@ -227,7 +232,7 @@ impl Archive {
                 );
             }
             if writing.retire.is_cancelled()
-                && begun.since(*ended.get_or_insert(begun)) > FAREWELL_TIMEOUT
+                && begun.since(*ended.get_or_insert(begun)) > FINAL_WRITE_TIMEOUT
             {
                 tracing::error!(
                     history = %self.name,
@@ -242,28 +247,29 @@ impl Archive {
 
     /// Waits for a batch to accumulate, unless it is already large or a caller is waiting for a
     /// sync.
-    async fn gather(&self, begun: Instant, writing: &Writing) {
-        let is_wanted = || self.wanted.load(Ordering::Relaxed) > self.state.borrow().synced();
+    async fn wait_for_batch(&self, begun: Instant, writing: &ArchiveWriterParams) {
+        let is_sync_requested =
+            || self.sync_target.load(Ordering::Relaxed) > self.state.borrow().synced();
         let delay = self.runtime.variation().write_delay.unwrap_or_default();
         let due = (begun + SYNC_INTERVAL).max(self.runtime.now() + delay);
         let pause = self.runtime.sleep_until(due, "history batch delay");
         let mut pause = pin!(pause);
-        while !is_wanted() && writing.fanout.waiting(Follower::Disk) < WRITE_LEN as u64 {
+        while !is_sync_requested() && writing.fanout.backlog(Follower::Disk) < WRITE_LEN as u64 {
             crate::select! {
                 () = writing.retire.cancelled() => return,
                 () = &mut pause => return,
-                () = self.hurry.notified() => {},
+                () = self.sync_requested.notified() => {},
             }
         }
     }
 
-    fn publish(&self, files: &Files) {
+    fn publish(&self, files: &HistoryFiles) {
         let index = Arc::new(files.index.clone());
         self.state.send_modify(|state| state.index = Some(index));
     }
 
     /// Opens the files and starts a run, unless an earlier attempt has already started it.
-    async fn open(&self, writing: &Writing) -> (Option<Files>, io::Result<()>) {
+    async fn open(&self, writing: &ArchiveWriterParams) -> (Option<HistoryFiles>, io::Result<()>) {
         let Some(disk) = self.disk.get() else {
             return (None, Err(io::Error::other("the node has shut down")));
         };
@@ -271,13 +277,13 @@ impl Archive {
         let (instance, limits) = (writing.instance, self.limits.clone());
         let now = Clock::wall(&*self.runtime);
         let opening = run_blocking(&*self.runtime, "open a history", move || {
-            let mut files = Files::open(disk, &name)?;
+            let mut files = HistoryFiles::open(disk, &name)?;
             files.begin(instance, message_type, &limits, now)?;
             Ok::<_, io::Error>(files)
         });
         match opening.await.unwrap_or_else(|| Err(unfinished())) {
             Ok(files) => {
-                writing.fanout.store_from(files.index.base());
+                writing.fanout.set_base_offset(files.index.base());
                 self.publish(&files);
                 (Some(files), Ok(()))
             }
@@ -287,8 +293,12 @@ impl Archive {
 
     /// Writes a batch, which stays in memory if the write fails. Returns `None` instead of the
     /// files if they must be reopened.
-    async fn store(&self, mut files: Files, fanout: &Fanout) -> (Option<Files>, io::Result<()>) {
-        let batch = fanout.take_behind(Follower::Disk, WRITE_LEN);
+    async fn store(
+        &self,
+        mut files: HistoryFiles,
+        fanout: &Fanout,
+    ) -> (Option<HistoryFiles>, io::Result<()>) {
+        let batch = fanout.take_backlog(Follower::Disk, WRITE_LEN);
         let (segments, end) = batch.unwrap_or_default();
         let (limits, now) = (self.limits.clone(), Clock::wall(&*self.runtime));
         let writing = run_blocking(&*self.runtime, "write a history", move || {
@@ -301,7 +311,7 @@ impl Archive {
         if written.is_ok() {
             // Publish the index first, so that evicted messages are always readable from disk.
             self.publish(&files);
-            fanout.followed(Follower::Disk, end);
+            fanout.mark_processed(Follower::Disk, end);
         }
         (Some(files), written)
     }

@@ -4,20 +4,20 @@
 use std::io;
 use std::sync::Arc;
 
-use smalti_messaging::streams::history::{Found, Index, Scan, Step};
+use smalti_messaging::streams::history::{Index, Scan, ScanResult, ScanStep};
 
-use super::files::{Chunk, file_name, log_corruption};
+use super::files::{FileReadBuffer, file_name, log_corruption};
 use crate::runtime::DiskFile;
 
 /// The read position of one consumer.
 #[derive(Default)]
-pub(in super::super) struct Reader {
+pub(in super::super) struct ArchiveReader {
     /// The open file, its number, and the position of its next record.
     file: Option<(Arc<dyn DiskFile>, u64, u64)>,
-    chunk: Chunk,
+    chunk: FileReadBuffer,
 }
 
-impl Reader {
+impl ArchiveReader {
     /// Reads about `limit` bytes of one run's messages, starting at `offset`. Corrupt records are
     /// skipped. This call blocks.
     ///
@@ -30,13 +30,13 @@ impl Reader {
         index: &Index,
         offset: u64,
         limit: usize,
-    ) -> io::Result<Found> {
+    ) -> io::Result<ScanResult> {
         let mut scan = Scan::new(index, offset);
         let Some(info) = index.file_at(offset) else {
             return Ok(scan.finish());
         };
         if self.file.as_ref().is_none_or(|it| it.1 != info.number) {
-            self.chunk = Chunk::default();
+            self.chunk = FileReadBuffer::default();
             self.file = match open(&file_name(name, info.number)) {
                 Ok(file) => Some((file, info.number, 0)),
                 // The file has expired since the index was published.
@@ -58,13 +58,13 @@ impl Reader {
                 Some(record) => scan.push(&record),
                 None => {
                     log_corruption(name, info.number, *position..end);
-                    Step::Continue
+                    ScanStep::Continue
                 }
             };
-            if step != Step::StopBefore {
+            if step != ScanStep::StopBefore {
                 *position = end;
             }
-            if step != Step::Continue {
+            if step != ScanStep::Continue {
                 break;
             }
         }

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smalti_base::time::WallTime;
 use smalti_messaging::streams::ProducerInstance;
-use smalti_messaging::streams::history::{Batch, Found, History, MessageType};
+use smalti_messaging::streams::history::{Batch, History, MessageType, ScanResult};
 
-use super::{Files, Reader};
+use super::{ArchiveReader, HistoryFiles};
 use crate::runtime::Disk;
 
 /// One run of a producer whose history is named `test`.
 pub struct StoredHistory {
     disk: Arc<dyn Disk>,
-    files: Files,
+    files: HistoryFiles,
     limits: History,
 }
 
@@ -29,7 +29,7 @@ impl StoredHistory {
         (instance, message_type): (ProducerInstance, MessageType),
         now: WallTime,
     ) -> io::Result<Self> {
-        let mut files = Files::open(disk.clone(), "test")?;
+        let mut files = HistoryFiles::open(disk.clone(), "test")?;
         files.begin(instance, message_type, &limits, now)?;
         Ok(Self {
             disk,
@@ -57,15 +57,15 @@ impl StoredHistory {
     /// # Errors
     /// Returns the disk's error.
     pub fn read(&self, limit: usize) -> io::Result<Vec<Batch>> {
-        let (index, mut reader) = (&self.files.index, Reader::default());
+        let (index, mut reader) = (&self.files.index, ArchiveReader::default());
         let (mut offset, mut batches) = (index.first(), Vec::new());
         while offset < index.end() {
             match reader.read(|file| self.disk.open(file), "test", index, offset, limit)? {
-                Found::Messages(batch) => {
+                ScanResult::Messages(batch) => {
                     offset = batch.next;
                     batches.push(batch);
                 }
-                Found::Nothing(next) => offset = next,
+                ScanResult::Nothing(next) => offset = next,
             }
         }
         Ok(batches)

@@ -10,30 +10,30 @@ use smalti_base::time::WallTime;
 use smalti_base::wire::FRAME_HEADER_LEN;
 use smalti_messaging::streams::history::{MessageType, Record};
 use smalti_messaging::streams::segment::{DatumTooLarge, Segment, SegmentWriter};
-use smalti_messaging::streams::{Beginning, Place};
+use smalti_messaging::streams::{Place, StartAt};
 
-use super::files::Files;
+use super::files::HistoryFiles;
 use super::*;
 use crate::runtime::DiskFile;
 
 /// An in-memory disk that loses unsynced data in a crash.
 #[derive(Clone, Debug, Default)]
-struct Memory(Arc<Mutex<BTreeMap<String, Stored>>>, Arc<AtomicBool>);
+struct MemoryDisk(Arc<Mutex<BTreeMap<String, MemoryFile>>>, Arc<AtomicBool>);
 
 #[derive(Clone, Debug, Default)]
-struct Stored {
+struct MemoryFile {
     bytes: Vec<u8>,
     synced: Vec<u8>,
 }
 
 #[derive(Debug)]
-struct Opened(Memory, String);
+struct OpenMemoryFile(MemoryDisk, String);
 
-impl Memory {
+impl MemoryDisk {
     fn with<T>(
         &self,
         name: &str,
-        then: impl FnOnce(&mut Stored) -> io::Result<T>,
+        then: impl FnOnce(&mut MemoryFile) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut files = self.0.lock().ignore_poison();
         then(files.get_mut(name).ok_or(io::ErrorKind::NotFound)?)
@@ -43,11 +43,11 @@ impl Memory {
     /// of them.
     fn crash(&self, part: usize) {
         for file in self.0.lock().unwrap().values_mut() {
-            let kept = file.synced.len() + part % (file.bytes.len() - file.synced.len() + 1);
+            let retained = file.synced.len() + part % (file.bytes.len() - file.synced.len() + 1);
             let mut bytes = file.synced.clone();
-            bytes.extend_from_slice(&file.bytes[file.synced.len()..kept]);
-            if kept > file.synced.len() {
-                bytes[kept - 1] ^= 1;
+            bytes.extend_from_slice(&file.bytes[file.synced.len()..retained]);
+            if retained > file.synced.len() {
+                bytes[retained - 1] ^= 1;
             }
             (file.bytes, file.synced) = (bytes.clone(), bytes);
         }
@@ -59,17 +59,17 @@ impl Memory {
     }
 }
 
-impl Disk for Memory {
+impl Disk for MemoryDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.with(name, |_| Ok(()))?;
-        Ok(Arc::new(Opened(self.clone(), name.to_owned())))
+        Ok(Arc::new(OpenMemoryFile(self.clone(), name.to_owned())))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut files = self.0.lock().unwrap();
-        let previous = files.insert(name.to_owned(), Stored::default());
+        let previous = files.insert(name.to_owned(), MemoryFile::default());
         assert!(previous.is_none(), "{name} already exists");
-        Ok(Arc::new(Opened(self.clone(), name.to_owned())))
+        Ok(Arc::new(OpenMemoryFile(self.clone(), name.to_owned())))
     }
 
     fn rename(&self, _: &str, _: &str) -> io::Result<()> {
@@ -90,12 +90,12 @@ impl Disk for Memory {
     }
 }
 
-impl DiskFile for Opened {
+impl DiskFile for OpenMemoryFile {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         self.0.with(&self.1, |file| {
             let from = offset as usize;
-            let there = file.bytes.get(from..from + into.len());
-            into.copy_from_slice(there.ok_or(io::ErrorKind::UnexpectedEof)?);
+            let stored_bytes = file.bytes.get(from..from + into.len());
+            into.copy_from_slice(stored_bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
             Ok(())
         })
     }
@@ -130,28 +130,28 @@ impl DiskFile for Opened {
     }
 }
 
-fn written(kind: u8) -> MessageType {
+fn message_type(kind: u8) -> MessageType {
     MessageType {
         schema: Digest::from_bytes([kind; 32]),
         description: Some(Bytes::from(vec![kind; 9])),
     }
 }
 
-const fn life(n: u8) -> ProducerInstance {
+const fn run_id(n: u8) -> ProducerInstance {
     ProducerInstance::from_bytes([n; 32])
 }
 
 /// Returns a segment whose messages contain their run and sequence number.
-fn segment(life: u8, first: u64, count: u64) -> Vec<Bytes> {
-    padded_segment(life, first, count, 2_000)
+fn segment(run_id: u8, first: u64, count: u64) -> Vec<Bytes> {
+    padded_segment(run_id, first, count, 2_000)
 }
 
-fn padded_segment(life: u8, first: u64, count: u64, padding: usize) -> Vec<Bytes> {
+fn padded_segment(run_id: u8, first: u64, count: u64, padding: usize) -> Vec<Bytes> {
     let mut out = BytesMut::new();
     let mut writer = SegmentWriter::begin(&mut out, first, WallTime::default());
     for number in first..first + count {
         let pushed: Result<(), DatumTooLarge> = writer.push(&mut out, |out| {
-            out.extend_from_slice(&[life, number as u8]);
+            out.extend_from_slice(&[run_id, number as u8]);
             out.resize(out.len() + padding, 7);
             Ok(())
         });
@@ -167,15 +167,15 @@ fn padded_segment(life: u8, first: u64, count: u64, padding: usize) -> Vec<Bytes
 }
 
 /// Returns the offset, run and sequence number of each message from `offset` on.
-fn read(disk: &Memory, index: &Index, offset: u64, limit: usize) -> Vec<(u64, u8, u8)> {
-    let (mut reader, mut offset, mut messages) = (Reader::default(), offset, Vec::new());
+fn read(disk: &MemoryDisk, index: &Index, offset: u64, limit: usize) -> Vec<(u64, u8, u8)> {
+    let (mut reader, mut offset, mut messages) = (ArchiveReader::default(), offset, Vec::new());
     while offset < index.end() {
         let batch = match reader
             .read(|file| disk.open(file), "test", index, offset, limit)
             .unwrap()
         {
-            Found::Messages(batch) => batch,
-            Found::Nothing(until) => {
+            ScanResult::Messages(batch) => batch,
+            ScanResult::Nothing(until) => {
                 offset = until;
                 continue;
             }
@@ -184,7 +184,7 @@ fn read(disk: &Memory, index: &Index, offset: u64, limit: usize) -> Vec<(u64, u8
         for frame in &batch.frames {
             let mut segment = Segment::parse(frame.slice(FRAME_HEADER_LEN..)).unwrap();
             while let Some((sequence, message)) = segment.take() {
-                assert_eq!(batch.run.instance, life(message[0]));
+                assert_eq!(batch.run.instance, run_id(message[0]));
                 messages.push((batch.run.first + sequence, message[0], message[1]));
             }
         }
@@ -219,23 +219,23 @@ proptest! {
         limit in 1..300_000usize,
     ) {
         let limits = History::durable("test").max_messages(300).max_bytes(400_000);
-        let disk = Memory::default();
+        let disk = MemoryDisk::default();
         let now = WallTime::default();
         let open = |number: u8| {
-            let mut files = Files::open(Arc::new(disk.clone()), "test").unwrap();
-            files.begin(life(number), written(number / 3), &limits, now).unwrap();
+            let mut files = HistoryFiles::open(Arc::new(disk.clone()), "test").unwrap();
+            files.begin(run_id(number), message_type(number / 3), &limits, now).unwrap();
             files
         };
         let (mut number, mut next) = (0u8, 0);
         let mut files = open(number);
-        let mut kept: Vec<(u64, u8, u8)> = Vec::new();
+        let mut retained: Vec<(u64, u8, u8)> = Vec::new();
         for step in steps {
             match step {
                 Step::Append(count) => {
                     let first = files.index.end() - next;
                     let segments = [segment(number, next, 1), segment(number, next + 1, count)];
                     files.append(&segments, next + 1 + count, &limits, now).unwrap();
-                    kept.extend((next..=next + count).map(|n| (first + n, number, n as u8)));
+                    retained.extend((next..=next + count).map(|n| (first + n, number, n as u8)));
                     next += 1 + count;
                 }
                 Step::Fail(count) => {
@@ -251,22 +251,22 @@ proptest! {
                     files = open(number);
                     // Messages whose write failed may have been recovered.
                     let index = &files.index;
-                    kept = read(&disk, index, index.first(), limit);
+                    retained = read(&disk, index, index.first(), limit);
                 }
             }
             let index = &files.index;
-            prop_assert!(index.end() - index.first() >= 300.min(kept.len() as u64) || index.bytes() > 200_000);
+            prop_assert!(index.end() - index.first() >= 300.min(retained.len() as u64) || index.bytes() > 200_000);
             prop_assert!(index.bytes() < 700_000, "{}", index.bytes());
             let first = index.first();
-            let due: Vec<_> = kept.iter().copied().filter(|(offset, ..)| *offset >= first).collect();
-            prop_assert_eq!(&read(&disk, index, first, limit), &due);
-            if !due.is_empty() {
-                let (offset, of, sequence) = due[from.index(due.len())];
+            let expected: Vec<_> = retained.iter().copied().filter(|(offset, ..)| *offset >= first).collect();
+            prop_assert_eq!(&read(&disk, index, first, limit), &expected);
+            if !expected.is_empty() {
+                let (offset, of, sequence) = expected[from.index(expected.len())];
                 prop_assert_eq!(&read(&disk, index, offset, limit)[0], &(offset, of, sequence));
-                let life = index.run_at(offset).unwrap();
-                let place = Place { instance: life.instance, next: offset - life.first };
+                let run_id = index.run_at(offset).unwrap();
+                let place = Place { instance: run_id.instance, next: offset - run_id.first };
                 prop_assert_eq!(index.offset(&place), Some(offset));
-                prop_assert_eq!(index.beginning(&Beginning::At(place), &limits, index.end(), now), offset);
+                prop_assert_eq!(index.start_at(&StartAt::At(place), &limits, index.end(), now), offset);
             }
         }
     }
@@ -274,11 +274,13 @@ proptest! {
 
 #[test]
 fn a_corrupt_record_does_not_affect_other_records() {
-    let (disk, limits) = (Memory::default(), History::durable("test"));
+    let (disk, limits) = (MemoryDisk::default(), History::durable("test"));
     let now = WallTime::default();
     let open = |number: u8| {
-        let mut files = Files::open(Arc::new(disk.clone()), "test").unwrap();
-        files.begin(life(number), written(0), &limits, now).unwrap();
+        let mut files = HistoryFiles::open(Arc::new(disk.clone()), "test").unwrap();
+        files
+            .begin(run_id(number), message_type(0), &limits, now)
+            .unwrap();
         files
     };
     let mut files = open(0);
@@ -302,14 +304,16 @@ fn a_corrupt_record_does_not_affect_other_records() {
     assert_eq!(files.index.end(), 3);
 }
 
-fn begin(disk: &Memory, run: u8) -> Files {
+fn begin(disk: &MemoryDisk, run: u8) -> HistoryFiles {
     let (limits, now) = (History::durable("test"), WallTime::default());
-    let mut files = Files::open(Arc::new(disk.clone()), "test").unwrap();
-    files.begin(life(run), written(run), &limits, now).unwrap();
+    let mut files = HistoryFiles::open(Arc::new(disk.clone()), "test").unwrap();
+    files
+        .begin(run_id(run), message_type(run), &limits, now)
+        .unwrap();
     files
 }
 
-fn append(files: &mut Files, run: u8, sequences: std::ops::Range<u64>) -> io::Result<()> {
+fn append(files: &mut HistoryFiles, run: u8, sequences: std::ops::Range<u64>) -> io::Result<()> {
     let end = sequences.end;
     let segments: Vec<_> = sequences.map(|n| padded_segment(run, n, 1, 0)).collect();
     files.append(
@@ -321,15 +325,15 @@ fn append(files: &mut Files, run: u8, sequences: std::ops::Range<u64>) -> io::Re
 }
 
 /// Returns a copy of `disk` in which `damage` has changed the file `name`.
-fn damaged(disk: &Memory, name: &str, damage: impl FnOnce(&mut Vec<u8>)) -> Memory {
+fn damaged(disk: &MemoryDisk, name: &str, damage: impl FnOnce(&mut Vec<u8>)) -> MemoryDisk {
     let mut files = disk.0.lock().unwrap().clone();
     damage(&mut files.get_mut(name).unwrap().bytes);
-    Memory(Arc::new(Mutex::new(files)), Arc::default())
+    MemoryDisk(Arc::new(Mutex::new(files)), Arc::default())
 }
 
 /// Returns a history of eight messages. Run 0 is in file 0, run 1 in both files, run 2 in file 1.
-fn two_files() -> Memory {
-    let disk = Memory::default();
+fn two_files() -> MemoryDisk {
+    let disk = MemoryDisk::default();
     append(&mut begin(&disk, 0), 0, 0..2).unwrap();
     let mut files = begin(&disk, 1);
     append(&mut files, 1, 0..1).unwrap();
@@ -346,7 +350,9 @@ fn two_files() -> Memory {
 #[test]
 fn a_flipped_bit_at_any_byte_loses_at_most_one_record_and_no_offset() {
     let intact = two_files();
-    let index = Files::open(Arc::new(intact.clone()), "test").unwrap().index;
+    let index = HistoryFiles::open(Arc::new(intact.clone()), "test")
+        .unwrap()
+        .index;
     let mut all = read(&intact, &index, 0, 1_000);
     assert_eq!(all.len(), 8);
     all.push((8, 3, 0));
@@ -368,7 +374,10 @@ fn a_flipped_bit_at_any_byte_loses_at_most_one_record_and_no_offset() {
                     found.is_sorted_by(|a, b| a < b) && found.iter().all(|it| all.contains(it))
                 );
                 for (offset, run, _) in found {
-                    assert_eq!(*index.run_at(offset).unwrap().message_type, written(run));
+                    assert_eq!(
+                        *index.run_at(offset).unwrap().message_type,
+                        message_type(run)
+                    );
                 }
             }
         }
@@ -385,12 +394,12 @@ fn the_runs_of_a_file_without_a_table_are_recovered_from_the_previous_file() {
     });
     let index = begin(&disk, 3).index;
     assert_eq!(read(&disk, &index, 0, 1_000).len(), 8);
-    assert_eq!(*index.run_at(4).unwrap().message_type, written(1));
+    assert_eq!(*index.run_at(4).unwrap().message_type, message_type(1));
 }
 
 #[test]
 fn a_torn_write_is_dropped_from_its_first_hole_on() {
-    let intact = Memory::default();
+    let intact = MemoryDisk::default();
     let mut files = begin(&intact, 0);
     append(&mut files, 0, 0..1).unwrap();
     let synced = files.index.bytes() as usize;
@@ -405,11 +414,13 @@ fn a_torn_write_is_dropped_from_its_first_hole_on() {
 
 #[test]
 fn expired_messages_are_removed_with_their_files() {
-    let disk = Memory::default();
+    let disk = MemoryDisk::default();
     let limits = History::durable("test").within(Duration::from_secs(80));
     let at = |seconds| WallTime::default() + Duration::from_secs(seconds);
-    let mut files = Files::open(Arc::new(disk.clone()), "test").unwrap();
-    files.begin(life(0), written(0), &limits, at(0)).unwrap();
+    let mut files = HistoryFiles::open(Arc::new(disk.clone()), "test").unwrap();
+    files
+        .begin(run_id(0), message_type(0), &limits, at(0))
+        .unwrap();
     for second in 0..200 {
         files
             .append(&[segment(0, second, 1)], second + 1, &limits, at(second))
@@ -423,11 +434,11 @@ fn expired_messages_are_removed_with_their_files() {
     // After an idle period, all messages have expired although their files still exist.
     let begins = |seconds| {
         let index = &files.index;
-        index.beginning(&Beginning::Oldest, &limits, index.end(), at(seconds))
+        index.start_at(&StartAt::Oldest, &limits, index.end(), at(seconds))
     };
     assert_eq!(begins(200), files.index.first());
     assert_eq!(begins(1_000), 200);
     // Another history has separate files.
-    let other = Files::open(Arc::new(disk), "test-2").unwrap();
+    let other = HistoryFiles::open(Arc::new(disk), "test-2").unwrap();
     assert_eq!(other.index.end(), 0);
 }

@@ -11,16 +11,16 @@ use smalti_messaging::streams::history::{History, MessageType, Replay};
 use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment, parse_marker,
 };
-use smalti_messaging::streams::{Beginning, Marker, Place, ProducerInstance};
+use smalti_messaging::streams::{Marker, Place, ProducerInstance, StartAt};
 
 use super::*;
 use crate::streams::shared::selects;
 
 const INSTANCE: ProducerInstance = ProducerInstance::from_bytes([1; 32]);
 
-fn keeping(history: History, segment_len: usize, spare: u64) -> Fanout {
+fn with_history(history: History, segment_len: usize, spare: u64) -> Fanout {
     let fanout = Fanout::new(20, segment_len, false);
-    fanout.lock().all.kept = Some(Buffer::new(history, spare));
+    fanout.lock().all.history = Some(Buffer::new(history, spare));
     fanout.set_online(true, None);
     fanout
 }
@@ -68,9 +68,9 @@ impl Consumer {
         }
     }
 
-    fn begin(&mut self, fanout: &Fanout, beginning: &Beginning, now: WallTime) -> u64 {
+    fn begin(&mut self, fanout: &Fanout, start_at: &StartAt, now: WallTime) -> u64 {
         let criteria = self.criteria.as_ref();
-        let first = fanout.subscribe_from(self.id, criteria, beginning, now);
+        let first = fanout.subscribe_from(self.id, criteria, start_at, now);
         let first = first.expect("the producer has a history");
         self.replay = replay(self.criteria.clone());
         self.is_live = false;
@@ -88,8 +88,8 @@ impl Consumer {
         let cx = Context::from_waker(Waker::noop());
         let mut frames = Vec::new();
         match fanout.poll_take(&cx, self.id, limit, &mut frames) {
-            Poll::Ready(Taken::Segments(_)) => {}
-            Poll::Ready(Taken::Kept {
+            Poll::Ready(NextBatch::Segments(_)) => {}
+            Poll::Ready(NextBatch::Buffered {
                 from,
                 messages,
                 live,
@@ -97,8 +97,8 @@ impl Consumer {
                 self.replay
                     .convert_buffered(None, from, live, messages, &mut frames);
             }
-            Poll::Ready(Taken::Stored(_)) => panic!("nothing is on disk"),
-            Poll::Ready(Taken::End) | Poll::Pending => return false,
+            Poll::Ready(NextBatch::Stored(_)) => panic!("nothing is on disk"),
+            Poll::Ready(NextBatch::End) | Poll::Pending => return false,
         }
         let mut buffer = FrameBuffer::new(FRAME_LEN_MAX);
         frames.into_iter().for_each(|frame| buffer.push(frame));
@@ -108,7 +108,7 @@ impl Consumer {
                 let Marker::Until { end, is_live } = marker else {
                     panic!("the producer has only one run");
                 };
-                let missing = self.progress.pass_over(first, end).unwrap();
+                let missing = self.progress.skip(first, end).unwrap();
                 self.miss(due, missing);
                 self.is_live |= is_live;
                 continue;
@@ -144,9 +144,9 @@ enum Step {
     /// The consumer with this index takes a batch of up to this many bytes.
     Take(usize, usize),
     /// The consumer disconnects or reconnects.
-    Turn(usize),
+    ToggleConnection(usize),
     /// The consumer lags and is switched to the history.
-    GoBack(usize),
+    SwitchToHistory(usize),
     Wait(u64),
 }
 
@@ -160,20 +160,20 @@ proptest! {
             prop_oneof![
                 8 => (0..40usize).prop_map(Step::Push),
                 6 => (0..3usize, 0..900usize).prop_map(|(n, limit)| Step::Take(n, limit)),
-                2 => (0..3usize).prop_map(Step::Turn),
-                1 => (0..3usize).prop_map(Step::GoBack),
+                2 => (0..3usize).prop_map(Step::ToggleConnection),
+                1 => (0..3usize).prop_map(Step::SwitchToHistory),
                 1 => (0..300u64).prop_map(Step::Wait),
             ],
             0..80,
         ),
     ) {
-        const KEPT: u64 = 60;
-        let fanout = keeping(History::last(KEPT), 200, 400);
+        const RETAINED: u64 = 60;
+        let fanout = with_history(History::last(RETAINED), 200, 400);
         let mut now = WallTime::from_micros(1);
         let mut consumers: Vec<Consumer> = (0..3)
             .map(|n| Consumer::new(n, (n == 1).then(|| Criteria::field("").starts_with("a"))))
             .collect();
-        let mut here: BTreeMap<usize, bool> = BTreeMap::new();
+        let mut connected: BTreeMap<usize, bool> = BTreeMap::new();
         let mut began = [None; 3];
         let (mut sent, mut next_id) = (0u64, 3);
         for step in steps {
@@ -183,14 +183,14 @@ proptest! {
                     sent += 1;
                 },
                 Step::Take(n, limit) => {
-                    if here.get(&n) == Some(&true) {
+                    if connected.get(&n) == Some(&true) {
                         consumers[n].take(&fanout, limit);
                     }
                 }
-                Step::Turn(n) => {
+                Step::ToggleConnection(n) => {
                     let consumer = &mut consumers[n];
-                    let is_here = here.entry(n).or_default();
-                    if *is_here {
+                    let is_connected = connected.entry(n).or_default();
+                    if *is_connected {
                         fanout.unsubscribe(consumer.id);
                     } else {
                         consumer.id = SubscriptionId(next_id);
@@ -198,19 +198,19 @@ proptest! {
                         let (kind, last) = begins[n];
                         let first = if began[n].is_some() {
                             let place = Place { instance: INSTANCE, next: consumer.progress.next() };
-                            consumer.begin(&fanout, &Beginning::At(place), now)
+                            consumer.begin(&fanout, &StartAt::At(place), now)
                         } else {
                             match kind {
                                 0 => fanout.subscribe(consumer.id, consumer.criteria.clone()),
-                                1 => consumer.begin(&fanout, &Beginning::Last(last), now),
-                                _ => consumer.begin(&fanout, &Beginning::Oldest, now),
+                                1 => consumer.begin(&fanout, &StartAt::Last(last), now),
+                                _ => consumer.begin(&fanout, &StartAt::Oldest, now),
                             }
                         };
                         if began[n].is_none() {
                             let due = match kind {
                                 0 => sent,
                                 1 => sent.saturating_sub(last),
-                                _ => sent.saturating_sub(KEPT),
+                                _ => sent.saturating_sub(RETAINED),
                             };
                             prop_assert_eq!(first, due);
                             began[n] = Some(first);
@@ -220,20 +220,20 @@ proptest! {
                         }
                         consumer.progress = Progress::new(first);
                     }
-                    *is_here = !*is_here;
+                    *is_connected = !*is_connected;
                 }
-                Step::GoBack(n) => fanout.go_back(consumers[n].id),
+                Step::SwitchToHistory(n) => fanout.switch_to_history(consumers[n].id),
                 Step::Wait(millis) => now = now + Duration::from_millis(millis),
             }
             for consumer in &mut consumers {
                 // Only evicted messages may be missing.
                 for missing in consumer.missing.iter().filter(|missing| !missing.is_empty()) {
-                    prop_assert!(missing.end + KEPT <= sent, "{:?} of {}", missing, sent);
+                    prop_assert!(missing.end + RETAINED <= sent, "{:?} of {}", missing, sent);
                 }
             }
         }
         for (n, consumer) in consumers.iter_mut().enumerate() {
-            if here.get(&n) != Some(&true) {
+            if connected.get(&n) != Some(&true) {
                 continue;
             }
             consumer.take_all(&fanout);
@@ -255,24 +255,24 @@ proptest! {
 
 #[test]
 fn a_late_consumer_receives_the_history_in_several_batches() {
-    let fanout = keeping(History::last(1_000), 200, 0);
+    let fanout = with_history(History::last(1_000), 200, 0);
     (0..100).for_each(|_| push(&fanout, "a message", WallTime::default()));
     let mut late = Consumer::new(0, None);
-    late.begin(&fanout, &Beginning::Oldest, WallTime::default());
+    late.begin(&fanout, &StartAt::Oldest, WallTime::default());
     while late.take(&fanout, 300) {}
     assert_eq!(late.received, (0..100).collect::<Vec<u64>>());
 }
 
 #[test]
 fn messages_without_consumers_are_retained_and_never_fill_the_queue() {
-    let fanout = keeping(History::last(1_000), SEGMENT_LEN, 0);
+    let fanout = with_history(History::last(1_000), SEGMENT_LEN, 0);
     for _ in 0..2_000 {
         let message = Raw(Bytes::from_static(b"x"));
         fanout.push(&message, false, WallTime::default).unwrap();
     }
     let mut late = Consumer::new(0, None);
     assert_eq!(
-        late.begin(&fanout, &Beginning::Oldest, WallTime::default()),
+        late.begin(&fanout, &StartAt::Oldest, WallTime::default()),
         1_000
     );
     late.progress = Progress::new(1_000);
@@ -284,49 +284,49 @@ fn messages_without_consumers_are_retained_and_never_fill_the_queue() {
 #[test]
 fn the_age_limit_applies_to_retained_messages() {
     let history = History::last(1_000).within(Duration::from_secs(10));
-    let fanout = keeping(history, SEGMENT_LEN, 1 << 20);
+    let fanout = with_history(history, SEGMENT_LEN, 1 << 20);
     let at = |seconds| WallTime::default() + Duration::from_secs(seconds);
     for seconds in 0..20 {
         push(&fanout, "x", at(seconds));
     }
     let mut late = Consumer::new(0, None);
-    assert_eq!(late.begin(&fanout, &Beginning::Oldest, at(20)), 10);
-    assert_eq!(late.begin(&fanout, &Beginning::Last(3), at(20)), 17);
-    assert_eq!(late.begin(&fanout, &Beginning::Oldest, at(100)), 20);
+    assert_eq!(late.begin(&fanout, &StartAt::Oldest, at(20)), 10);
+    assert_eq!(late.begin(&fanout, &StartAt::Last(3), at(20)), 17);
+    assert_eq!(late.begin(&fanout, &StartAt::Oldest, at(100)), 20);
 }
 
 #[test]
 fn short_segments_are_merged() {
-    let fanout = keeping(History::last(10_000), SEGMENT_LEN, 0);
+    let fanout = with_history(History::last(10_000), SEGMENT_LEN, 0);
     let mut live = Consumer::new(0, None);
     fanout.subscribe(live.id, None);
     for _ in 0..1_000 {
         push(&fanout, "x", WallTime::default());
         live.take_all(&fanout);
     }
-    let kept = fanout.kept().unwrap();
+    let kept = fanout.retained().unwrap();
     assert_eq!(kept.messages, 1_000);
     assert!(kept.bytes < 15_000, "{kept:?}");
 }
 
 #[test]
 fn large_messages_are_retained_without_a_copy_and_can_be_replayed_alone() {
-    let fanout = keeping(History::last(10), SEGMENT_LEN, 0);
-    let long = Bytes::from(vec![7; APART_LEN_MIN]);
+    let fanout = with_history(History::last(10), SEGMENT_LEN, 0);
+    let long = Bytes::from(vec![7; ZERO_COPY_LEN_MIN]);
     push(&fanout, "short", WallTime::default());
     fanout
         .push(&Raw(long.clone()), false, WallTime::default)
         .unwrap();
     let mut late = Consumer::new(0, None);
     assert_eq!(
-        late.begin(&fanout, &Beginning::Last(1), WallTime::default()),
+        late.begin(&fanout, &StartAt::Last(1), WallTime::default()),
         1
     );
     late.progress = Progress::new(1);
     late.take_all(&fanout);
     assert_eq!(late.received, [1]);
     assert_eq!(
-        late.begin(&fanout, &Beginning::Oldest, WallTime::default()),
+        late.begin(&fanout, &StartAt::Oldest, WallTime::default()),
         0
     );
     let cx = Context::from_waker(Waker::noop());

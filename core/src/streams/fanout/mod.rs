@@ -14,7 +14,7 @@
 //! queue. It joins the live queue under the same lock as its last read from the history, so that no
 //! message is skipped or duplicated.
 
-mod past;
+mod replay;
 mod send_queue;
 mod undelivered;
 
@@ -39,25 +39,25 @@ use smalti_messaging::streams::segment::{DATUM_LEN_MAX, DatumTooLarge};
 use tokio::sync::Notify;
 
 pub(super) use self::send_queue::PushError;
-use self::send_queue::{Cursor, Incompatible, SendQueue};
+use self::send_queue::{Cursor, IncompatiblePeer, SendQueue};
 use self::undelivered::Undelivered;
-use super::capacity::{BYTES_MAX, Capacity, FEW};
+use super::capacity::{BYTES_MAX, Capacity, SMALL_BATCH_COUNT};
 
 /// The batch size of a writer in bytes. A batch ends with the segment that reaches this size.
 pub(super) const BATCH_LEN: usize = 256 * 1_024;
 /// The size in bytes from which pre-encoded messages are sent without a copy. For smaller messages,
 /// a separate write would cost more than the copy.
-const APART_LEN_MIN: usize = 16 * 1_024;
+const ZERO_COPY_LEN_MIN: usize = 16 * 1_024;
 /// The maximum capacity in bytes of the scratch buffer that is reused between messages.
 const SCRATCH_LEN_MAX: usize = 1_024 * 1_024;
 
 /// The result of a writer's request for the next batch.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Taken {
+pub(super) enum NextBatch {
     /// Live segments that contain this many messages.
     Segments(u64),
     /// Segments from the in-memory history, if any remain. Criteria have not been applied to them.
-    Kept {
+    Buffered {
         /// The requested sequence number. Any messages between it and the first segment have been
         /// evicted.
         from: u64,
@@ -73,7 +73,7 @@ pub(super) enum Taken {
 
 /// Whether the queue can accept a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Room {
+pub(super) enum QueueStatus {
     Free,
     Full,
     Offline,
@@ -81,14 +81,14 @@ pub(super) enum Room {
 }
 
 pub(super) struct Fanout {
-    state: Mutex<State>,
+    state: Mutex<FanoutState>,
     capacity: Capacity,
     /// Notified when the queue becomes full, and not again until [`Fanout::examine`] finds free
     /// capacity.
     pub(super) full: Notify,
 }
 
-struct State {
+struct FanoutState {
     /// The send queue of the subscriptions without criteria.
     all: SendQueue,
     /// The send queue for each distinct criteria.
@@ -98,7 +98,7 @@ struct State {
     next: u64,
     cursors: BTreeMap<SubscriptionId, Cursor>,
     /// The subscriptions that are reading from the history instead of a send queue.
-    readers: BTreeMap<SubscriptionId, Reader>,
+    readers: BTreeMap<SubscriptionId, ReplayingSubscription>,
     /// The buffer for encoding a message before it is copied into the send queues.
     scratch: BytesMut,
     /// The wakers of blocked senders, by handle id.
@@ -106,13 +106,13 @@ struct State {
     undelivered: Option<Undelivered>,
     online: bool,
     /// An incompatible consumer, if there is one and no consumer is subscribed.
-    unsuitable: Option<Incompatible>,
+    incompatible: Option<IncompatiblePeer>,
     closed: bool,
-    full_told: bool,
+    full_notified: bool,
 }
 
 /// A subscription that reads from the history.
-struct Reader {
+struct ReplayingSubscription {
     criteria: Option<Arc<Criteria>>,
     cursor: history::Cursor,
 }
@@ -122,10 +122,10 @@ impl Fanout {
     pub(super) fn new(
         capacity: impl Into<Capacity>,
         segment_len: usize,
-        keeps_undelivered: bool,
+        collects_undelivered: bool,
     ) -> Self {
         Self {
-            state: Mutex::new(State {
+            state: Mutex::new(FanoutState {
                 all: SendQueue::new(false, segment_len),
                 selected: BTreeMap::new(),
                 segment_len,
@@ -134,11 +134,11 @@ impl Fanout {
                 readers: BTreeMap::new(),
                 scratch: BytesMut::new(),
                 senders: BTreeMap::new(),
-                undelivered: keeps_undelivered.then(Undelivered::default),
+                undelivered: collects_undelivered.then(Undelivered::default),
                 online: false,
-                unsuitable: None,
+                incompatible: None,
                 closed: false,
-                full_told: false,
+                full_notified: false,
             }),
             capacity: capacity.into(),
             full: Notify::new(),
@@ -150,7 +150,7 @@ impl Fanout {
         self.lock().next
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, FanoutState> {
         // Poisoning is harmless. Bytes left by a panicking encoder are truncated before the next
         // write or seal, and no other update can be interrupted.
         self.state.lock().ignore_poison()
@@ -166,13 +166,15 @@ impl Fanout {
     ) -> Result<(), PushError> {
         let mut state = self.lock();
         match state.room(self.capacity) {
-            Room::Closed => return Err(PushError::Closed),
-            Room::Offline if !force => return Err(state.offline().unwrap_or(PushError::Offline)),
-            Room::Full if !force => {
-                self.tell_full(&mut state);
+            QueueStatus::Closed => return Err(PushError::Closed),
+            QueueStatus::Offline if !force => {
+                return Err(state.offline().unwrap_or(PushError::Offline));
+            }
+            QueueStatus::Full if !force => {
+                self.notify_full(&mut state);
                 return Err(PushError::Full);
             }
-            Room::Free | Room::Full | Room::Offline => {}
+            QueueStatus::Free | QueueStatus::Full | QueueStatus::Offline => {}
         }
         state.send(message, wall)?;
         let wakers = state.idle_wakers();
@@ -194,24 +196,24 @@ impl Fanout {
         wall: impl Fn() -> WallTime,
     ) -> Poll<Result<(), PushError>> {
         let mut state = self.lock();
-        let (mut wakers, mut surely) = (Vec::new(), 0);
+        let (mut wakers, mut unchecked) = (Vec::new(), 0);
         let pushed = loop {
             let Some(message) = messages.as_slice().first() else {
                 break Poll::Ready(Ok(()));
             };
-            if surely == 0 {
-                if state.room(self.capacity) != Room::Free {
+            if unchecked == 0 {
+                if state.room(self.capacity) != QueueStatus::Free {
                     break Poll::Pending;
                 }
-                surely = state.fit_surely(self.capacity);
+                unchecked = state.unchecked_capacity(self.capacity);
             }
             let sent = state.send(message, &wall);
             drop(messages.next());
             if let Err(error) = sent {
                 break Poll::Ready(Err(error));
             }
-            surely = match state.all.is_short() {
-                true => surely - 1,
+            unchecked = match state.all.is_short() {
+                true => unchecked - 1,
                 false => 0,
             };
             if !state.has_one_send_queue() || !state.all.idle.is_empty() {
@@ -233,13 +235,13 @@ impl Fanout {
     pub(super) fn poll_room(&self, cx: &Context<'_>, sender: u64) -> Poll<Result<(), PushError>> {
         let mut state = self.lock();
         match state.room(self.capacity) {
-            Room::Free => {
+            QueueStatus::Free => {
                 state.senders.remove(&sender);
                 return Poll::Ready(Ok(()));
             }
-            Room::Closed => return Poll::Ready(Err(PushError::Closed)),
-            Room::Full => self.tell_full(&mut state),
-            Room::Offline => {
+            QueueStatus::Closed => return Poll::Ready(Err(PushError::Closed)),
+            QueueStatus::Full => self.notify_full(&mut state),
+            QueueStatus::Offline => {
                 if let Some(error) = state.offline() {
                     return Poll::Ready(Err(error));
                 }
@@ -261,12 +263,12 @@ impl Fanout {
     }
 
     /// Removes the waker of a handle.
-    pub(super) fn forget_sender(&self, sender: u64) {
+    pub(super) fn remove_sender(&self, sender: u64) {
         self.lock().senders.remove(&sender);
     }
 
-    fn tell_full(&self, state: &mut State) {
-        if !std::mem::replace(&mut state.full_told, true) {
+    fn notify_full(&self, state: &mut FanoutState) {
+        if !std::mem::replace(&mut state.full_notified, true) {
             self.full.notify_one();
         }
     }
@@ -279,7 +281,7 @@ impl Fanout {
     /// Ends a subscription after the messages that are currently queued for it.
     pub(super) fn finish(&self, id: SubscriptionId) {
         let mut state = self.lock();
-        let end = state.next + state.all.kept.as_ref().map_or(0, Buffer::base);
+        let end = state.next + state.all.history.as_ref().map_or(0, Buffer::base);
         if let Some(reader) = state.readers.get_mut(&id) {
             reader.cursor.finish(end);
         }
@@ -324,9 +326,9 @@ impl Fanout {
         id: SubscriptionId,
         limit: usize,
         frames: &mut Vec<Bytes>,
-    ) -> Poll<Taken> {
+    ) -> Poll<NextBatch> {
         let mut state = self.lock();
-        if let Some(taken) = state.take_kept(id, limit, frames) {
+        if let Some(taken) = state.take_from_history(id, limit, frames) {
             return Poll::Ready(taken);
         }
         let closed = state.closed;
@@ -340,10 +342,10 @@ impl Fanout {
                 drop(state);
                 wakers.into_values().for_each(Waker::wake);
             }
-            return Poll::Ready(Taken::Segments(messages));
+            return Poll::Ready(NextBatch::Segments(messages));
         }
         if closed || cursor.until.is_some() {
-            return Poll::Ready(Taken::End);
+            return Poll::Ready(NextBatch::End);
         }
         send_queue.idle.insert(id, cx.waker().clone());
         Poll::Pending
@@ -366,7 +368,7 @@ impl Fanout {
     }
 
     /// Stops collecting undelivered messages.
-    pub(super) fn forget_undelivered(&self) {
+    pub(super) fn disable_undelivered(&self) {
         let mut state = self.lock();
         state.undelivered = None;
         let wakers = std::mem::take(&mut state.senders);
@@ -378,8 +380,8 @@ impl Fanout {
     /// message.
     pub(super) fn examine(&self) -> (bool, Vec<SubscriptionId>) {
         let mut state = self.lock();
-        if state.room(self.capacity) != Room::Full {
-            state.full_told = false;
+        if state.room(self.capacity) != QueueStatus::Full {
+            state.full_notified = false;
             return (false, Vec::new());
         }
         // If the byte limit is reached, any send queue may be responsible.
@@ -402,12 +404,12 @@ impl Fanout {
 
     /// Sets whether the queue accepts messages, and the incompatible consumer to report while it
     /// does not.
-    pub(super) fn set_online(&self, online: bool, unsuitable: Option<Incompatible>) {
+    pub(super) fn set_online(&self, online: bool, incompatible: Option<IncompatiblePeer>) {
         let mut state = self.lock();
-        if state.online == online && state.unsuitable == unsuitable {
+        if state.online == online && state.incompatible == incompatible {
             return;
         }
-        (state.online, state.unsuitable) = (online, unsuitable);
+        (state.online, state.incompatible) = (online, incompatible);
         let wakers = std::mem::take(&mut state.senders);
         drop(state);
         wakers.into_values().for_each(Waker::wake);
@@ -427,30 +429,30 @@ impl Fanout {
     }
 }
 
-impl State {
+impl FanoutState {
     /// Returns the error for a sender that should fail instead of waiting for a consumer.
     fn offline(&self) -> Option<PushError> {
-        self.unsuitable.clone().map(PushError::Unreadable)
+        self.incompatible.clone().map(PushError::IncompatibleSchema)
     }
 
-    fn room(&self, capacity: Capacity) -> Room {
+    fn room(&self, capacity: Capacity) -> QueueStatus {
         if self.closed {
-            Room::Closed
+            QueueStatus::Closed
         } else if !self.online {
-            Room::Offline
+            QueueStatus::Offline
         } else if capacity.is_reached(self.longest_send_queue(), self.bytes()) {
-            Room::Full
+            QueueStatus::Full
         } else {
-            Room::Free
+            QueueStatus::Free
         }
     }
 
     /// Returns how many small messages fit without another capacity check, given that one message
     /// fits.
-    fn fit_surely(&self, capacity: Capacity) -> u64 {
-        let is_far = self.has_one_send_queue()
-            && capacity.has_room_for_few(self.all.messages(), self.bytes());
-        if is_far { FEW } else { 1 }
+    fn unchecked_capacity(&self, capacity: Capacity) -> u64 {
+        let has_headroom = self.has_one_send_queue()
+            && capacity.has_room_for_small_batch(self.all.messages(), self.bytes());
+        if has_headroom { SMALL_BATCH_COUNT } else { 1 }
     }
 
     /// Returns whether only the unfiltered send queue is in use, which is the common case and the
@@ -545,10 +547,10 @@ impl State {
     ) -> Result<(), PushError> {
         let sequence = self.next;
         if self.has_one_send_queue() {
-            self.all.wants = self.all.has_use();
-            if self.all.wants {
-                match encoded_apart(message) {
-                    Some(encoded) => self.all.append_apart(sequence, wall, encoded)?,
+            self.all.accepts_current = self.all.needs_messages();
+            if self.all.accepts_current {
+                match zero_copy_bytes(message) {
+                    Some(encoded) => self.all.append_zero_copy(sequence, wall, encoded)?,
                     None => self.all.append(sequence, wall, |out| {
                         message.encode(out).map_err(PushError::Encode)
                     })?,
@@ -567,21 +569,21 @@ impl State {
         wall: impl Fn() -> WallTime,
     ) -> Result<(), PushError> {
         let sequence = self.next;
-        self.all.wants = self.all.has_use();
-        let mut count = usize::from(self.all.wants);
+        self.all.accepts_current = self.all.needs_messages();
+        let mut count = usize::from(self.all.accepts_current);
         for (criteria, send_queue) in &mut self.selected {
-            send_queue.wants = send_queue.has_use() && message.is_wanted(criteria);
-            count += usize::from(send_queue.wants);
+            send_queue.accepts_current = send_queue.needs_messages() && message.is_wanted(criteria);
+            count += usize::from(send_queue.accepts_current);
         }
         if count == 0 && self.undelivered.is_none() {
             return Ok(());
         }
         let at = wall();
         let send_queues = self.selected.values_mut().chain([&mut self.all]);
-        let mut wanting = send_queues.filter(|queue| queue.wants);
-        if let (Some(encoded), None) = (encoded_apart(message), &self.undelivered) {
+        let mut wanting = send_queues.filter(|queue| queue.accepts_current);
+        if let (Some(encoded), None) = (zero_copy_bytes(message), &self.undelivered) {
             return wanting
-                .try_for_each(|queue| queue.append_apart(sequence, || at, encoded.clone()));
+                .try_for_each(|queue| queue.append_zero_copy(sequence, || at, encoded.clone()));
         }
         // Encode into a separate buffer, so that a faulty encoder cannot damage a send queue.
         if self.scratch.capacity() > SCRATCH_LEN_MAX {
@@ -619,7 +621,7 @@ impl State {
         }
         let mut wakers = Vec::new();
         for send_queue in self.selected.values_mut().chain([&mut self.all]) {
-            if send_queue.wants && !send_queue.idle.is_empty() {
+            if send_queue.accepts_current && !send_queue.idle.is_empty() {
                 wakers.extend(std::mem::take(&mut send_queue.idle).into_values());
             }
         }
@@ -634,7 +636,7 @@ impl State {
     }
 }
 
-fn encoded_apart<D: Datum>(message: &D) -> Option<Bytes> {
+fn zero_copy_bytes<D: Datum>(message: &D) -> Option<Bytes> {
     let encoded = message.encoded()?;
-    (encoded.len() >= APART_LEN_MIN).then(|| encoded.clone())
+    (encoded.len() >= ZERO_COPY_LEN_MIN).then(|| encoded.clone())
 }

@@ -16,12 +16,12 @@ use smalti_messaging::streams::history::{BLOCK_LEN, Buffer, RetainedSegment, SEG
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::{DatumTooLarge, Header, Segment, SegmentWriter};
 
-use super::super::capacity::SHORT;
+use super::super::capacity::SMALL_MESSAGE_LEN;
 use super::undelivered::Undelivered;
 
 /// The maximum number of full blocks that are retained for reuse. This covers the data that the
 /// queue and the transport hold by default.
-const USED_MAX: usize = 10;
+const SPARE_BLOCKS_MAX: usize = 10;
 
 /// The reason why a message was not queued.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(in super::super) enum PushError {
     /// The producer is offline.
     Offline,
     /// The producer is offline, and this consumer has an incompatible type.
-    Unreadable(Incompatible),
+    IncompatibleSchema(IncompatiblePeer),
     /// The queue is full.
     Full,
     /// The producer has ended.
@@ -45,7 +45,7 @@ impl From<DatumTooLarge> for PushError {
 }
 
 /// A consumer with an incompatible type, and the difference between the types.
-pub(in super::super) type Incompatible = (PeerId, Arc<Difference>);
+pub(in super::super) type IncompatiblePeer = (PeerId, Arc<Difference>);
 
 /// The position of a subscription in its send queue.
 pub(super) struct Cursor {
@@ -68,7 +68,7 @@ pub(super) struct SendQueue {
     /// longer than filling it.
     used: VecDeque<BytesMut>,
     open: Option<SegmentWriter>,
-    sealed: VecDeque<Sealed>,
+    sealed: VecDeque<SealedSegment>,
     /// The number of the first segment in `sealed`. Segments are numbered in the order of sealing.
     first_sealed: u64,
     sealed_bytes: usize,
@@ -79,29 +79,29 @@ pub(super) struct SendQueue {
     /// The size of the largest recent message, which determines how much space to reserve.
     longest: usize,
     /// The number of subscriptions that receive new messages.
-    takers: usize,
+    receivers: usize,
     /// The number of all subscriptions, including those that are leaving.
     cursors: usize,
     /// Whether the current or most recent message belongs in this queue.
-    pub(super) wants: bool,
+    pub(super) accepts_current: bool,
     /// The wakers of writers that have nothing to send.
     pub(super) idle: BTreeMap<SubscriptionId, Waker>,
     /// The history, which also retains segments that every subscription has taken.
-    pub(super) kept: Option<Buffer>,
+    pub(super) history: Option<Buffer>,
 }
 
-struct Sealed {
+struct SealedSegment {
     head: Bytes,
     /// The last message, if it was not copied into `head`.
     tail: Option<Bytes>,
     count: u32,
     /// The number of subscriptions that have not taken the segment.
-    missing: usize,
+    pending_readers: usize,
     /// Whether any subscription has taken the segment.
     taken: bool,
 }
 
-impl Sealed {
+impl SealedSegment {
     fn len(&self) -> usize {
         self.head.len() + self.tail.as_ref().map_or(0, Bytes::len)
     }
@@ -133,23 +133,23 @@ impl SendQueue {
             sealed_messages: 0,
             covered: 0,
             longest: 0,
-            takers: 0,
+            receivers: 0,
             cursors: 0,
-            wants: false,
+            accepts_current: false,
             idle: BTreeMap::new(),
-            kept: None,
+            history: None,
         }
     }
 
     /// Returns whether all recent messages were small. A zero-copy message seals its segment, so
     /// the result is then `false`.
     pub(super) const fn is_short(&self) -> bool {
-        self.open.is_some() && self.longest <= SHORT
+        self.open.is_some() && self.longest <= SMALL_MESSAGE_LEN
     }
 
     /// Returns whether the queue needs new messages, for a subscription or for the history.
-    pub(super) const fn has_use(&self) -> bool {
-        self.takers > 0 || self.kept.is_some()
+    pub(super) const fn needs_messages(&self) -> bool {
+        self.receivers > 0 || self.history.is_some()
     }
 
     pub(super) const fn is_unused(&self) -> bool {
@@ -164,13 +164,13 @@ impl SendQueue {
 
     pub(super) fn bytes(&self) -> usize {
         let open = self.awaited().map_or(0, SegmentWriter::len);
-        let behind = self.kept.as_ref().map_or(0, Buffer::backlog_max);
-        self.sealed_bytes + open + behind as usize
+        let backlog = self.history.as_ref().map_or(0, Buffer::backlog_max);
+        self.sealed_bytes + open + backlog as usize
     }
 
     /// Returns the open segment, unless only the history needs it.
     fn awaited(&self) -> Option<&SegmentWriter> {
-        self.open.as_ref().filter(|_| self.takers > 0)
+        self.open.as_ref().filter(|_| self.receivers > 0)
     }
 
     /// Returns the number of the next segment to be sealed.
@@ -213,14 +213,14 @@ impl SendQueue {
     }
 
     /// Appends an encoded message without copying it, and seals the segment.
-    pub(super) fn append_apart(
+    pub(super) fn append_zero_copy(
         &mut self,
         sequence: u64,
         at: impl Fn() -> WallTime,
         encoded: Bytes,
     ) -> Result<(), PushError> {
         let (open, block) = self.open(sequence, at);
-        if let Err(error) = open.seal_before(block, sequence, encoded.len()) {
+        if let Err(error) = open.seal_with_tail(block, sequence, encoded.len()) {
             if open.is_empty() {
                 self.abandon();
             }
@@ -239,8 +239,8 @@ impl SendQueue {
         sequence: u64,
         at: impl Fn() -> WallTime,
     ) -> (&mut SegmentWriter, &mut BytesMut) {
-        self.drop_if_cut();
-        if self.takers == 0
+        self.discard_if_truncated();
+        if self.receivers == 0
             && let Some(open) = &self.open
             && at().since(open.at()) >= SEGMENT_SPAN
         {
@@ -248,7 +248,7 @@ impl SendQueue {
             self.seal();
         }
         if self.open.is_none() {
-            self.make_room();
+            self.reserve_block();
         }
         let block = &mut self.block;
         // The writer stays in `self.open` during encoding, so that earlier messages survive a
@@ -264,13 +264,13 @@ impl SendQueue {
     }
 
     /// Reserves space for a segment and one more message, so that writes rarely reallocate.
-    fn make_room(&mut self) {
+    fn reserve_block(&mut self) {
         let needed = self.segment_len + self.longest;
         if self.block.capacity() - self.block.len() >= needed {
             return;
         }
-        let free = match &mut self.kept {
-            Some(kept) => kept.free_block(needed),
+        let free = match &mut self.history {
+            Some(history) => history.free_block(needed),
             None => self.exchange_block(needed),
         };
         self.block = free.unwrap_or_else(|| BytesMut::with_capacity(needed.max(BLOCK_LEN)));
@@ -290,7 +290,7 @@ impl SendQueue {
                 .pop_front()
                 .filter(|it| it.capacity() == BLOCK_LEN);
         }
-        if self.used.len() > USED_MAX {
+        if self.used.len() > SPARE_BLOCKS_MAX {
             self.used.pop_front();
         }
         None
@@ -298,8 +298,8 @@ impl SendQueue {
 
     /// Discards the open segment if a faulty encoder has truncated it, which causes a panic.
     /// Consumers detect the resulting gap.
-    fn drop_if_cut(&mut self) {
-        if (self.open.as_ref()).is_some_and(|open| !open.is_whole(&self.block)) {
+    fn discard_if_truncated(&mut self) {
+        if (self.open.as_ref()).is_some_and(|open| !open.is_intact(&self.block)) {
             self.abandon();
         }
     }
@@ -312,7 +312,7 @@ impl SendQueue {
 
     /// Seals the open segment, so that writers can take it.
     pub(super) fn seal(&mut self) {
-        self.drop_if_cut();
+        self.discard_if_truncated();
         let Some(open) = self.open.take() else {
             return;
         };
@@ -328,24 +328,24 @@ impl SendQueue {
 
     fn push_sealed(&mut self, count: u32, tail: Option<Bytes>) {
         let head = self.block.split().freeze();
-        if let Some(kept) = &mut self.kept {
-            kept.push(RetainedSegment {
+        if let Some(history) = &mut self.history {
+            history.push(RetainedSegment {
                 first: self.covered - u64::from(count),
                 count,
                 head: head.clone(),
                 tail: tail.clone(),
             });
-            if self.takers == 0 && self.sealed.is_empty() {
+            if self.receivers == 0 && self.sealed.is_empty() {
                 // Only the history needs the segment.
                 self.first_sealed += 1;
                 return;
             }
         }
-        let sealed = Sealed {
+        let sealed = SealedSegment {
             head,
             tail,
             count,
-            missing: self.takers,
+            pending_readers: self.receivers,
             taken: false,
         };
         self.sealed_bytes += sealed.len();
@@ -357,13 +357,13 @@ impl SendQueue {
     /// first segment.
     pub(super) fn subscribe(&mut self, next: u64) -> u64 {
         self.seal();
-        if self.takers == 0 {
+        if self.receivers == 0 {
             // No subscription needs the earlier messages. If there are other subscriptions, the
             // next segment must start at their position instead, or they would see a gap. The new
             // subscription treats the overlap as skipped.
             self.covered = next;
         }
-        self.takers += 1;
+        self.receivers += 1;
         self.cursors += 1;
         self.end()
     }
@@ -372,7 +372,7 @@ impl SendQueue {
     pub(super) fn finish(&mut self, cursor: &mut Cursor) {
         if cursor.until.is_none() {
             self.seal();
-            self.takers -= 1;
+            self.receivers -= 1;
             cursor.until = Some(self.end());
         }
     }
@@ -382,12 +382,12 @@ impl SendQueue {
         self.cursors -= 1;
         let left = self.left(cursor);
         for segment in self.sealed.range_mut(left) {
-            segment.missing -= 1;
+            segment.pending_readers -= 1;
         }
         if cursor.until.is_none() {
-            self.takers -= 1;
+            self.receivers -= 1;
         }
-        if self.takers == 0 && self.kept.is_none() {
+        if self.receivers == 0 && self.history.is_none() {
             self.used.clear();
             match undelivered {
                 Some(_) => self.seal(),
@@ -398,14 +398,16 @@ impl SendQueue {
     }
 
     /// Returns the first sequence number that the subscription has neither taken nor skipped.
-    pub(super) fn due(&mut self, cursor: &Cursor) -> u64 {
+    pub(super) fn next_sequence(&mut self, cursor: &Cursor) -> u64 {
         self.seal();
-        let due = self.sealed.range(self.left(cursor)).next();
-        due.map_or(self.covered, |due| Header::of(&due.head).first)
+        let next_sequence = self.sealed.range(self.left(cursor)).next();
+        next_sequence.map_or(self.covered, |next_sequence| {
+            Header::of(&next_sequence.head).first
+        })
     }
 
     /// Reads the history like [`Buffer::read`], including the open segment.
-    pub(super) fn read_kept(
+    pub(super) fn read_history(
         &mut self,
         next: u64,
         limit: usize,
@@ -414,12 +416,12 @@ impl SendQueue {
         let (mut messages, mut after) = (0, next);
         // The open segment can be read only after it has been sealed.
         for _ in 0..2 {
-            let Some(kept) = &self.kept else {
+            let Some(history) = &self.history else {
                 break;
             };
-            let read = kept.read(after, limit, frames);
+            let read = history.read(after, limit, frames);
             (messages, after) = (messages + read.0, read.1);
-            if kept.has_more(after) {
+            if history.has_more(after) {
                 break;
             }
             self.seal();
@@ -434,8 +436,8 @@ impl SendQueue {
             // The cursor retains no segments, so it may be before `first_sealed`.
             return 0..0;
         }
-        let place = |segment| (segment - self.first_sealed) as usize;
-        place(cursor.segment)..place(until)
+        let index_of = |segment| (segment - self.first_sealed) as usize;
+        index_of(cursor.segment)..index_of(until)
     }
 
     /// Appends about `limit` bytes of segments for a subscription to `frames`, and returns the
@@ -453,7 +455,7 @@ impl SendQueue {
         let (mut messages, mut len) = (0, 0);
         let left = self.left(cursor);
         for segment in self.sealed.range_mut(left) {
-            segment.missing -= 1;
+            segment.pending_readers -= 1;
             if !std::mem::replace(&mut segment.taken, true)
                 && let Some(undelivered) = undelivered
             {
@@ -480,7 +482,7 @@ impl SendQueue {
     pub(super) fn release(&mut self, undelivered: &mut Option<Undelivered>) -> bool {
         let mut released = false;
         while let Some(front) = self.sealed.front()
-            && front.missing == 0
+            && front.pending_readers == 0
         {
             if !front.taken
                 && let Some(undelivered) = undelivered

@@ -8,7 +8,7 @@ use smalti_messaging::streams::history::BLOCK_LEN;
 use smalti_messaging::streams::segment::{FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment};
 
 use super::*;
-use crate::streams::wakes::counted;
+use crate::streams::wakes::counting_waker;
 
 fn id(n: u64) -> SubscriptionId {
     SubscriptionId(n)
@@ -29,7 +29,9 @@ fn take(fanout: &Fanout, id: SubscriptionId) -> Vec<(u64, Bytes)> {
     let cx = Context::from_waker(Waker::noop());
     let mut messages = Vec::new();
     let mut frames = Vec::new();
-    while let Poll::Ready(Taken::Segments(_)) = fanout.poll_take(&cx, id, BATCH_LEN, &mut frames) {
+    while let Poll::Ready(NextBatch::Segments(_)) =
+        fanout.poll_take(&cx, id, BATCH_LEN, &mut frames)
+    {
         let mut buffer = FrameBuffer::new(FRAME_LEN_MAX);
         frames.drain(..).for_each(|frame| buffer.push(frame));
         while let Some(frame) = buffer.next_frame().unwrap() {
@@ -110,7 +112,7 @@ fn unreferenced_blocks_are_reused() {
 fn an_idle_writer_is_woken_once_for_many_messages() {
     let fanout = online(1_000);
     fanout.subscribe(id(0), None);
-    let (wakes, waker) = counted();
+    let (wakes, waker) = counting_waker();
     let mut frames = Vec::new();
     assert!(
         fanout
@@ -132,7 +134,7 @@ fn the_slowest_consumer_fills_the_queue_until_it_unsubscribes() {
     assert_eq!(take(&fanout, id(0)).len(), 3);
     assert!(matches!(push(&fanout, "x"), Err(PushError::Full)));
     assert_eq!(fanout.examine(), (true, vec![id(1)]));
-    let (wakes, waker) = counted();
+    let (wakes, waker) = counting_waker();
     assert!(
         fanout
             .poll_room(&Context::from_waker(&waker), 0)
@@ -181,11 +183,11 @@ fn queued_messages_can_be_taken_after_closing() {
     let mut frames = Vec::new();
     assert_eq!(
         fanout.poll_take(&cx, id(0), BATCH_LEN, &mut frames),
-        Poll::Ready(Taken::Segments(1))
+        Poll::Ready(NextBatch::Segments(1))
     );
     assert_eq!(
         fanout.poll_take(&cx, id(0), BATCH_LEN, &mut frames),
-        Poll::Ready(Taken::End)
+        Poll::Ready(NextBatch::End)
     );
 }
 
@@ -220,12 +222,12 @@ fn a_message_that_cannot_be_encoded_leaves_no_trace() {
 }
 
 /// A message whose encoder fails and leaves the buffer modified.
-enum Bomb {
+enum FaultyMessage {
     Appends,
-    CutsOff,
+    Truncates,
 }
 
-impl Datum for Bomb {
+impl Datum for FaultyMessage {
     fn schema() -> smalti_base::id::Digest {
         smalti_base::id::Digest::of("bomb", &[])
     }
@@ -235,7 +237,7 @@ impl Datum for Bomb {
                 out.extend_from_slice(b"junk");
                 panic!("an encoding has a bug");
             }
-            Self::CutsOff => {
+            Self::Truncates => {
                 out.clear();
                 Ok(())
             }
@@ -248,9 +250,9 @@ impl Datum for Bomb {
     }
 }
 
-fn push_that_panics(fanout: &Fanout, bomb: &Bomb) {
+fn push_that_panics(fanout: &Fanout, faulty: &FaultyMessage) {
     let pushed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        fanout.push(bomb, false, WallTime::default)
+        fanout.push(faulty, false, WallTime::default)
     }));
     assert!(pushed.is_err());
 }
@@ -261,13 +263,13 @@ fn a_panicking_encoder_does_not_affect_other_messages() {
     fanout.subscribe(id(0), None);
     // The panic occurs at the start of a segment (followed by a take or a push), and in the middle
     // of one.
-    push_that_panics(&fanout, &Bomb::Appends);
+    push_that_panics(&fanout, &FaultyMessage::Appends);
     assert_eq!(take(&fanout, id(0)), []);
-    push_that_panics(&fanout, &Bomb::Appends);
+    push_that_panics(&fanout, &FaultyMessage::Appends);
     push(&fanout, "one").unwrap();
-    push_that_panics(&fanout, &Bomb::Appends);
+    push_that_panics(&fanout, &FaultyMessage::Appends);
     push(&fanout, "two").unwrap();
-    push_that_panics(&fanout, &Bomb::Appends);
+    push_that_panics(&fanout, &FaultyMessage::Appends);
     let expected = [
         (0, Bytes::from_static(b"one")),
         (1, Bytes::from_static(b"two")),
@@ -282,7 +284,7 @@ fn a_truncating_encoder_causes_a_gap_but_no_corruption() {
         let fanout = online(10);
         fanout.subscribe(id(0), None);
         push(&fanout, "lost").unwrap();
-        push_that_panics(&fanout, &Bomb::CutsOff);
+        push_that_panics(&fanout, &FaultyMessage::Truncates);
         (0..pushes_between).for_each(|_| push(&fanout, "x").unwrap());
         let taken = take(&fanout, id(0));
         assert_eq!(taken.len(), pushes_between);
@@ -348,7 +350,7 @@ proptest! {
     }
 }
 
-fn wants(prefix: &str) -> Option<Criteria> {
+fn prefix_filter(prefix: &str) -> Option<Criteria> {
     Some(Criteria::field("").starts_with(prefix))
 }
 
@@ -370,7 +372,9 @@ fn take_selected(fanout: &Fanout, id: SubscriptionId) -> (Messages, Covered) {
 fn take_segments(fanout: &Fanout, id: SubscriptionId) -> Vec<Segment> {
     let cx = Context::from_waker(Waker::noop());
     let (mut segments, mut frames) = (Vec::new(), Vec::new());
-    while let Poll::Ready(Taken::Segments(_)) = fanout.poll_take(&cx, id, BATCH_LEN, &mut frames) {
+    while let Poll::Ready(NextBatch::Segments(_)) =
+        fanout.poll_take(&cx, id, BATCH_LEN, &mut frames)
+    {
         let mut buffer = FrameBuffer::new(FRAME_LEN_MAX);
         frames.drain(..).for_each(|frame| buffer.push(frame));
         while let Some(frame) = buffer.next_frame().unwrap() {
@@ -383,7 +387,7 @@ fn take_segments(fanout: &Fanout, id: SubscriptionId) -> Vec<Segment> {
 #[test]
 fn filtered_messages_leave_no_gap() {
     let fanout = online(1_000);
-    fanout.subscribe(id(0), wants("a"));
+    fanout.subscribe(id(0), prefix_filter("a"));
     for message in ["a0", "b1", "b2", "a3"] {
         push(&fanout, message).unwrap();
     }
@@ -392,7 +396,7 @@ fn filtered_messages_leave_no_gap() {
     assert_eq!(messages, [chosen(0, "a0"), chosen(3, "a3")]);
     assert_eq!(covered, [(0, 4)]);
     // A message that matches no criteria is not queued and wakes no writer.
-    let (wakes, waker) = counted();
+    let (wakes, waker) = counting_waker();
     let cx = Context::from_waker(&waker);
     let mut frames = Vec::new();
     assert!(
@@ -403,7 +407,7 @@ fn filtered_messages_leave_no_gap() {
     (4..2_000).for_each(|_| push(&fanout, "b").unwrap());
     assert_eq!(wakes.count(), 0);
     // A later consumer shares the subsequent segments.
-    assert_eq!(fanout.subscribe(id(1), wants("a")), 2_000);
+    assert_eq!(fanout.subscribe(id(1), prefix_filter("a")), 2_000);
     push(&fanout, "a2000").unwrap();
     assert_eq!(wakes.count(), 1);
     for n in 0..2 {
@@ -452,7 +456,7 @@ proptest! {
                 }
                 Step::Subscribe(n) => {
                     if let std::collections::btree_map::Entry::Vacant(vacant) = positions.entry(n) {
-                        prop_assert_eq!(fanout.subscribe(id(n), wants("a")), sent);
+                        prop_assert_eq!(fanout.subscribe(id(n), prefix_filter("a")), sent);
                         vacant.insert((Progress::new(sent), sent));
                     }
                 }
@@ -503,7 +507,7 @@ fn a_message_is_encoded_once_if_any_criteria_match_and_otherwise_never() {
 fn only_subscriptions_of_the_longest_send_queue_are_reported_as_blocking() {
     let fanout = online(3);
     fanout.subscribe(id(0), None);
-    fanout.subscribe(id(1), wants("a"));
+    fanout.subscribe(id(1), prefix_filter("a"));
     push(&fanout, "a").unwrap();
     assert_eq!(take(&fanout, id(0)).len(), 1);
     for _ in 0..2 {
@@ -530,14 +534,14 @@ fn a_leaving_subscription_receives_its_queued_messages_and_ends() {
     let mut frames = Vec::new();
     assert_eq!(
         fanout.poll_take(&cx, id(0), BATCH_LEN, &mut frames),
-        Poll::Ready(Taken::End)
+        Poll::Ready(NextBatch::End)
     );
     // A finished subscription can be removed after the others have advanced beyond its end.
     assert_eq!(take(&fanout, id(1)).len(), 2);
     assert_eq!(take(&fanout, id(0)), []);
     fanout.unsubscribe(id(0));
     // The last active subscription leaves, and a new one joins.
-    let (wakes, waker) = counted();
+    let (wakes, waker) = counting_waker();
     let idle = Context::from_waker(&waker);
     assert!(
         fanout
@@ -557,15 +561,15 @@ fn a_leaving_subscription_receives_its_queued_messages_and_ends() {
 fn large_messages_are_sent_without_a_copy() {
     let fanout = online(10);
     fanout.subscribe(id(0), None);
-    fanout.subscribe(id(1), wants(""));
-    let long = Bytes::from(vec![7; APART_LEN_MIN]);
+    fanout.subscribe(id(1), prefix_filter(""));
+    let long = Bytes::from(vec![7; ZERO_COPY_LEN_MIN]);
     push(&fanout, "short").unwrap();
     push(&fanout, long.clone()).unwrap();
     let cx = Context::from_waker(Waker::noop());
     for n in 0..2 {
         let mut frames = Vec::new();
         let taken = fanout.poll_take(&cx, id(n), BATCH_LEN, &mut frames);
-        assert_eq!(taken, Poll::Ready(Taken::Segments(2)));
+        assert_eq!(taken, Poll::Ready(NextBatch::Segments(2)));
         assert_eq!(frames.len(), 2);
         assert_eq!(frames[1].as_ptr(), long.as_ptr());
     }
@@ -585,8 +589,8 @@ fn undelivered_messages_are_collected_if_enabled() {
     let fanout = Fanout::new(4, SEGMENT_LEN, true);
     fanout.set_online(true, None);
     push(&fanout, "before").unwrap();
-    fanout.subscribe(id(0), wants("a"));
-    fanout.subscribe(id(1), wants("ab"));
+    fanout.subscribe(id(0), prefix_filter("a"));
+    fanout.subscribe(id(1), prefix_filter("ab"));
     for message in ["a1", "ab", "c"] {
         push(&fanout, message).unwrap();
     }
@@ -615,7 +619,7 @@ fn a_batch_is_enqueued_as_capacity_becomes_available() {
     fanout.subscribe(id(1), None);
     let all: Vec<u32> = (0..250).collect();
     let mut left = all.into_iter();
-    let (wakes, waker) = counted();
+    let (wakes, waker) = counting_waker();
     let cx = Context::from_waker(&waker);
     let mut push = || fanout.poll_push_many(&cx, 1, &mut left, WallTime::default);
     let take = || take(&fanout, id(1)).len();

@@ -1,12 +1,13 @@
 //! Arbitrary messages about conflicts and recoveries.
 
 use smalti_consensus::{
-    Forced, Inquiry, LastWrite, Merge, NodeName, Part, RecoveryPromise, Remains, Seal, Summary,
+    ForceReason, LastWrite, Merge, NodeName, ProbeMessage, RecoveryPromise, Seal, Summary,
+    SurvivingLog, SurvivingState,
 };
 
-use super::Liar;
+use super::Forger;
 
-impl Liar<'_, '_, '_> {
+impl Forger<'_, '_, '_> {
     pub(super) fn summary(&mut self) -> Box<Summary> {
         Box::new(Summary {
             epoch: self.number(1) as u32,
@@ -34,21 +35,21 @@ impl Liar<'_, '_, '_> {
         }
     }
 
-    pub(super) fn inquiry(&mut self) -> Inquiry {
+    pub(super) fn probe_message(&mut self) -> ProbeMessage {
         let of = self.known_generation();
         let round = self.number(1);
         if self.chance(2) {
-            return Inquiry::Answer {
+            return ProbeMessage::Response {
                 of,
                 round,
-                remains: self.remains(),
+                surviving: self.surviving_state(),
             };
         }
-        Inquiry::Ask {
+        ProbeMessage::Request {
             of,
             round,
             floor: self.position(),
-            forced: self.chance(4).then_some(Forced::Operator),
+            forced: self.chance(4).then_some(ForceReason::Operator),
             promise: self.chance(4).then(|| RecoveryPromise {
                 participants: self.members().into_iter().collect(),
                 gone: self.members().into_iter().collect(),
@@ -56,12 +57,12 @@ impl Liar<'_, '_, '_> {
         }
     }
 
-    pub(super) fn remains(&mut self) -> Remains {
-        Remains {
-            goes_on: self.chance(8),
-            has_gone_over: self.chance(8),
+    pub(super) fn surviving_state(&mut self) -> SurvivingState {
+        SurvivingState {
+            has_leader: self.chance(8),
+            has_switched: self.chance(8),
             sealed: self.chance(16).then(|| self.seal()),
-            part: self.chance(2).then(|| Part {
+            log: self.chance(2).then(|| SurvivingLog {
                 last: self.position(),
                 commit: self.position(),
                 has_floor: self.chance(2),
@@ -70,7 +71,7 @@ impl Liar<'_, '_, '_> {
                 named: self.members(),
                 is_observer: self.chance(4),
             }),
-            knows: self.members(),
+            bonded: self.members(),
             departed: self.members(),
             rolled_back: self.members(),
         }
@@ -79,7 +80,7 @@ impl Liar<'_, '_, '_> {
     pub(super) fn merge(&mut self) -> Merge {
         let round = self.number(1);
         match self.script.below(4) {
-            0 => Merge::Ask { round },
+            0 => Merge::Request { round },
             1 => Merge::Resolve {
                 keep: self.known_generation(),
                 discard: self.known_generation(),

@@ -32,7 +32,7 @@ pub(crate) async fn run(arguments: DashboardArguments) -> Result<(), Failure> {
         let hosts = arguments.allowed_host;
         select! {
             () = http::serve(listener, move |target| answer(target, &hosts, &shown)) => Ok(()),
-            () = look(observer, &state) => Ok(()),
+            () = refresh_state(observer, &state) => Ok(()),
         }
     });
     match shown.await {
@@ -43,7 +43,7 @@ pub(crate) async fn run(arguments: DashboardArguments) -> Result<(), Failure> {
 }
 
 /// Refreshes `state` periodically until the future is dropped.
-async fn look(observer: &mut Observer, state: &Mutex<String>) {
+async fn refresh_state(observer: &mut Observer, state: &Mutex<String>) {
     loop {
         observer.sleep(INTERVAL).await;
         let report = observer.observe().await.to_json();

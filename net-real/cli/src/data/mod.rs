@@ -11,7 +11,7 @@ use clap::Args;
 pub(crate) use self::collection::{get, watch};
 pub(crate) use self::tap::tap;
 use crate::args::ObserverArguments;
-use crate::group::{CredentialArguments, TicketArguments};
+use crate::group::{CredentialArguments, TicketOptions};
 use crate::{Failure, print};
 
 #[derive(Debug, Args)]
@@ -54,7 +54,7 @@ pub(crate) struct TapArguments {
     pub(crate) observer: ObserverArguments,
 
     #[command(flatten)]
-    tickets: TicketArguments,
+    tickets: TicketOptions,
 }
 
 /// Builds a JSON object from values that are already JSON, which preserves their field order and

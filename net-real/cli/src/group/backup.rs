@@ -12,14 +12,14 @@ use super::credentials::explain;
 use super::plan::{candidate, find, leader};
 use super::progress::Progress;
 use super::target::Target;
-use super::{confirm, say};
+use super::{confirm, print_line};
 use crate::Failure;
 use crate::inspect::table::human_duration;
 use crate::observer::Observer;
 
 /// The options of a backup or a restore.
 #[derive(Clone, Copy)]
-pub(super) struct Wishes<'a> {
+pub(super) struct BackupOptions<'a> {
     pub(super) target: &'a Target,
     pub(super) file: &'a Path,
     pub(super) dry_run: bool,
@@ -27,8 +27,11 @@ pub(super) struct Wishes<'a> {
 }
 
 /// Writes the state of a group to a new file.
-pub(super) async fn take(observer: &mut Observer, wishes: Wishes<'_>) -> Result<bool, Failure> {
-    let Wishes {
+pub(super) async fn create(
+    observer: &mut Observer,
+    wishes: BackupOptions<'_>,
+) -> Result<bool, Failure> {
+    let BackupOptions {
         file,
         target,
         dry_run,
@@ -44,11 +47,11 @@ pub(super) async fn take(observer: &mut Observer, wishes: Wishes<'_>) -> Result<
     let group = find(&report, target.group()).map_err(Failure::Impossible)?;
     let (name, peer) = (&group.name, leader(group).map_err(Failure::Impossible)?);
     let short = peer.short();
-    say(&format!(
+    print_line(&format!(
         "requesting a backup of group {name} from peer {short}, to be written to {shown}"
     ))?;
     if dry_run {
-        say("dry run: nothing was written")?;
+        print_line("dry run: nothing was written")?;
         return Ok(true);
     }
     let mut progress = Progress::new("received");
@@ -64,7 +67,7 @@ pub(super) async fn take(observer: &mut Observer, wishes: Wishes<'_>) -> Result<
     write(file, &bytes)
         .map_err(|error| Failure::Impossible(format!("failed to write {shown}: {error}")))?;
     let (len, version) = (bytes.len(), backup.version());
-    say(&format!(
+    print_line(&format!(
         "done: wrote {len} bytes, up to log index {}",
         version.index
     ))?;
@@ -89,8 +92,11 @@ fn write(file: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Replaces the state of a group with the contents of a backup file.
-pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Result<bool, Failure> {
-    let Wishes {
+pub(super) async fn restore(
+    observer: &mut Observer,
+    wishes: BackupOptions<'_>,
+) -> Result<bool, Failure> {
+    let BackupOptions {
         file,
         target,
         dry_run,
@@ -117,7 +123,7 @@ pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Res
     let name = &group.name;
     let peer = match (leader(group), candidate(group)) {
         (Err(_), Ok(peer)) if group.voters.is_empty() => {
-            say(&format!(
+            print_line(&format!(
                 "peer {} creates group {name} from the backup.",
                 peer.short()
             ))?;
@@ -125,13 +131,13 @@ pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Res
         }
         (leader, _) => leader.map_err(Failure::Impossible)?,
     };
-    say(&effect(name, &backup, observer.wall()))?;
+    print_line(&effect(name, &backup, observer.wall()))?;
     if dry_run {
-        say("dry run: nothing was changed")?;
+        print_line("dry run: nothing was changed")?;
         return Ok(true);
     }
     if !yes && !confirm().await? {
-        say("nothing was changed")?;
+        print_line("nothing was changed")?;
         return Ok(false);
     }
     let mut progress = Progress::new("sent");
@@ -141,7 +147,7 @@ pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Res
     });
     put.await
         .map_err(|error| Failure::Impossible(explain(peer, &error)))?;
-    say(&format!(
+    print_line(&format!(
         "done: group {name} is restored; lagging members will catch up"
     ))?;
     Ok(true)

@@ -49,7 +49,7 @@ pub(crate) struct CredentialArguments {
     no_ticket_check: bool,
 
     #[command(flatten)]
-    tickets: TicketArguments,
+    tickets: TicketOptions,
 }
 
 #[derive(Debug, Args)]
@@ -77,7 +77,7 @@ pub(crate) struct WriteKeyArguments {
 /// The identity of the command, its tickets, and the validation of other nodes' tickets.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Credentials")]
-pub(crate) struct TicketArguments {
+pub(crate) struct TicketOptions {
     /// Authenticate with this operator key [default: a new key]
     ///
     /// The key is 64 hexadecimal digits, or any other string, which is hashed to a key.
@@ -136,7 +136,7 @@ pub(crate) struct TicketArguments {
     ticket_audience: Option<String>,
 }
 
-/// The parsed [`TicketArguments`].
+/// The parsed [`TicketOptions`].
 pub(crate) struct Tickets {
     pub(crate) key: Option<SecretKey>,
     own: Vec<Ticket>,
@@ -144,7 +144,7 @@ pub(crate) struct Tickets {
 }
 
 impl Tickets {
-    pub(crate) fn new(arguments: TicketArguments) -> Result<Self, Failure> {
+    pub(crate) fn new(arguments: TicketOptions) -> Result<Self, Failure> {
         let tokens = arguments.ticket.iter().chain(&arguments.ticket_file);
         let tickets = tokens.map(|token| Token::ticket(token));
         let tickets = tickets

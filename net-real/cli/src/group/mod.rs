@@ -17,7 +17,7 @@ use smalti::groups::{Operation, OperationError, OperationRefused};
 use tokio::sync::oneshot;
 
 pub(crate) use self::credentials::{
-    CredentialArguments, Credentials, TicketArguments, Tickets, WriteKeyArguments, explain,
+    CredentialArguments, Credentials, TicketOptions, Tickets, WriteKeyArguments, explain,
 };
 pub(crate) use self::plan::Action;
 use self::plan::Plan;
@@ -28,10 +28,10 @@ use crate::observer::{Observer, observe};
 use crate::{Failure, print};
 
 /// The timeout of an operation. Members need a few seconds to conclude that they have lost quorum.
-const DONE_WITHIN: Duration = Duration::from_secs(30);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The interval at which completion is checked.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) const UNCHECKED_TICKETS: &str = "the group requires tickets, but the tickets of its members are \
     not verified; pass the issuer's public key with --ticket-key, or pass --no-ticket-check";
@@ -55,15 +55,15 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
             if target.has_unchecked_tickets {
                 return Err(Failure::Impossible(UNCHECKED_TICKETS.to_owned()));
             }
-            let wishes = backup::Wishes {
+            let options = backup::BackupOptions {
                 target: &target,
                 file,
                 dry_run,
                 yes,
             };
             return match action {
-                Action::Backup(_) => backup::take(observer, wishes).await,
-                _ => backup::put_back(observer, wishes).await,
+                Action::Backup(_) => backup::create(observer, options).await,
+                _ => backup::restore(observer, options).await,
             };
         }
         if target.has_unchecked_tickets {
@@ -76,19 +76,19 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
             _ => target.observe(observer).await,
         };
         let plan = Plan::new(&report, target.group(), &action).map_err(Failure::Impossible)?;
-        say(&plan.effect)?;
+        print_line(&plan.effect)?;
         if dry_run {
-            say("dry run: nothing was changed")?;
+            print_line("dry run: nothing was changed")?;
             return Ok(true);
         }
         if plan.is_dangerous && !yes && !confirm().await? {
-            say("nothing was changed")?;
+            print_line("nothing was changed")?;
             return Ok(false);
         }
         match plan.operation {
             Operation::Skip(_) => skip(observer, &target, &plan).await,
             Operation::Delete => delete(observer, &target, &plan).await,
-            _ => carry_out(observer, &target, &plan).await,
+            _ => execute(observer, &target, &plan).await,
         }
     })
     .await
@@ -102,12 +102,12 @@ async fn skip(observer: &Observer, target: &Target, plan: &Plan) -> Result<bool,
             result = network.operate(*peer, &target.credentials, plan.operation) => {
                 result.map_err(|error| explain(*peer, &error))
             },
-            () = observer.sleep(DONE_WITHIN) => Err(format!("peer {}: timed out", peer.short())),
+            () = observer.sleep(OPERATION_TIMEOUT) => Err(format!("peer {}: timed out", peer.short())),
         }
     });
     for (peer, result) in plan.peers.iter().zip(join_all(skips).await) {
         match result {
-            Ok(()) => say(&format!("{} will skip the entry; restart it", peer.short()))?,
+            Ok(()) => print_line(&format!("{} will skip the entry; restart it", peer.short()))?,
             Err(error) => {
                 eprintln!("error: {error}");
                 is_done = false;
@@ -122,39 +122,39 @@ async fn delete(observer: &Observer, target: &Target, plan: &Plan) -> Result<boo
     let (network, peer) = (observer.network(), plan.peers[0]);
     let deleted = network.operate(peer, &target.credentials, plan.operation);
     (deleted.await).map_err(|error| Failure::Impossible(explain(peer, &error)))?;
-    say(
+    print_line(
         "done: the group is deleted; a node that opens it or is waiting for it creates an empty group",
     )?;
     Ok(true)
 }
 
 /// Sends the operation and waits for its outcome. Returns whether it completed in time.
-async fn carry_out(observer: &mut Observer, target: &Target, plan: &Plan) -> Result<bool, Failure> {
-    let mut is_begun = false;
-    for _ in 0..DONE_WITHIN.as_millis() / LOOK_EVERY.as_millis() {
+async fn execute(observer: &mut Observer, target: &Target, plan: &Plan) -> Result<bool, Failure> {
+    let mut has_started = false;
+    for _ in 0..OPERATION_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
         // The leader removes a voter only after it has been unresponsive for a few seconds, and
         // discards earlier requests. A `resolve` is lost if the generation to keep is electing a
         // leader.
-        if !is_begun || matches!(plan.operation, Operation::Remove(_) | Operation::Resolve(_)) {
+        if !has_started || matches!(plan.operation, Operation::Remove(_) | Operation::Resolve(_)) {
             let (network, peer) = (observer.network(), plan.peers[0]);
             match network
                 .operate(peer, &target.credentials, plan.operation)
                 .await
             {
-                Ok(()) => is_begun = true,
+                Ok(()) => has_started = true,
                 // Members detect a lost quorum a few seconds after it is visible from outside.
                 Err(OperationError::Refused(OperationRefused::HasQuorum)) => {}
-                Err(OperationError::Refused(OperationRefused::NoConflict)) if is_begun => {}
+                Err(OperationError::Refused(OperationRefused::NoConflict)) if has_started => {}
                 Err(error) => return Err(Failure::Impossible(explain(peer, &error))),
             }
         }
-        observer.sleep(LOOK_EVERY).await;
+        observer.sleep(POLL_INTERVAL).await;
         if let Some(outcome) = plan.outcome(&target.observe(observer).await) {
-            say(&outcome)?;
+            print_line(&outcome)?;
             return Ok(true);
         }
     }
-    let seconds = DONE_WITHIN.as_secs();
+    let seconds = OPERATION_TIMEOUT.as_secs();
     eprintln!(
         "error: the operation did not complete within {seconds} s; run `smalti inspect` for the \
          group's status"
@@ -162,7 +162,7 @@ async fn carry_out(observer: &mut Observer, target: &Target, plan: &Plan) -> Res
     Ok(false)
 }
 
-fn say(line: &str) -> Result<(), Failure> {
+fn print_line(line: &str) -> Result<(), Failure> {
     print(&format!("{line}\n"))
 }
 

@@ -118,29 +118,30 @@ impl Plan {
                     .as_ref()
                     .ok_or_else(|| format!("group {name} has its quorum and needs no recovery"))?;
                 // Non-voters may be read-only, so their state does not count.
-                let left = group
+                let survivors = group
                     .members
                     .iter()
                     .filter(|it| group.voters.contains(&it.peer));
-                let left = left.filter(|it| it.role != "stopped");
+                let survivors = survivors.filter(|it| it.role != "stopped");
                 // The member with the most up-to-date log takes over, regardless of which member
                 // receives the command.
-                let told = left.clone().min_by_key(|it| (it.behind, it.peer));
-                let told = told.ok_or_else(|| format!("group {name} has no voter left"))?;
-                let left: Vec<PeerId> = left.map(|it| it.peer).collect();
-                let (left, missing) = (list(&left), list(missing));
+                let recipients = survivors.clone().min_by_key(|it| (it.behind, it.peer));
+                let recipients =
+                    recipients.ok_or_else(|| format!("group {name} has no voter left"))?;
+                let survivors: Vec<PeerId> = survivors.map(|it| it.peer).collect();
+                let (survivors, missing) = (list(&survivors), list(missing));
                 let effect = format!(
-                    "group {name} will be recovered from the state of {left}.\n\
+                    "group {name} will be recovered from the state of {survivors}.\n\
                      Writes that are stored only on {missing} will be LOST, even if they were acknowledged.\n\
                      Continue only if {missing} have failed permanently. If they are only partitioned, both sides will accept writes and conflict."
                 );
-                (vec![told.peer], Operation::Recover, effect)
+                (vec![recipients.peer], Operation::Recover, effect)
             }
             Action::Resolve(keep) => resolve(group, keep)?,
             Action::Skip(entry) => {
                 let stopped = group.members.iter().filter(|it| it.role == "stopped");
-                let told: Vec<PeerId> = stopped.map(|it| it.peer).collect();
-                if told.is_empty() {
+                let recipients: Vec<PeerId> = stopped.map(|it| it.peer).collect();
+                if recipients.is_empty() {
                     return Err(format!(
                         "group {name} has not stopped on any reachable peer"
                     ));
@@ -149,9 +150,9 @@ impl Plan {
                     "{} will skip entry {entry} of group {name} after a restart. The commands in the entry are rejected.\n\
                      Continue only if the state machine panics at this entry on every node.\n\
                      Other members stop at the entry when they reach it. Run this command again for them.",
-                    list(&told)
+                    list(&recipients)
                 );
-                (told, Operation::Skip(*entry), effect)
+                (recipients, Operation::Skip(*entry), effect)
             }
             Action::Backup(_) | Action::Restore(_) => {
                 return Err("backup and restore do not use a plan".to_owned());

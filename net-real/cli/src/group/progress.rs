@@ -4,29 +4,29 @@ use std::io::{IsTerminal, Write as _, stderr};
 use std::time::{Duration, Instant};
 
 /// The delay before the first update, and the interval between updates.
-const PAUSE: Duration = Duration::from_secs(1);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A progress line on standard error.
 pub(super) struct Progress {
     verb: &'static str,
-    told: Instant,
-    has_told: bool,
+    printed_at: Instant,
+    has_printed: bool,
 }
 
 impl Progress {
     pub(super) fn new(verb: &'static str) -> Self {
         Self {
             verb,
-            told: Instant::now(),
-            has_told: false,
+            printed_at: Instant::now(),
+            has_printed: false,
         }
     }
 
     /// Reports that `bytes` bytes have been transferred in total.
     pub(super) fn update(&mut self, bytes: usize) {
-        if self.told.elapsed() >= PAUSE && stderr().is_terminal() {
-            self.told = Instant::now();
-            self.has_told = true;
+        if self.printed_at.elapsed() >= UPDATE_INTERVAL && stderr().is_terminal() {
+            self.printed_at = Instant::now();
+            self.has_printed = true;
             // If standard error is closed, progress is not needed.
             let _ = write!(stderr(), "\r{} MiB {}", bytes >> 20, self.verb);
         }
@@ -35,7 +35,7 @@ impl Progress {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.has_told {
+        if self.has_printed {
             let _ = writeln!(stderr());
         }
     }

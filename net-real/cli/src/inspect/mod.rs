@@ -12,19 +12,19 @@ use crate::observer::observe;
 use crate::{Failure, print};
 
 /// The period over which rates are measured.
-const RATES_OVER: Duration = Duration::from_millis(500);
+const RATE_WINDOW: Duration = Duration::from_millis(500);
 
 /// Prints the report, and returns whether it contains no problems.
 pub(crate) async fn run(arguments: InspectArguments) -> Result<bool, Failure> {
     let credentials = Credentials::new(arguments.credentials, None)?;
-    let looked = observe(arguments.observer, credentials.key(), async |observer| {
+    let inspection = observe(arguments.observer, credentials.key(), async |observer| {
         credentials.tickets.present(observer)?;
-        observer.sleep(RATES_OVER).await;
+        observer.sleep(RATE_WINDOW).await;
         let mut report = observer.observe().await;
         leases::add(observer, &credentials, &mut report.groups).await;
         Ok(report)
     });
-    let report = looked.await?;
+    let report = inspection.await?;
     if !report.settled {
         tracing::warn!(
             "membership was still changing at the timeout; the report may be incomplete"

@@ -17,26 +17,26 @@ use smalti_base::id::record_node_name;
 use smalti_base::wire::Alpn;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::report::{Answers, Names};
 pub(crate) use self::report::{Function, Group, Lease, Leases, Member, Peer, Report, Stream};
+use self::report::{InspectionResponses, Names};
 #[cfg(test)]
-pub(crate) use self::report::{Reason, Unread};
+pub(crate) use self::report::{Reason, UnreadableStream};
 use crate::Failure;
 use crate::args::ObserverArguments;
 use crate::node::{configure, runtime};
 
 /// The time without membership changes after which discovery is considered settled. A join takes
 /// two or three round trips.
-const QUIET: Duration = Duration::from_millis(300);
+const SETTLE_PERIOD: Duration = Duration::from_millis(300);
 
 /// The maximum time to wait for RTT measurements, from the start of settling.
 const RTT_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The timeout of an inspection request.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(1_500);
+const INSPECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The shorter timeout for a peer that did not respond to the previous request.
-const SECOND_CHANCE: Duration = Duration::from_millis(500);
+const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The interval between RTT probes, which is the minimum that discovery allows.
 const RTT_PROBE_INTERVAL: Duration = Duration::from_millis(100);
@@ -49,7 +49,7 @@ pub(crate) struct Observer {
     names: Vec<String>,
     /// Whether discovery settled before the timeout.
     has_settled: bool,
-    latest: Asked,
+    latest: InspectionRound,
 }
 
 /// A peer's unauthenticated report that it is a member of a group.
@@ -61,21 +61,21 @@ pub(crate) struct Claim {
 }
 
 /// The results of one round of inspection requests.
-struct Asked {
+struct InspectionRound {
     at: Instant,
     /// The peers that were queried.
     catalog: Catalog,
     answers: BTreeMap<PeerId, Inspection>,
 }
 
-/// Joins a network and runs `look` with the observer.
+/// Joins a network and runs `task` with the observer.
 ///
-/// The node leaves gracefully when `look` returns or the process receives a signal. Otherwise its
+/// The node leaves gracefully when `task` returns or the process receives a signal. Otherwise its
 /// peers would see it as a failed node. `key` is the node's key, or `None` for a random one.
 pub(crate) async fn observe<R>(
     arguments: ObserverArguments,
     key: Option<SecretKey>,
-    look: impl AsyncFnOnce(&mut Observer) -> Result<R, Failure>,
+    task: impl AsyncFnOnce(&mut Observer) -> Result<R, Failure>,
 ) -> Result<R, Failure> {
     let kinds = [
         SignalKind::interrupt(),
@@ -103,12 +103,12 @@ pub(crate) async fn observe<R>(
         builder = builder.with_secret_key(key);
     }
     let network = builder.build_on(runtime.clone()).await?;
-    let looking = async {
+    let running = async {
         let mut observer = Observer::join(network.clone(), runtime, &arguments).await?;
-        look(&mut observer).await
+        task(&mut observer).await
     };
     let result = smalti::select! {
-        result = looking => result,
+        result = running => result,
         _ = interrupt.recv() => Err(Failure::Interrupted),
         _ = terminate.recv() => Err(Failure::Interrupted),
         _ = hangup.recv() => Err(Failure::Interrupted),
@@ -128,7 +128,7 @@ impl Observer {
         join(&network, &runtime, deadline, arguments).await?;
         let watch = network.discovery().catalog_watch();
         let has_settled = settle(watch, &runtime, deadline).await;
-        let latest = ask(&network, &runtime, None).await;
+        let latest = inspect_peers(&network, &runtime, None).await;
         Ok(Self {
             network,
             runtime,
@@ -156,7 +156,7 @@ impl Observer {
 
     /// Inspects all peers, and returns the memberships that they report.
     pub(crate) async fn claims(&mut self) -> Vec<Claim> {
-        self.latest = ask(&self.network, &self.runtime, Some(&self.latest)).await;
+        self.latest = inspect_peers(&self.network, &self.runtime, Some(&self.latest)).await;
         self.latest_claims()
     }
 
@@ -175,16 +175,16 @@ impl Observer {
 
     /// Inspects all peers, and ignores the group reports for which `is_included` returns `false`.
     async fn report(&mut self, is_included: impl Fn(PeerId, GroupId) -> bool) -> Report {
-        let now = ask(&self.network, &self.runtime, Some(&self.latest)).await;
+        let now = inspect_peers(&self.network, &self.runtime, Some(&self.latest)).await;
         let mut before = std::mem::replace(&mut self.latest, now);
         for (peer, answer) in before.answers.iter_mut().chain(&mut self.latest.answers) {
             answer.groups.retain(|it| is_included(*peer, it.group));
         }
         let now = &self.latest;
-        let answers = Answers {
+        let answers = InspectionResponses {
             first: &before.answers,
             second: &now.answers,
-            apart: now.at.since(before.at),
+            interval: now.at.since(before.at),
         };
         let names = Names::new(&self.names, now.answers.values());
         let (wall, settled) = (self.runtime.wall(), self.has_settled);
@@ -209,17 +209,21 @@ impl Observer {
 }
 
 /// Inspects all peers concurrently. Peers that do not respond are omitted from the answers.
-async fn ask(network: &Network, runtime: &QuicRuntime, before: Option<&Asked>) -> Asked {
+async fn inspect_peers(
+    network: &Network,
+    runtime: &QuicRuntime,
+    before: Option<&InspectionRound>,
+) -> InspectionRound {
     let (now, catalog) = (runtime.now(), network.discovery().catalog());
-    let asked = catalog.peers().map(|entry| async move {
+    let requests = catalog.peers().map(|entry| async move {
         let peer = *entry.id();
-        let was_silent = before.is_some_and(|before| {
+        let was_unresponsive = before.is_some_and(|before| {
             before.catalog.get(&peer).is_some() && !before.answers.contains_key(&peer)
         });
-        let patience = if was_silent { SECOND_CHANCE } else { ANSWER_TIMEOUT };
+        let timeout = if was_unresponsive { RETRY_TIMEOUT } else { INSPECT_TIMEOUT };
         let answer = smalti::select! {
             answer = network.inspect(peer) => answer,
-            () = runtime.sleep_until(now + patience, "inspect") => {
+            () = runtime.sleep_until(now + timeout, "inspect") => {
                 tracing::info!(peer = %peer.short(), "peer inspection timed out");
                 return None;
             }
@@ -237,14 +241,14 @@ async fn ask(network: &Network, runtime: &QuicRuntime, before: Option<&Asked>) -
             }
         }
     });
-    let answers: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
+    let answers: BTreeMap<_, _> = join_all(requests).await.into_iter().flatten().collect();
     for (voter, name) in answers.values().flat_map(|it| &it.departed_voters) {
         // A node's own entry is authoritative, and a running node takes precedence for its name.
         if catalog.get(voter).is_none() {
             record_node_name(*voter, name, WallTime::default());
         }
     }
-    Asked {
+    InspectionRound {
         at: now,
         catalog,
         answers,
@@ -363,7 +367,7 @@ async fn settle(mut watch: CatalogWatch, runtime: &QuicRuntime, deadline: Instan
     loop {
         let peers: BTreeSet<PeerId> = catalog.peers().map(|entry| *entry.id()).collect();
         let measured = peers.iter().all(|peer| catalog.rtt(peer).is_some());
-        let mut due = quiet_since + QUIET;
+        let mut due = quiet_since + SETTLE_PERIOD;
         if !measured {
             due = due.max(started + RTT_WAIT_MAX);
         }

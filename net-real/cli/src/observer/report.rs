@@ -19,11 +19,11 @@ use smalti_base::text;
 const BEHIND_MAX: u64 = 10_000;
 
 /// Two successive rounds of inspection responses.
-pub(super) struct Answers<'a> {
+pub(super) struct InspectionResponses<'a> {
     pub(super) first: &'a BTreeMap<PeerId, Inspection>,
     pub(super) second: &'a BTreeMap<PeerId, Inspection>,
     /// The time between the two rounds.
-    pub(super) apart: Duration,
+    pub(super) interval: Duration,
 }
 
 /// The status of a network.
@@ -82,7 +82,7 @@ pub(crate) struct Stream {
     pub(crate) kept: u64,
     pub(crate) kept_bytes: u64,
     /// The consumers whose message type is incompatible.
-    pub(crate) unread: Vec<Unread>,
+    pub(crate) unread: Vec<UnreadableStream>,
 }
 
 #[derive(Debug, Serialize)]
@@ -102,7 +102,7 @@ pub(crate) struct Function {
 
 /// A consumer that cannot decode a stream.
 #[derive(Debug, Serialize)]
-pub(crate) struct Unread {
+pub(crate) struct UnreadableStream {
     pub(crate) producer: PeerId,
     pub(crate) consumer: PeerId,
     /// The location at which the types differ, with the consumer's and the producer's type there.
@@ -202,11 +202,11 @@ pub(super) struct Names {
 impl Names {
     pub(super) fn new<'a>(
         given: &[String],
-        told: impl Iterator<Item = &'a Inspection> + Clone,
+        reported: impl Iterator<Item = &'a Inspection> + Clone,
     ) -> Self {
-        let tags = told.clone().flat_map(|it| &it.tags);
+        let tags = reported.clone().flat_map(|it| &it.tags);
         let tags = tags.map(|(tag, name)| (*tag, name.to_string()));
-        let streams = told.flat_map(|it| &it.streams);
+        let streams = reported.flat_map(|it| &it.streams);
         let streams = streams.map(|it| (it.stream, it.name.to_string()));
         Self {
             tags: tags
@@ -233,7 +233,7 @@ impl Report {
     pub(super) fn new(
         network: &Network,
         catalog: &Catalog,
-        answers: &Answers<'_>,
+        answers: &InspectionResponses<'_>,
         names: &Names,
         now: WallTime,
         settled: bool,
@@ -263,14 +263,17 @@ impl Report {
             functions: functions(answers),
         };
         let answer = |voter: &PeerId| answers.second.contains_key(voter);
-        report.groups.iter_mut().for_each(|it| it.miss(answer));
+        report
+            .groups
+            .iter_mut()
+            .for_each(|it| it.detect_lost_quorum(answer));
         report.problems = report.find_problems();
         report
     }
 
     fn find_problems(&self) -> Vec<String> {
-        let silent = self.peers.iter().filter(|peer| !peer.answers);
-        let silent = silent.map(|peer| {
+        let unresponsive = self.peers.iter().filter(|peer| !peer.answers);
+        let unresponsive = unresponsive.map(|peer| {
             let (id, seconds) = (peer.id.short(), peer.silent_ms / 1_000);
             format!("peer {id} is not responding; it last announced itself {seconds} s ago")
         });
@@ -282,7 +285,7 @@ impl Report {
             })
         });
         let groups = self.groups.iter().flat_map(Group::problems);
-        silent.chain(groups).chain(streams).collect()
+        unresponsive.chain(groups).chain(streams).collect()
     }
 
     pub(crate) fn to_json(&self) -> String {
@@ -296,7 +299,7 @@ impl Report {
 impl Group {
     /// Marks the quorum as lost if no member is online and the responsive voters are not a
     /// majority. The members take longer to detect this.
-    fn miss(&mut self, answers: impl Fn(&PeerId) -> bool) {
+    fn detect_lost_quorum(&mut self, answers: impl Fn(&PeerId) -> bool) {
         let missing = self.voters.iter().filter(|voter| !answers(voter));
         let missing: Vec<PeerId> = missing.copied().collect();
         if self.members.iter().all(|it| !it.online)
@@ -340,7 +343,7 @@ impl Group {
     }
 }
 
-fn groups(answers: &Answers<'_>) -> Vec<Group> {
+fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
     let mut groups: BTreeMap<GroupId, Vec<(PeerId, &GroupReport)>> = BTreeMap::new();
     for (peer, answer) in answers.second {
         for report in &answer.groups {
@@ -352,8 +355,9 @@ fn groups(answers: &Answers<'_>) -> Vec<Group> {
     }
     let group = |(id, members): (GroupId, Vec<(PeerId, &GroupReport)>)| {
         // A partitioned member knows less than those that are still online.
-        let knows = |it: &GroupReport| (it.is_online, it.missing.is_none(), it.term, it.committed);
-        let (_, latest) = members.iter().max_by_key(|(_, it)| knows(it))?;
+        let freshness =
+            |it: &GroupReport| (it.is_online, it.missing.is_none(), it.term, it.committed);
+        let (_, latest) = members.iter().max_by_key(|(_, it)| freshness(it))?;
         // Members are not sampled at the same instant, so only entries committed before this round
         // count as missing.
         let before = answers.first.values().flat_map(|it| &it.groups);
@@ -409,7 +413,7 @@ const fn role(role: Role) -> &'static str {
     }
 }
 
-fn streams(answers: &Answers<'_>, names: &Names) -> Vec<Stream> {
+fn streams(answers: &InspectionResponses<'_>, names: &Names) -> Vec<Stream> {
     let ids = answers.second.values().flat_map(|it| &it.streams);
     let ids: BTreeSet<StreamId> = ids.map(|it| it.stream).collect();
     let stream = |id: StreamId| {
@@ -429,7 +433,7 @@ fn streams(answers: &Answers<'_>, names: &Names) -> Vec<Stream> {
                 // A producer that started between the rounds started from zero.
                 Some(count(now).saturating_sub(before.map_or(0, count)))
             });
-            since.sum::<u64>() as f64 / answers.apart.as_secs_f64().max(0.001)
+            since.sum::<u64>() as f64 / answers.interval.as_secs_f64().max(0.001)
         };
         let kept = |count: fn(&HistoryReport) -> u64| {
             let histories = answers.second.values().flat_map(|it| &it.histories);
@@ -441,7 +445,7 @@ fn streams(answers: &Answers<'_>, names: &Names) -> Vec<Stream> {
                 .incompatible_consumers
                 .iter()
                 .filter(|it| it.stream == id);
-            unread.map(|it: &IncompatibleConsumer| Unread {
+            unread.map(|it: &IncompatibleConsumer| UnreadableStream {
                 producer: *producer,
                 consumer: it.consumer,
                 difference: it.difference.to_string(),
@@ -465,7 +469,7 @@ fn streams(answers: &Answers<'_>, names: &Names) -> Vec<Stream> {
     streams
 }
 
-fn functions(answers: &Answers<'_>) -> Vec<Function> {
+fn functions(answers: &InspectionResponses<'_>) -> Vec<Function> {
     let reports = answers.second.iter().flat_map(|(peer, answer)| {
         let reports = answer.functions.iter();
         reports.map(|it| (it.function, (*peer, it)))
@@ -493,7 +497,7 @@ fn functions(answers: &Answers<'_>) -> Vec<Function> {
             name: reports[0].1.name.to_string(),
             handlers: handlers.iter().map(|it| it.0).collect(),
             callers: callers.iter().map(|it| it.0).collect(),
-            calls_per_s: calls as f64 / answers.apart.as_secs_f64().max(0.001),
+            calls_per_s: calls as f64 / answers.interval.as_secs_f64().max(0.001),
             mean_us: micros(time).checked_div(calls),
             refused: handlers.iter().map(|it| it.1.refused).sum(),
         }

@@ -10,7 +10,7 @@ use ratatui::crossterm::event::{self, Event, KeyEventKind};
 use smalti::select;
 use tokio::sync::mpsc;
 
-use self::view::{Next, View};
+use self::view::{KeyOutcome, View};
 use crate::Failure;
 use crate::args::ObserverArguments;
 use crate::observer::{Observer, Report, observe};
@@ -24,15 +24,15 @@ pub(crate) async fn run(arguments: ObserverArguments) -> Result<bool, Failure> {
     let shown = observe(arguments, None, async |observer| {
         let (reports, shown) = mpsc::channel(1);
         select! {
-            is_well = show(network, shown) => is_well.map_err(Failure::Terminal),
-            never = look(observer, &reports) => match never {},
+            is_healthy = show(network, shown) => is_healthy.map_err(Failure::Terminal),
+            never = send_reports(observer, &reports) => match never {},
         }
     });
     shown.await
 }
 
 /// Inspects the network periodically and sends the reports.
-async fn look(observer: &mut Observer, reports: &mpsc::Sender<Report>) -> Infallible {
+async fn send_reports(observer: &mut Observer, reports: &mpsc::Sender<Report>) -> Infallible {
     loop {
         let report = observer.observe().await;
         // If the receiver is gone, this future is about to be dropped as well.
@@ -42,9 +42,9 @@ async fn look(observer: &mut Observer, reports: &mpsc::Sender<Report>) -> Infall
 }
 
 /// Restores the terminal when dropped, on every exit path.
-struct Restore;
+struct TerminalGuard;
 
-impl Drop for Restore {
+impl Drop for TerminalGuard {
     fn drop(&mut self) {
         ratatui::restore();
     }
@@ -54,7 +54,7 @@ impl Drop for Restore {
 async fn show(network: String, mut reports: mpsc::Receiver<Report>) -> io::Result<bool> {
     let (sender, mut events) = mpsc::channel(16);
     let mut terminal = ratatui::try_init()?;
-    let _restore = Restore;
+    let _restore = TerminalGuard;
     // A terminal read cannot be cancelled, so this thread runs until the process exits.
     std::thread::spawn(move || while sender.blocking_send(event::read()).is_ok() {});
     let mut view = View::new(network);
@@ -71,9 +71,9 @@ async fn show(network: String, mut reports: mpsc::Receiver<Report>) -> io::Resul
         // Other events, such as a resize, only cause a redraw.
         if let Event::Key(key) = event?
             && key.kind != KeyEventKind::Release
-            && view.press(key) == Next::Leave
+            && view.press(key) == KeyOutcome::Quit
         {
-            return Ok(view.is_well());
+            return Ok(view.is_healthy());
         }
     }
 }

@@ -18,14 +18,14 @@ const PROBLEMS_MAX: usize = 4;
 
 /// The action to take after a key press.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Next {
-    GoOn,
-    Leave,
+pub(super) enum KeyOutcome {
+    Continue,
+    Quit,
 }
 
 /// The kind of item that the table lists.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Subject {
+enum Tab {
     Groups,
     Streams,
     Functions,
@@ -36,7 +36,7 @@ enum Subject {
 pub(super) struct View {
     network: String,
     report: Option<Report>,
-    subject: Subject,
+    tab: Tab,
     /// The index of the sort column, and whether the order is descending.
     sort: (usize, bool),
     /// The text that a row must contain to be shown.
@@ -52,7 +52,7 @@ impl View {
         Self {
             network,
             report: None,
-            subject: Subject::Groups,
+            tab: Tab::Groups,
             sort: (0, false),
             filter: String::new(),
             is_typing: false,
@@ -66,14 +66,14 @@ impl View {
     }
 
     /// Returns whether the latest report, if any, has no problems.
-    pub(super) fn is_well(&self) -> bool {
+    pub(super) fn is_healthy(&self) -> bool {
         let report = self.report.as_ref();
         report.is_none_or(|report| report.problems.is_empty())
     }
 
-    pub(super) fn press(&mut self, key: KeyEvent) -> Next {
+    pub(super) fn press(&mut self, key: KeyEvent) -> KeyOutcome {
         if key.code == KeyCode::Char('c') && key.modifiers.contains(KeyModifiers::CONTROL) {
-            return Next::Leave;
+            return KeyOutcome::Quit;
         }
         if self.is_typing {
             match key.code {
@@ -86,14 +86,14 @@ impl View {
                 KeyCode::Enter => self.is_typing = false,
                 _ => {}
             }
-            return Next::GoOn;
+            return KeyOutcome::Continue;
         }
         match key.code {
-            KeyCode::Char('q') => return Next::Leave,
-            KeyCode::Char('g') => self.turn_to(Subject::Groups),
-            KeyCode::Char('s') => self.turn_to(Subject::Streams),
-            KeyCode::Char('f') => self.turn_to(Subject::Functions),
-            KeyCode::Char('p') => self.turn_to(Subject::Peers),
+            KeyCode::Char('q') => return KeyOutcome::Quit,
+            KeyCode::Char('g') => self.switch_to(Tab::Groups),
+            KeyCode::Char('s') => self.switch_to(Tab::Streams),
+            KeyCode::Char('f') => self.switch_to(Tab::Functions),
+            KeyCode::Char('p') => self.switch_to(Tab::Peers),
             KeyCode::Char('/') => self.is_typing = true,
             KeyCode::Char('o') => {
                 let next = (self.sort.0 + 1) % self.columns().len();
@@ -114,22 +114,22 @@ impl View {
             }
             _ => {}
         }
-        Next::GoOn
+        KeyOutcome::Continue
     }
 
-    fn turn_to(&mut self, subject: Subject) {
-        self.subject = subject;
+    fn switch_to(&mut self, tab: Tab) {
+        self.tab = tab;
         self.sort = (0, false);
         self.followed = None;
         self.selected.select(None);
     }
 
     const fn columns(&self) -> &'static [&'static str] {
-        match self.subject {
-            Subject::Groups => &MEMBER_COLUMNS,
-            Subject::Streams => &STREAM_COLUMNS,
-            Subject::Functions => &FUNCTION_COLUMNS,
-            Subject::Peers => &PEER_COLUMNS,
+        match self.tab {
+            Tab::Groups => &MEMBER_COLUMNS,
+            Tab::Streams => &STREAM_COLUMNS,
+            Tab::Functions => &FUNCTION_COLUMNS,
+            Tab::Peers => &PEER_COLUMNS,
         }
     }
 
@@ -138,8 +138,8 @@ impl View {
         let Some(report) = &self.report else {
             return Vec::new();
         };
-        let mut rows: Vec<Vec<String>> = match self.subject {
-            Subject::Groups => {
+        let mut rows: Vec<Vec<String>> = match self.tab {
+            Tab::Groups => {
                 let groups = report.groups.iter();
                 let members = groups.flat_map(|group| {
                     let members = group.members.iter();
@@ -147,17 +147,17 @@ impl View {
                 });
                 members.collect()
             }
-            Subject::Streams => report
+            Tab::Streams => report
                 .streams
                 .iter()
                 .map(|it| stream_row(it).into())
                 .collect(),
-            Subject::Functions => report
+            Tab::Functions => report
                 .functions
                 .iter()
                 .map(|it| function_row(it).into())
                 .collect(),
-            Subject::Peers => report.peers.iter().map(|it| peer_row(it).into()).collect(),
+            Tab::Peers => report.peers.iter().map(|it| peer_row(it).into()).collect(),
         };
         let is_followed = |row: &[String]| self.followed.as_ref().is_none_or(|it| *it == row[0]);
         let has_text = |row: &[String]| row.iter().any(|cell| cell.contains(&self.filter));
@@ -165,10 +165,10 @@ impl View {
         let (column, is_reversed) = self.sort;
         // The first column is never sorted numerically, because an id may consist only of decimal
         // digits.
-        let is_measured = column > 0 && rows.iter().all(|row| number(&row[column]).is_some());
+        let is_numeric = column > 0 && rows.iter().all(|row| number(&row[column]).is_some());
         rows.sort_by(|one, other| {
             let (one, other) = (&one[column], &other[column]);
-            let order = match is_measured {
+            let order = match is_numeric {
                 true => number(one).cmp(&number(other)),
                 false => one.cmp(other),
             };
@@ -186,9 +186,9 @@ impl View {
             Constraint::Min(1),
             Constraint::Length(1),
         ];
-        let [title, wrong, _, table, help] = Layout::vertical(heights).areas(frame.area());
+        let [title, problems_area, _, table, help] = Layout::vertical(heights).areas(frame.area());
         frame.render_widget(self.title(), title);
-        frame.render_widget(Paragraph::new(problems).fg(Color::Red), wrong);
+        frame.render_widget(Paragraph::new(problems).fg(Color::Red), problems_area);
         self.draw_table(frame, table);
         let keys = match self.is_typing {
             true => format!("/{}_   Enter keeps the filter, Esc clears it", self.filter),
@@ -349,7 +349,7 @@ mod tests {
                 'v' => KeyCode::Down,
                 key => KeyCode::Char(key),
             };
-            assert_eq!(view.press(code.into()), Next::GoOn);
+            assert_eq!(view.press(code.into()), KeyOutcome::Continue);
         }
     }
 
@@ -372,7 +372,7 @@ mod tests {
         assert_eq!(names(&view), ["b"]);
         press(&mut view, "\u{1b}");
         assert_eq!(names(&view).len(), 3);
-        assert_eq!(view.press(KeyCode::Char('q').into()), Next::Leave);
+        assert_eq!(view.press(KeyCode::Char('q').into()), KeyOutcome::Quit);
     }
 
     #[test]

@@ -356,10 +356,10 @@ async fn signalled_node_leaves_gracefully_and_exits_with_zero() {
     for signal in ["-TERM", "-INT"] {
         let mut node = Node::start(&["-n", "signals", "-b", &bootstrap, LISTEN[0], LISTEN[1]]);
         let id = node.address().id;
-        bounded(seen(&mut events, id, true)).await;
+        bounded(wait_for_peer(&mut events, id, true)).await;
         node.signal(signal);
         // Without a tombstone, the entry would remain for five minutes.
-        bounded(seen(&mut events, id, false)).await;
+        bounded(wait_for_peer(&mut events, id, false)).await;
         assert_eq!(node.process.wait().unwrap().code(), Some(0));
     }
     watcher.shutdown().await;
@@ -386,12 +386,12 @@ fn node_exits_with_zero_if_signalled_right_after_printing_its_address() {
     }
 }
 
-/// Waits until `peer` is discovered if `comes` is set, or until it departs otherwise.
-async fn seen(events: &mut smalti::discovery::Events, peer: PeerId, comes: bool) {
+/// Waits until `peer` is discovered if `joins` is set, or until it departs otherwise.
+async fn wait_for_peer(events: &mut smalti::discovery::Events, peer: PeerId, joins: bool) {
     loop {
         match events.recv().await.transpose().unwrap() {
-            Some(Event::PeerDiscovered(entry)) if comes && *entry.id() == peer => return,
-            Some(Event::PeerDeparted(id)) if !comes && id == peer => return,
+            Some(Event::PeerDiscovered(entry)) if joins && *entry.id() == peer => return,
+            Some(Event::PeerDeparted(id)) if !joins && id == peer => return,
             Some(_) => {}
             None => panic!("the watcher has shut down"),
         }
@@ -545,8 +545,13 @@ fn inspect_reports_why_it_was_not_admitted() {
         LISTEN[1],
     ]);
     let other = format!("{}@{}", "ab".repeat(32), node.address().addresses[0]);
-    let let_in = inspect(&["-n", "inside", "-b", &node.line, "--network-secret", "s"]);
-    assert_eq!(let_in.status.code(), Some(0), "{}", text(&let_in.stderr));
+    let admitted = inspect(&["-n", "inside", "-b", &node.line, "--network-secret", "s"]);
+    assert_eq!(
+        admitted.status.code(),
+        Some(0),
+        "{}",
+        text(&admitted.stderr)
+    );
     let refused: [(&[&str], &str); 3] = [
         (
             &["-n", "outside", "-b", &node.line, "--network-secret", "s"],
@@ -636,9 +641,9 @@ fn id_generates_keys_and_prints_their_ids() {
         assert!(output.status.success());
         text(&output.stdout)
     };
-    let made = said(&[]);
+    let generated = said(&[]);
     let value = |label: &str| {
-        let line = made.lines().find_map(|line| line.strip_prefix(label));
+        let line = generated.lines().find_map(|line| line.strip_prefix(label));
         line.unwrap().to_owned()
     };
     let (secret, id) = (value("key: "), value("id: "));

@@ -35,9 +35,9 @@ fn page_is_self_contained_and_state_lists_all_nodes() {
     let dashboard = Node::spawn(command);
     let address = dashboard.line.strip_prefix("http://").expect("it is a URL");
     let page = get(address, "/");
-    let elsewhere =
+    let external_urls =
         page.matches("://").count() - page.matches("http://www.w3.org/2000/svg").count();
-    assert_eq!(elsewhere, 0, "the page references an external URL");
+    assert_eq!(external_urls, 0, "the page references an external URL");
     let state: serde_json::Value = serde_json::from_str(&get(address, "/state")).expect("JSON");
     assert_eq!(state["name"], "drawn");
     assert_eq!(state["peers"][0]["tags"][0], "corn");

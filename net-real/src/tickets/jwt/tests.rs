@@ -18,10 +18,10 @@ fn node() -> PeerId {
     SecretKey::from("node").peer_id()
 }
 
-fn judge(jwt: &Jwt, ticket: &[u8], peer: PeerId, now: WallTime) -> Result<Expiration, String> {
+fn validate(jwt: &Jwt, ticket: &[u8], peer: PeerId, now: WallTime) -> Result<Expiration, String> {
     let entry = PeerEntry::new(NetworkId::from("net"), PeerAddr::new(peer, []));
-    let judged = jwt.validate(ticket, &Holder::new(&entry, now));
-    judged.map_err(|error| error.to_string())
+    let result = jwt.validate(ticket, &Holder::new(&entry, now));
+    result.map_err(|error| error.to_string())
 }
 
 fn builder(key: &SigningKey) -> JwtTicketBuilder {
@@ -40,16 +40,16 @@ fn token_is_valid_only_for_its_holder_until_it_expires() {
         let key = SigningKey::generate(algorithm);
         let ticket = builder(&key).build(&node());
         assert_eq!(ticket.expires, Expiration::At(at(4_600)));
-        let judged = judge(&jwt(&key), &ticket.data, node(), at(1_001));
-        assert_eq!(judged, Ok(Expiration::At(at(4_600))), "{algorithm:?}");
+        let result = validate(&jwt(&key), &ticket.data, node(), at(1_001));
+        assert_eq!(result, Ok(Expiration::At(at(4_600))), "{algorithm:?}");
         let tolerant = jwt(&key).with_leeway(Duration::from_secs(30));
-        let judged = judge(&tolerant, &ticket.data, node(), at(1_001));
-        assert_eq!(judged, Ok(Expiration::At(at(4_630))));
+        let result = validate(&tolerant, &ticket.data, node(), at(1_001));
+        assert_eq!(result, Ok(Expiration::At(at(4_630))));
         let other = SecretKey::from("other").peer_id();
-        let stolen = judge(&jwt(&key), &ticket.data, other, at(1_001));
+        let stolen = validate(&jwt(&key), &ticket.data, other, at(1_001));
         assert!(stolen.unwrap_err().contains("another node"));
         let another_key = jwt(&SigningKey::generate(algorithm));
-        let forged = judge(&another_key, &ticket.data, node(), at(1_001));
+        let forged = validate(&another_key, &ticket.data, node(), at(1_001));
         assert!(forged.unwrap_err().contains("from a trusted key"));
     }
 }
@@ -88,8 +88,8 @@ fn each_rule_reports_a_distinct_rejection_reason() {
     ];
     for (change, rule, expected) in cases {
         let ticket = change(builder(&key)).build(&node());
-        let judged = judge(&rule(jwt(&key)), &ticket.data, node(), at(1_001));
-        let why = judged.err().unwrap_or_default();
+        let result = validate(&rule(jwt(&key)), &ticket.data, node(), at(1_001));
+        let why = result.err().unwrap_or_default();
         assert!(
             why.contains(expected) && why.is_empty() == expected.is_empty(),
             "{why}: {expected}"
@@ -97,14 +97,14 @@ fn each_rule_reports_a_distinct_rejection_reason() {
     }
     let ticket = builder(&key).build(&node());
     let for_others = Jwt::with_key(key.verifying_key());
-    let judged = judge(&for_others, &ticket.data, node(), at(1_001));
-    assert!(judged.unwrap_err().contains(r#"the audience ["shop"]"#));
+    let result = validate(&for_others, &ticket.data, node(), at(1_001));
+    assert!(result.unwrap_err().contains(r#"the audience ["shop"]"#));
     let elsewhere = for_others.allow_audience("bank");
-    assert!(judge(&elsewhere, &ticket.data, node(), at(1_001)).is_err());
+    assert!(validate(&elsewhere, &ticket.data, node(), at(1_001)).is_err());
 }
 
 /// Returns a token with the given header and claims, signed by `sign`.
-fn made(header: &str, claims: &str, sign: impl Fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
+fn signed_token(header: &str, claims: &str, sign: impl Fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
     let [header, claims] = [header, claims].map(|json| URL_SAFE_NO_PAD.encode(json));
     let signed = format!("{header}.{claims}");
     let signature = URL_SAFE_NO_PAD.encode(sign(signed.as_bytes()));
@@ -116,46 +116,46 @@ fn key_determines_the_signature_algorithm() {
     let key = SigningKey::generate(Algorithm::Es256);
     let jwt = Jwt::with_key(key.verifying_key()).allow_non_expiring();
     let claims = format!(r#"{{"sub":"{}"}}"#, node());
-    let is_taken = |token: &[u8]| judge(&jwt, token, node(), at(1));
-    let good = made(r#"{"alg":"ES256"}"#, &claims, |it| key.sign(it));
-    assert_eq!(is_taken(&good), Ok(Expiration::Never));
+    let check = |token: &[u8]| validate(&jwt, token, node(), at(1));
+    let good = signed_token(r#"{"alg":"ES256"}"#, &claims, |it| key.sign(it));
+    assert_eq!(check(&good), Ok(Expiration::Never));
     // Unsigned tokens are rejected, however `none` is spelled.
     for none in ["none", "None", ""] {
         let header = format!(r#"{{"alg":"{none}"}}"#);
-        assert!(is_taken(&made(&header, &claims, |_| Vec::new())).is_err());
+        assert!(check(&signed_token(&header, &claims, |_| Vec::new())).is_err());
     }
     // The token uses the public key as an HMAC secret.
     let public = key.verifying_key().to_pem().unwrap();
     let secret = SigningKey::hs256(public.as_bytes()).unwrap();
-    assert!(is_taken(&made(r#"{"alg":"HS256"}"#, &claims, |it| secret.sign(it))).is_err());
+    assert!(check(&signed_token(r#"{"alg":"HS256"}"#, &claims, |it| secret.sign(it))).is_err());
     // The token requires an unsupported extension.
-    let critical = made(
+    let critical = signed_token(
         r#"{"alg":"ES256","crit":["b64"],"b64":false}"#,
         &claims,
         |it| key.sign(it),
     );
-    assert!(is_taken(&critical).unwrap_err().contains("`crit`"));
+    assert!(check(&critical).unwrap_err().contains("`crit`"));
     // Even a custom key never accepts the algorithm `none`.
     let careless = Jwt::with_key(VerifyingKey::custom("none", |_, _| true)).allow_non_expiring();
-    let unsigned = made(r#"{"alg":"none"}"#, &claims, |_| Vec::new());
-    assert!(judge(&careless, &unsigned, node(), at(1)).is_err());
+    let unsigned = signed_token(r#"{"alg":"none"}"#, &claims, |_| Vec::new());
+    assert!(validate(&careless, &unsigned, node(), at(1)).is_err());
 }
 
 #[test]
 fn unbound_tokens_are_accepted_only_if_allowed() {
     let key = SigningKey::generate(Algorithm::EdDsa);
     let jwt = || Jwt::with_key(key.verifying_key()).allow_non_expiring();
-    let token = made(r#"{"alg":"EdDSA"}"#, r#"{"sub":"svc"}"#, |it| key.sign(it));
-    assert!(judge(&jwt(), &token, node(), at(1)).is_err());
-    assert!(judge(&jwt().allow_unbound(), &token, node(), at(1)).is_ok());
+    let token = signed_token(r#"{"alg":"EdDSA"}"#, r#"{"sub":"svc"}"#, |it| key.sign(it));
+    assert!(validate(&jwt(), &token, node(), at(1)).is_err());
+    assert!(validate(&jwt().allow_unbound(), &token, node(), at(1)).is_ok());
     // A token that is bound to another node is still rejected.
     let other = SecretKey::from("other").peer_id();
     for claims in [
         r#"{"sub":"svc","cnf":{"kid":"00"}}"#.to_owned(),
         format!(r#"{{"sub":"{other}"}}"#),
     ] {
-        let bound = made(r#"{"alg":"EdDSA"}"#, &claims, |it| key.sign(it));
-        assert!(judge(&jwt().allow_unbound(), &bound, node(), at(1)).is_err());
+        let bound = signed_token(r#"{"alg":"EdDSA"}"#, &claims, |it| key.sign(it));
+        assert!(validate(&jwt().allow_unbound(), &bound, node(), at(1)).is_err());
     }
 }
 
@@ -169,12 +169,12 @@ fn key_rotation_has_no_downtime() {
     let jwt = Jwt::with_keys(&keys).allow_audience("shop");
     let changes = jwt.key_changes().unwrap();
     let [before, after] = [&old, &new].map(|key| builder(key).build(&node()));
-    let is_taken = |ticket: &Ticket| judge(&jwt, &ticket.data, node(), at(1_001)).is_ok();
-    assert_eq!((is_taken(&before), is_taken(&after)), (true, false));
+    let check = |ticket: &Ticket| validate(&jwt, &ticket.data, node(), at(1_001)).is_ok();
+    assert_eq!((check(&before), check(&after)), (true, false));
     keys.add(new.verifying_key());
-    assert_eq!((is_taken(&before), is_taken(&after)), (true, true));
+    assert_eq!((check(&before), check(&after)), (true, true));
     keys.replace([new.verifying_key()]);
-    assert_eq!((is_taken(&before), is_taken(&after)), (false, true));
+    assert_eq!((check(&before), check(&after)), (false, true));
     assert_eq!(*changes.borrow(), 2);
 }
 
@@ -216,8 +216,8 @@ fn rfc_test_vectors_are_verified() {
     ];
     for (key, token) in cases {
         let jwt = Jwt::with_key(key).allow_issuer("joe").allow_unbound();
-        let judged = judge(&jwt, token.as_bytes(), node(), at(1));
-        assert_eq!(judged, Ok(Expiration::At(at(1_300_819_380))));
+        let result = validate(&jwt, token.as_bytes(), node(), at(1));
+        assert_eq!(result, Ok(Expiration::At(at(1_300_819_380))));
     }
     let public = PeerId::from_bytes(ed25519.try_into().unwrap());
     let signature = decode(
@@ -238,7 +238,7 @@ fn openssl_pem_keys_are_parsed() {
     let key = SigningKey::from_pem(ed25519).unwrap();
     let jwt = Jwt::with_key(VerifyingKey::from_pem(public).unwrap()).allow_audience("shop");
     let ticket = builder(&key).build(&node());
-    assert!(judge(&jwt, &ticket.data, node(), at(1_001)).is_ok());
+    assert!(validate(&jwt, &ticket.data, node(), at(1_001)).is_ok());
     for algorithm in [Algorithm::Es256, Algorithm::Es384, Algorithm::EdDsa] {
         let key = SigningKey::generate(algorithm);
         let read = SigningKey::from_pem(&key.to_pem().unwrap()).unwrap();
@@ -262,7 +262,7 @@ fn vector(name: &str) -> String {
 
 fn accepts(key: &VerifyingKey, token: &[u8]) -> bool {
     let jwt = Jwt::with_key(key.clone()).allow_unbound();
-    judge(&jwt, token, node(), at(1)).is_ok()
+    validate(&jwt, token, node(), at(1)).is_ok()
 }
 
 /// Returns the keys of the test vectors, each with the name of the token that it has signed.
@@ -313,7 +313,7 @@ fn a_token_cannot_choose_the_algorithm() {
             for secret in [vector(name).as_bytes(), key.der.as_ref().unwrap()] {
                 let secret = hmac(secret).unwrap();
                 for name in [secret.algorithm().name(), "ES384", "RS256"] {
-                    let token = made(&header(name), claims, |it| secret.sign(it));
+                    let token = signed_token(&header(name), claims, |it| secret.sign(it));
                     assert!(!accepts(&key, &token), "{name}");
                 }
             }
@@ -325,7 +325,7 @@ fn a_token_cannot_choose_the_algorithm() {
     for algorithm in algorithms {
         let key = SigningKey::generate(algorithm);
         for name in algorithms.map(Algorithm::name).into_iter().chain(["RS256"]) {
-            let token = made(&header(name), claims, |it| key.sign(it));
+            let token = signed_token(&header(name), claims, |it| key.sign(it));
             let is_accepted = accepts(&key.verifying_key(), &token);
             assert_eq!(is_accepted, name == algorithm.name(), "{key:?} {name}");
         }

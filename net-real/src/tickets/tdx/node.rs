@@ -18,7 +18,7 @@ use super::rules::{Tcb, Tdx};
 const LIFETIME: Duration = Duration::from_secs(24 * 3_600);
 /// The maximum lifetime of a ticket whose quote fails verification. It is short because newer
 /// collateral may become available.
-const LIFETIME_UNPROVED: Duration = Duration::from_secs(3_600);
+const UNVERIFIED_LIFETIME: Duration = Duration::from_secs(3_600);
 
 /// A grace period that accepts a machine regardless of how long it has been out of date.
 const ANY_AGE: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
@@ -45,7 +45,7 @@ impl TdxNode for Network {
         TdxHandle {
             network: self.clone(),
             platform: platform().clone(),
-            takes_stored_key: false,
+            allows_stored_key: false,
             lifetime: LIFETIME,
         }
     }
@@ -56,7 +56,7 @@ impl TdxNode for Network {
 pub struct TdxHandle {
     network: Network,
     platform: Platform,
-    takes_stored_key: bool,
+    allows_stored_key: bool,
     lifetime: Duration,
 }
 
@@ -95,7 +95,7 @@ impl TdxHandle {
     /// Call this only if the key cannot be read outside the trust domain, for example because it is
     /// on a disk that is sealed to the trust domain.
     pub const fn allow_stored_key(mut self) -> Self {
-        self.takes_stored_key = true;
+        self.allows_stored_key = true;
         self
     }
 
@@ -156,7 +156,7 @@ impl TdxHandle {
     /// # Ok(()) }
     /// ```
     pub async fn install_own_ticket(self) -> Result<(), TdxError> {
-        if !self.network.local().has_fresh_key() && !self.takes_stored_key {
+        if !self.network.local().has_fresh_key() && !self.allows_stored_key {
             return Err(TdxError::StoredKey);
         }
         let (clock, platform, lifetime) = (self.network.clock(), self.platform, self.lifetime);
@@ -189,12 +189,12 @@ fn attest(
         .verify(&evidence, made_at);
     let expires = match verified {
         Ok(claims) => {
-            let proved_until = Duration::from_secs(claims.earliest_expiration_date);
-            (made_at + lifetime).min(WallTime::default() + proved_until)
+            let collateral_expiry = Duration::from_secs(claims.earliest_expiration_date);
+            (made_at + lifetime).min(WallTime::default() + collateral_expiry)
         }
         Err(why) => {
             tracing::warn!(%why, "peers will reject this node's TDX quote");
-            made_at + lifetime.min(LIFETIME_UNPROVED)
+            made_at + lifetime.min(UNVERIFIED_LIFETIME)
         }
     };
     Ok(Ticket::new(Tdx::CLASS, data).expiring_at(expires))

@@ -20,7 +20,7 @@ use super::platform::{Platform, platform};
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
 /// The interval at which quotes from out-of-date machines are validated again.
-const JUDGED_EVERY: Duration = Duration::from_secs(3_600);
+const REVALIDATION_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// A ticket validator for Intel TDX quotes.
 ///
@@ -75,7 +75,7 @@ impl Variant {
     }
 
     /// Returns `base` with this variant's measurements overriding its own.
-    fn over(&self, base: &Self) -> Self {
+    fn overriding(&self, base: &Self) -> Self {
         let required = self.required.iter();
         required.fold(base.clone(), |all, (register, measurement)| {
             all.require(*register, *measurement)
@@ -83,7 +83,7 @@ impl Variant {
     }
 
     /// Describes the first requirement that `measured` does not meet, if any.
-    fn difference(&self, measured: &Measurements) -> Option<String> {
+    fn mismatch(&self, measured: &Measurements) -> Option<String> {
         if !self.unknown.is_empty() {
             let why =
                 "this node's own measurements are required, but it does not run in a trust domain";
@@ -124,13 +124,13 @@ impl Tcb {
         Self::default()
     }
 
-    /// Also accepts out-of-date machines, until `patience` after the date of their TCB level
+    /// Also accepts out-of-date machines, until `timeout` after the date of their TCB level
     /// (`tcbDate`).
     ///
     /// That date indicates how recent the machine's fixes are. It precedes the day on which the
     /// machine became out of date by months, so start with one year.
-    pub const fn or_out_of_date_for(mut self, patience: Duration) -> Self {
-        self.out_of_date_for = Some(patience);
+    pub const fn or_out_of_date_for(mut self, timeout: Duration) -> Self {
+        self.out_of_date_for = Some(timeout);
         self
     }
 
@@ -169,11 +169,11 @@ impl Tcb {
                 .allow_status(TcbStatus::ConfigurationNeeded)
                 .allow_status(TcbStatus::ConfigurationAndSWHardeningNeeded);
         }
-        if let Some(patience) = self.out_of_date_for {
+        if let Some(timeout) = self.out_of_date_for {
             policy = policy
                 .allow_status(TcbStatus::OutOfDate)
-                .platform_grace_period(patience)
-                .qe_grace_period(patience);
+                .platform_grace_period(timeout)
+                .qe_grace_period(timeout);
         }
         match self.min_evaluation {
             Some(number) => policy.min_tcb_eval_data_number(number),
@@ -313,14 +313,14 @@ impl Tdx {
     }
 
     /// Describes a mismatch if `measured` matches none of the allowed variants.
-    fn difference(&self, measured: &Measurements) -> Option<String> {
-        let is_open = self.own == Variant::new() && !self.variants.is_empty();
+    fn mismatch(&self, measured: &Measurements) -> Option<String> {
+        let has_only_variants = self.own == Variant::new() && !self.variants.is_empty();
         // If only the variants have requirements, one of them must match.
-        let own = (!is_open).then(|| self.own.clone());
-        let variants = self.variants.iter().map(|it| it.over(&self.own));
+        let own = (!has_only_variants).then(|| self.own.clone());
+        let variants = self.variants.iter().map(|it| it.overriding(&self.own));
         let allowed: Vec<Variant> = own.into_iter().chain(variants).collect();
-        let differences = allowed.iter().map(|it| it.difference(measured));
-        differences.collect::<Option<Vec<_>>>()?.into_iter().next()
+        let mismatches = allowed.iter().map(|it| it.mismatch(measured));
+        mismatches.collect::<Option<Vec<_>>>()?.into_iter().next()
     }
 
     pub(super) fn verify(
@@ -369,16 +369,16 @@ impl TicketValidator for Tdx {
             ));
         }
         let measured = Measurements::of(report);
-        if let Some(why) = self.difference(&measured) {
+        if let Some(why) = self.mismatch(&measured) {
             return Err(InvalidTicket::new(format!(
                 "the trust domain has unexpected measurements: {why}"
             )));
         }
-        let proved_for = Duration::from_secs(claims.earliest_expiration_date);
-        let mut expires = WallTime::default() + proved_for;
+        let collateral_expiry = Duration::from_secs(claims.earliest_expiration_date);
+        let mut expires = WallTime::default() + collateral_expiry;
         if claims.tcb.status == TcbStatus::OutOfDate {
             // The ticket is then validated again, and rejected once the grace period has ended.
-            expires = expires.min(now + JUDGED_EVERY);
+            expires = expires.min(now + REVALIDATION_INTERVAL);
         }
         let oldest = self.max_age.map(|age| made_at + age);
         Ok(Expiration::At(

@@ -23,7 +23,7 @@ use super::measurement::{Measurement, Measurements, Register};
 use super::platform::{Platform, Quoter};
 
 /// The lifetime of Intel's collateral.
-const STATEMENTS_FOR: Duration = Duration::from_secs(30 * 86_400);
+const COLLATERAL_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 /// The OID of Intel's certificate extension that identifies the CPU (1.2.840.113741.1.13.1).
 const SGX_EXTENSION: &[u64] = &[1, 2, 840, 113_741, 1, 13, 1];
 /// The DER encoding of `SGX_EXTENSION`, which is the prefix of the OIDs of its fields.
@@ -69,7 +69,7 @@ pub struct SoftwarePlatform {
     measurements: Measurements,
     defect: Defect,
     now: Option<WallTime>,
-    keys: Arc<Keys>,
+    keys: Arc<PlatformKeys>,
 }
 
 impl std::fmt::Debug for SoftwarePlatform {
@@ -79,23 +79,23 @@ impl std::fmt::Debug for SoftwarePlatform {
 }
 
 /// The keys of the machine and of its certificate authorities.
-struct Keys {
-    root: Key,
-    authority: Key,
-    machine: Key,
-    statements: Key,
-    attestation: Key,
+struct PlatformKeys {
+    root: DualKey,
+    authority: DualKey,
+    machine: DualKey,
+    tcb_signing: DualKey,
+    attestation: DualKey,
 }
 
 /// A key in two representations. `certifying` signs certificates, and `signing` signs quotes and
 /// collateral.
-struct Key {
+struct DualKey {
     certifying: KeyPair,
     signing: EcdsaKeyPair,
     pkcs8: Vec<u8>,
 }
 
-impl Key {
+impl DualKey {
     fn generate() -> io::Result<Self> {
         let (kind, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
         let pkcs8 = EcdsaKeyPair::generate_pkcs8(kind, &random).map_err(other)?;
@@ -133,7 +133,7 @@ impl SoftwarePlatform {
     /// # Errors
     /// Fails if the operating system's random number generator fails.
     pub fn new(measurements: Measurements) -> io::Result<Self> {
-        let keys = [(); 5].map(|()| Key::generate());
+        let keys = [(); 5].map(|()| DualKey::generate());
         Self::with_keys(keys, measurements)
     }
 
@@ -147,18 +147,18 @@ impl SoftwarePlatform {
         match fs::read(&file) {
             Ok(bytes) => {
                 let keys: [Vec<u8>; 5] = wire::decode(&bytes).map_err(other)?;
-                Self::with_keys(keys.map(Key::read), measurements)
+                Self::with_keys(keys.map(DualKey::read), measurements)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let machine = Self::new(measurements)?;
-                let Keys {
+                let PlatformKeys {
                     root,
                     authority,
                     machine: own,
-                    statements,
+                    tcb_signing,
                     attestation,
                 } = &*machine.keys;
-                let keys = [root, authority, own, statements, attestation].map(|key| &key.pkcs8);
+                let keys = [root, authority, own, tcb_signing, attestation].map(|key| &key.pkcs8);
                 fs::write(file, wire::encode(&keys).map_err(other)?)?;
                 Ok(machine)
             }
@@ -166,13 +166,13 @@ impl SoftwarePlatform {
         }
     }
 
-    fn with_keys(keys: [io::Result<Key>; 5], measurements: Measurements) -> io::Result<Self> {
-        let [root, authority, machine, statements, attestation] = keys;
-        let keys = Keys {
+    fn with_keys(keys: [io::Result<DualKey>; 5], measurements: Measurements) -> io::Result<Self> {
+        let [root, authority, machine, tcb_signing, attestation] = keys;
+        let keys = PlatformKeys {
             root: root?,
             authority: authority?,
             machine: machine?,
-            statements: statements?,
+            tcb_signing: tcb_signing?,
             attestation: attestation?,
         };
         Ok(Self {
@@ -222,7 +222,7 @@ impl SoftwarePlatform {
     /// # Errors
     /// Fails if the root certificate cannot be generated.
     pub fn outside(&self) -> io::Result<Platform> {
-        let quoter = Arc::new(Outside);
+        let quoter = Arc::new(NoTrustDomain);
         Ok(Platform {
             quoter,
             ..self.platform()?
@@ -285,7 +285,7 @@ impl SoftwarePlatform {
         });
         let params = CertificateRevocationListParams {
             this_update: self.time(Duration::ZERO)?,
-            next_update: self.time(STATEMENTS_FOR)?,
+            next_update: self.time(COLLATERAL_LIFETIME)?,
             crl_number: SerialNumber::from_slice(&[1]),
             issuing_distribution_point: None,
             revoked_certs: revoked.transpose()?.into_iter().collect(),
@@ -311,27 +311,27 @@ impl SoftwarePlatform {
         let machine = machine
             .signed_by(&self.keys.machine.certifying, &authority_issuer)
             .map_err(other)?;
-        let statements = Self::params("Software SGX TCB Signing", 4);
-        let statements = statements
-            .signed_by(&self.keys.statements.certifying, &root_issuer)
+        let tcb_signing = Self::params("Software SGX TCB Signing", 4);
+        let tcb_signing = tcb_signing
+            .signed_by(&self.keys.tcb_signing.certifying, &root_issuer)
             .map_err(other)?;
         let revoked = (self.defect == Defect::KeyRevoked).then_some(3);
         Ok(Certificates {
             machine: [machine.pem(), authority.pem(), root.pem()].concat(),
             authority: [authority.pem(), root.pem()].concat(),
-            statements: [statements.pem(), root.pem()].concat(),
+            tcb_signing: [tcb_signing.pem(), root.pem()].concat(),
             root_revocations: self.revocations(&root_issuer, None)?,
             authority_revocations: self.revocations(&authority_issuer, revoked)?,
         })
     }
 
     /// Signs a collateral document in the same way as Intel.
-    fn state(&self, text: &str) -> io::Result<Vec<u8>> {
-        self.keys.statements.sign(text.as_bytes())
+    fn sign_collateral(&self, text: &str) -> io::Result<Vec<u8>> {
+        self.keys.tcb_signing.sign(text.as_bytes())
     }
 
     fn tcb_info(&self) -> io::Result<String> {
-        let (issued, next) = (self.text(Duration::ZERO)?, self.text(STATEMENTS_FOR)?);
+        let (issued, next) = (self.text(Duration::ZERO)?, self.text(COLLATERAL_LIFETIME)?);
         let (status, advisories) = match self.defect {
             Defect::OutOfDate => ("OutOfDate", r#"["INTEL-SA-00001"]"#),
             Defect::TcbRevoked => ("Revoked", "[]"),
@@ -349,7 +349,7 @@ impl SoftwarePlatform {
     }
 
     fn qe_identity(&self) -> io::Result<String> {
-        let (issued, next) = (self.text(Duration::ZERO)?, self.text(STATEMENTS_FOR)?);
+        let (issued, next) = (self.text(Duration::ZERO)?, self.text(COLLATERAL_LIFETIME)?);
         let zeros = |count: usize| "0".repeat(count);
         Ok(format!(
             r#"{{"id":"TD_QE","version":2,"issueDate":"{issued}","nextUpdate":"{next}","tcbEvaluationDataNumber":17,"miscselect":"{}","miscselectMask":"FFFFFFFF","attributes":"{}","attributesMask":"{}","mrsigner":"{}","isvprodid":2,"tcbLevels":[{{"tcb":{{"isvsvn":4}},"tcbDate":"{issued}","tcbStatus":"UpToDate"}}]}}"#,
@@ -384,9 +384,9 @@ impl SoftwarePlatform {
 }
 
 /// The quoter of a process that does not run in a trust domain.
-struct Outside;
+struct NoTrustDomain;
 
-impl Quoter for Outside {
+impl Quoter for NoTrustDomain {
     fn quote(&self, _: &[u8; 64]) -> io::Result<Vec<u8>> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -400,7 +400,7 @@ impl Quoter for Outside {
 struct Certificates {
     machine: String,
     authority: String,
-    statements: String,
+    tcb_signing: String,
     root_revocations: Vec<u8>,
     authority_revocations: Vec<u8>,
 }
@@ -424,11 +424,11 @@ impl Quoter for SoftwarePlatform {
         enclave[256..258].copy_from_slice(&2_u16.to_le_bytes());
         enclave[258..260].copy_from_slice(&4_u16.to_le_bytes());
         enclave[320..352].copy_from_slice(hash.as_ref());
-        let vouched = self.keys.machine.sign(&enclave)?;
+        let enclave_signature = self.keys.machine.sign(&enclave)?;
         let chain = self.certificates()?.machine;
 
         let mut proof = enclave;
-        proof.extend(vouched);
+        proof.extend(enclave_signature);
         proof.extend(32_u16.to_le_bytes());
         proof.extend(authentication);
         proof.extend(5_u16.to_le_bytes());
@@ -451,11 +451,11 @@ impl Quoter for SoftwarePlatform {
             pck_crl_issuer_chain: certificates.authority,
             root_ca_crl: certificates.root_revocations,
             pck_crl: certificates.authority_revocations,
-            tcb_info_issuer_chain: certificates.statements.clone(),
-            tcb_info_signature: self.state(&tcb_info)?,
+            tcb_info_issuer_chain: certificates.tcb_signing.clone(),
+            tcb_info_signature: self.sign_collateral(&tcb_info)?,
             tcb_info,
-            qe_identity_issuer_chain: certificates.statements,
-            qe_identity_signature: self.state(&qe_identity)?,
+            qe_identity_issuer_chain: certificates.tcb_signing,
+            qe_identity_signature: self.sign_collateral(&qe_identity)?,
             qe_identity,
             pck_certificate_chain: None,
         })
@@ -481,8 +481,8 @@ fn der(tag: u8, content: &[u8]) -> Vec<u8> {
 
 /// Returns the certificate extension that describes the CPU.
 fn processor() -> Vec<u8> {
-    let part = |place: &[u8], value: Vec<u8>| {
-        let name = der(6, &[SGX_OID, place].concat());
+    let part = |suffix: &[u8], value: Vec<u8>| {
+        let name = der(6, &[SGX_OID, suffix].concat());
         der(0x30, &[name, value].concat())
     };
     let tcb = [

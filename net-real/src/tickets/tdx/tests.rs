@@ -37,10 +37,10 @@ fn ticket(machine: &SoftwarePlatform, peer: PeerId, made_at: WallTime) -> Vec<u8
     wire::encode(&evidence.expect("it is JSON")).expect("it can be encoded")
 }
 
-fn judge(tdx: &Tdx, ticket: &[u8], now: WallTime) -> Result<Expiration, String> {
+fn validate(tdx: &Tdx, ticket: &[u8], now: WallTime) -> Result<Expiration, String> {
     let entry = PeerEntry::new(NetworkId::from("net"), PeerAddr::new(node(), []));
-    let judged = tdx.validate(ticket, &Holder::new(&entry, now));
-    judged.map_err(|error| error.to_string())
+    let result = tdx.validate(ticket, &Holder::new(&entry, now));
+    result.map_err(|error| error.to_string())
 }
 
 #[test]
@@ -48,11 +48,14 @@ fn quote_is_valid_only_for_its_node_until_the_collateral_expires() {
     let machine = machine();
     let tdx = Tdx::on(&machine.platform().unwrap());
     let own = ticket(&machine, node(), NOW);
-    assert_eq!(judge(&tdx, &own, NOW), Ok(Expiration::At(NOW + DAY * 30)));
+    assert_eq!(
+        validate(&tdx, &own, NOW),
+        Ok(Expiration::At(NOW + DAY * 30))
+    );
     let brief = tdx.clone().with_max_age(DAY);
-    assert_eq!(judge(&brief, &own, NOW), Ok(Expiration::At(NOW + DAY)));
+    assert_eq!(validate(&brief, &own, NOW), Ok(Expiration::At(NOW + DAY)));
     let refused = |tdx: &Tdx, ticket: &[u8], now, expected: &str| {
-        let why = judge(tdx, ticket, now).unwrap_err();
+        let why = validate(tdx, ticket, now).unwrap_err();
         assert!(why.contains(expected), "{why} lacks {expected}");
     };
     let stolen = ticket(&machine, SecretKey::from("other").peer_id(), NOW);
@@ -78,12 +81,12 @@ fn machine_defects_are_detected() {
     let tdx = Tdx::on(&machine.platform().unwrap());
     for (defect, expected) in cases {
         let ticket = ticket(&machine.clone().with(defect), node(), NOW);
-        let why = judge(&tdx, &ticket, NOW).unwrap_err();
+        let why = validate(&tdx, &ticket, NOW).unwrap_err();
         assert!(why.contains(expected), "{defect:?}: {why}");
     }
     let outdated = ticket(&machine.with(Defect::OutOfDate), node(), NOW);
     let patient = Tcb::up_to_date().or_out_of_date_for(DAY * 20);
-    let with_tcb = |tcb: Tcb, now| judge(&tdx.clone().with_tcb(tcb), &outdated, now);
+    let with_tcb = |tcb: Tcb, now| validate(&tdx.clone().with_tcb(tcb), &outdated, now);
     assert!(with_tcb(patient.clone(), NOW + DAY * 19).is_ok());
     assert!(
         with_tcb(patient.clone(), NOW + DAY * 21)
@@ -103,18 +106,18 @@ fn only_required_measurements_are_accepted() {
     let all = tdx()
         .require_mrtd(measurement(1))
         .require_rtmr3(measurement(5));
-    assert!(judge(&all, &own, NOW).is_ok());
+    assert!(validate(&all, &own, NOW).is_ok());
     let another = all.require_rtmr2(measurement(9));
     assert!(
-        judge(&another, &own, NOW)
+        validate(&another, &own, NOW)
             .unwrap_err()
             .contains("RTMR2 is 0404")
     );
     let variant = Variant::new().require(Register::Rtmr2, measurement(4));
-    assert!(judge(&another.allow_variant(variant), &own, NOW).is_ok());
+    assert!(validate(&another.allow_variant(variant), &own, NOW).is_ok());
     // This process does not run in a trust domain.
     assert!(
-        judge(&tdx().require_own_mrtd(), &own, NOW)
+        validate(&tdx().require_own_mrtd(), &own, NOW)
             .unwrap_err()
             .contains("does not run in a trust domain")
     );
@@ -156,7 +159,7 @@ fn quote_with_a_modified_signed_byte_is_rejected() {
         let mut changed = evidence.clone();
         changed[at] ^= 1;
         assert!(
-            judge(&tdx, &changed, NOW).is_err(),
+            validate(&tdx, &changed, NOW).is_err(),
             "at byte {}",
             at - begin
         );

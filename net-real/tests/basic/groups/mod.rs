@@ -141,10 +141,10 @@ async fn state_machine_panic_stops_the_group_but_not_the_node() {
     let error = bounded(group.execute(Command::Panic)).await.unwrap_err();
     assert!(matches!(error, CommandError::Unknown), "{error}");
     let expected = group.status().stopped.unwrap();
-    let Stopped::Poisoned { why, .. } = &expected else {
+    let Stopped::Poisoned { reason, .. } = &expected else {
         panic!("{expected}")
     };
-    assert_eq!(why, "deliberate panic in a command");
+    assert_eq!(reason, "deliberate panic in a command");
     let error = bounded(group.execute(Command::Add(1))).await.unwrap_err();
     assert_eq!(error.into_command(), Some(Command::Add(1)));
     assert_eq!(

@@ -126,12 +126,12 @@ async fn dropping_the_last_handle_drains_and_withdraws_the_stream() {
         (a.local().id(), Some(network::CloseCode::STREAM_ENDED))
     );
     let mut catalog = b.discovery().catalog_watch();
-    let is_silent = |catalog: &discovery::Catalog| {
+    let is_withdrawn = |catalog: &discovery::Catalog| {
         catalog
             .get(&a.local().id())
             .is_some_and(|entry| !entry.streams().contains_key(&stream))
     };
-    soon("announcement", catalog.wait_for(is_silent))
+    soon("announcement", catalog.wait_for(is_withdrawn))
         .await
         .unwrap();
     // A new producer of the same stream is discovered.

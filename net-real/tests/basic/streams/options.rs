@@ -43,7 +43,7 @@ async fn freed_slot_goes_to_the_waiting_consumer_and_refused_consumers_retry() {
     let producer = a.streams().producer::<Trade>();
     let producer = producer.with_max_consumers(1).with_max_waiting(1);
     let producer = producer.build().unwrap();
-    let mut told = producer.events();
+    let mut producer_events = producer.events();
     let backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(50), 0.5).unwrap();
     let consumer = || {
         let consumer = b.streams().consumer::<Trade>().with_backoff(backoff);
@@ -56,7 +56,7 @@ async fn freed_slot_goes_to_the_waiting_consumer_and_refused_consumers_retry() {
     let waiting = |event| matches!(event, ConsumerEvent::Waiting { max: 1, .. }).then_some(());
     event(&mut events, waiting).await;
     assert_eq!(second.stats()[0].state, SubscriptionState::Waiting);
-    event(&mut told, |event| {
+    event(&mut producer_events, |event| {
         matches!(event, ProducerEvent::Waiting { .. }).then_some(())
     })
     .await;

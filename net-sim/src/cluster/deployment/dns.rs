@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::NodeIndex;
-use crate::cluster::state::{Life, RunState};
+use crate::cluster::state::{BootId, RunState};
 use crate::time::SimTime;
 
 /// The maximum time for which an empty answer is cached.
@@ -17,23 +17,23 @@ pub(super) struct Answer {
 }
 
 /// Resolves `name` for a host. Only replicas have a cache.
-pub(in crate::cluster) fn resolve(state: &mut RunState, life: Life, name: &str) -> Vec<IpAddr> {
-    let now = state.sim_time(life);
-    let replica = state.host(life.node).replica.as_ref();
+pub(in crate::cluster) fn resolve(state: &mut RunState, boot: BootId, name: &str) -> Vec<IpAddr> {
+    let now = state.sim_time(boot);
+    let replica = state.host(boot.node).replica.as_ref();
     let cached = replica.and_then(|replica| replica.process.dns_cache.get(name));
     if let Some(answer) = cached.filter(|answer| now < answer.expires) {
         return answer.addresses.clone();
     }
     let mut addresses = look_up(state, name);
     if addresses.len() > 1 {
-        let [random, ..] = state.draw_seed(life, "DNS order");
+        let [random, ..] = state.next_seed(boot, "DNS order");
         let rotation = usize::from(random) % addresses.len();
         addresses.rotate_left(rotation);
         // Resolvers put the address of the local host first (RFC 6724, rule 9).
-        let own = state.places.address_of(life.node);
+        let own = state.addresses.address_of(boot.node);
         addresses.sort_by_key(|address| *address != own);
     }
-    if let Some(replica) = &mut state.host_mut(life.node).replica {
+    if let Some(replica) = &mut state.host_mut(boot.node).replica {
         let ttl = match addresses.is_empty() {
             true => replica.settings.dns_cache.min(NEGATIVE_TTL),
             false => replica.settings.dns_cache,
@@ -59,5 +59,7 @@ fn look_up(state: &RunState, name: &str) -> Vec<IpAddr> {
     };
     let hosts = (0..).map(NodeIndex).take(state.hosts.len());
     let listed = hosts.filter(is_listed);
-    listed.map(|node| state.places.address_of(node)).collect()
+    listed
+        .map(|node| state.addresses.address_of(node))
+        .collect()
 }

@@ -17,9 +17,9 @@ use smalti_core::{Network, NetworkBuilder};
 pub(super) use self::dns::resolve;
 pub use self::orchestrator::{DiskSnapshot, NotReady, Orchestrator};
 pub use self::replica::Replica;
-pub(super) use self::state::{Fleet, Order, ReplicaState};
+pub(super) use self::state::{Fleet, HostAction, ReplicaState};
 use super::control::HostNames;
-use super::simulation::{AppResult, Host, LocalFuture, Simulation};
+use super::simulation::{AppResult, HostSpec, LocalFuture, Simulation};
 use crate::NodeIndex;
 
 /// A set of replicas that run the same application, like a Kubernetes `StatefulSet`.
@@ -231,12 +231,12 @@ impl Simulation {
             settings.replicas,
             settings.max_hosts
         );
-        self.are_near |= deployment.bootstrap.is_empty();
+        self.uses_local_discovery |= deployment.bootstrap.is_empty();
         let (deployment, network) = (Rc::new(deployment), self.network);
         for ordinal in 0..settings.max_hosts {
             let node = NodeIndex(self.hosts.len() as u32);
             let deployment = deployment.clone();
-            self.hosts.push(Host {
+            self.hosts.push(HostSpec {
                 name: format!("{}-{ordinal}", settings.name).into(),
                 awaited: false,
                 is_listed: false,

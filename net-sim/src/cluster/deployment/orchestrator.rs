@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Settings;
-use super::state::{Fleet, Order};
+use super::state::{Fleet, HostAction};
 use crate::NodeIndex;
 use crate::cluster::stores::DiskImage;
 use crate::cluster::{Control, HostNames};
@@ -200,7 +200,7 @@ impl Orchestrator {
         for &node in &nodes {
             let mut state = self.control.0.lock();
             state.remove_replica(node);
-            state.orders.push((node, Order::WipeDisk));
+            state.actions.push((node, HostAction::WipeDisk));
         }
         self.control.sleep(downtime).await;
         self.start_nodes(&nodes);
@@ -248,7 +248,7 @@ impl Orchestrator {
     async fn power_off(&self, replica: &str) -> NodeIndex {
         let nodes = self.nodes(replica);
         self.stop_nodes(&nodes).await;
-        let is_off = || self.control.0.lock().orders.is_empty();
+        let is_off = || self.control.0.lock().actions.is_empty();
         self.control.wait_until(is_off).await;
         nodes[0]
     }

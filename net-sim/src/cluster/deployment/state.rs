@@ -14,7 +14,7 @@ use crate::cluster::state::RunState;
 ///
 /// Actions are not faults. Shrinking never skips them, because the script waits for their effects.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::cluster) enum Order {
+pub(in crate::cluster) enum HostAction {
     Start,
     Kill,
     ChangeAddress,
@@ -114,12 +114,12 @@ impl RunState {
         }
         (replica.is_scheduled, replica.is_published) = (true, true);
         (replica.revision, replica.process) = (revision, Process::default());
-        self.orders.push((node, Order::Start));
+        self.actions.push((node, HostAction::Start));
     }
 
     pub(super) fn kill_replica(&mut self, node: NodeIndex) {
         if std::mem::take(&mut self.replica_mut(node).is_scheduled) {
-            self.orders.push((node, Order::Kill));
+            self.actions.push((node, HostAction::Kill));
         }
     }
 
@@ -128,7 +128,7 @@ impl RunState {
         self.kill_replica(node);
         let replica = self.replica_mut(node);
         if std::mem::take(&mut replica.is_published) && !replica.settings.has_fixed_addresses {
-            self.orders.push((node, Order::ChangeAddress));
+            self.actions.push((node, HostAction::ChangeAddress));
         }
     }
 

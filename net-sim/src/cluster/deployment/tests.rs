@@ -7,7 +7,7 @@ use std::time::Duration;
 use smalti_base::id::PeerId;
 
 use super::{Deployment, Orchestrator, resolve};
-use crate::cluster::state::Life;
+use crate::cluster::state::BootId;
 use crate::{Control, Simulation, sleep};
 
 const fn seconds(count: u64) -> Duration {
@@ -24,12 +24,12 @@ struct Start {
 }
 
 #[derive(Clone, Default)]
-struct Log {
+struct ProcessLog {
     starts: Rc<RefCell<Vec<Start>>>,
     events: Rc<RefCell<Vec<String>>>,
 }
 
-impl Log {
+impl ProcessLog {
     fn of(&self, name: &str) -> Vec<Start> {
         let starts = self.starts.borrow();
         starts
@@ -43,9 +43,9 @@ impl Log {
 /// Runs `script` once the deployment is ready. Each process requires 2 s to become ready.
 fn run<F: Future<Output = ()> + 'static>(
     adjust: impl Fn(Deployment) -> Deployment,
-    script: impl Fn(Orchestrator, Control, Log) -> F + Copy + 'static,
-) -> Log {
-    let log = Log::default();
+    script: impl Fn(Orchestrator, Control, ProcessLog) -> F + Copy + 'static,
+) -> ProcessLog {
+    let log = ProcessLog::default();
     let written = log.clone();
     let deployment = Deployment::new("shop", move |network, replica| {
         let log = written.clone();
@@ -86,8 +86,8 @@ fn run<F: Future<Output = ()> + 'static>(
 fn addresses(control: &Control, name: &str) -> usize {
     let node = control.nodes("shop-0")[0];
     let mut state = control.0.lock();
-    let life = state.host(node).life;
-    resolve(&mut state, Life { node, life }, name).len()
+    let boot = state.host(node).boot;
+    resolve(&mut state, BootId { node, boot }, name).len()
 }
 
 #[test]

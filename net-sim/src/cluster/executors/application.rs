@@ -19,9 +19,9 @@ pub(super) struct Application {
 }
 
 impl Application {
-    pub(super) fn new(life: impl Future<Output = ()> + 'static) -> Self {
+    pub(super) fn new(main: impl Future<Output = ()> + 'static) -> Self {
         let tasks = LocalSet::new();
-        tasks.spawn_local(life);
+        tasks.spawn_local(main);
         let woken = Signal::new();
         woken.wake_by_ref();
         Self { tasks, woken }
@@ -52,7 +52,7 @@ impl Signal {
     }
 
     /// Sets the waker of the executor.
-    pub(super) fn goes_to(&self, executor: &Waker) {
+    pub(super) fn set_waker(&self, executor: &Waker) {
         self.executor().clone_from(executor);
     }
 

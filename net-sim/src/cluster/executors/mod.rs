@@ -1,10 +1,10 @@
 //! The executors of the hosts. Each host has a tokio runtime with a paused clock.
 //!
 //! Tokio does not expose the deadline of its next timer, so a host that may use tokio's timers runs
-//! in every step ([`Turmoil`]). Any other host runs only if a task is due ([`Due`]).
+//! in every step ([`TurmoilExecutor`]). Any other host runs only if a task is due ([`OnDemandExecutor`]).
 
 mod application;
-mod due;
+mod on_demand;
 #[cfg(test)]
 mod tests;
 mod turmoil;
@@ -12,9 +12,9 @@ mod turmoil;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::due::Due;
-use self::turmoil::Turmoil;
-use super::pulse::Pulse;
+use self::on_demand::OnDemandExecutor;
+use self::turmoil::TurmoilExecutor;
+use super::progress_probe::ProgressProbe;
 use super::running::run_host;
 use super::simulation::{App, LocalFuture, Simulation};
 use super::state::Run;
@@ -30,7 +30,7 @@ trait Executor {
 }
 
 /// The parameters with which an executor starts a host.
-struct Boot {
+struct BootParams {
     now: SimTime,
     /// Seeds `tokio::select!`, if tokio was built with `--cfg tokio_unstable`.
     seed: u64,
@@ -40,7 +40,7 @@ struct Boot {
 /// Runs all hosts of a simulation sequentially on one thread.
 pub(super) struct Executors {
     run: Run,
-    pulse: Arc<Pulse>,
+    progress_probe: Arc<ProgressProbe>,
     uses_turmoil: bool,
     /// The length of every step with turmoil, which cannot change its tick. The first step sets it.
     tick: Option<Duration>,
@@ -55,7 +55,7 @@ impl Executors {
         let hosts = simulation.hosts.iter();
         Self {
             run: run.clone(),
-            pulse: simulation.pulse.clone(),
+            progress_probe: simulation.progress_probe.clone(),
             uses_turmoil,
             tick: None,
             hosts: hosts.map(|host| (host.app.clone(), None)).collect(),
@@ -68,16 +68,16 @@ impl Executors {
         let boot = {
             let state = self.run.lock();
             let host = state.host(node);
-            let label = format!("tokio of {} in boot {}", host.name, host.life);
-            Boot {
+            let label = format!("tokio of {} in boot {}", host.name, host.boot);
+            BootParams {
                 now: state.now,
                 seed: rand::Rng::next_u64(&mut state.streams.stream(&label)),
                 main: Box::pin(run_host(self.run.clone(), node, app.clone())),
             }
         };
         *executor = Some(match self.uses_turmoil {
-            true => Box::new(Turmoil::new(boot)),
-            false => Box::new(Due::new(boot)),
+            true => Box::new(TurmoilExecutor::new(boot)),
+            false => Box::new(OnDemandExecutor::new(boot)),
         });
     }
 
@@ -101,14 +101,14 @@ impl Executors {
             let Some(executor) = executor else { continue };
             let mut state = self.run.lock();
             if state.host(node).paused {
-                state.effects.held_up(node);
+                state.effects.step_skipped(node);
                 continue;
             }
             state.step = duration;
             state.select_sockets(node);
             let now = state.now;
             drop(state);
-            self.pulse.is_at(node, now);
+            self.progress_probe.update(node, now);
             executor.step(&self.run, now, duration);
         }
         duration

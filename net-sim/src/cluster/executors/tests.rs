@@ -54,12 +54,12 @@ fn timers_have_millisecond_resolution_and_all_clocks_agree() {
 fn idle_host_runs_when_the_script_wakes_one_of_its_tasks() {
     for is_task in [false, true] {
         run_over_each(|| {
-            let news = Arc::new(Notify::new());
-            let told = news.clone();
+            let notify = Arc::new(Notify::new());
+            let notified = notify.clone();
             Simulation::new(1)
                 .host_on_runtime("a", move |_| {
-                    let told = told.clone();
-                    let waits = async move { told.notified().await };
+                    let notified = notified.clone();
+                    let waits = async move { notified.notified().await };
                     async move {
                         match is_task {
                             true => tokio::spawn(waits).await?,
@@ -69,11 +69,11 @@ fn idle_host_runs_when_the_script_wakes_one_of_its_tasks() {
                     }
                 })
                 .script(move |control| {
-                    let news = news.clone();
+                    let notify = notify.clone();
                     async move {
                         control.sleep(millis(1_000)).await;
                         assert!(!control.has_finished("a"));
-                        news.notify_one();
+                        notify.notify_one();
                         let ends = || control.has_finished("a");
                         control.eventually(millis(10), "a ends", ends).await;
                     }
@@ -93,7 +93,7 @@ fn loop_of_zero_length_sleeps_is_reported_as_busy() {
     };
     for simulation in both(build) {
         let cause = simulation.run().unwrap_err().cause;
-        assert!(matches!(cause, Cause::Spins { .. }), "{cause}");
+        assert!(matches!(cause, Cause::BusyLoop { .. }), "{cause}");
     }
 }
 

@@ -9,28 +9,28 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use super::{Boot, Executor, advance_clock};
-use crate::cluster::alarm::Reading;
+use super::{BootParams, Executor, advance_clock};
+use crate::cluster::alarm::ExecutorInstant;
 use crate::cluster::state::Run;
 use crate::time::SimTime;
 
-pub(super) struct Turmoil {
+pub(super) struct TurmoilExecutor {
     /// Present until the first step, which provides the tick that a `Sim` requires.
-    boot: Option<Boot>,
-    host: Option<Host>,
+    boot: Option<BootParams>,
+    host: Option<TurmoilHost>,
 }
 
-struct Host {
+struct TurmoilHost {
     sim: turmoil::Sim<'static>,
     runtime: Handle,
     /// The end of the host's last step.
     now: SimTime,
     /// The end of the last step on the clock of `runtime`.
-    clock: Reading,
+    clock: ExecutorInstant,
 }
 
-impl Turmoil {
-    pub(super) const fn new(boot: Boot) -> Self {
+impl TurmoilExecutor {
+    pub(super) const fn new(boot: BootParams) -> Self {
         Self {
             boot: Some(boot),
             host: None,
@@ -38,8 +38,8 @@ impl Turmoil {
     }
 }
 
-impl Host {
-    fn start(boot: Boot, tick: Duration) -> Self {
+impl TurmoilHost {
+    fn start(boot: BootParams, tick: Duration) -> Self {
         let mut sim = turmoil::Builder::new()
             .rng_seed(boot.seed)
             .simulation_duration(Duration::MAX)
@@ -49,7 +49,7 @@ impl Host {
         let context = Rc::new(Cell::new(None));
         let captured = context.clone();
         sim.host("host", move || {
-            captured.set(Some((Handle::current(), Reading::now())));
+            captured.set(Some((Handle::current(), ExecutorInstant::now())));
             let main = main.take().expect("a restart creates another `Sim`");
             async move {
                 main.await;
@@ -66,10 +66,10 @@ impl Host {
     }
 }
 
-impl Executor for Turmoil {
+impl Executor for TurmoilExecutor {
     fn step(&mut self, run: &Run, now: SimTime, tick: Duration) {
         let host = self.host.get_or_insert_with(|| {
-            Host::start(self.boot.take().expect("the host has not started"), tick)
+            TurmoilHost::start(self.boot.take().expect("the host has not started"), tick)
         });
         let pause = now.since(host.now);
         if !pause.is_zero() {

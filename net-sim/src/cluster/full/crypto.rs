@@ -17,7 +17,7 @@ use rustls::{Error, NamedGroup, PeerMisbehaved};
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use super::super::current::CurrentRun;
-use super::super::state::{Life, Run};
+use super::super::state::{BootId, Run};
 use crate::NodeIndex;
 use crate::rng::Streams;
 
@@ -37,23 +37,23 @@ pub(super) fn provider() -> CryptoProvider {
 }
 
 /// The random streams for cryptography, one for each boot of each host.
-pub(in super::super) struct Secrets {
+pub(in super::super) struct CryptoStreams {
     streams: Streams,
-    of_lives: BTreeMap<(NodeIndex, u32), ChaCha8Rng>,
+    by_boot: BTreeMap<(NodeIndex, u32), ChaCha8Rng>,
 }
 
-impl Secrets {
+impl CryptoStreams {
     pub(in super::super) fn new(streams: &Streams) -> Self {
         Self {
             streams: streams.branch("secrets"),
-            of_lives: BTreeMap::new(),
+            by_boot: BTreeMap::new(),
         }
     }
 
-    fn fill(&mut self, life: (NodeIndex, u32), bytes: &mut [u8]) {
+    fn fill(&mut self, boot: (NodeIndex, u32), bytes: &mut [u8]) {
         let streams = &self.streams;
-        let rng = self.of_lives.entry(life);
-        rng.or_insert_with(|| streams.stream(&format!("{} {}", life.0, life.1)))
+        let rng = self.by_boot.entry(boot);
+        rng.or_insert_with(|| streams.stream(&format!("{} {}", boot.0, boot.1)))
             .fill_bytes(bytes);
     }
 }
@@ -68,11 +68,11 @@ impl SecureRandom for SeededRandom {
         let mut state = run.lock();
         // The destructors of a crashed host use a separate stream, whose output never leaves the
         // host.
-        let life = match state.host_here() {
-            Some(node) => (node, state.host(node).life),
+        let boot = match state.current_host() {
+            Some(node) => (node, state.host(node).boot),
             None => (NodeIndex(u32::MAX), 0),
         };
-        state.secrets.fill(life, bytes);
+        state.secrets.fill(boot, bytes);
         Ok(())
     }
 }
@@ -124,20 +124,20 @@ impl ActiveKeyExchange for Exchange {
 /// The wall clock of a host.
 pub(super) struct WallClock {
     pub(super) run: Run,
-    pub(super) life: Life,
+    pub(super) boot: BootId,
 }
 
 impl fmt::Debug for WallClock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "WallClock({})", self.life.node)
+        write!(f, "WallClock({})", self.boot.node)
     }
 }
 
 impl TimeProvider for WallClock {
     fn current_time(&self) -> Option<UnixTime> {
         let state = self.run.lock();
-        let now = state.sim_time(self.life);
-        let wall = state.host(self.life.node).clock.wall(now);
+        let now = state.sim_time(self.boot);
+        let wall = state.host(self.boot.node).clock.wall(now);
         Some(UnixTime::since_unix_epoch(Duration::from_micros(
             wall.as_micros(),
         )))

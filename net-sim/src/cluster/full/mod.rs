@@ -13,34 +13,34 @@ mod tests;
 
 use std::sync::Arc;
 
-pub(super) use crypto::Secrets;
+pub(super) use crypto::CryptoStreams;
 use smalti::backend::{EndpointParts, QuicEndpoint, Tuning};
 use smalti_core::runtime::{BindError, Endpoint, EndpointConfig};
 use tokio::runtime::Handle;
 
 use super::socket::Socket;
-use super::state::{Life, Run};
+use super::state::{BootId, Run};
 
 /// Opens a QUIC endpoint on a host.
 pub(super) fn bind(
     run: &Run,
-    life: Life,
+    boot: BootId,
     executor: &Handle,
     config: EndpointConfig,
 ) -> Result<Arc<dyn Endpoint>, BindError> {
-    let socket = Socket::bind_first(run, life, &config.addresses)?;
-    let runtime = quinn_runtime::HostRuntime::new(run, life, executor);
+    let socket = Socket::bind_first(run, boot, &config.addresses)?;
+    let runtime = quinn_runtime::HostRuntime::new(run, boot, executor);
     let parts = EndpointParts {
         crypto: Arc::new(crypto::provider()),
         time: Arc::new(crypto::WallClock {
             run: run.clone(),
-            life,
+            boot,
         }),
         socket: socket::QuicSocket::start(socket, &runtime),
         runtime,
         interfaces: {
             let run = run.clone();
-            Arc::new(move || vec![run.lock().places.address_of(life.node)])
+            Arc::new(move || vec![run.lock().addresses.address_of(boot.node)])
         },
         tuning: Tuning::default(),
     };

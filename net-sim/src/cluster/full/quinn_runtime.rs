@@ -10,16 +10,16 @@ use quinn::{AsyncTimer, AsyncUdpSocket};
 use tokio::runtime::Handle;
 
 use super::super::runtime::HostTask;
-use super::super::state::{Life, Run};
+use super::super::state::{BootId, Run};
 use crate::time::SimTime;
 
 /// The timers and tasks of one boot of a host.
 pub(super) struct HostRuntime {
     pub(super) run: Run,
-    pub(super) life: Life,
+    pub(super) boot: BootId,
     executor: Handle,
     /// A reading of the executor's clock and the corresponding simulated time.
-    began: (Reading, SimTime),
+    origin: (QuinnInstant, SimTime),
 }
 
 /// The time type of quinn. Only differences are meaningful, because the origin comes from the real
@@ -28,17 +28,17 @@ pub(super) struct HostRuntime {
     clippy::disallowed_types,
     reason = "quinn's runtime trait has this type"
 )]
-type Reading = std::time::Instant;
+type QuinnInstant = std::time::Instant;
 
 impl HostRuntime {
-    pub(super) fn new(run: &Run, life: Life, executor: &Handle) -> Arc<Self> {
-        let now = run.lock().sim_time(life);
-        let began = (executor_time(), now);
+    pub(super) fn new(run: &Run, boot: BootId, executor: &Handle) -> Arc<Self> {
+        let now = run.lock().sim_time(boot);
+        let origin = (executor_time(), now);
         Arc::new(Self {
             run: run.clone(),
-            life,
+            boot,
             executor: executor.clone(),
-            began,
+            origin,
         })
     }
 
@@ -48,7 +48,7 @@ impl HostRuntime {
     )]
     pub(super) fn spawn_task(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
         self.executor
-            .spawn(HostTask::new(self.run.clone(), self.life, task));
+            .spawn(HostTask::new(self.run.clone(), self.boot, task));
     }
 }
 
@@ -56,18 +56,18 @@ impl HostRuntime {
     clippy::disallowed_types,
     reason = "the executor's clock is the simulated one"
 )]
-fn executor_time() -> Reading {
+fn executor_time() -> QuinnInstant {
     tokio::time::Instant::now().into_std()
 }
 
 impl fmt::Debug for HostRuntime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "HostRuntime({})", self.life.node)
+        write!(f, "HostRuntime({})", self.boot.node)
     }
 }
 
 impl quinn::Runtime for HostRuntime {
-    fn new_timer(&self, deadline: Reading) -> Pin<Box<dyn AsyncTimer>> {
+    fn new_timer(&self, deadline: QuinnInstant) -> Pin<Box<dyn AsyncTimer>> {
         let _context = self.executor.enter();
         quinn::TokioRuntime.new_timer(deadline)
     }
@@ -83,10 +83,10 @@ impl quinn::Runtime for HostRuntime {
         ))
     }
 
-    fn now(&self) -> Reading {
+    fn now(&self) -> QuinnInstant {
         // Do not read the executor's clock, because destructors call this after the executor has
         // been dropped.
-        let now = self.run.lock().sim_time(self.life);
-        self.began.0 + now.since(self.began.1)
+        let now = self.run.lock().sim_time(self.boot);
+        self.origin.0 + now.since(self.origin.1)
     }
 }

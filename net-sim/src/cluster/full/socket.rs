@@ -55,13 +55,13 @@ impl QuicSocket {
         let queues = Arc::new(Queues::default());
         // Use the wildcard address, because the address of the host may change.
         let address = SocketAddr::from(([0, 0, 0, 0], socket.port()));
-        runtime.spawn_task(Box::pin(carry(socket, queues.clone())));
+        runtime.spawn_task(Box::pin(forward_packets(socket, queues.clone())));
         Arc::new(Self { address, queues })
     }
 }
 
 /// Moves packets between the queues and the socket until quinn drops its handle.
-async fn carry(socket: Socket, queues: Arc<Queues>) {
+async fn forward_packets(socket: Socket, queues: Arc<Queues>) {
     loop {
         let mut arrived = Vec::new();
         while let Some(packet) = socket.receive() {

@@ -1,13 +1,13 @@
 //! Tests of the production transport on the simulated network.
 
-use super::super::tests::{echo_and_insist, nodes, swarm};
+use super::super::tests::{echo_cluster, nodes, swarm};
 
 #[test]
 fn echo_requests_are_answered_over_quic() {
-    let over_quic = echo_and_insist(1, 10).over_quic().run().unwrap();
+    let over_quic = echo_cluster(1, 10).over_quic().run().unwrap();
     assert_ne!(
         over_quic.trace_hash,
-        echo_and_insist(1, 10).run().unwrap().trace_hash
+        echo_cluster(1, 10).run().unwrap().trace_hash
     );
 }
 
@@ -28,10 +28,10 @@ fn one_seed_gives_one_trace_over_quic() {
 fn a_run_over_quic_beside_it_changes_nothing() {
     let hash = |seed| swarm(seed).over_quic().run().unwrap().trace_hash;
     let alone = hash(5);
-    let beside = std::thread::spawn(move || hash(6));
+    let parallel = std::thread::spawn(move || hash(6));
     let together = std::thread::spawn(move || hash(5));
     assert_eq!(together.join().unwrap(), alone);
-    assert_ne!(beside.join().unwrap(), alone);
+    assert_ne!(parallel.join().unwrap(), alone);
 }
 
 #[test]

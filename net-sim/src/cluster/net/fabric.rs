@@ -14,8 +14,8 @@ use turmoil_net::{
 };
 
 use crate::NodeIndex;
-use crate::cluster::places::first_address_of;
-use crate::cluster::state::{Life, RunState};
+use crate::cluster::addresses::first_address_of;
+use crate::cluster::state::{BootId, RunState};
 use crate::time::SimTime;
 use crate::trace::{EventKind, digest};
 
@@ -44,7 +44,7 @@ pub(in crate::cluster) struct Fabric {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Flow {
-    sender: Life,
+    sender: BootId,
     port: u16,
     to: SocketAddr,
 }
@@ -144,7 +144,7 @@ impl Fabric {
         let mut nodes = (0..).map(NodeIndex).take(self.hosts.len());
         let node = nodes.find(|node| first_address_of(*node) == packet.src);
         // A socket that is bound to loopback cannot reach other hosts.
-        let Some(sender) = node.map(|node| state.life_of(node)) else {
+        let Some(sender) = node.map(|node| state.boot_of(node)) else {
             return;
         };
         if !state.is_live(sender) {
@@ -180,7 +180,7 @@ impl Fabric {
 
     /// Transmits the segments of a flow that are due, and delivers those that have arrived in
     /// order.
-    fn advance(&mut self, state: &mut RunState, sender: Life, segments: &mut VecDeque<Segment>) {
+    fn advance(&mut self, state: &mut RunState, sender: BootId, segments: &mut VecDeque<Segment>) {
         let now = state.now;
         for (index, segment) in segments.iter_mut().enumerate() {
             if segment.arrival.is_some() || segment.due > now {
@@ -256,7 +256,7 @@ fn connections(node: NodeIndex) -> impl Iterator<Item = (SocketAddr, SocketAddr)
 /// Passes a packet through the fault layer, and returns the copies that will arrive.
 fn transmit(
     state: &mut RunState,
-    sender: Life,
+    sender: BootId,
     packet: &Packet,
 ) -> impl Iterator<Item = (SimTime, Arrival)> + use<> {
     let (from, to) = addresses(packet);

@@ -130,7 +130,7 @@ fn resolve(address: &impl ToSocketAddrs) -> io::Result<Vec<SocketAddr>> {
     };
     let run = CurrentRun::get().ok_or_else(outside)?;
     let mut state = run.lock();
-    let node = state.host_here().ok_or_else(outside)?;
+    let node = state.current_host().ok_or_else(outside)?;
     state.install_sockets(node);
 
     let parts = authority.rsplit_once(':');
@@ -141,8 +141,8 @@ fn resolve(address: &impl ToSocketAddrs) -> io::Result<Vec<SocketAddr>> {
         Ok(ip) => vec![ip],
         Err(_) if name == "localhost" => vec![Ipv4Addr::LOCALHOST.into()],
         Err(_) => {
-            let life = state.life_of(node);
-            deployment::resolve(&mut state, life, name)
+            let boot = state.boot_of(node);
+            deployment::resolve(&mut state, boot, name)
         }
     };
     if ips.is_empty() {

@@ -15,7 +15,7 @@ use smalti_consensus::raft::StoreImage;
 use smalti_consensus::{Entry, Recovered, Storage, StorageError, Write};
 use smalti_core::runtime::{Disk, OpenStore};
 
-use crate::disk::{Mount, Operation, Place};
+use crate::disk::{DiskOperation, DiskSequence, Mount};
 
 const OPENING: &str = "opening the store";
 const READING: &str = "reading the store";
@@ -23,58 +23,61 @@ const WRITING: &str = "writing to the store";
 const SYNCING: &str = "syncing writes";
 
 /// The state of a store that persists across the boots of its host.
-pub(super) type Shared = Arc<Mutex<Kept>>;
+pub(super) type SharedStore = Arc<Mutex<PersistedStore>>;
 
 /// Opens the store in the directory of `mount`.
 pub(super) fn open(
     mount: Arc<Mount>,
-    kept: Shared,
+    persisted: SharedStore,
     network: NetworkId,
-    given: Option<SecretKey>,
-    fresh: impl FnOnce() -> SecretKey,
+    configured_key: Option<SecretKey>,
+    generate_key: impl FnOnce() -> SecretKey,
 ) -> Result<OpenStore, StorageError> {
     let failed = |error: io::Error| failure(&error, OPENING);
-    mount.begin(Operation::Read).map_err(failed)?;
-    if lock(&kept).is_rotten {
-        return Err(StorageError::Damaged {
-            what: format!("the store in {}", mount.describe()),
-            how: "checksum mismatch".to_owned(),
+    mount.begin(DiskOperation::Read).map_err(failed)?;
+    if lock(&persisted).is_corrupt {
+        return Err(StorageError::Corrupt {
+            subject: format!("the store in {}", mount.describe()),
+            detail: "checksum mismatch".to_owned(),
         });
     }
-    let noted = lock(&kept).network;
-    if let Some(noted) = noted.filter(|noted| *noted != network) {
+    let stored_network = lock(&persisted).network;
+    if let Some(stored_network) = stored_network.filter(|stored_network| *stored_network != network)
+    {
         return Err(StorageError::Foreign {
-            what: mount.describe(),
-            how: format!("it belongs to network {noted}, but this node is in network {network}"),
+            subject: mount.describe(),
+            detail: format!(
+                "it belongs to network {stored_network}, but this node is in network {network}"
+            ),
         });
     }
-    let owner = lock(&kept).owner.clone();
+    let owner = lock(&persisted).owner.clone();
     let is_new = owner.is_none();
-    let secret_key = match (owner, given) {
-        (Some(owner), Some(given)) if owner.peer_id() != given.peer_id() => {
-            let (owner, given) = (owner.peer_id(), given.peer_id());
+    let secret_key = match (owner, configured_key) {
+        (Some(owner), Some(configured_key)) if owner.peer_id() != configured_key.peer_id() => {
+            let (owner, configured_key) = (owner.peer_id(), configured_key.peer_id());
             return Err(StorageError::Foreign {
-                what: format!("the store in {}", mount.describe()),
-                how: format!(
-                    "it belongs to peer {owner}, but the configured key is that of peer {given}"
+                subject: format!("the store in {}", mount.describe()),
+                detail: format!(
+                    "it belongs to peer {owner}, but the configured key is that of peer {configured_key}"
                 ),
             });
         }
         (Some(owner), _) => owner,
-        (None, given) => {
-            let made = given.unwrap_or_else(fresh);
+        (None, configured_key) => {
+            let new_key = configured_key.unwrap_or_else(generate_key);
             // Model this as the rename of a complete file, which is durable when it returns.
-            mount.begin(Operation::Directory).map_err(failed)?;
-            let mut kept = lock(&kept);
-            (kept.owner, kept.network) = (Some(made.clone()), Some(network));
-            made
+            mount.begin(DiskOperation::Directory).map_err(failed)?;
+            let mut persisted = lock(&persisted);
+            (persisted.owner, persisted.network) = (Some(new_key.clone()), Some(network));
+            new_key
         }
     };
-    let seen = lock(&kept).open();
-    let storage = Box::new(Images {
+    let visible = lock(&persisted).open();
+    let storage = Box::new(ImageStorage {
         mount: mount.clone(),
-        kept,
-        seen,
+        persisted,
+        visible,
         has_failed: false,
     });
     Ok(OpenStore {
@@ -86,35 +89,37 @@ pub(super) fn open(
 }
 
 /// A write to a group, or `None` for the removal of the group.
-type Change = (Place, GroupId, Option<Write>);
+type StoreChange = (DiskSequence, GroupId, Option<Write>);
 
 /// The durable contents of a store and its unsynced changes.
 #[derive(Clone, Default)]
-pub(super) struct Kept {
+pub(super) struct PersistedStore {
     owner: Option<SecretKey>,
     network: Option<NetworkId>,
     durable: BTreeMap<GroupId, StoreImage>,
-    changes: VecDeque<Change>,
+    changes: VecDeque<StoreChange>,
     /// Whether the contents are corrupt.
-    is_rotten: bool,
+    is_corrupt: bool,
     /// The syncs that have not completed, and the number of changes that each one covers.
-    syncs: VecDeque<(Place, usize)>,
+    syncs: VecDeque<(DiskSequence, usize)>,
 }
 
-impl Kept {
+impl PersistedStore {
     /// Returns the contents that a process finds when it opens the store. Changes that no earlier
     /// process has synced are lost.
     fn open(&mut self) -> BTreeMap<GroupId, StoreImage> {
-        self.end_syncs(Place::MAX);
+        self.end_syncs(DiskSequence::MAX);
         self.changes.clear();
         let images = self.durable.values_mut();
-        images.for_each(StoreImage::forget_staged);
+        images.for_each(StoreImage::discard_staged);
         self.durable.clone()
     }
 
     /// Completes all syncs up to the sequence number `through`.
-    pub(super) fn end_syncs(&mut self, through: Place) {
-        let ended = self.syncs.partition_point(|(place, _)| *place <= through);
+    pub(super) fn end_syncs(&mut self, through: DiskSequence) {
+        let ended = self
+            .syncs
+            .partition_point(|(sequence, _)| *sequence <= through);
         let Some((_, covered)) = self.syncs.drain(..ended).next_back() else {
             return;
         };
@@ -126,24 +131,26 @@ impl Kept {
 
     fn make_durable(&mut self, count: usize) {
         for (_, group, change) in self.changes.drain(..count) {
-            carry_out(&mut self.durable, group, change);
+            apply_change(&mut self.durable, group, change);
         }
     }
 
     /// Marks the store as corrupt, which the next node that opens it detects.
-    pub(super) fn rot(&mut self) {
-        self.is_rotten = self.owner.is_some();
+    pub(super) fn corrupt(&mut self) {
+        self.is_corrupt = self.owner.is_some();
     }
 
     /// Simulates a power loss just after the operation `at` was issued, and returns the number of
     /// lost writes.
     ///
-    /// `draw` returns a random number below its argument.
-    pub(super) fn crash(&mut self, at: Place, draw: impl Fn(u64) -> u64) -> u64 {
+    /// `random_below` returns a random number below its argument.
+    pub(super) fn crash(&mut self, at: DiskSequence, random_below: impl Fn(u64) -> u64) -> u64 {
         self.end_syncs(at);
-        let asked = self.changes.partition_point(|(place, ..)| *place <= at);
-        if asked > 0 {
-            self.make_durable(draw(asked as u64 + 1) as usize);
+        let issued = self
+            .changes
+            .partition_point(|(sequence, ..)| *sequence <= at);
+        if issued > 0 {
+            self.make_durable(random_below(issued as u64 + 1) as usize);
         }
         let lost = self.changes.len() as u64;
         self.changes.clear();
@@ -153,36 +160,36 @@ impl Kept {
 
     /// Simulates a failed sync. A random prefix of the changes becomes durable, and the rest is
     /// lost.
-    fn fail_sync(&mut self, draw: impl Fn(u64) -> u64) {
-        self.end_syncs(Place::MAX);
-        self.make_durable(draw(self.changes.len() as u64 + 1) as usize);
+    fn fail_sync(&mut self, random_below: impl Fn(u64) -> u64) {
+        self.end_syncs(DiskSequence::MAX);
+        self.make_durable(random_below(self.changes.len() as u64 + 1) as usize);
         self.changes.clear();
     }
 }
 
 /// Applies a change. This cannot fail, because the change has already been applied to an identical
 /// image.
-fn carry_out(images: &mut BTreeMap<GroupId, StoreImage>, group: GroupId, change: Option<Write>) {
+fn apply_change(images: &mut BTreeMap<GroupId, StoreImage>, group: GroupId, change: Option<Write>) {
     match change {
         Some(write) => images
             .entry(group)
             .or_default()
-            .carry_out(write)
+            .apply(write)
             .expect("the write has already been applied to an identical image"),
         None => drop(images.remove(&group)),
     }
 }
 
 /// The open store of one boot.
-struct Images {
+struct ImageStorage {
     mount: Arc<Mount>,
-    kept: Shared,
+    persisted: SharedStore,
     /// All written data, including data that is not yet durable.
-    seen: BTreeMap<GroupId, StoreImage>,
+    visible: BTreeMap<GroupId, StoreImage>,
     has_failed: bool,
 }
 
-impl Images {
+impl ImageStorage {
     /// Runs `work` unless the store is closed, and closes the store if `work` fails.
     fn attempt<T>(
         &mut self,
@@ -198,19 +205,21 @@ impl Images {
 
     fn change(&mut self, group: &GroupId, change: Option<Write>) -> Result<(), StorageError> {
         let bytes = change.as_ref().map_or(0, size);
-        let place = self.mount.begin(Operation::Write { bytes });
-        let place = place.map_err(|error| failure(&error, WRITING))?;
-        lock(&self.kept).changes.push_back((place, *group, change));
+        let sequence = self.mount.begin(DiskOperation::Write { bytes });
+        let sequence = sequence.map_err(|error| failure(&error, WRITING))?;
+        lock(&self.persisted)
+            .changes
+            .push_back((sequence, *group, change));
         Ok(())
     }
 }
 
-impl Storage for Images {
+impl Storage for ImageStorage {
     fn load(&mut self, group: &GroupId) -> Result<Option<Recovered>, StorageError> {
         self.attempt(|this| {
-            let read = this.mount.begin(Operation::Read);
+            let read = this.mount.begin(DiskOperation::Read);
             read.map_err(|error| failure(&error, READING))?;
-            Ok(this.seen.get(group).and_then(StoreImage::recovered))
+            Ok(this.visible.get(group).and_then(StoreImage::recovered))
         })
     }
 
@@ -219,25 +228,25 @@ impl Storage for Images {
             if write.is_empty() {
                 return Ok(());
             }
-            let image = this.seen.entry(*group).or_default();
-            image.carry_out(write.clone())?;
+            let image = this.visible.entry(*group).or_default();
+            image.apply(write.clone())?;
             this.change(group, Some(write))
         })
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
         self.attempt(|this| {
-            let begun = this.mount.begin(Operation::Sync);
-            let mut kept = lock(&this.kept);
+            let begun = this.mount.begin(DiskOperation::Sync);
+            let mut persisted = lock(&this.persisted);
             match begun {
-                Ok(place) => {
-                    let covers = kept.changes.len();
-                    kept.syncs.push_back((place, covers));
+                Ok(sequence) => {
+                    let covers = persisted.changes.len();
+                    persisted.syncs.push_back((sequence, covers));
                     Ok(())
                 }
                 Err(error) => {
                     if this.mount.is_live() {
-                        kept.fail_sync(|bound| this.mount.disk().draw_below(bound));
+                        persisted.fail_sync(|bound| this.mount.disk().random_below(bound));
                     }
                     Err(failure(&error, SYNCING))
                 }
@@ -247,7 +256,7 @@ impl Storage for Images {
 
     fn forget(&mut self, group: &GroupId) -> Result<(), StorageError> {
         self.attempt(|this| {
-            if this.seen.remove(group).is_none() {
+            if this.visible.remove(group).is_none() {
                 return Ok(());
             }
             this.change(group, None)
@@ -265,14 +274,14 @@ fn size(write: &Write) -> u64 {
 
 fn failure(error: &io::Error, doing: &'static str) -> StorageError {
     match error.kind() {
-        io::ErrorKind::StorageFull => StorageError::Full { doing },
+        io::ErrorKind::StorageFull => StorageError::Full { operation: doing },
         _ => StorageError::Disk {
-            doing,
+            operation: doing,
             cause: error.to_string(),
         },
     }
 }
 
-pub(super) fn lock(kept: &Mutex<Kept>) -> MutexGuard<'_, Kept> {
-    kept.lock().ignore_poison()
+pub(super) fn lock(persisted: &Mutex<PersistedStore>) -> MutexGuard<'_, PersistedStore> {
+    persisted.lock().ignore_poison()
 }

@@ -14,14 +14,14 @@ use smalti_base::id::{NetworkId, SecretKey};
 use smalti_consensus::StorageError;
 use smalti_core::runtime::OpenStore;
 
-use self::images::{Kept, Shared};
-use super::state::{Life, Run};
-use crate::disk::{Place, SimDisk};
+use self::images::{PersistedStore, SharedStore};
+use super::state::{BootId, Run};
+use crate::disk::{DiskSequence, SimDisk};
 
 /// The disk of a host and its stores, by directory. The disk persists across boots.
 pub(super) struct HostDisk {
     disk: SimDisk,
-    stores: BTreeMap<String, Shared>,
+    stores: BTreeMap<String, SharedStore>,
     /// The number of store writes that were lost in crashes.
     lost: u64,
 }
@@ -29,7 +29,7 @@ pub(super) struct HostDisk {
 /// A copy of the contents of a host's disk.
 pub(super) struct DiskImage {
     files: Vec<(String, Vec<u8>)>,
-    stores: Vec<(String, Kept)>,
+    stores: Vec<(String, PersistedStore)>,
 }
 
 impl HostDisk {
@@ -46,7 +46,7 @@ impl HostDisk {
     }
 
     /// Completes all syncs up to the sequence number `through`.
-    pub(super) fn end_syncs(&self, through: Place) {
+    pub(super) fn end_syncs(&self, through: DiskSequence) {
         self.disk.end_syncs(through);
         for store in self.stores.values() {
             images::lock(store).end_syncs(through);
@@ -55,16 +55,17 @@ impl HostDisk {
 
     /// Simulates a power loss.
     pub(super) fn crash(&mut self) {
-        let at = self.disk.crash_somewhere();
+        let at = self.disk.crash_at_random_point();
         for store in self.stores.values() {
-            let draw = |bound| self.disk.draw_below(bound);
-            self.lost += images::lock(store).crash(at, draw);
+            let random_below = |bound| self.disk.random_below(bound);
+            self.lost += images::lock(store).crash(at, random_below);
         }
     }
 
     /// Returns a copy of the contents. The host must have crashed.
     pub(super) fn image(&self) -> DiskImage {
-        let copy = |(name, store): (&String, &Shared)| (name.clone(), images::lock(store).clone());
+        let copy =
+            |(name, store): (&String, &SharedStore)| (name.clone(), images::lock(store).clone());
         DiskImage {
             files: self.disk.all_contents(),
             stores: self.stores.iter().map(copy).collect(),
@@ -76,17 +77,17 @@ impl HostDisk {
         for (name, contents) in &image.files {
             self.disk.put(name, contents.clone());
         }
-        for (directory, kept) in &image.stores {
-            *images::lock(&self.store(directory)) = kept.clone();
+        for (directory, persisted) in &image.stores {
+            *images::lock(&self.store(directory)) = persisted.clone();
         }
     }
 
     /// Flips `bits` bits in each file, and marks the store images as corrupt unless `bits` is zero.
-    pub(super) fn rot(&self, bits: u32) {
-        self.disk.rot_all(bits);
+    pub(super) fn corrupt(&self, bits: u32) {
+        self.disk.corrupt_all(bits);
         if bits > 0 {
             for store in self.stores.values() {
-                images::lock(store).rot();
+                images::lock(store).corrupt();
             }
         }
     }
@@ -97,9 +98,9 @@ impl HostDisk {
     }
 
     /// Returns the store in `directory`, and creates an empty store if there is none.
-    fn store(&mut self, directory: &str) -> Shared {
+    fn store(&mut self, directory: &str) -> SharedStore {
         let store = self.stores.entry(directory.to_owned()).or_default();
-        Shared::clone(store)
+        SharedStore::clone(store)
     }
 }
 
@@ -107,24 +108,29 @@ impl HostDisk {
 /// real stores.
 pub(super) fn open(
     run: &Run,
-    life: Life,
+    boot: BootId,
     directory: &Path,
     network: NetworkId,
-    given: Option<SecretKey>,
+    configured_key: Option<SecretKey>,
 ) -> Result<OpenStore, StorageError> {
     let directory = directory.to_string_lossy();
-    let disk = run.lock().host(life.node).disk.disk().clone();
+    let disk = run.lock().host(boot.node).disk.disk().clone();
     let Some(mount) = disk.mount_directory(&directory) else {
         return Err(StorageError::InUse {
-            what: directory.into_owned(),
+            subject: directory.into_owned(),
         });
     };
-    let fresh = || SecretKey::from_bytes(run.lock().draw_seed(life, "secret key"));
+    let generate_key = || SecretKey::from_bytes(run.lock().next_seed(boot, "secret key"));
     #[cfg(feature = "full")]
     if run.lock().real_stores {
         let mount: std::sync::Arc<dyn smalti_core::runtime::Disk> = mount;
-        return smalti::backend::open_directory(&mount, &network, given.as_ref(), fresh);
+        return smalti::backend::open_directory(
+            &mount,
+            &network,
+            configured_key.as_ref(),
+            generate_key,
+        );
     }
-    let kept = run.lock().host_mut(life.node).disk.store(&directory);
-    images::open(mount, kept, network, given, fresh)
+    let persisted = run.lock().host_mut(boot.node).disk.store(&directory);
+    images::open(mount, persisted, network, configured_key, generate_key)
 }

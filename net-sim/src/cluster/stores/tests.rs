@@ -49,7 +49,7 @@ impl Store {
     }
 
     /// Runs `work` on the storage as a blocking job, and waits for the result.
-    async fn does<T: Send + 'static>(
+    async fn blocking<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&mut dyn Storage) -> T + Send + 'static,
     ) -> T {
@@ -64,7 +64,7 @@ impl Store {
     }
 
     async fn write(&mut self, boot: u64) -> Result<(), StorageError> {
-        self.does(move |storage| {
+        self.blocking(move |storage| {
             storage.write(&GroupId::from("g"), write(boot))?;
             storage.sync()
         })
@@ -73,7 +73,7 @@ impl Store {
 
     /// Returns the last value that was written, or 0 if there is none.
     async fn last(&mut self) -> u64 {
-        let found = self.does(|storage| storage.load(&GroupId::from("g")));
+        let found = self.blocking(|storage| storage.load(&GroupId::from("g")));
         let found = found.await.unwrap();
         found.map_or(0, |found| found.hard_state.boot)
     }
@@ -92,29 +92,30 @@ fn run_over_each(build: impl Fn() -> Simulation) {
 fn crashes_while_it_writes(seed: u64, unexpected: Arc<Mutex<BTreeSet<u64>>>) -> Simulation {
     Simulation::new(seed)
         .host_on_runtime("a", {
-            let (lives, told) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+            let (boots, acknowledged) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
             move |runtime| {
-                let (lives, told) = (lives.clone(), told.clone());
+                let (boots, acknowledged) = (boots.clone(), acknowledged.clone());
                 let unexpected = unexpected.clone();
                 async move {
                     let mut store = Store::open(&runtime).await?;
-                    let (found, before) = (store.last().await, told.load(Ordering::Relaxed));
+                    let (found, before) =
+                        (store.last().await, acknowledged.load(Ordering::Relaxed));
                     assert!(
                         found >= before,
                         "recovered {found}, but {before} was acknowledged as durable"
                     );
-                    let life = lives.fetch_add(1, Ordering::Relaxed);
-                    if life > 0 {
+                    let boot_number = boots.fetch_add(1, Ordering::Relaxed);
+                    if boot_number > 0 {
                         unexpected.lock().unwrap().insert(found - before);
                     }
-                    if life == 2 {
-                        lives.store(0, Ordering::Relaxed);
-                        told.store(0, Ordering::Relaxed);
+                    if boot_number == 2 {
+                        boots.store(0, Ordering::Relaxed);
+                        acknowledged.store(0, Ordering::Relaxed);
                         return Ok(());
                     }
                     for boot in found + 1.. {
                         store.write(boot).await?;
-                        told.store(boot, Ordering::Relaxed);
+                        acknowledged.store(boot, Ordering::Relaxed);
                     }
                     Ok(())
                 }
@@ -161,15 +162,15 @@ fn a_slow_disk_delays_the_reply() {
         Simulation::new(1)
             .host_on_runtime("a", |runtime| async move {
                 let mut store = Store::open(&runtime).await?;
-                let mut takes = Vec::new();
+                let mut latencies = Vec::new();
                 for boot in 1..3 {
                     let begun = runtime.now();
                     store.write(boot).await?;
-                    takes.push(runtime.now().since(begun));
+                    latencies.push(runtime.now().since(begun));
                     until(&*runtime, 2).await;
                 }
-                assert!(takes[0] < Duration::from_millis(50), "{takes:?}");
-                assert!(takes[1] > Duration::from_millis(100), "{takes:?}");
+                assert!(latencies[0] < Duration::from_millis(50), "{latencies:?}");
+                assert!(latencies[1] > Duration::from_millis(100), "{latencies:?}");
                 Ok(())
             })
             .script(|control| async move {
@@ -237,9 +238,9 @@ fn store_on_a_full_disk_rejects_writes() {
 }
 
 /// Submits a blocking job when it is dropped.
-struct LastWish(Arc<dyn Backend>, Arc<AtomicBool>);
+struct BlockOnDrop(Arc<dyn Backend>, Arc<AtomicBool>);
 
-impl Drop for LastWish {
+impl Drop for BlockOnDrop {
     fn drop(&mut self) {
         let done = self.1.clone();
         let work = move || done.store(true, Ordering::Relaxed);
@@ -253,10 +254,10 @@ fn crashed_host_runs_no_blocking_jobs() {
     let noted = done.clone();
     Simulation::new(1)
         .host_on_runtime("a", move |runtime| {
-            let wish = LastWish(runtime, noted.clone());
+            let guard = BlockOnDrop(runtime, noted.clone());
             async move {
                 std::future::pending::<()>().await;
-                drop(wish);
+                drop(guard);
                 Ok(())
             }
         })
@@ -315,15 +316,15 @@ fn node_uses_the_key_in_its_data_directory() {
 #[test]
 fn restarted_host_finds_its_data_directory() {
     let with_data = |seed| {
-        let lives = Arc::new(AtomicU64::new(0));
+        let boots = Arc::new(AtomicU64::new(0));
         Simulation::new(seed)
             .host_with(
                 "a",
                 |builder| builder.with_data_dir("data"),
                 move |_network| {
-                    let life = lives.fetch_add(1, Ordering::Relaxed);
+                    let boot_number = boots.fetch_add(1, Ordering::Relaxed);
                     async move {
-                        if life.is_multiple_of(2) {
+                        if boot_number.is_multiple_of(2) {
                             std::future::pending::<()>().await;
                         }
                         AppResult::Ok(())
@@ -338,13 +339,13 @@ fn restarted_host_finds_its_data_directory() {
     };
     with_data(1).run_twice().unwrap();
 
-    let lives = AtomicBool::new(false);
+    let boots = AtomicBool::new(false);
     let other_key = Simulation::new(1)
         .host_with(
             "a",
             move |builder| {
                 let builder = builder.with_data_dir("data");
-                if lives.swap(true, Ordering::Relaxed) {
+                if boots.swap(true, Ordering::Relaxed) {
                     builder.with_secret_key(SecretKey::from("another"))
                 } else {
                     builder
@@ -373,13 +374,13 @@ fn restarted_host_finds_its_data_directory() {
 #[test]
 fn corruption_and_read_errors_are_reported() {
     run_over_each(|| {
-        let lives = Arc::new(AtomicU64::new(0));
+        let boots = Arc::new(AtomicU64::new(0));
         Simulation::new(9)
             .host_on_runtime("a", move |runtime| {
-                let life = lives.fetch_add(1, Ordering::Relaxed) % 3;
+                let boot_number = boots.fetch_add(1, Ordering::Relaxed) % 3;
                 async move {
                     let opened = Store::open(&runtime).await;
-                    match life {
+                    match boot_number {
                         0 => {
                             opened?.write(1).await?;
                             std::future::pending().await
@@ -391,7 +392,7 @@ fn corruption_and_read_errors_are_reported() {
                         }
                         _ => {
                             let why = opened.map(drop).unwrap_err();
-                            assert!(matches!(why, StorageError::Damaged { .. }), "{why}");
+                            assert!(matches!(why, StorageError::Corrupt { .. }), "{why}");
                             Ok(())
                         }
                     }

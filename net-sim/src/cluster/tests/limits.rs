@@ -12,7 +12,7 @@ use crate::timeout;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Accepts one connection and all its streams, and never reads.
-async fn hoard(runtime: Arc<dyn Backend>) -> AppResult {
+async fn accept_without_reading(runtime: Arc<dyn Backend>) -> AppResult {
     let endpoint = bind(&*runtime, 0).await;
     let connection = endpoint.accept().await.ok_or("closed")?;
     runtime.spawn(
@@ -27,13 +27,13 @@ async fn hoard(runtime: Arc<dyn Backend>) -> AppResult {
     Ok(())
 }
 
-/// Runs `client` against [`hoard`] on each transport. The hosts are partitioned at `partition_at`.
+/// Runs `client` against [`accept_without_reading`] on each transport. The hosts are partitioned at `partition_at`.
 fn on_each<F: Future<Output = AppResult> + 'static>(
     partition_at: Option<Duration>,
     client: fn(Arc<dyn Backend>, Arc<dyn Connection>) -> F,
 ) {
     run_over_each(|| {
-        let simulation = Simulation::new(1).host_on_runtime("server", hoard);
+        let simulation = Simulation::new(1).host_on_runtime("server", accept_without_reading);
         let simulation = simulation.host_on_runtime("client", move |runtime| async move {
             let endpoint = bind(&*runtime, 1).await;
             client(runtime, dial(&*endpoint, 0).await?).await

@@ -19,7 +19,7 @@ use smalti_core::runtime::{
 };
 
 pub(super) use self::nodes::nodes;
-use super::places::first_address_of;
+use super::addresses::first_address_of;
 use super::*;
 use crate::NodeIndex;
 use crate::faults::{FaultPlan, LinkFaults};
@@ -88,7 +88,7 @@ async fn echo(runtime: Arc<dyn Backend>, host: u32) -> AppResult {
 }
 
 /// Sends `len` bytes on a new stream and returns the number of bytes that are echoed.
-async fn ask(
+async fn request(
     connection: &dyn Connection,
     len: usize,
 ) -> Result<usize, Box<dyn std::error::Error + Send + Sync>> {
@@ -106,7 +106,7 @@ async fn ask(
 }
 
 /// Sends `rounds` requests to host 0, and redials whenever the connection is lost.
-async fn insist(runtime: Arc<dyn Backend>, host: u32, rounds: usize) -> AppResult {
+async fn echo_client(runtime: Arc<dyn Backend>, host: u32, rounds: usize) -> AppResult {
     let endpoint = bind(&*runtime, host).await;
     let mut done = 0;
     while done < rounds {
@@ -115,7 +115,7 @@ async fn insist(runtime: Arc<dyn Backend>, host: u32, rounds: usize) -> AppResul
             continue;
         };
         while done < rounds {
-            match ask(&*connection, 5_000).await {
+            match request(&*connection, 5_000).await {
                 Ok(5_000) => done += 1,
                 Ok(len) => return Err(format!("received {len} bytes").into()),
                 Err(_) => break,
@@ -126,16 +126,16 @@ async fn insist(runtime: Arc<dyn Backend>, host: u32, rounds: usize) -> AppResul
     Ok(())
 }
 
-pub(super) fn echo_and_insist(seed: u64, rounds: usize) -> Simulation {
+pub(super) fn echo_cluster(seed: u64, rounds: usize) -> Simulation {
     Simulation::new(seed)
         .host_on_runtime("server", |runtime| serve(&runtime, 0))
-        .host_on_runtime("b", move |runtime| insist(runtime, 1, rounds))
-        .host_on_runtime("c", move |runtime| insist(runtime, 2, rounds))
+        .host_on_runtime("b", move |runtime| echo_client(runtime, 1, rounds))
+        .host_on_runtime("c", move |runtime| echo_client(runtime, 2, rounds))
 }
 
 pub(super) fn swarm(seed: u64) -> Simulation {
     let plan = FaultPlan::for_seed(seed);
-    echo_and_insist(seed, 30)
+    echo_cluster(seed, 30)
         .faults(plan)
         .faults_until(Duration::from_secs(20))
 }
@@ -150,7 +150,7 @@ pub(super) fn run_over_each(build: impl Fn() -> Simulation) {
 
 #[test]
 fn echo_requests_are_answered() {
-    let report = echo_and_insist(1, 10).run().unwrap();
+    let report = echo_cluster(1, 10).run().unwrap();
     assert!(
         report.time < crate::time::SimTime::from(Duration::from_secs(4)),
         "{}",
@@ -174,10 +174,10 @@ fn one_seed_gives_one_trace_and_another_seed_another() {
 )]
 fn a_run_beside_it_changes_nothing() {
     let alone = swarm(5).run().unwrap().trace_hash;
-    let beside = std::thread::spawn(|| swarm(6).run().unwrap().trace_hash);
+    let parallel = std::thread::spawn(|| swarm(6).run().unwrap().trace_hash);
     let together = std::thread::spawn(|| swarm(5).run().unwrap().trace_hash);
     assert_eq!(together.join().unwrap(), alone);
-    assert_ne!(beside.join().unwrap(), alone);
+    assert_ne!(parallel.join().unwrap(), alone);
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn recorded_faults_replay_without_the_plan() {
         .find(|report| report.faults.len() > 10)
         .expect("some seeds have faults");
     let schedule = first.fault_schedule();
-    let again = echo_and_insist(first.seed, 30)
+    let again = echo_cluster(first.seed, 30)
         .fault_schedule(schedule)
         .run()
         .unwrap();
@@ -331,15 +331,15 @@ fn serve(runtime: &Arc<dyn Backend>, host: u32) -> std::future::Ready<AppResult>
 }
 
 /// Tries to close a connection and spawn a task when it is dropped.
-struct LastWords(Arc<dyn Backend>, Arc<dyn Connection>, Arc<AtomicU64>);
+struct CloseOnDrop(Arc<dyn Backend>, Arc<dyn Connection>, Arc<AtomicU64>);
 
-impl Drop for LastWords {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        let told = self.2.clone();
-        told.fetch_add(1, Ordering::SeqCst);
+        let drops = self.2.clone();
+        drops.fetch_add(1, Ordering::SeqCst);
         self.1.close(CloseCode::SUCCESS, "farewell");
         let task = async move {
-            told.fetch_add(1_000, Ordering::SeqCst);
+            drops.fetch_add(1_000, Ordering::SeqCst);
         };
         self.0.spawn("last words", Box::pin(task));
     }
@@ -347,16 +347,16 @@ impl Drop for LastWords {
 
 #[test]
 fn crashed_host_sends_nothing_and_its_next_boot_resets_connections() {
-    let told = Arc::new(AtomicU64::new(0));
-    let noted = told.clone();
+    let drops = Arc::new(AtomicU64::new(0));
+    let noted = drops.clone();
     run_over_each(move || {
-        let (words, lives) = (noted.clone(), Arc::new(AtomicU64::new(0)));
+        let (drop_count, boots) = (noted.clone(), Arc::new(AtomicU64::new(0)));
         Simulation::new(3)
             .host_on_runtime("a", move |runtime| {
-                let (words, lives) = (words.clone(), lives.clone());
+                let (drop_count, boots) = (drop_count.clone(), boots.clone());
                 async move {
                     let endpoint = bind(&*runtime, 0).await;
-                    if lives.fetch_add(1, Ordering::SeqCst) > 0 {
+                    if boots.fetch_add(1, Ordering::SeqCst) > 0 {
                         runtime.spawn(
                             "hold",
                             Box::pin(async move {
@@ -367,7 +367,7 @@ fn crashed_host_sends_nothing_and_its_next_boot_resets_connections() {
                     }
                     assert_eq!(runtime.now().as_nanos() / 1_000_000_000, 0);
                     let connection = endpoint.accept().await.ok_or("closed")?;
-                    let _words = LastWords(runtime.clone(), connection, words);
+                    let _guard = CloseOnDrop(runtime.clone(), connection, drop_count);
                     std::future::pending().await
                 }
             })
@@ -388,7 +388,7 @@ fn crashed_host_sends_nothing_and_its_next_boot_resets_connections() {
             })
     });
     // The destructor ran in each run, but its task never ran.
-    assert!((2..=3).contains(&told.load(Ordering::SeqCst)));
+    assert!((2..=3).contains(&drops.load(Ordering::SeqCst)));
 }
 
 #[test]
@@ -400,7 +400,7 @@ fn a_partition_closes_connections_after_the_idle_timeout_and_one_way_suffices() 
                 .host_on_runtime("b", |runtime| async move {
                     let endpoint = bind(&*runtime, 1).await;
                     let connection = dial(&*endpoint, 0).await?;
-                    assert_eq!(ask(&*connection, 10).await?, 10);
+                    assert_eq!(request(&*connection, 10).await?, 10);
                     assert_eq!(connection.closed().await, ConnectionError::TimedOut);
                     assert!(runtime.now() > Instant::from_nanos(11_000_000_000));
                     Ok(())
@@ -527,7 +527,7 @@ fn a_panic_in_a_task_of_the_application_fails_its_run_and_no_other() {
             })
             .run()
     };
-    let beside = std::thread::spawn(move || (2..20).all(|seed| run(seed).is_ok()));
+    let parallel = std::thread::spawn(move || (2..20).all(|seed| run(seed).is_ok()));
     let error = run(1).unwrap_err();
     match &error.cause {
         Cause::Panic {
@@ -541,7 +541,7 @@ fn a_panic_in_a_task_of_the_application_fails_its_run_and_no_other() {
         }
         cause => panic!("{cause}"),
     }
-    assert!(beside.join().unwrap());
+    assert!(parallel.join().unwrap());
     assert!(run(2).is_ok());
 }
 
@@ -610,7 +610,7 @@ fn run_twice_detects_nondeterminism() {
         text.contains("on host a at 0.020 s") && text.contains("HashMap"),
         "{text}"
     );
-    assert!(echo_and_insist(1, 3).run_twice().is_ok());
+    assert!(echo_cluster(1, 3).run_twice().is_ok());
 }
 
 #[test]
@@ -649,7 +649,7 @@ fn corrupted_packets_are_treated_as_lost() {
             corrupt_ppm,
             ..LinkFaults::default()
         };
-        echo_and_insist(1, 3).script(move |control| async move {
+        echo_cluster(1, 3).script(move |control| async move {
             control.links(corrupting(1_000_000));
             control.sleep(Duration::from_secs(20)).await;
             assert!(!control.has_finished("b"));
@@ -666,7 +666,7 @@ fn path_latency_determines_the_rtt() {
             let endpoint = bind(&*runtime, 1).await;
             let connection = dial(&*endpoint, 0).await?;
             for _ in 0..20 {
-                ask(&*connection, 1).await?;
+                request(&*connection, 1).await?;
             }
             assert!(
                 (390..430).contains(&connection.rtt().as_millis()),

@@ -7,7 +7,7 @@ use smalti_core::Network;
 use crate::cluster::{AppResult, Cause, Simulation};
 use crate::faults::FaultPlan;
 
-async fn sees(network: Network, others: usize) -> AppResult {
+async fn wait_for_peers(network: Network, others: usize) -> AppResult {
     let mut catalog = network.discovery().catalog_watch();
     catalog
         .wait_for(|catalog| catalog.peers_count() == others)
@@ -18,7 +18,7 @@ async fn sees(network: Network, others: usize) -> AppResult {
 pub(in crate::cluster) fn nodes(seed: u64, count: usize) -> Simulation {
     (0..count).fold(Simulation::new(seed), |simulation, number| {
         simulation.host(&format!("node-{number}"), move |network| {
-            sees(network, count - 1)
+            wait_for_peers(network, count - 1)
         })
     })
 }
@@ -39,7 +39,9 @@ fn nodes_rediscover_each_other_after_faults_end() {
         let plan = FaultPlan::for_seed(seed);
         let simulation = (0..4)
             .fold(Simulation::new(seed), |simulation, number| {
-                simulation.service(&format!("node-{number}"), |network| sees(network, 3))
+                simulation.service(&format!("node-{number}"), |network| {
+                    wait_for_peers(network, 3)
+                })
             })
             // The catalog would otherwise list both ids of a restarted node for five minutes.
             .with_stable_keys()
@@ -75,7 +77,7 @@ fn busy_loop_names_its_host() {
         });
     let cause = simulation.run().unwrap_err().cause;
     assert!(
-        matches!(&cause, Cause::Spins { host } if host == "busy"),
+        matches!(&cause, Cause::BusyLoop { host } if host == "busy"),
         "{cause}"
     );
 }

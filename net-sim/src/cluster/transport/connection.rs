@@ -15,20 +15,20 @@ use smalti_core::runtime::{
 };
 use tokio::sync::Notify;
 
-use super::{Shared, Waiting, wait_for};
+use super::{ConnectionWaiters, EndpointShared, wait_for};
 use crate::link::{self, Handle};
 
 /// Keeps a connection open while any handle to the connection or its streams exists.
-pub(super) struct Held {
-    pub(super) shared: Arc<Shared>,
+pub(super) struct ConnectionRef {
+    pub(super) shared: Arc<EndpointShared>,
     pub(super) handle: Handle,
-    pub(super) waiting: Arc<Waiting>,
+    pub(super) waiting: Arc<ConnectionWaiters>,
     pub(super) peer: PeerId,
     pub(super) protocol: Alpn,
     pub(super) side: Side,
 }
 
-impl Held {
+impl ConnectionRef {
     /// Calls `act` on the state machine, and wakes the driver if there is output to send.
     fn with<T>(&self, act: impl FnOnce(&mut link::Endpoint, Handle) -> T) -> T {
         let mut state = self.shared.lock();
@@ -40,7 +40,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for ConnectionRef {
     fn drop(&mut self) {
         let now = self.shared.now();
         let mut state = self.shared.lock();
@@ -51,17 +51,17 @@ impl Drop for Held {
     }
 }
 
-pub(super) struct SimConnection(pub(super) Arc<Held>);
+pub(super) struct SimConnection(pub(super) Arc<ConnectionRef>);
 
 impl SimConnection {
     fn stream(&self, id: u64) -> BiStream {
         let send = SimSendStream {
-            held: self.0.clone(),
+            connection: self.0.clone(),
             id,
             finished: false,
         };
         let recv = SimRecvStream {
-            held: self.0.clone(),
+            connection: self.0.clone(),
             id,
             ended: false,
         };
@@ -176,7 +176,7 @@ fn wait<T>(wakers: &mut BTreeMap<u64, Waker>, id: u64, cx: &Context<'_>) -> Poll
 }
 
 struct SimSendStream {
-    held: Arc<Held>,
+    connection: Arc<ConnectionRef>,
     id: u64,
     finished: bool,
 }
@@ -190,23 +190,23 @@ impl SendStream for SimSendStream {
         let id = self.id;
         let empty = chunks.iter().all(Bytes::is_empty);
         match self
-            .held
+            .connection
             .with(|machine, handle| machine.write(handle, id, chunks))
         {
-            Ok(0) if !empty => wait(&mut self.held.waiting.wakers().writers, id, cx),
+            Ok(0) if !empty => wait(&mut self.connection.waiting.wakers().writers, id, cx),
             result => Poll::Ready(result),
         }
     }
 
     fn finish(&mut self) {
         self.finished = true;
-        self.held
+        self.connection
             .with(|machine, handle| machine.finish(handle, self.id));
     }
 
     fn reset(&mut self, code: CloseCode) {
         self.finished = true;
-        self.held
+        self.connection
             .with(|machine, handle| machine.reset(handle, self.id, code));
     }
 
@@ -216,10 +216,10 @@ impl SendStream for SimSendStream {
     ) -> Poll<Result<Option<CloseCode>, StreamError>> {
         let id = self.id;
         match self
-            .held
+            .connection
             .with(|machine, handle| machine.stopped(handle, id))
         {
-            Ok(None) => wait(&mut self.held.waiting.wakers().stoppers, id, cx),
+            Ok(None) => wait(&mut self.connection.waiting.wakers().stoppers, id, cx),
             Ok(Some(stopped)) => Poll::Ready(Ok(stopped)),
             Err(error) => Poll::Ready(Err(error)),
         }
@@ -231,14 +231,14 @@ impl Drop for SimSendStream {
         if !self.finished {
             self.reset(CloseCode::NONE);
         }
-        let mut wakers = self.held.waiting.wakers();
+        let mut wakers = self.connection.waiting.wakers();
         wakers.writers.remove(&self.id);
         wakers.stoppers.remove(&self.id);
     }
 }
 
 struct SimRecvStream {
-    held: Arc<Held>,
+    connection: Arc<ConnectionRef>,
     id: u64,
     /// Whether the end of the stream has been read.
     ended: bool,
@@ -256,10 +256,10 @@ impl RecvStream for SimRecvStream {
         }
         let id = self.id;
         match self
-            .held
+            .connection
             .with(|machine, handle| machine.read(handle, id, chunks, limit))
         {
-            Ok(None) => wait(&mut self.held.waiting.wakers().readers, id, cx),
+            Ok(None) => wait(&mut self.connection.waiting.wakers().readers, id, cx),
             Ok(Some(read)) => {
                 self.ended = read.is_none();
                 Poll::Ready(Ok(read))
@@ -269,7 +269,7 @@ impl RecvStream for SimRecvStream {
     }
 
     fn stop(&mut self, code: CloseCode) {
-        self.held
+        self.connection
             .with(|machine, handle| machine.stop(handle, self.id, code));
     }
 }
@@ -279,6 +279,6 @@ impl Drop for SimRecvStream {
         if !self.ended {
             self.stop(CloseCode::NONE);
         }
-        self.held.waiting.wakers().readers.remove(&self.id);
+        self.connection.waiting.wakers().readers.remove(&self.id);
     }
 }

@@ -8,12 +8,12 @@ use smalti_base::wire::{Alpn, CloseCode};
 use smalti_core::runtime::{BoxFuture, Connection, DialError, Endpoint, RelayPaths};
 use tokio::sync::oneshot;
 
-use super::connection::{Held, SimConnection};
-use super::ways::SimWays;
-use super::{Shared, wait_for};
+use super::connection::{ConnectionRef, SimConnection};
+use super::paths::SimRelayPaths;
+use super::{EndpointShared, wait_for};
 use crate::link::{DialFailure, Handle};
 
-pub(super) struct SimEndpoint(pub(super) Arc<Shared>);
+pub(super) struct SimEndpoint(pub(super) Arc<EndpointShared>);
 
 impl Drop for SimEndpoint {
     fn drop(&mut self) {
@@ -31,7 +31,7 @@ impl SimEndpoint {
         drop(state);
         let known = |known: &&Alpn| known.as_str() == &*protocol;
         let protocol = protocols.iter().find(known).copied();
-        Some(Arc::new(SimConnection(Arc::new(Held {
+        Some(Arc::new(SimConnection(Arc::new(ConnectionRef {
             shared: self.0.clone(),
             handle,
             waiting,
@@ -44,7 +44,7 @@ impl SimEndpoint {
 
 /// Cancels a dial if its future is dropped.
 struct DialGuard<'a> {
-    shared: &'a Arc<Shared>,
+    shared: &'a Arc<EndpointShared>,
     handle: Handle,
     taken: bool,
 }
@@ -75,11 +75,11 @@ impl Endpoint for SimEndpoint {
     }
 
     fn addresses_changed(&self) -> BoxFuture<'_, ()> {
-        let changed = self.0.run.lock().places.changed.clone();
+        let changed = self.0.run.lock().addresses.changed.clone();
         Box::pin(async move {
             let has_moved = || {
                 let now = self.0.address();
-                let before = std::mem::replace(&mut self.0.lock().told, now);
+                let before = std::mem::replace(&mut self.0.lock().reported_address, now);
                 (before != now).then_some(())
             };
             wait_for(&changed, has_moved).await;
@@ -90,7 +90,7 @@ impl Endpoint for SimEndpoint {
     /// unnecessarily.
     fn relay_paths(&self) -> Option<Arc<dyn RelayPaths>> {
         let has_routers = !self.0.run.lock().routers.is_empty();
-        has_routers.then(|| Arc::new(SimWays(self.0.clone())) as _)
+        has_routers.then(|| Arc::new(SimRelayPaths(self.0.clone())) as _)
     }
 
     fn dial(
@@ -107,7 +107,7 @@ impl Endpoint for SimEndpoint {
             let (sender, done) = oneshot::channel();
             let handle = {
                 let mut state = self.0.lock();
-                if state.driver_gone {
+                if state.driver_exited {
                     return Err(DialError::EndpointClosed);
                 }
                 let name = protocol.as_str().into();
@@ -145,7 +145,7 @@ impl Endpoint for SimEndpoint {
                     let mut state = self.0.lock();
                     match state.incoming.pop_front() {
                         Some(handle) => Some(Some(handle)),
-                        None => state.driver_gone.then_some(None),
+                        None => state.driver_exited.then_some(None),
                     }
                 });
                 // Skip connections that have already been closed.
@@ -161,7 +161,10 @@ impl Endpoint for SimEndpoint {
             let now = self.0.now();
             self.0.lock().machine.close_all(now, code);
             self.0.lock().wake_driver();
-            wait_for(&self.0.drained, || self.0.lock().driver_gone.then_some(())).await;
+            wait_for(&self.0.drained, || {
+                self.0.lock().driver_exited.then_some(())
+            })
+            .await;
         })
     }
 }

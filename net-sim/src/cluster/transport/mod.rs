@@ -3,7 +3,7 @@
 
 mod connection;
 mod endpoint;
-mod ways;
+mod paths;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker, ready};
 
 use endpoint::SimEndpoint;
+use paths::EndpointPaths;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::sync::IgnorePoison;
@@ -19,42 +20,44 @@ use smalti_base::time::Instant;
 use smalti_base::wire::Alpn;
 use smalti_core::runtime::{BindError, BoxFuture, Endpoint, EndpointConfig};
 use tokio::sync::{Notify, oneshot};
-use ways::KnownWays;
 
 use super::socket::Socket;
-use super::state::{Life, Run};
+use super::state::{BootId, Run};
 use crate::link::{self, DialFailure, Event, Handle};
 use crate::trace::{EventKind, digest};
 
 /// Binds the socket of a host, and returns the endpoint and its driver task.
 pub(super) fn bind(
     run: &Run,
-    life: Life,
+    boot: BootId,
     config: &EndpointConfig,
 ) -> Result<(Arc<dyn Endpoint>, BoxFuture<'static, ()>), BindError> {
-    let socket = Socket::bind_first(run, life, &config.addresses)?;
-    let rng = |label| ChaCha8Rng::from_seed(run.lock().draw_seed(life, label));
-    let (of_machine, of_ways) = (rng("transport"), rng("ways"));
+    let socket = Socket::bind_first(run, boot, &config.addresses)?;
+    let rng = |label| ChaCha8Rng::from_seed(run.lock().next_seed(boot, label));
+    let (machine_rng, paths_rng) = (rng("transport"), rng("ways"));
     let names = config
         .protocols
         .iter()
         .map(|protocol| Arc::from(protocol.as_str()))
         .collect();
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(EndpointShared {
         run: run.clone(),
-        life,
+        boot,
         port: socket.port(),
         protocols: config.protocols.clone(),
-        state: Mutex::new(State {
-            machine: link::Endpoint::new(config.secret_key.peer_id(), names, of_machine),
-            ways: KnownWays::new(of_ways),
-            told: SocketAddr::new(run.lock().places.address_of(life.node), socket.port()),
+        state: Mutex::new(EndpointState {
+            machine: link::Endpoint::new(config.secret_key.peer_id(), names, machine_rng),
+            paths: EndpointPaths::new(paths_rng),
+            reported_address: SocketAddr::new(
+                run.lock().addresses.address_of(boot.node),
+                socket.port(),
+            ),
             dials: BTreeMap::new(),
             connections: BTreeMap::new(),
             incoming: VecDeque::new(),
             released: false,
             driver: None,
-            driver_gone: false,
+            driver_exited: false,
         }),
         incoming: Notify::new(),
         drained: Notify::new(),
@@ -63,44 +66,44 @@ pub(super) fn bind(
     Ok((endpoint, Box::pin(drive(shared, socket))))
 }
 
-struct Shared {
+struct EndpointShared {
     run: Run,
-    life: Life,
+    boot: BootId,
     port: u16,
     protocols: Vec<Alpn>,
-    state: Mutex<State>,
+    state: Mutex<EndpointState>,
     incoming: Notify,
     drained: Notify,
 }
 
-struct State {
+struct EndpointState {
     machine: link::Endpoint,
-    ways: KnownWays,
+    paths: EndpointPaths,
     /// The local address at the last check for address changes.
-    told: SocketAddr,
+    reported_address: SocketAddr,
     dials: BTreeMap<Handle, oneshot::Sender<Result<(), DialFailure>>>,
-    connections: BTreeMap<Handle, Arc<Waiting>>,
+    connections: BTreeMap<Handle, Arc<ConnectionWaiters>>,
     incoming: VecDeque<Handle>,
     /// Whether the endpoint handle has been dropped.
     released: bool,
     /// The waker of the driver while the driver is idle.
     driver: Option<Waker>,
-    driver_gone: bool,
+    driver_exited: bool,
 }
 
-impl State {
+impl EndpointState {
     /// Handles timeouts and appends the outgoing packets to `transmits`. Returns the next deadline.
-    fn do_what_is_due(&mut self, now: Instant, transmits: &mut Vec<link::Transmit>) -> Instant {
+    fn handle_due(&mut self, now: Instant, transmits: &mut Vec<link::Transmit>) -> Instant {
         self.machine.handle_timeout(now);
-        self.ways.due(now, transmits);
+        self.paths.due(now, transmits);
         while let Some(transmit) = self.machine.poll_transmit(now) {
-            transmits.extend(self.ways.send(now, transmit));
+            transmits.extend(self.paths.send(now, transmit));
         }
         let deadline = self
             .machine
             .poll_timeout()
             .map_or(Instant::FAR_FUTURE, |(at, _)| at);
-        deadline.min(self.ways.next_due(now))
+        deadline.min(self.paths.next_due(now))
     }
 
     /// Wakes the driver if it is idle.
@@ -113,7 +116,7 @@ impl State {
 
 /// The tasks that wait for events on one connection.
 #[derive(Default)]
-struct Waiting {
+struct ConnectionWaiters {
     opened: Notify,
     allowed: Notify,
     datagram: Notify,
@@ -128,7 +131,7 @@ struct StreamWakers {
     stoppers: BTreeMap<u64, Waker>,
 }
 
-impl Waiting {
+impl ConnectionWaiters {
     fn wakers(&self) -> MutexGuard<'_, StreamWakers> {
         self.streams.lock().ignore_poison()
     }
@@ -152,29 +155,29 @@ impl Waiting {
     }
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl EndpointShared {
+    fn lock(&self) -> MutexGuard<'_, EndpointState> {
         self.state.lock().ignore_poison()
     }
 
     fn now(&self) -> Instant {
-        self.run.lock().monotonic(self.life)
+        self.run.lock().monotonic(self.boot)
     }
 
     /// Returns the current address of the endpoint.
     fn address(&self) -> SocketAddr {
-        let ip = self.run.lock().places.address_of(self.life.node);
+        let ip = self.run.lock().addresses.address_of(self.boot.node);
         SocketAddr::new(ip, self.port)
     }
 
     fn trace(&self, what: &'static str, handle: Handle) {
         let mut state = self.run.lock();
-        if state.is_live(self.life) {
-            let now = state.sim_time(self.life);
+        if state.is_live(self.boot) {
+            let now = state.sim_time(self.boot);
             let digest = digest(&(what, handle));
             state
                 .trace
-                .record(now, self.life.node, EventKind::Link, digest, || {
+                .record(now, self.boot.node, EventKind::Link, digest, || {
                     what.to_owned()
                 });
         }
@@ -183,7 +186,7 @@ impl Shared {
 
 /// Moves packets between the socket and the state machine until the endpoint is closed or all
 /// handles are dropped.
-async fn drive(shared: Arc<Shared>, socket: Socket) {
+async fn drive(shared: Arc<EndpointShared>, socket: Socket) {
     let (mut transmits, mut events) = (Vec::new(), Vec::new());
     let mut deadline = Instant::FAR_FUTURE;
     poll_fn(|cx| {
@@ -197,7 +200,7 @@ async fn drive(shared: Arc<Shared>, socket: Socket) {
             while let Some(packet) = socket.receive() {
                 state.receive(now, packet, &mut transmits);
             }
-            deadline = state.do_what_is_due(now, &mut transmits);
+            deadline = state.handle_due(now, &mut transmits);
             events.extend(std::iter::from_fn(|| state.machine.poll_event()));
             drop(state);
             for transmit in transmits.drain(..) {
@@ -207,7 +210,7 @@ async fn drive(shared: Arc<Shared>, socket: Socket) {
             let mut state = shared.lock();
             let unused = state.released && state.connections.is_empty() && state.dials.is_empty();
             if state.machine.is_drained() || unused {
-                state.driver_gone = true;
+                state.driver_exited = true;
                 return Poll::Ready(());
             }
         }
@@ -217,7 +220,7 @@ async fn drive(shared: Arc<Shared>, socket: Socket) {
     shared.drained.notify_waiters();
 }
 
-fn dispatch(shared: &Arc<Shared>, event: Event) {
+fn dispatch(shared: &Arc<EndpointShared>, event: Event) {
     let handle = match event {
         Event::Connected(handle) => {
             shared.trace("connected", handle);

@@ -73,8 +73,8 @@ impl<K: Clone + Ord + Debug, M: Model<Key = ()>> Model for Keyed<K, M> {
         self.model.is_read(&op.op, output)
     }
 
-    fn can_matter(&self, unknown: &Self::Op, next: &Self::Op, output: Option<&M::Output>) -> bool {
-        self.model.can_matter(&unknown.op, &next.op, output)
+    fn can_affect(&self, unknown: &Self::Op, next: &Self::Op, output: Option<&M::Output>) -> bool {
+        self.model.can_affect(&unknown.op, &next.op, output)
     }
 
     fn describe(&self, op: &Self::Op, output: Option<&M::Output>) -> String {

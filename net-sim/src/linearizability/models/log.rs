@@ -72,11 +72,11 @@ impl<V: Clone + Ord + Debug> Model for Log<V> {
     }
 
     fn step(&self, state: &Vec<V>, op: &LogOp<V>, output: Option<&LogOutput<V>>) -> Option<Vec<V>> {
-        let right = match op {
+        let expected = match op {
             LogOp::Append(_) | LogOp::End => LogOutput::Position(state.len()),
             LogOp::Read(position) => LogOutput::Entry(state.get(*position).cloned()),
         };
-        if output.is_some_and(|output| *output != right) {
+        if output.is_some_and(|output| *output != expected) {
             return None;
         }
         let mut next = state.clone();

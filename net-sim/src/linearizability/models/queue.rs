@@ -73,14 +73,16 @@ impl<V: Clone + Ord + Debug> Model for Queue<V> {
         output: Option<&QueueOutput<V>>,
     ) -> Option<VecDeque<V>> {
         let mut next = state.clone();
-        let right = match op {
+        let expected = match op {
             QueueOp::Push(item) => {
                 next.push_back(item.clone());
                 QueueOutput::Done
             }
             QueueOp::Pop => QueueOutput::Popped(next.pop_front()),
         };
-        output.is_none_or(|output| *output == right).then_some(next)
+        output
+            .is_none_or(|output| *output == expected)
+            .then_some(next)
     }
 
     fn is_read(&self, op: &QueueOp<V>, output: Option<&QueueOutput<V>>) -> bool {

@@ -57,14 +57,14 @@ impl<V: Clone + Ord + Debug> Model for Register<V> {
     }
 
     fn step(&self, state: &V, op: &RegisterOp<V>, output: Option<&RegisterOutput<V>>) -> Option<V> {
-        let (next, right) = match op {
+        let (next, is_valid) = match op {
             RegisterOp::Read => {
-                let right = match output {
+                let is_valid = match output {
                     None => true,
                     Some(RegisterOutput::Value(value)) => value == state,
                     Some(RegisterOutput::Done | RegisterOutput::Swapped(_)) => false,
                 };
-                (state, right)
+                (state, is_valid)
             }
             RegisterOp::Write(value) => (
                 value,
@@ -72,11 +72,12 @@ impl<V: Clone + Ord + Debug> Model for Register<V> {
             ),
             RegisterOp::CompareAndSwap(expected, value) => {
                 let swaps = state == expected;
-                let right = output.is_none_or(|output| *output == RegisterOutput::Swapped(swaps));
-                (if swaps { value } else { state }, right)
+                let is_valid =
+                    output.is_none_or(|output| *output == RegisterOutput::Swapped(swaps));
+                (if swaps { value } else { state }, is_valid)
             }
         };
-        right.then(|| next.clone())
+        is_valid.then(|| next.clone())
     }
 
     fn is_read(&self, op: &RegisterOp<V>, output: Option<&RegisterOutput<V>>) -> bool {
@@ -87,24 +88,24 @@ impl<V: Clone + Ord + Debug> Model for Register<V> {
         }
     }
 
-    fn can_matter(
+    fn can_affect(
         &self,
         unknown: &RegisterOp<V>,
         next: &RegisterOp<V>,
         output: Option<&RegisterOutput<V>>,
     ) -> bool {
-        let (RegisterOp::Write(left) | RegisterOp::CompareAndSwap(_, left)) = unknown else {
+        let (RegisterOp::Write(written) | RegisterOp::CompareAndSwap(_, written)) = unknown else {
             return false;
         };
         match (next, output) {
             (RegisterOp::Write(_), _) | (RegisterOp::Read, None) => false,
-            (RegisterOp::Read, Some(output)) => *output == RegisterOutput::Value(left.clone()),
+            (RegisterOp::Read, Some(output)) => *output == RegisterOutput::Value(written.clone()),
             (
                 RegisterOp::CompareAndSwap(expected, _),
                 None | Some(RegisterOutput::Swapped(true)),
-            ) => left == expected,
+            ) => written == expected,
             (RegisterOp::CompareAndSwap(expected, _), Some(RegisterOutput::Swapped(false))) => {
-                left != expected
+                written != expected
             }
             (
                 RegisterOp::CompareAndSwap(..),

@@ -17,7 +17,7 @@ type Registers = History<RegisterOp<u32>, RegisterOutput<u32>>;
 /// 3 c5>7 31..32 yes  a successful swap of 5 for 7 (`no` if the swap fails)
 /// ```
 fn registers(lines: &[&str]) -> Registers {
-    enum What {
+    enum ParsedEvent {
         Call(RegisterOp<u32>),
         Return(RegisterOutput<u32>),
     }
@@ -47,19 +47,24 @@ fn registers(lines: &[&str]) -> Registers {
                 )
             }
         };
-        events.push((called.parse::<u64>().unwrap(), line, client, What::Call(op)));
+        events.push((
+            called.parse::<u64>().unwrap(),
+            line,
+            client,
+            ParsedEvent::Call(op),
+        ));
         if let Ok(returned) = returned.parse::<u64>() {
-            events.push((returned, line, client, What::Return(output)));
+            events.push((returned, line, client, ParsedEvent::Return(output)));
         }
     }
     events.sort_by_key(|(time, line, ..)| (*time, *line));
     let mut history = History::new();
     let mut ids: Vec<Option<OpId>> = vec![None; lines.len()];
-    for (time, line, client, what) in events {
+    for (time, line, client, event) in events {
         let time = SimTime::from_nanos(time);
-        match what {
-            What::Call(op) => ids[line] = Some(history.call(client, op, time)),
-            What::Return(output) => history.returned(ids[line].unwrap(), output, time),
+        match event {
+            ParsedEvent::Call(op) => ids[line] = Some(history.call(client, op, time)),
+            ParsedEvent::Return(output) => history.returned(ids[line].unwrap(), output, time),
         }
     }
     history
@@ -70,18 +75,18 @@ fn check(lines: &[&str]) -> CheckResult<Register<u32>> {
 }
 
 #[track_caller]
-fn good(lines: &[&str]) {
+fn assert_accepted(lines: &[&str]) {
     check(lines).assert_linearizable();
 }
 
 /// Asserts that `lines` are not linearizable, and that the reported conflict consists of the lines
 /// at the indices in `conflict`.
 #[track_caller]
-fn bad(lines: &[&str], conflict: &[usize]) {
+fn assert_conflict(lines: &[&str], conflict: &[usize]) {
     let CheckResult::NotLinearizable(example) = check(lines) else {
         panic!("no violation in {lines:?}");
     };
-    assert!(example.is_smallest);
+    assert!(example.is_minimal);
     let found = example.conflict.iter().map(|entry| {
         let (client, called) = (entry.operation.client().0, entry.operation.called());
         (client, called.as_nanos(), entry.operation.op().clone())
@@ -101,41 +106,41 @@ fn bad(lines: &[&str], conflict: &[usize]) {
 
 #[test]
 fn trivial_histories_are_linearizable() {
-    good(&[]);
-    good(&["1 w5 0.."]);
+    assert_accepted(&[]);
+    assert_accepted(&["1 w5 0.."]);
 }
 
 #[test]
 fn single_client_reads_its_own_writes() {
-    good(&[
+    assert_accepted(&[
         "1 r0 0..1",
         "1 w5 2..3",
         "1 r5 4..5",
         "1 w6 6..7",
         "1 r6 8..9",
     ]);
-    bad(&["1 w5 2..3", "1 r0 4..5"], &[0, 1]);
+    assert_conflict(&["1 w5 2..3", "1 r0 4..5"], &[0, 1]);
 }
 
 #[test]
 fn a_value_that_was_never_written_is_not_read() {
-    bad(&["1 w5 0..1", "2 w6 0..1", "3 r7 0..1"], &[2]);
-    bad(&["1 r7 0..1", "2 w7 2..3"], &[0]);
+    assert_conflict(&["1 w5 0..1", "2 w6 0..1", "3 r7 0..1"], &[2]);
+    assert_conflict(&["1 r7 0..1", "2 w7 2..3"], &[0]);
 }
 
 #[test]
 fn read_concurrent_with_write_sees_either_value() {
-    good(&["1 w5 0..10", "2 r0 1..2"]);
-    good(&["1 w5 0..10", "2 r5 1..2"]);
-    good(&["1 w5 0..10", "2 r0 1..2", "2 r5 3..4"]);
-    good(&["1 w5 0..10", "2 r0 1..9", "3 r5 2..8"]);
+    assert_accepted(&["1 w5 0..10", "2 r0 1..2"]);
+    assert_accepted(&["1 w5 0..10", "2 r5 1..2"]);
+    assert_accepted(&["1 w5 0..10", "2 r0 1..2", "2 r5 3..4"]);
+    assert_accepted(&["1 w5 0..10", "2 r0 1..9", "3 r5 2..8"]);
 }
 
 #[test]
 fn reads_are_monotonic() {
-    bad(&["1 w5 0..10", "2 r5 1..2", "2 r0 3..4"], &[1, 2]);
-    bad(&["1 w5 0..10", "2 r5 1..2", "3 r0 3..4"], &[1, 2]);
-    bad(
+    assert_conflict(&["1 w5 0..10", "2 r5 1..2", "2 r0 3..4"], &[1, 2]);
+    assert_conflict(&["1 w5 0..10", "2 r5 1..2", "3 r0 3..4"], &[1, 2]);
+    assert_conflict(
         &[
             "1 w5 0..9",
             "2 w6 0..9",
@@ -145,7 +150,7 @@ fn reads_are_monotonic() {
         ],
         &[2, 3, 4],
     );
-    bad(
+    assert_conflict(
         &["1 w5 0..9", "2 w6 0..9", "3 r5 10..11", "4 r6 12..13"],
         &[1, 2, 3],
     );
@@ -165,7 +170,7 @@ fn stale_read_is_found_in_long_history() {
     let CheckResult::NotLinearizable(example) = check(&lines) else {
         panic!("the read is stale");
     };
-    assert!(example.is_smallest);
+    assert!(example.is_minimal);
     assert_eq!(example.conflict.len(), 3, "{example}");
     assert_eq!(example.conflict[0].text, "Write(5) -> Done", "line {write}");
     assert_eq!(example.conflict[2].text, "Read -> Value(5)", "line {read}");
@@ -180,18 +185,18 @@ fn stale_read_is_found_in_long_history() {
 #[test]
 fn lost_update_is_detected() {
     let both = ["1 c0>5 0..10 yes", "2 c0>6 0..10 yes"];
-    bad(&both, &[0, 1]);
-    good(&["1 c0>5 0..10 yes", "2 c0>6 0..10 no"]);
-    bad(&["1 c0>5 0..10 no", "2 c0>6 0..10 no"], &[0, 1]);
-    bad(&["1 c0>5 0..10 no", "2 c0>6 11..12 no"], &[0]);
-    good(&[
+    assert_conflict(&both, &[0, 1]);
+    assert_accepted(&["1 c0>5 0..10 yes", "2 c0>6 0..10 no"]);
+    assert_conflict(&["1 c0>5 0..10 no", "2 c0>6 0..10 no"], &[0, 1]);
+    assert_conflict(&["1 c0>5 0..10 no", "2 c0>6 11..12 no"], &[0]);
+    assert_accepted(&[
         "1 c0>5 0..9 yes",
         "2 c5>6 0..9 yes",
         "3 c6>7 0..9 yes",
         "4 r7 10..11",
     ]);
-    bad(&["1 c0>5 0..9 yes", "2 c6>7 0..9 yes"], &[1]);
-    bad(
+    assert_conflict(&["1 c0>5 0..9 yes", "2 c6>7 0..9 yes"], &[1]);
+    assert_conflict(
         &["1 c0>5 0..9 yes", "2 c5>6 0..9 yes", "4 r5 10..11"],
         &[1, 2],
     );
@@ -199,29 +204,29 @@ fn lost_update_is_detected() {
 
 #[test]
 fn an_unknown_write_may_appear_late_or_never() {
-    good(&["1 w5 0..", "2 r0 10..11", "2 r0 12..13"]);
-    good(&["1 w5 0..", "2 r0 10..11", "2 r5 12..13", "2 r5 14..15"]);
-    good(&["1 w5 0..", "2 w6 10..11", "2 r6 12..13", "2 r5 14..15"]);
+    assert_accepted(&["1 w5 0..", "2 r0 10..11", "2 r0 12..13"]);
+    assert_accepted(&["1 w5 0..", "2 r0 10..11", "2 r5 12..13", "2 r5 14..15"]);
+    assert_accepted(&["1 w5 0..", "2 w6 10..11", "2 r6 12..13", "2 r5 14..15"]);
 }
 
 #[test]
 fn an_unknown_write_does_not_appear_before_its_call_or_twice() {
-    bad(&["2 r5 0..1", "1 w5 2.."], &[0]);
-    bad(&["1 w5 0..", "2 r5 10..11", "2 r0 12..13"], &[1, 2]);
-    bad(
+    assert_conflict(&["2 r5 0..1", "1 w5 2.."], &[0]);
+    assert_conflict(&["1 w5 0..", "2 r5 10..11", "2 r0 12..13"], &[1, 2]);
+    assert_conflict(
         &["1 w5 0..", "2 r5 1..2", "2 w6 3..4", "2 r5 5..6"],
         &[1, 2, 3],
     );
     // With two unknown writes, the value may appear twice.
-    good(&[
+    assert_accepted(&[
         "1 w5 0..",
         "3 w5 0..",
         "2 r5 1..2",
         "2 w6 3..4",
         "2 r5 5..6",
     ]);
-    good(&["1 c0>5 0..", "3 c5>6 0..", "2 r0 1..2", "2 r6 3..4"]);
-    bad(
+    assert_accepted(&["1 c0>5 0..", "3 c5>6 0..", "2 r0 1..2", "2 r6 3..4"]);
+    assert_conflict(
         &["1 c0>5 0..", "3 c5>6 0..", "2 r6 1..2", "2 r5 3..4"],
         &[2, 3],
     );
@@ -229,23 +234,23 @@ fn an_unknown_write_does_not_appear_before_its_call_or_twice() {
 
 #[test]
 fn an_unknown_swap_may_have_happened_or_not() {
-    good(&["1 c0>5 0..", "2 c5>6 1..2 yes", "2 r6 3..4"]);
-    good(&["1 c0>5 0..", "2 c5>6 1..2 no", "2 r0 3..4", "2 r5 5..6"]);
-    bad(&["1 c7>5 0..", "2 c5>6 1..2 yes"], &[1]);
+    assert_accepted(&["1 c0>5 0..", "2 c5>6 1..2 yes", "2 r6 3..4"]);
+    assert_accepted(&["1 c0>5 0..", "2 c5>6 1..2 no", "2 r0 3..4", "2 r5 5..6"]);
+    assert_conflict(&["1 c7>5 0..", "2 c5>6 1..2 yes"], &[1]);
 }
 
 #[test]
 fn operations_of_different_clients_at_same_time_are_concurrent() {
-    good(&["1 w5 0..10", "2 r0 10..11"]);
-    bad(&["1 w5 0..10", "1 r0 10..11"], &[0, 1]);
-    good(&["1 w5 7..7", "1 r5 7..7", "2 r0 7..7"]);
-    bad(&["1 w5 7..7", "1 r5 7..7", "1 r0 7..7"], &[1, 2]);
+    assert_accepted(&["1 w5 0..10", "2 r0 10..11"]);
+    assert_conflict(&["1 w5 0..10", "1 r0 10..11"], &[0, 1]);
+    assert_accepted(&["1 w5 7..7", "1 r5 7..7", "2 r0 7..7"]);
+    assert_conflict(&["1 w5 7..7", "1 r5 7..7", "1 r0 7..7"], &[1, 2]);
 }
 
 #[test]
 fn client_may_have_several_pending_operations() {
-    good(&["1 w5 0..10", "1 w6 0..10", "1 r6 1..9", "1 r5 11..12"]);
-    bad(&["1 w5 0..10", "1 w6 0..2", "1 r0 3..9"], &[1, 2]);
+    assert_accepted(&["1 w5 0..10", "1 w6 0..10", "1 r6 1..9", "1 r5 11..12"]);
+    assert_conflict(&["1 w5 0..10", "1 w6 0..2", "1 r0 3..9"], &[1, 2]);
 }
 
 #[test]
@@ -269,7 +274,7 @@ fn keys_are_checked_independently() {
 
 #[test]
 fn counterexample_is_displayed_as_timeline() {
-    let verdict = check(&[
+    let result = check(&[
         "1 w5 1000..2000",
         "2 w6 1500..4000",
         "2 r6 5000..6000",
@@ -277,7 +282,7 @@ fn counterexample_is_displayed_as_timeline() {
         "3 r5 9000..9001",
     ]);
     assert_eq!(
-        verdict.to_string(),
+        result.to_string(),
         "\
 not linearizable: 3 operations conflict
 (regardless of the other 2)
@@ -315,16 +320,16 @@ fn check_that_exceeds_budget_is_undecided() {
     }
     let id = history.call(ClientId(99), CounterOp::Get, SimTime::ZERO);
     history.returned(id, Some(20_001), SimTime::from_nanos(9));
-    let verdict = Checker::new(Counter).steps_max(10_000).check(&history);
+    let result = Checker::new(Counter).steps_max(10_000).check(&history);
     let CheckResult::Undecided {
         operations, steps, ..
-    } = verdict
+    } = result
     else {
-        panic!("{verdict}");
+        panic!("{result}");
     };
     assert_eq!((operations, steps), (41, 10_000));
-    assert!(!verdict.is_linearizable());
-    assert!(verdict.to_string().contains("`steps_max`"));
+    assert!(!result.is_linearizable());
+    assert!(result.to_string().contains("`steps_max`"));
 }
 
 #[test]
@@ -384,12 +389,12 @@ fn many_different_unknown_writes_do_not_multiply_the_work() {
     checker
         .check(&registers(&lines[..lines.len() - 1]))
         .assert_linearizable();
-    let verdict = checker.check(&registers(&lines));
-    let CheckResult::NotLinearizable(example) = verdict else {
-        panic!("1000 was read at first and overwritten since: {verdict}");
+    let result = checker.check(&registers(&lines));
+    let CheckResult::NotLinearizable(example) = result else {
+        panic!("1000 was read at first and overwritten since: {result}");
     };
     assert!(
-        example.is_smallest && example.conflict.len() <= 4,
+        example.is_minimal && example.conflict.len() <= 4,
         "{example}"
     );
 }

@@ -7,7 +7,7 @@ use super::*;
 
 /// One operation of a random history.
 #[derive(Clone, Debug)]
-struct Draw<Op, Output> {
+struct RandomOp<Op, Output> {
     client: u32,
     op: Op,
     called: u64,
@@ -16,67 +16,74 @@ struct Draw<Op, Output> {
     effect: u64,
     is_unknown: bool,
     /// An arbitrary output that replaces the correct one.
-    lie: Option<Output>,
+    forged_output: Option<Output>,
 }
 
 fn draw<Op: Clone + std::fmt::Debug, Output: Clone + std::fmt::Debug>(
     op: impl Strategy<Value = Op>,
-    lie: impl Strategy<Value = Output>,
-) -> impl Strategy<Value = Draw<Op, Output>> {
+    forged_output: impl Strategy<Value = Output>,
+) -> impl Strategy<Value = RandomOp<Op, Output>> {
     let times = (0..8_u64, 0..6_u64, 0..6_u64);
-    let lie = proptest::option::weighted(0.15, lie);
-    (0..3_u32, op, times, proptest::bool::weighted(0.25), lie).prop_map(
-        |(client, op, (called, length, effect), is_unknown, lie)| Draw {
-            client,
-            op,
-            called,
-            length,
-            effect: effect.min(length),
-            is_unknown,
-            lie,
-        },
+    let forged_output = proptest::option::weighted(0.15, forged_output);
+    (
+        0..3_u32,
+        op,
+        times,
+        proptest::bool::weighted(0.25),
+        forged_output,
     )
+        .prop_map(
+            |(client, op, (called, length, effect), is_unknown, forged_output)| RandomOp {
+                client,
+                op,
+                called,
+                length,
+                effect: effect.min(length),
+                is_unknown,
+                forged_output,
+            },
+        )
 }
 
-/// Builds the history of `draws`. Outputs are computed by `right`, unless `lie` overrides them.
+/// Builds the history of `draws`. Outputs are computed by `correct_output`, unless `forged_output` overrides them.
 fn history<M: Model>(
     model: &M,
-    draws: &[Draw<M::Op, M::Output>],
-    right: impl Fn(&M::State, &M::Op) -> M::Output,
+    draws: &[RandomOp<M::Op, M::Output>],
+    correct_output: impl Fn(&M::State, &M::Op) -> M::Output,
 ) -> HistoryOf<M> {
     let mut by_effect: Vec<_> = (0..draws.len()).collect();
     by_effect.sort_by_key(|&draw| draws[draw].called + draws[draw].effect);
     let mut state = model.initial(&model.key(&draws[0].op));
     let mut outputs = vec![None; draws.len()];
     for draw in by_effect {
-        let (op, lie) = (&draws[draw].op, &draws[draw].lie);
+        let (op, forged_output) = (&draws[draw].op, &draws[draw].forged_output);
         // Half of the operations with an unknown outcome never take effect.
         if draws[draw].is_unknown && draws[draw].length % 2 == 0 {
             continue;
         }
-        let output = right(&state, op);
+        let output = correct_output(&state, op);
         state = model
             .step(&state, op, Some(&output))
             .expect("the output is right");
-        outputs[draw] = Some(lie.clone().unwrap_or(output));
+        outputs[draw] = Some(forged_output.clone().unwrap_or(output));
     }
     let mut events = Vec::new();
-    for (place, draw) in draws.iter().enumerate() {
-        events.push((draw.called, place, false));
+    for (position, draw) in draws.iter().enumerate() {
+        events.push((draw.called, position, false));
         if !draw.is_unknown {
-            events.push((draw.called + draw.length, place, true));
+            events.push((draw.called + draw.length, position, true));
         }
     }
     events.sort_unstable();
     let mut history = History::new();
     let mut ids = vec![None; draws.len()];
-    for (time, place, is_return) in events {
-        let (draw, time) = (&draws[place], SimTime::from_nanos(time));
+    for (time, position, is_return) in events {
+        let (draw, time) = (&draws[position], SimTime::from_nanos(time));
         if is_return {
-            let output = outputs[place].take().expect("it took effect");
-            history.returned(ids[place].expect("it was called"), output, time);
+            let output = outputs[position].take().expect("it took effect");
+            history.returned(ids[position].expect("it was called"), output, time);
         } else {
-            ids[place] = Some(history.call(ClientId(draw.client), draw.op.clone(), time));
+            ids[position] = Some(history.call(ClientId(draw.client), draw.op.clone(), time));
         }
     }
     history
@@ -84,7 +91,7 @@ fn history<M: Model>(
 
 /// Returns whether a linearization exists, by brute force. Operations that are not `known` may be
 /// omitted.
-fn try_all<M: Model>(
+fn brute_force<M: Model>(
     model: &M,
     operations: &[&OperationOf<M>],
     known: &[bool],
@@ -107,7 +114,7 @@ fn try_all<M: Model>(
             continue;
         };
         taken.push(op);
-        let found = try_all(model, operations, known, taken, &next);
+        let found = brute_force(model, operations, known, taken, &next);
         taken.pop();
         if found {
             return true;
@@ -118,25 +125,30 @@ fn try_all<M: Model>(
 
 /// Asserts that the checker agrees with brute force, and that any counterexample is valid and
 /// minimal. Returns whether `history` is linearizable.
-fn agree<M: Model>(model: &M, checker: &Checker<M>, history: &HistoryOf<M>) -> bool {
+fn check_against_brute_force<M: Model>(
+    model: &M,
+    checker: &Checker<M>,
+    history: &HistoryOf<M>,
+) -> bool {
     let operations: Vec<_> = history.operations().collect();
     let initial = model.initial(&model.key(operations[0].op()));
-    let has_order = |known: &[bool]| try_all(model, &operations, known, &mut Vec::new(), &initial);
+    let has_order =
+        |known: &[bool]| brute_force(model, &operations, known, &mut Vec::new(), &initial);
     let returned: Vec<_> = operations
         .iter()
         .map(|op| op.returned().is_some())
         .collect();
-    let verdict = checker.check(history);
+    let result = checker.check(history);
     let expected = has_order(&returned);
-    assert_eq!(verdict.is_linearizable(), expected, "{verdict}");
-    let CheckResult::NotLinearizable(example) = verdict else {
+    assert_eq!(result.is_linearizable(), expected, "{result}");
+    let CheckResult::NotLinearizable(example) = result else {
         assert!(
             expected,
             "a history this small should not exceed the budget"
         );
         return true;
     };
-    assert!(example.is_smallest);
+    assert!(example.is_minimal);
     let mut known: Vec<_> = operations
         .iter()
         .map(|operation| {
@@ -152,14 +164,14 @@ fn agree<M: Model>(model: &M, checker: &Checker<M>, history: &HistoryOf<M>) -> b
         example.conflict.len()
     );
     assert!(!has_order(&known), "{example}");
-    for place in 0..known.len() {
-        if known[place] {
-            known[place] = false;
+    for position in 0..known.len() {
+        if known[position] {
+            known[position] = false;
             assert!(
                 has_order(&known),
-                "operation {place} is not needed: {example}"
+                "operation {position} is not needed: {example}"
             );
-            known[place] = true;
+            known[position] = true;
         }
     }
     false
@@ -182,7 +194,7 @@ fn register_output() -> impl Strategy<Value = RegisterOutput<u32>> {
     ]
 }
 
-fn register_answer(state: &u32, op: &RegisterOp<u32>) -> RegisterOutput<u32> {
+fn correct_register_output(state: &u32, op: &RegisterOp<u32>) -> RegisterOutput<u32> {
     match op {
         RegisterOp::Read => RegisterOutput::Value(*state),
         RegisterOp::Write(_) => RegisterOutput::Done,
@@ -191,9 +203,9 @@ fn register_answer(state: &u32, op: &RegisterOp<u32>) -> RegisterOutput<u32> {
 }
 
 /// Wraps a model and drops its optimization hints.
-struct Plain<M>(M);
+struct WithoutHints<M>(M);
 
-impl<M: Model> Model for Plain<M> {
+impl<M: Model> Model for WithoutHints<M> {
     type Op = M::Op;
     type Output = M::Output;
     type State = M::State;
@@ -220,17 +232,17 @@ proptest! {
         draws in vec(draw(register_op(), register_output()), 1..8),
     ) {
         let model = Register::new(0);
-        let history = history(&model, &draws, register_answer);
-        agree(&model, &Checker::new(model.clone()), &history);
+        let history = history(&model, &draws, correct_register_output);
+        check_against_brute_force(&model, &Checker::new(model.clone()), &history);
     }
 
     #[test]
     fn check_without_hints_matches_brute_force(
         draws in vec(draw(register_op(), register_output()), 1..7),
     ) {
-        let model = Plain(Register::new(0));
-        let history = history(&model, &draws, register_answer);
-        agree(&model, &Checker::new(Plain(Register::new(0))), &history);
+        let model = WithoutHints(Register::new(0));
+        let history = history(&model, &draws, correct_register_output);
+        check_against_brute_force(&model, &Checker::new(WithoutHints(Register::new(0))), &history);
     }
 
     #[test]
@@ -244,7 +256,7 @@ proptest! {
         ),
     ) {
         let history = history(&Counter, &draws, |state, _| Some(*state));
-        agree(&Counter, &Checker::new(Counter), &history);
+        check_against_brute_force(&Counter, &Checker::new(Counter), &history);
     }
 
     #[test]
@@ -262,7 +274,7 @@ proptest! {
             QueueOp::Push(_) => QueueOutput::Done,
             QueueOp::Pop => QueueOutput::Popped(state.front().copied()),
         });
-        agree(&model, &Checker::new(model.clone()), &history);
+        check_against_brute_force(&model, &Checker::new(model.clone()), &history);
     }
 
     #[test]
@@ -284,7 +296,7 @@ proptest! {
             LogOp::Append(_) | LogOp::End => LogOutput::Position(state.len()),
             LogOp::Read(position) => LogOutput::Entry(state.get(*position).copied()),
         });
-        agree(&model, &Checker::new(model.clone()), &history);
+        check_against_brute_force(&model, &Checker::new(model.clone()), &history);
     }
 }
 
@@ -301,7 +313,11 @@ fn random_histories_cover_both_results() {
     let mut counts = [0; 2];
     for _ in 0..1_000 {
         let draws = strategy.new_tree(&mut runner).expect("no filter").current();
-        let is_good = agree(&model, &checker, &history(&model, &draws, register_answer));
+        let is_good = check_against_brute_force(
+            &model,
+            &checker,
+            &history(&model, &draws, correct_register_output),
+        );
         counts[usize::from(is_good)] += 1;
     }
     assert!(counts.iter().all(|count| *count > 200), "{counts:?}");

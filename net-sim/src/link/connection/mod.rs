@@ -35,7 +35,7 @@ const ACK_DELAY_MAX: Duration = Duration::from_millis(25);
 
 /// An event for the user of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::link) enum Notice {
+pub(in crate::link) enum ConnectionEvent {
     Opened,
     Readable(u64),
     Writable(u64),
@@ -46,7 +46,7 @@ pub(in crate::link) enum Notice {
 
 /// A sent frame that must be retransmitted if its packet is lost.
 #[derive(Clone, Debug)]
-enum Sent {
+enum SentFrame {
     Stream(u64, Range<u64>, bool),
     MaxData,
     MaxStreamData(u64),
@@ -60,7 +60,7 @@ struct SentPacket {
     number: u64,
     at: Instant,
     len: usize,
-    contents: Vec<Sent>,
+    contents: Vec<SentFrame>,
 }
 
 #[derive(Debug)]
@@ -74,28 +74,28 @@ struct Stream {
 /// Two packets are acknowledged immediately. A single packet is acknowledged with the next outgoing
 /// packet, or after [`ACK_DELAY_MAX`] (RFC 9000, section 13.2).
 #[derive(Debug, Default)]
-struct Acks {
+struct PendingAcks {
     /// The arrival time of the oldest packet that awaits an acknowledgement.
-    wanted_at: Option<Instant>,
+    pending_since: Option<Instant>,
     is_due: bool,
 }
 
-impl Acks {
-    /// Schedules an acknowledgement. Set `at_once` if the packet indicates a loss.
-    const fn want(&mut self, now: Instant, at_once: bool) {
-        if self.wanted_at.is_some() {
+impl PendingAcks {
+    /// Schedules an acknowledgement. Set `immediately` if the packet indicates a loss.
+    const fn schedule(&mut self, now: Instant, immediately: bool) {
+        if self.pending_since.is_some() {
             self.is_due = true;
         } else {
-            self.wanted_at = Some(now);
+            self.pending_since = Some(now);
         }
-        self.is_due |= at_once;
+        self.is_due |= immediately;
     }
 
     /// Returns the acknowledgement delay if an acknowledgement should be sent now.
-    fn take(&mut self, now: Instant, has_company: bool) -> Option<Duration> {
-        let wanted_at = self.wanted_at?;
-        let delay = now.since(wanted_at);
-        (has_company || self.is_due || delay >= ACK_DELAY_MAX).then(|| {
+    fn take(&mut self, now: Instant, can_piggyback: bool) -> Option<Duration> {
+        let pending_since = self.pending_since?;
+        let delay = now.since(pending_since);
+        (can_piggyback || self.is_due || delay >= ACK_DELAY_MAX).then(|| {
             *self = Self::default();
             delay
         })
@@ -103,7 +103,7 @@ impl Acks {
 
     /// Returns the deadline of the pending acknowledgement.
     fn due_at(&self) -> Option<Instant> {
-        Some(self.wanted_at? + ACK_DELAY_MAX)
+        Some(self.pending_since? + ACK_DELAY_MAX)
     }
 }
 
@@ -115,7 +115,7 @@ pub(in crate::link) struct Connection {
     pub(in crate::link) remote_id: ConnectionId,
     pub(in crate::link) secret: [u8; 32],
     pub(in crate::link) closed: Option<ConnectionError>,
-    pub(in crate::link) notices: VecDeque<Notice>,
+    pub(in crate::link) events: VecDeque<ConnectionEvent>,
     streams: BTreeMap<u64, Stream>,
     /// The streams that had arrived completely when the connection closed and can still be read.
     unread: BTreeMap<u64, RecvHalf>,
@@ -142,23 +142,23 @@ pub(in crate::link) struct Connection {
     datagrams_out: VecDeque<Bytes>,
     datagrams_in: VecDeque<Bytes>,
     /// The stream that the next packet starts with, for round-robin scheduling.
-    turn: u64,
+    round_robin_cursor: u64,
     next_number: u64,
     /// The unacknowledged packets, sorted by packet number.
     sent: VecDeque<SentPacket>,
     /// The packets most recently declared lost, sorted by packet number.
     lost: VecDeque<SentPacket>,
     /// The reordering threshold, in packets, at which a packet is declared lost.
-    reordering: u64,
+    reordering_threshold: u64,
     in_flight: usize,
     largest_acknowledged: Option<u64>,
     received: Ranges,
-    acks: Acks,
+    acks: PendingAcks,
     ping: bool,
     rtt: Option<(Duration, Duration)>,
     probes: u32,
-    last_heard: Instant,
-    last_said: Instant,
+    last_received: Instant,
+    last_sent: Instant,
 }
 
 impl Connection {
@@ -178,7 +178,7 @@ impl Connection {
             remote_id: remote.1,
             secret,
             closed: None,
-            notices: VecDeque::new(),
+            events: VecDeque::new(),
             streams: BTreeMap::new(),
             unread: BTreeMap::new(),
             next_stream: match side {
@@ -200,20 +200,20 @@ impl Connection {
             control: VecDeque::new(),
             datagrams_out: VecDeque::new(),
             datagrams_in: VecDeque::new(),
-            turn: 0,
+            round_robin_cursor: 0,
             next_number: 0,
             sent: VecDeque::new(),
             lost: VecDeque::new(),
-            reordering: REORDERING_PACKETS,
+            reordering_threshold: REORDERING_PACKETS,
             in_flight: 0,
             largest_acknowledged: None,
             received: Ranges::default(),
-            acks: Acks::default(),
+            acks: PendingAcks::default(),
             ping: side == Side::Dialer,
             rtt: None,
             probes: 0,
-            last_heard: now,
-            last_said: now,
+            last_received: now,
+            last_sent: now,
         }
     }
 
@@ -277,7 +277,7 @@ impl Connection {
         self.blocked.retain(|id| {
             let is_blocked = self.streams.get(id).is_some_and(|it| !it.send.has_credit());
             if !is_blocked {
-                self.notices.push_back(Notice::Writable(*id));
+                self.events.push_back(ConnectionEvent::Writable(*id));
             }
             is_blocked
         });
@@ -412,7 +412,7 @@ impl Connection {
     pub(in crate::link) fn close(&mut self, error: ConnectionError) {
         if self.closed.is_none() {
             self.closed = Some(error);
-            self.notices.push_back(Notice::Closed);
+            self.events.push_back(ConnectionEvent::Closed);
             self.unread = (std::mem::take(&mut self.streams).into_iter())
                 .filter(|(_, stream)| stream.recv.is_complete())
                 .map(|(id, stream)| (id, stream.recv))
@@ -437,10 +437,10 @@ impl Connection {
         number: u64,
         frames: Vec<Frame>,
     ) -> Result<(), &'static str> {
-        self.last_heard = now;
+        self.last_received = now;
         if self.received.contains(number) {
             // A duplicate packet only triggers another acknowledgement.
-            self.acks.want(now, true);
+            self.acks.schedule(now, true);
             return Ok(());
         }
         let expected = self.received();
@@ -450,7 +450,7 @@ impl Connection {
         }
         let wants_ack = |frame: &Frame| !matches!(frame, Frame::Ack { .. } | Frame::Close { .. });
         if frames.iter().any(wants_ack) {
-            self.acks.want(now, number != expected);
+            self.acks.schedule(now, number != expected);
         }
         for frame in frames {
             self.receive_frame(now, frame)?;
@@ -484,7 +484,7 @@ impl Connection {
                 if stopped {
                     self.consume(new);
                 } else if readable {
-                    self.notices.push_back(Notice::Readable(id));
+                    self.events.push_back(ConnectionEvent::Readable(id));
                 }
                 self.remove_if_done(id);
             }
@@ -497,7 +497,7 @@ impl Connection {
             Frame::MaxStreams(max) => {
                 if max > self.peer_max_streams {
                     self.peer_max_streams = max;
-                    self.notices.push_back(Notice::StreamsAllowed);
+                    self.events.push_back(ConnectionEvent::StreamsAllowed);
                 }
             }
             Frame::Reset { id, code, len } => {
@@ -505,14 +505,14 @@ impl Connection {
                     let (new, unread) = stream.recv.receive_reset(code, len)?;
                     self.received_bytes += new;
                     self.consume(unread);
-                    self.notices.push_back(Notice::Readable(id));
+                    self.events.push_back(ConnectionEvent::Readable(id));
                     self.remove_if_done(id);
                 }
             }
             Frame::Stop { id, code } => {
                 if let Some(stream) = self.peer_stream(id)? {
                     stream.send.stopped.get_or_insert(code);
-                    self.notices.push_back(Notice::Writable(id));
+                    self.events.push_back(ConnectionEvent::Writable(id));
                     self.reset(id, code);
                 }
             }
@@ -521,7 +521,7 @@ impl Connection {
                     self.datagrams_in.pop_front();
                 }
                 self.datagrams_in.push_back(datagram);
-                self.notices.push_back(Notice::Datagram);
+                self.events.push_back(ConnectionEvent::Datagram);
             }
             Frame::Close { code, reason } => {
                 let reason = text::escape_within(&reason, REASON_LEN_MAX).into();
@@ -551,7 +551,7 @@ impl Connection {
             self.opened_by_peer += 1;
             self.streams.insert(opened, Stream::new());
             self.incoming.push_back(opened);
-            self.notices.push_back(Notice::Opened);
+            self.events.push_back(ConnectionEvent::Opened);
         }
         Ok(self.streams.get_mut(&id))
     }
@@ -568,7 +568,7 @@ impl Connection {
         }
         let (mut frames, mut contents) = (Vec::new(), Vec::new());
         let mut room = PACKET_LEN_MAX - HEADER_LEN;
-        if self.acks.wanted_at.is_some() {
+        if self.acks.pending_since.is_some() {
             room -= 12 + self.received.len().min(ACK_RANGES_MAX) * 20;
         }
         if self.in_flight < CONGESTION_WINDOW {
@@ -577,8 +577,8 @@ impl Connection {
         if std::mem::take(&mut self.ping) && frames.is_empty() {
             frames.push(Frame::Ping);
         }
-        let is_answered = !frames.is_empty();
-        if let Some(delay) = self.acks.take(now, is_answered) {
+        let is_ack_eliciting = !frames.is_empty();
+        if let Some(delay) = self.acks.take(now, is_ack_eliciting) {
             let ranges = self.received.descending().take(ACK_RANGES_MAX);
             let ranges = ranges.map(|range| (range.start, range.end - 1)).collect();
             let delay = u32::try_from(delay.as_micros()).unwrap_or(u32::MAX);
@@ -589,7 +589,7 @@ impl Connection {
         }
         let number = self.next_number;
         self.next_number += 1;
-        if is_answered {
+        if is_ack_eliciting {
             let len = PACKET_LEN_MAX - room;
             self.in_flight += len;
             self.sent.push_back(SentPacket {
@@ -598,22 +598,22 @@ impl Connection {
                 len,
                 contents,
             });
-            self.last_said = now;
+            self.last_sent = now;
         }
         Some((number, frames))
     }
 
-    fn fill(&mut self, frames: &mut Vec<Frame>, contents: &mut Vec<Sent>, room: &mut usize) {
+    fn fill(&mut self, frames: &mut Vec<Frame>, contents: &mut Vec<SentFrame>, room: &mut usize) {
         while *room >= CONTROL_FRAME_LEN
             && let Some(frame) = self.control.pop_front()
         {
             *room -= CONTROL_FRAME_LEN;
             match &frame {
-                Frame::MaxData(_) => contents.push(Sent::MaxData),
-                Frame::MaxStreamData { id, .. } => contents.push(Sent::MaxStreamData(*id)),
-                Frame::MaxStreams(_) => contents.push(Sent::MaxStreams),
-                Frame::Reset { id, code, len } => contents.push(Sent::Reset(*id, *code, *len)),
-                Frame::Stop { id, code } => contents.push(Sent::Stop(*id, *code)),
+                Frame::MaxData(_) => contents.push(SentFrame::MaxData),
+                Frame::MaxStreamData { id, .. } => contents.push(SentFrame::MaxStreamData(*id)),
+                Frame::MaxStreams(_) => contents.push(SentFrame::MaxStreams),
+                Frame::Reset { id, code, len } => contents.push(SentFrame::Reset(*id, *code, *len)),
+                Frame::Stop { id, code } => contents.push(SentFrame::Stop(*id, *code)),
                 Frame::Ack { .. }
                 | Frame::Ping
                 | Frame::Stream { .. }
@@ -634,18 +634,25 @@ impl Connection {
             return;
         }
         // Visit each stream once, starting after the last stream served.
-        for ids in [self.turn..u64::MAX, 0..self.turn] {
+        for ids in [
+            self.round_robin_cursor..u64::MAX,
+            0..self.round_robin_cursor,
+        ] {
             for (&id, stream) in self.streams.range_mut(ids) {
                 if *room <= STREAM_FRAME_OVERHEAD {
-                    self.turn = id;
+                    self.round_robin_cursor = id;
                     return;
                 }
                 while let Some((offset, data, fin, is_new)) = stream
                     .send
-                    .next_piece(room.saturating_sub(STREAM_FRAME_OVERHEAD))
+                    .next_chunk(room.saturating_sub(STREAM_FRAME_OVERHEAD))
                 {
                     *room -= STREAM_FRAME_OVERHEAD + data.len();
-                    contents.push(Sent::Stream(id, offset..offset + data.len() as u64, fin));
+                    contents.push(SentFrame::Stream(
+                        id,
+                        offset..offset + data.len() as u64,
+                        fin,
+                    ));
                     frames.push(Frame::Stream {
                         id,
                         offset,
@@ -656,7 +663,7 @@ impl Connection {
                         break;
                     }
                 }
-                self.turn = id + 1;
+                self.round_robin_cursor = id + 1;
             }
         }
     }

@@ -9,7 +9,7 @@ use smalti_core::runtime::ConnectionError;
 
 use super::super::packet::Frame;
 use super::super::{IDLE_TIMEOUT, KEEP_ALIVE_INTERVAL};
-use super::{ACK_DELAY_MAX, Connection, Notice, Sent, SentPacket};
+use super::{ACK_DELAY_MAX, Connection, ConnectionEvent, SentFrame, SentPacket};
 
 /// The initial reordering threshold. A packet is declared lost once a packet this many numbers
 /// later is acknowledged (RFC 9002, section 6.1.1). The threshold grows if more reordering is
@@ -18,7 +18,7 @@ pub(super) const REORDERING_PACKETS: u64 = 3;
 /// The maximum reordering threshold.
 const REORDERING_PACKETS_MAX: u64 = 1_024;
 /// The number of lost packets that are retained to recognize late acknowledgements.
-const LOST_KEPT: usize = 1_024;
+const LOST_RETAINED_MAX: usize = 1_024;
 /// The round-trip time assumed before the first sample.
 const RTT_INITIAL: Duration = Duration::from_millis(100);
 /// The timer granularity, which is added to the probe timeout.
@@ -36,9 +36,9 @@ fn take_first(
     if packets.front()?.number > *numbers.end() {
         return None;
     }
-    let place = packets.partition_point(|packet| packet.number < *numbers.start());
-    if numbers.contains(&packets.get(place)?.number) {
-        packets.remove(place)
+    let index = packets.partition_point(|packet| packet.number < *numbers.start());
+    if numbers.contains(&packets.get(index)?.number) {
+        packets.remove(index)
     } else {
         None
     }
@@ -50,7 +50,7 @@ impl Connection {
     }
 
     pub(in crate::link) fn set_first_rtt(&mut self, sample: Duration) {
-        self.measure(sample);
+        self.update_rtt(sample);
     }
 
     pub(super) fn receive_ack(&mut self, now: Instant, ranges: &[(u64, u64)], delay: Duration) {
@@ -62,11 +62,11 @@ impl Connection {
         }
         let in_flight = self.in_flight;
         for &(first, last) in ranges.iter().filter(|(first, last)| first <= last) {
-            self.arrived_late(largest, &(first..=last));
+            self.handle_spurious_loss(largest, &(first..=last));
             while let Some(packet) = take_first(&mut self.sent, &(first..=last)) {
                 self.in_flight -= packet.len;
                 if packet.number == largest {
-                    self.measure(now.since(packet.at).saturating_sub(delay));
+                    self.update_rtt(now.since(packet.at).saturating_sub(delay));
                 }
                 self.acknowledge_contents(packet.contents);
             }
@@ -81,10 +81,10 @@ impl Connection {
         self.largest_acknowledged = Some(largest);
         while let Some(oldest) = self.sent.front()
             && oldest.number < largest
-            && (largest - oldest.number >= self.reordering
-                || now.since(oldest.at) >= self.lateness())
+            && (largest - oldest.number >= self.reordering_threshold
+                || now.since(oldest.at) >= self.loss_delay())
         {
-            self.lose_oldest();
+            self.declare_oldest_lost();
         }
     }
 
@@ -92,17 +92,17 @@ impl Connection {
     ///
     /// Raises the reordering threshold, as section 6.1.1 recommends. Otherwise, almost every packet
     /// would be sent twice on a path with variable latency.
-    fn arrived_late(&mut self, largest: u64, numbers: &RangeInclusive<u64>) {
+    fn handle_spurious_loss(&mut self, largest: u64, numbers: &RangeInclusive<u64>) {
         while let Some(packet) = take_first(&mut self.lost, numbers) {
-            self.reordering =
-                (largest - packet.number + 1).clamp(self.reordering, REORDERING_PACKETS_MAX);
+            self.reordering_threshold = (largest - packet.number + 1)
+                .clamp(self.reordering_threshold, REORDERING_PACKETS_MAX);
             self.acknowledge_contents(packet.contents);
         }
     }
 
-    fn acknowledge_contents(&mut self, contents: Vec<Sent>) {
+    fn acknowledge_contents(&mut self, contents: Vec<SentFrame>) {
         for sent in contents {
-            if let Sent::Stream(id, range, fin) = sent {
+            if let SentFrame::Stream(id, range, fin) = sent {
                 self.acknowledge_stream(id, range, fin);
             }
         }
@@ -114,50 +114,52 @@ impl Connection {
             stream.send.acknowledge(range, fin);
             self.unacknowledged -= before - stream.send.unacknowledged();
             if stream.send.is_delivered() {
-                self.notices.push_back(Notice::Writable(id));
+                self.events.push_back(ConnectionEvent::Writable(id));
                 self.remove_if_done(id);
             }
         }
     }
 
-    fn lose_oldest(&mut self) {
+    fn declare_oldest_lost(&mut self) {
         if let Some(packet) = self.sent.pop_front() {
             self.in_flight -= packet.len;
-            self.send_again(packet.contents.clone());
+            self.retransmit(packet.contents.clone());
             self.lost.push_back(packet);
-            if self.lost.len() > LOST_KEPT {
+            if self.lost.len() > LOST_RETAINED_MAX {
                 self.lost.pop_front();
             }
         }
     }
 
     /// Queues the frames of a packet for retransmission, unless they are obsolete.
-    pub(super) fn send_again(&mut self, contents: Vec<Sent>) {
+    pub(super) fn retransmit(&mut self, contents: Vec<SentFrame>) {
         for sent in contents {
             match sent {
-                Sent::Stream(id, range, fin) => {
+                SentFrame::Stream(id, range, fin) => {
                     if let Some(stream) = self.streams.get_mut(&id) {
-                        stream.send.lose(range, fin);
+                        stream.send.mark_lost(range, fin);
                     }
                 }
-                Sent::MaxData => self.control.push_back(Frame::MaxData(self.max_data)),
-                Sent::MaxStreamData(id) => {
+                SentFrame::MaxData => self.control.push_back(Frame::MaxData(self.max_data)),
+                SentFrame::MaxStreamData(id) => {
                     if let Some(stream) = self.streams.get(&id) {
                         let max = stream.recv.max;
                         self.control.push_back(Frame::MaxStreamData { id, max });
                     }
                 }
-                Sent::MaxStreams => self.control.push_back(Frame::MaxStreams(self.max_streams)),
-                Sent::Reset(id, code, len) => {
+                SentFrame::MaxStreams => {
+                    self.control.push_back(Frame::MaxStreams(self.max_streams));
+                }
+                SentFrame::Reset(id, code, len) => {
                     self.control.push_back(Frame::Reset { id, code, len });
                 }
-                Sent::Stop(id, code) => self.control.push_back(Frame::Stop { id, code }),
+                SentFrame::Stop(id, code) => self.control.push_back(Frame::Stop { id, code }),
             }
         }
     }
 
     /// Updates the RTT estimate (RFC 9002, section 5.3).
-    pub(super) fn measure(&mut self, sample: Duration) {
+    pub(super) fn update_rtt(&mut self, sample: Duration) {
         self.rtt = Some(match self.rtt {
             None => (sample, sample / 2),
             Some((smoothed, variation)) => {
@@ -169,7 +171,7 @@ impl Connection {
 
     /// Returns the age at which a packet is declared lost once a later packet is acknowledged. This
     /// is the threshold of section 6.1.2, extended to allow for RTT variation.
-    fn lateness(&self) -> Duration {
+    fn loss_delay(&self) -> Duration {
         let (smoothed, variation) = self.rtt.unwrap_or((RTT_INITIAL, RTT_INITIAL / 2));
         (smoothed / 8 * 9).max(smoothed + variation * 4)
     }
@@ -189,7 +191,7 @@ impl Connection {
         if self.closed.is_some() {
             return None;
         }
-        let idle = (self.last_heard + IDLE_TIMEOUT, "idle");
+        let idle = (self.last_received + IDLE_TIMEOUT, "idle");
         let keep_alive = (self.keep_alive_at(), "keep alive");
         let mut next = if idle.0 <= keep_alive.0 {
             idle
@@ -213,14 +215,14 @@ impl Connection {
     /// Returns the time of the next keep-alive, which is sent if neither end has sent anything for
     /// the keep-alive interval.
     fn keep_alive_at(&self) -> Instant {
-        self.last_said.max(self.last_heard) + KEEP_ALIVE_INTERVAL
+        self.last_sent.max(self.last_received) + KEEP_ALIVE_INTERVAL
     }
 
     pub(in crate::link) fn handle_timeout(&mut self, now: Instant) {
         if self.closed.is_some() {
             return;
         }
-        if now >= self.last_heard + IDLE_TIMEOUT {
+        if now >= self.last_received + IDLE_TIMEOUT {
             self.close(ConnectionError::TimedOut);
             return;
         }
@@ -238,8 +240,8 @@ impl Connection {
                 .iter()
                 .take(2)
                 .flat_map(|packet| packet.contents.clone());
-            let oldest: Vec<Sent> = oldest.collect();
-            self.send_again(oldest);
+            let oldest: Vec<SentFrame> = oldest.collect();
+            self.retransmit(oldest);
             self.ping = true;
         }
     }

@@ -12,10 +12,10 @@ use smalti_base::wire::{CloseCode, Side};
 use super::super::CONNECTIONS_MAX;
 use super::super::connection::Connection;
 use super::super::packet::{Body, ConnectionId};
-use super::{DialFailure, Endpoint, Event, Handle, UNNAMED};
+use super::{DialFailure, Endpoint, Event, Handle, UNASSIGNED_ID};
 
 /// The initial retransmission timeout of a dial. The timeout doubles after each attempt.
-pub(super) const DIAL_AGAIN: Duration = Duration::from_millis(200);
+pub(super) const DIAL_RETRY_INITIAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Dial {
     /// The expected peer, or `None` to accept any peer.
@@ -23,15 +23,15 @@ pub(super) struct Dial {
     pub(super) protocol: Arc<str>,
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) nonce: [u8; 32],
-    pub(super) begun: Instant,
-    pub(super) again: Instant,
-    pub(super) wait: Duration,
+    pub(super) started_at: Instant,
+    pub(super) retry_at: Instant,
+    pub(super) backoff: Duration,
     pub(super) failed: Option<DialFailure>,
 }
 
 impl Dial {
     pub(super) fn is_for(&self, peer: PeerId) -> bool {
-        self.peer.is_none_or(|asked| asked == peer)
+        self.peer.is_none_or(|expected| expected == peer)
     }
 }
 
@@ -41,7 +41,7 @@ pub(super) struct HalfOpen {
     pub(super) remote: (SocketAddr, ConnectionId),
     pub(super) secret: [u8; 32],
     pub(super) nonce: [u8; 32],
-    pub(super) begun: Instant,
+    pub(super) started_at: Instant,
 }
 
 impl Endpoint {
@@ -83,7 +83,7 @@ impl Endpoint {
         else {
             let code = CloseCode::WRONG_ALPN;
             self.send(
-                UNNAMED,
+                UNASSIGNED_ID,
                 remote,
                 Body::Refuse {
                     peer: self.peer_id,
@@ -92,8 +92,8 @@ impl Endpoint {
             );
             return;
         };
-        let handle = self.draw_id();
-        let own_nonce = self.draw_nonce();
+        let handle = self.generate_id();
+        let own_nonce = self.generate_nonce();
         let secret = secret((peer, nonce), (self.peer_id, own_nonce), &protocol);
         let half_open = HalfOpen {
             peer,
@@ -101,7 +101,7 @@ impl Endpoint {
             remote,
             secret,
             nonce: own_nonce,
-            begun: now,
+            started_at: now,
         };
         self.half_open.insert(handle, half_open);
         self.send(
@@ -142,11 +142,11 @@ impl Endpoint {
         let mut connection =
             Connection::new(Side::Dialer, peer, dial.protocol, remote, secret, now);
         // After a retransmission, the RTT sample would be ambiguous.
-        if dial.wait == DIAL_AGAIN {
-            connection.set_first_rtt(now.since(dial.begun));
+        if dial.backoff == DIAL_RETRY_INITIAL {
+            connection.set_first_rtt(now.since(dial.started_at));
         }
         self.connections.insert(handle, connection);
-        self.agenda.touch(handle);
+        self.scheduler.touch(handle);
         self.events.push_back(Event::Connected(handle));
     }
 
@@ -174,7 +174,7 @@ impl Endpoint {
                 protocol: dial.protocol.to_string(),
                 nonce: dial.nonce,
             };
-            self.send(handle, (*address, UNNAMED), body);
+            self.send(handle, (*address, UNASSIGNED_ID), body);
         }
     }
 }

@@ -1,18 +1,18 @@
 //! The endpoint, which owns a node's connections and routes packets to them.
 
-mod agenda;
 mod handshake;
+mod scheduler;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agenda::Agenda;
 use bytes::Bytes;
-use handshake::{DIAL_AGAIN, Dial, HalfOpen};
+use handshake::{DIAL_RETRY_INITIAL, Dial, HalfOpen};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
+use scheduler::ConnectionScheduler;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
@@ -20,11 +20,11 @@ use smalti_core::runtime::limits::CLOSE_WAIT_MAX;
 use smalti_core::runtime::{ConnectionError, SendDatagramError, StreamError};
 
 use super::HANDSHAKE_TIMEOUT;
-use super::connection::{Connection, Notice};
+use super::connection::{Connection, ConnectionEvent};
 use super::packet::{Body, ConnectionId, Frame, Packet};
 
 /// The placeholder for a connection ID that has not been assigned yet.
-const UNNAMED: ConnectionId = ConnectionId(0);
+const UNASSIGNED_ID: ConnectionId = ConnectionId(0);
 
 /// The local identifier of a connection or of a dial in progress.
 pub type Handle = ConnectionId;
@@ -77,7 +77,7 @@ pub enum Event {
 /// A locally closed connection, which repeats its close packet to the peer until `until`.
 struct Draining {
     until: Instant,
-    answer: Transmit,
+    close_packet: Transmit,
 }
 
 /// The sans-IO transport endpoint of one node.
@@ -90,7 +90,7 @@ pub struct Endpoint {
     dials: BTreeMap<Handle, Dial>,
     half_open: BTreeMap<Handle, HalfOpen>,
     connections: BTreeMap<Handle, Connection>,
-    agenda: Agenda,
+    scheduler: ConnectionScheduler,
     draining: BTreeMap<Handle, Draining>,
     closed: bool,
     transmits: VecDeque<Transmit>,
@@ -108,7 +108,7 @@ impl Endpoint {
             dials: BTreeMap::new(),
             half_open: BTreeMap::new(),
             connections: BTreeMap::new(),
-            agenda: Agenda::default(),
+            scheduler: ConnectionScheduler::default(),
             draining: BTreeMap::new(),
             closed: false,
             transmits: VecDeque::new(),
@@ -127,21 +127,21 @@ impl Endpoint {
         addresses: Vec<SocketAddr>,
         protocol: Arc<str>,
     ) -> Handle {
-        let handle = self.draw_id();
+        let handle = self.generate_id();
         if self.closed {
             self.events
                 .push_back(Event::DialFailed(handle, DialFailure::EndpointClosed));
             return handle;
         }
-        let nonce = self.draw_nonce();
+        let nonce = self.generate_nonce();
         let dial = Dial {
             peer,
             protocol,
             addresses,
             nonce,
-            begun: now,
-            again: now + DIAL_AGAIN,
-            wait: DIAL_AGAIN,
+            started_at: now,
+            retry_at: now + DIAL_RETRY_INITIAL,
+            backoff: DIAL_RETRY_INITIAL,
             failed: None,
         };
         self.send_dial(handle, &dial);
@@ -261,7 +261,7 @@ impl Endpoint {
     ///
     /// Returns an error if the connection is closed.
     pub fn open(&mut self, handle: Handle) -> Result<Option<u64>, ConnectionError> {
-        Ok(open_in(&mut self.connections, handle)?.open())
+        Ok(get_open(&mut self.connections, handle)?.open())
     }
 
     /// Returns the next stream that the peer has opened, if any.
@@ -270,7 +270,7 @@ impl Endpoint {
     ///
     /// Returns an error if the connection is closed.
     pub fn accept(&mut self, handle: Handle) -> Result<Option<u64>, ConnectionError> {
-        Ok(open_in(&mut self.connections, handle)?.accept())
+        Ok(get_open(&mut self.connections, handle)?.accept())
     }
 
     /// Writes to a stream like
@@ -287,19 +287,19 @@ impl Endpoint {
         stream: u64,
         chunks: &mut [Bytes],
     ) -> Result<usize, StreamError> {
-        self.alive(handle)?.write(stream, chunks)
+        self.touch_connection(handle)?.write(stream, chunks)
     }
 
     /// Marks the end of the data on a stream.
     pub fn finish(&mut self, handle: Handle, stream: u64) {
-        if let Ok(connection) = self.alive(handle) {
+        if let Ok(connection) = self.touch_connection(handle) {
             connection.finish(stream);
         }
     }
 
     /// Resets a stream and discards its undelivered data.
     pub fn reset(&mut self, handle: Handle, stream: u64, code: CloseCode) {
-        if let Ok(connection) = self.alive(handle) {
+        if let Ok(connection) = self.touch_connection(handle) {
             connection.reset(stream, code);
         }
     }
@@ -315,7 +315,7 @@ impl Endpoint {
         handle: Handle,
         stream: u64,
     ) -> Result<Option<Option<CloseCode>>, StreamError> {
-        open_in(&mut self.connections, handle)?.stopped(stream)
+        get_open(&mut self.connections, handle)?.stopped(stream)
     }
 
     /// Reads from a stream like
@@ -338,17 +338,17 @@ impl Endpoint {
         {
             return Ok(Some(read));
         }
-        let connection = open_in(&mut self.connections, handle)?;
+        let connection = get_open(&mut self.connections, handle)?;
         let read = connection.read(stream, chunks, limit);
         if connection.has_control() {
-            self.agenda.touch(handle);
+            self.scheduler.touch(handle);
         }
         read
     }
 
     /// Requests that the peer stop sending on a stream.
     pub fn stop(&mut self, handle: Handle, stream: u64, code: CloseCode) {
-        if let Ok(connection) = self.alive(handle) {
+        if let Ok(connection) = self.touch_connection(handle) {
             connection.stop(stream, code);
         }
     }
@@ -364,7 +364,7 @@ impl Endpoint {
         handle: Handle,
         datagram: Bytes,
     ) -> Result<(), SendDatagramError> {
-        self.alive(handle)?.send_datagram(datagram)
+        self.touch_connection(handle)?.send_datagram(datagram)
     }
 
     /// Returns the next received datagram, if any.
@@ -373,7 +373,7 @@ impl Endpoint {
     ///
     /// Returns an error if the connection is closed.
     pub fn read_datagram(&mut self, handle: Handle) -> Result<Option<Bytes>, ConnectionError> {
-        Ok(open_in(&mut self.connections, handle)?.read_datagram())
+        Ok(get_open(&mut self.connections, handle)?.read_datagram())
     }
 
     // ---- Driver interface ----
@@ -412,8 +412,8 @@ impl Endpoint {
                     && connection.remote_id == packet.from
                 {
                     connection.close(ConnectionError::Reset);
-                    self.agenda.touch(packet.to);
-                    self.collect_notices(packet.to);
+                    self.scheduler.touch(packet.to);
+                    self.collect_events(packet.to);
                 }
             }
             Body::Data { number, frames } => {
@@ -428,18 +428,21 @@ impl Endpoint {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         if self.is_settled() {
-            return self.agenda.next_due();
+            return self.scheduler.next_due();
         }
-        let dials = self.dials.values().map(|dial| (dial.again, "dial again"));
+        let dials = self
+            .dials
+            .values()
+            .map(|dial| (dial.retry_at, "dial again"));
         let half_open = self
             .half_open
             .values()
-            .map(|half_open| (half_open.begun + HANDSHAKE_TIMEOUT, "handshake"));
+            .map(|half_open| (half_open.started_at + HANDSHAKE_TIMEOUT, "handshake"));
         let draining = self
             .draining
             .values()
             .map(|draining| (draining.until, "draining"));
-        let connections = self.agenda.next_due();
+        let connections = self.scheduler.next_due();
         let all = dials.chain(half_open).chain(draining).chain(connections);
         all.min_by_key(|(at, _)| *at)
     }
@@ -447,12 +450,12 @@ impl Endpoint {
     /// Processes all timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
         if !self.is_settled() {
-            self.handle_timeout_of_unsettled(now);
+            self.handle_handshake_and_drain_timeouts(now);
         }
-        while let Some(handle) = self.agenda.take_due(now) {
+        while let Some(handle) = self.scheduler.take_due(now) {
             if let Some(connection) = self.connections.get_mut(&handle) {
                 connection.handle_timeout(now);
-                self.collect_notices(handle);
+                self.collect_events(handle);
             }
         }
     }
@@ -462,27 +465,27 @@ impl Endpoint {
         self.dials.is_empty() && self.half_open.is_empty() && self.draining.is_empty()
     }
 
-    fn handle_timeout_of_unsettled(&mut self, now: Instant) {
+    fn handle_handshake_and_drain_timeouts(&mut self, now: Instant) {
         self.draining.retain(|_, draining| draining.until > now);
         self.half_open
-            .retain(|_, half_open| half_open.begun + HANDSHAKE_TIMEOUT > now);
+            .retain(|_, half_open| half_open.started_at + HANDSHAKE_TIMEOUT > now);
         let due: Vec<Handle> = self
             .dials
             .iter()
-            .filter(|(_, dial)| dial.again <= now)
+            .filter(|(_, dial)| dial.retry_at <= now)
             .map(|(id, _)| *id)
             .collect();
         for handle in due {
             let Some(mut dial) = self.dials.remove(&handle) else {
                 continue;
             };
-            if now >= dial.begun + HANDSHAKE_TIMEOUT {
+            if now >= dial.started_at + HANDSHAKE_TIMEOUT {
                 let failure = dial.failed.unwrap_or(DialFailure::Unreachable);
                 self.events.push_back(Event::DialFailed(handle, failure));
                 continue;
             }
-            dial.wait *= 2;
-            dial.again = (now + dial.wait).min(dial.begun + HANDSHAKE_TIMEOUT);
+            dial.backoff *= 2;
+            dial.retry_at = (now + dial.backoff).min(dial.started_at + HANDSHAKE_TIMEOUT);
             self.send_dial(handle, &dial);
             self.dials.insert(handle, dial);
         }
@@ -492,7 +495,7 @@ impl Endpoint {
     /// may return something.
     #[must_use]
     pub fn has_output(&self) -> bool {
-        self.agenda.touched().is_some() || !self.transmits.is_empty() || !self.events.is_empty()
+        self.scheduler.touched().is_some() || !self.transmits.is_empty() || !self.events.is_empty()
     }
 
     /// Returns the next packet to send, if any.
@@ -500,7 +503,7 @@ impl Endpoint {
         if let Some(transmit) = self.transmits.pop_front() {
             return Some(transmit);
         }
-        while let Some(handle) = self.agenda.touched() {
+        while let Some(handle) = self.scheduler.touched() {
             let mut due = None;
             if let Some(connection) = self.connections.get_mut(&handle) {
                 if let Some((number, frames)) = connection.poll_frames(now) {
@@ -516,7 +519,7 @@ impl Endpoint {
                 }
                 due = connection.poll_timeout();
             }
-            self.agenda.settle(due);
+            self.scheduler.settle(due);
         }
         None
     }
@@ -544,7 +547,7 @@ impl Endpoint {
                 peer,
                 protocol,
                 secret,
-                begun,
+                started_at: begun,
                 ..
             } = half_open;
             let mut connection =
@@ -555,20 +558,20 @@ impl Endpoint {
         }
         // Never reply to a close frame. Two ends that have both closed would reply to each other
         // forever, at a growing rate if the network duplicates packets (RFC 9000, section 10.2.2).
-        let is_farewell = || {
+        let is_close = || {
             frames
                 .iter()
                 .any(|frame| matches!(frame, Frame::Close { .. }))
         };
         if let Some(draining) = self.draining.get(&handle) {
-            if !is_farewell() {
-                self.transmits.push_back(draining.answer.clone());
+            if !is_close() {
+                self.transmits.push_back(draining.close_packet.clone());
             }
             return;
         }
         let known = self.connections.get_mut(&handle);
         let Some(connection) = known.filter(|known| known.remote_id == remote.1) else {
-            if !is_farewell() {
+            if !is_close() {
                 self.send(handle, remote, Body::Reset);
             }
             return;
@@ -580,13 +583,13 @@ impl Endpoint {
         if connection.side == Side::Dialer && connection.remote != remote.0 {
             return;
         }
-        self.agenda.touch(handle);
+        self.scheduler.touch(handle);
         connection.remote = remote.0;
         if let Err(violation) = connection.receive(now, number, frames) {
             let error = ConnectionError::Transport(violation.into());
             self.close_with(now, handle, error, CloseCode::PROTOCOL_VIOLATION, violation);
         }
-        self.collect_notices(handle);
+        self.collect_events(handle);
     }
 
     fn close_with(
@@ -609,29 +612,35 @@ impl Endpoint {
             from: handle,
             body: Body::Data { number, frames },
         };
-        let answer = Transmit {
+        let close_packet = Transmit {
             to: connection.remote,
             bytes: packet.encode(),
         };
         let until = now + connection.draining_time().min(CLOSE_WAIT_MAX);
         connection.close(error);
-        self.agenda.touch(handle);
-        self.transmits.push_back(answer.clone());
-        self.draining.insert(handle, Draining { until, answer });
-        self.collect_notices(handle);
+        self.scheduler.touch(handle);
+        self.transmits.push_back(close_packet.clone());
+        self.draining.insert(
+            handle,
+            Draining {
+                until,
+                close_packet,
+            },
+        );
+        self.collect_events(handle);
     }
 
-    fn collect_notices(&mut self, handle: Handle) {
+    fn collect_events(&mut self, handle: Handle) {
         let Some(connection) = self.connections.get_mut(&handle) else {
             return;
         };
-        let events = connection.notices.drain(..).map(|notice| match notice {
-            Notice::Opened => Event::StreamOpened(handle),
-            Notice::Readable(stream) => Event::Readable(handle, stream),
-            Notice::Writable(stream) => Event::Writable(handle, stream),
-            Notice::StreamsAllowed => Event::StreamsAllowed(handle),
-            Notice::Datagram => Event::Datagram(handle),
-            Notice::Closed => Event::Closed(handle),
+        let events = connection.events.drain(..).map(|notice| match notice {
+            ConnectionEvent::Opened => Event::StreamOpened(handle),
+            ConnectionEvent::Readable(stream) => Event::Readable(handle, stream),
+            ConnectionEvent::Writable(stream) => Event::Writable(handle, stream),
+            ConnectionEvent::StreamsAllowed => Event::StreamsAllowed(handle),
+            ConnectionEvent::Datagram => Event::Datagram(handle),
+            ConnectionEvent::Closed => Event::Closed(handle),
         });
         self.events.extend(events);
     }
@@ -647,17 +656,17 @@ impl Endpoint {
     }
 
     /// Returns an open connection and marks it as possibly having something to send.
-    fn alive(&mut self, handle: Handle) -> Result<&mut Connection, ConnectionError> {
-        let connection = open_in(&mut self.connections, handle)?;
-        self.agenda.touch(handle);
+    fn touch_connection(&mut self, handle: Handle) -> Result<&mut Connection, ConnectionError> {
+        let connection = get_open(&mut self.connections, handle)?;
+        self.scheduler.touch(handle);
         Ok(connection)
     }
 
-    fn draw_id(&mut self) -> ConnectionId {
+    fn generate_id(&mut self) -> ConnectionId {
         ConnectionId(self.rng.next_u64() | 1)
     }
 
-    fn draw_nonce(&mut self) -> [u8; 32] {
+    fn generate_nonce(&mut self) -> [u8; 32] {
         let mut nonce = [0; 32];
         self.rng.fill_bytes(&mut nonce);
         nonce
@@ -665,7 +674,7 @@ impl Endpoint {
 }
 
 /// Returns the connection if it is open, or its close reason otherwise.
-fn open_in(
+fn get_open(
     connections: &mut BTreeMap<Handle, Connection>,
     handle: Handle,
 ) -> Result<&mut Connection, ConnectionError> {

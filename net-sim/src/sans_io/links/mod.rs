@@ -1,9 +1,9 @@
 //! Reliable, ordered links between two nodes, modelled on QUIC streams.
 
-mod silence;
+mod liveness;
 mod types;
 
-use types::{ACCEPTOR, DIAL_AGAIN, DIALER, End, Item, Link, State, other};
+use types::{ACCEPTOR, DIAL_RETRY_INTERVAL, DIALER, Link, LinkEnd, LinkEndState, LinkItem, other};
 pub use types::{LinkClosed, LinkConfig, LinkEvent, LinkId, LinkInput};
 
 use super::Context;
@@ -11,8 +11,8 @@ use crate::NodeIndex;
 use crate::faults::Fault;
 use crate::time::SimTime;
 
-struct Slot<P> {
-    unique: u32,
+struct LinkSlot<P> {
+    generation: u32,
     link: Option<Link<P>>,
 }
 
@@ -54,7 +54,7 @@ struct Slot<P> {
 /// ```
 pub struct Links<P> {
     config: LinkConfig,
-    slots: Vec<Slot<P>>,
+    slots: Vec<LinkSlot<P>>,
     free: Vec<u32>,
 }
 
@@ -104,30 +104,36 @@ impl<P> Links<P> {
         context: &mut Context<I, T>,
     ) -> LinkId {
         let link = Link {
-            ends: [End::new(from, context.boot(from)), End::new(to, u32::MAX)],
+            ends: [
+                LinkEnd::new(from, context.boot(from)),
+                LinkEnd::new(to, u32::MAX),
+            ],
         };
         let id = match self.free.pop() {
             Some(slot) => {
-                let place = &mut self.slots[slot as usize];
-                place.unique += 1;
-                place.link = Some(link);
+                let entry = &mut self.slots[slot as usize];
+                entry.generation += 1;
+                entry.link = Some(link);
                 LinkId {
                     slot,
-                    unique: place.unique,
+                    generation: entry.generation,
                 }
             }
             None => {
                 let slot =
                     u32::try_from(self.slots.len()).expect("there are fewer than 2^32 links");
-                self.slots.push(Slot {
-                    unique: 0,
+                self.slots.push(LinkSlot {
+                    generation: 0,
                     link: Some(link),
                 });
-                LinkId { slot, unique: 0 }
+                LinkId {
+                    slot,
+                    generation: 0,
+                }
             }
         };
         if from != to {
-            self.transmit(id, ACCEPTOR, Item::Dial, 0, context);
+            self.transmit(id, ACCEPTOR, LinkItem::Dial, 0, context);
         }
         let timeout = context.now() + self.config.connect_timeout;
         context.schedule(timeout, LinkEvent::ConnectTimeout { link: id }.into());
@@ -156,9 +162,9 @@ impl<P> Links<P> {
         if link.ends[end as usize].overflowed {
             return;
         }
-        if link.ends[other(end) as usize].under_way >= queue_max {
+        if link.ends[other(end) as usize].in_flight >= queue_max {
             link.ends[end as usize].overflowed = true;
-            self.send_word(id, end, LinkClosed::Overflow, context);
+            self.send_close(id, end, LinkClosed::Overflow, context);
             let now = context.now();
             let gone = LinkEvent::Gone {
                 link: id,
@@ -169,7 +175,7 @@ impl<P> Links<P> {
             context.schedule(now, gone.into());
             return;
         }
-        self.transmit(id, other(end), Item::Message(message), len, context);
+        self.transmit(id, other(end), LinkItem::Message(message), len, context);
     }
 
     /// Closes the link gracefully at `node`. The peer receives all earlier messages and then
@@ -183,8 +189,8 @@ impl<P> Links<P> {
         let Some(end) = self.end_of(id, node) else {
             return;
         };
-        self.transmit(id, other(end), Item::Finish, 0, context);
-        self.leave(id, end, State::Left);
+        self.transmit(id, other(end), LinkItem::Finish, 0, context);
+        self.close_end(id, end, LinkEndState::ClosedWithNotice);
     }
 
     /// Closes the link immediately at `node`, which receives no further inputs for it. Messages in
@@ -196,9 +202,9 @@ impl<P> Links<P> {
         context: &mut Context<I, T>,
     ) {
         if let Some(end) = self.end_of(id, node) {
-            let left = self.send_word(id, end, LinkClosed::ByPeer, context);
-            self.leave(id, end, left);
-            self.look_for_silence(id, context);
+            let closed_state = self.send_close(id, end, LinkClosed::ByPeer, context);
+            self.close_end(id, end, closed_state);
+            self.update_idle_timers(id, context);
         }
     }
 
@@ -217,21 +223,23 @@ impl<P> Links<P> {
                 sequence,
                 item,
             } => {
-                let there = &mut self.link_mut(link)?.ends[end as usize];
-                if batch != there.batch {
+                let receiver = &mut self.link_mut(link)?.ends[end as usize];
+                if batch != receiver.batch {
                     return None;
                 }
-                if leaves > there.sender_gone {
+                if leaves > receiver.sender_crashed_at {
                     // The sender crashed before this item was transmitted, so it and all later
                     // items are lost.
-                    there.lose_all_under_way();
+                    receiver.discard_in_flight();
                     self.remove_if_closed(link);
                     return None;
                 }
-                let too_late = there.cut_since.is_some_and(|since| leaves > since);
-                let first_held_up = there.held_up.first_key_value();
-                if too_late || first_held_up.is_some_and(|(first, _)| *first < sequence) {
-                    there.held_up.insert(sequence, (item, 0));
+                let too_late = receiver
+                    .partitioned_since
+                    .is_some_and(|since| leaves > since);
+                let first_blocked = receiver.blocked.first_key_value();
+                if too_late || first_blocked.is_some_and(|(first, _)| *first < sequence) {
+                    receiver.blocked.insert(sequence, (item, 0));
                     return None;
                 }
                 self.arrive(link, end, batch, sequence, item, context)
@@ -242,11 +250,11 @@ impl<P> Links<P> {
                 leaves,
                 reason,
             } => {
-                let there = &self.link_mut(link)?.ends[end as usize];
-                if leaves > there.sender_gone {
+                let receiver = &self.link_mut(link)?.ends[end as usize];
+                if leaves > receiver.sender_crashed_at {
                     return None;
                 }
-                self.end_closed(link, end, reason, State::Left)
+                self.end_closed(link, end, reason, LinkEndState::ClosedWithNotice)
             }
             LinkEvent::Silence {
                 link,
@@ -257,18 +265,19 @@ impl<P> Links<P> {
                 if !here.silent || here.silence != epoch || here.state.is_closed() {
                     return None;
                 }
-                let input = self.end_closed(link, end, LinkClosed::TimedOut, State::Gone);
+                let input = self.end_closed(link, end, LinkClosed::TimedOut, LinkEndState::Gone);
                 // A timeout sends no notification, so the other end must time out too.
-                self.look_for_silence(link, context);
+                self.update_idle_timers(link, context);
                 input
             }
             LinkEvent::ConnectTimeout { link } => {
                 let dialer = &self.link_mut(link)?.ends[DIALER as usize];
-                if dialer.state != State::Waiting {
+                if dialer.state != LinkEndState::Waiting {
                     return None;
                 }
-                let input = self.end_closed(link, DIALER, LinkClosed::Unreachable, State::Gone);
-                self.look_for_silence(link, context);
+                let input =
+                    self.end_closed(link, DIALER, LinkClosed::Unreachable, LinkEndState::Gone);
+                self.update_idle_timers(link, context);
                 input
             }
         }
@@ -279,7 +288,7 @@ impl<P> Links<P> {
         match fault {
             Fault::Crash(node) => self.crashed(*node, context),
             Fault::Restart(node) => self.restarted(*node, context),
-            Fault::Pause(_) | Fault::Resume(_) => self.look_at_all(context),
+            Fault::Pause(_) | Fault::Resume(_) => self.update_all_links(context),
             Fault::PartitionOneWay(..)
             | Fault::Partition(..)
             | Fault::RepairOneWay(..)
@@ -287,9 +296,9 @@ impl<P> Links<P> {
             | Fault::EndPartitionOneWay(..)
             | Fault::EndPartition(..)
             | Fault::RepairAll => {
-                self.look_at_all(context);
+                self.update_all_links(context);
                 for (id, end) in self.all_ends() {
-                    self.release_held_up(id, end, context);
+                    self.release_blocked(id, end, context);
                 }
             }
             Fault::Links(_)
@@ -316,16 +325,16 @@ impl<P> Links<P> {
         end: u8,
         batch: u32,
         sequence: u64,
-        item: Item<P>,
+        item: LinkItem<P>,
         context: &mut Context<I, T>,
     ) -> Option<(NodeIndex, LinkInput<P>)> {
         let link = self.link_mut(id)?;
         let dialer = link.ends[DIALER as usize].state;
         let from = link.ends[other(end) as usize].node;
-        let there = &mut link.ends[end as usize];
-        let (node, state) = (there.node, there.state);
-        if matches!(item, Item::Dial)
-            && dialer == State::Waiting
+        let receiver = &mut link.ends[end as usize];
+        let (node, state) = (receiver.node, receiver.state);
+        if matches!(item, LinkItem::Dial)
+            && dialer == LinkEndState::Waiting
             && (!context.is_up(node) || context.is_paused(node))
         {
             // The acceptor is down or paused, so retry the dial.
@@ -338,31 +347,31 @@ impl<P> Links<P> {
                 sequence,
                 item,
             };
-            context.schedule(now + DIAL_AGAIN, again.into());
+            context.schedule(now + DIAL_RETRY_INTERVAL, again.into());
             return None;
         }
-        there.under_way = there.under_way.saturating_sub(1);
+        receiver.in_flight = receiver.in_flight.saturating_sub(1);
         if state.is_closed() || !context.is_up(node) {
             self.remove_if_closed(id);
             return None;
         }
         match item {
-            Item::Dial => {
-                there.state = State::Open;
-                there.life = context.boot(node);
-                self.transmit(id, DIALER, Item::Accept, 0, context);
-                self.look_for_silence(id, context);
+            LinkItem::Dial => {
+                receiver.state = LinkEndState::Open;
+                receiver.boot = context.boot(node);
+                self.transmit(id, DIALER, LinkItem::Accept, 0, context);
+                self.update_idle_timers(id, context);
                 Some((node, LinkInput::Incoming(id, from)))
             }
-            Item::Accept => {
-                there.state = State::Open;
-                self.look_for_silence(id, context);
-                self.release_held_up(id, ACCEPTOR, context);
+            LinkItem::Accept => {
+                receiver.state = LinkEndState::Open;
+                self.update_idle_timers(id, context);
+                self.release_blocked(id, ACCEPTOR, context);
                 Some((node, LinkInput::Opened(id, from)))
             }
-            Item::Message(message) => Some((node, LinkInput::Message(id, from, message))),
-            Item::Finish => {
-                self.leave(id, end, State::Left);
+            LinkItem::Message(message) => Some((node, LinkInput::Message(id, from, message))),
+            LinkItem::Finish => {
+                self.close_end(id, end, LinkEndState::ClosedWithNotice);
                 Some((node, LinkInput::Finished(id, from)))
             }
         }
@@ -373,25 +382,25 @@ impl<P> Links<P> {
         &mut self,
         id: LinkId,
         end: u8,
-        item: Item<P>,
+        item: LinkItem<P>,
         len: usize,
         context: &mut Context<I, T>,
     ) {
         if let Some(link) = self.link_mut(id) {
-            let there = &mut link.ends[end as usize];
-            let sequence = there.next_sequence;
-            there.next_sequence += 1;
-            there.under_way += 1;
-            self.send_on(id, end, sequence, item, len, context);
+            let receiver = &mut link.ends[end as usize];
+            let sequence = receiver.next_sequence;
+            receiver.next_sequence += 1;
+            receiver.in_flight += 1;
+            self.send_or_block(id, end, sequence, item, len, context);
         }
     }
 
-    fn send_on<I, T: From<LinkEvent<P>>>(
+    fn send_or_block<I, T: From<LinkEvent<P>>>(
         &mut self,
         id: LinkId,
         end: u8,
         sequence: u64,
-        item: Item<P>,
+        item: LinkItem<P>,
         len: usize,
         context: &mut Context<I, T>,
     ) {
@@ -399,20 +408,22 @@ impl<P> Links<P> {
             return;
         };
         let not_open = end == ACCEPTOR
-            && link.ends[DIALER as usize].state == State::Waiting
-            && !matches!(item, Item::Dial);
+            && link.ends[DIALER as usize].state == LinkEndState::Waiting
+            && !matches!(item, LinkItem::Dial);
         let from = link.ends[other(end) as usize].node;
-        let there = &mut link.ends[end as usize];
+        let receiver = &mut link.ends[end as usize];
         // To preserve order, an item must queue behind any blocked items.
-        if not_open || !there.held_up.is_empty() || context.faults.is_partitioned(from, there.node)
+        if not_open
+            || !receiver.blocked.is_empty()
+            || context.faults.is_partitioned(from, receiver.node)
         {
-            there.held_up.insert(sequence, (item, len));
+            receiver.blocked.insert(sequence, (item, len));
             return;
         }
         let now = context.now();
-        let sent = context.faults.reliable(now, from, there.node, len);
-        there.last_arrival = there.last_arrival.max(sent.arrives);
-        let (at, batch, leaves) = (there.last_arrival, there.batch, sent.leaves);
+        let sent = context.faults.reliable(now, from, receiver.node, len);
+        receiver.last_arrival = receiver.last_arrival.max(sent.arrives);
+        let (at, batch, leaves) = (receiver.last_arrival, receiver.batch, sent.leaves);
         let arrival = LinkEvent::Arrival {
             link: id,
             end,
@@ -425,7 +436,7 @@ impl<P> Links<P> {
     }
 
     /// Sends the blocked items for `end`. Items that still cannot be sent are queued again.
-    fn release_held_up<I, T: From<LinkEvent<P>>>(
+    fn release_blocked<I, T: From<LinkEvent<P>>>(
         &mut self,
         id: LinkId,
         end: u8,
@@ -434,34 +445,34 @@ impl<P> Links<P> {
         let Some(link) = self.link_mut(id) else {
             return;
         };
-        for (sequence, (item, len)) in std::mem::take(&mut link.ends[end as usize].held_up) {
-            self.send_on(id, end, sequence, item, len, context);
+        for (sequence, (item, len)) in std::mem::take(&mut link.ends[end as usize].blocked) {
+            self.send_or_block(id, end, sequence, item, len, context);
         }
     }
 
     /// Notifies the other end that `end` is closing, and returns the new state for `end`.
-    fn send_word<I, T: From<LinkEvent<P>>>(
+    fn send_close<I, T: From<LinkEvent<P>>>(
         &mut self,
         id: LinkId,
         end: u8,
         reason: LinkClosed,
         context: &mut Context<I, T>,
-    ) -> State {
+    ) -> LinkEndState {
         let Some(link) = self.link_mut(id) else {
-            return State::Gone;
+            return LinkEndState::Gone;
         };
         let (from, to) = (
             link.ends[end as usize].node,
             link.ends[other(end) as usize].node,
         );
-        let refuses = end == ACCEPTOR && link.ends[DIALER as usize].state == State::Waiting;
+        let refuses = end == ACCEPTOR && link.ends[DIALER as usize].state == LinkEndState::Waiting;
         if refuses {
             // Discard the pending accept, so that the dialer sees only the refusal.
-            link.ends[DIALER as usize].lose_all_under_way();
+            link.ends[DIALER as usize].discard_in_flight();
         }
         // The close notification is sent only once, so a partition drops it.
         if context.faults.is_partitioned(from, to) {
-            return State::Gone;
+            return LinkEndState::Gone;
         }
         let reason = if refuses { LinkClosed::Refused } else { reason };
         let now = context.now();
@@ -473,7 +484,7 @@ impl<P> Links<P> {
             reason,
         };
         context.schedule(sent.arrives, gone.into());
-        State::Left
+        LinkEndState::ClosedWithNotice
     }
 
     /// Closes `end` and returns the input that notifies its node, if any.
@@ -482,28 +493,30 @@ impl<P> Links<P> {
         id: LinkId,
         end: u8,
         reason: LinkClosed,
-        left: State,
+        closed_state: LinkEndState,
     ) -> Option<(NodeIndex, LinkInput<P>)> {
         let link = self.link_mut(id)?;
         let from = link.ends[other(end) as usize].node;
-        let there = &link.ends[end as usize];
-        let (node, state) = (there.node, there.state);
+        let receiver = &link.ends[end as usize];
+        let (node, state) = (receiver.node, receiver.state);
         if !state.is_closed() {
-            self.leave(id, end, left);
+            self.close_end(id, end, closed_state);
         }
         match state {
-            State::Left | State::Gone => None,
-            State::Waiting if end == DIALER => Some((node, LinkInput::Failed(id, from, reason))),
-            State::Waiting => None,
-            State::Open => Some((node, LinkInput::Closed(id, from, reason))),
+            LinkEndState::ClosedWithNotice | LinkEndState::Gone => None,
+            LinkEndState::Waiting if end == DIALER => {
+                Some((node, LinkInput::Failed(id, from, reason)))
+            }
+            LinkEndState::Waiting => None,
+            LinkEndState::Open => Some((node, LinkInput::Closed(id, from, reason))),
         }
     }
 
     /// Moves `end` to a closed state and discards everything in flight to it.
-    fn leave(&mut self, id: LinkId, end: u8, left: State) {
+    fn close_end(&mut self, id: LinkId, end: u8, closed_state: LinkEndState) {
         if let Some(link) = self.link_mut(id) {
-            link.ends[end as usize].state = left;
-            link.ends[end as usize].lose_all_under_way();
+            link.ends[end as usize].state = closed_state;
+            link.ends[end as usize].discard_in_flight();
         }
         self.remove_if_closed(id);
     }
@@ -515,7 +528,7 @@ impl<P> Links<P> {
             // is in flight to it.
             dialer.state.is_closed()
                 && (acceptor.state.is_closed()
-                    || acceptor.state == State::Waiting && acceptor.under_way == 0)
+                    || acceptor.state == LinkEndState::Waiting && acceptor.in_flight == 0)
         };
         if self.link_mut(id).is_some_and(closed) {
             self.slots[id.slot as usize].link = None;
@@ -525,7 +538,7 @@ impl<P> Links<P> {
 
     fn link_mut(&mut self, id: LinkId) -> Option<&mut Link<P>> {
         let slot = self.slots.get_mut(id.slot as usize)?;
-        if slot.unique == id.unique {
+        if slot.generation == id.generation {
             slot.link.as_mut()
         } else {
             None
@@ -547,10 +560,10 @@ impl<P> Links<P> {
             .zip(&self.slots)
             .filter(|(_, slot)| slot.link.is_some());
         numbered
-            .flat_map(|(slot, place)| {
+            .flat_map(|(slot, entry)| {
                 let id = LinkId {
                     slot,
-                    unique: place.unique,
+                    generation: entry.generation,
                 };
                 [(id, DIALER), (id, ACCEPTOR)]
             })

@@ -33,13 +33,16 @@ impl Default for LinkConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId {
     pub(super) slot: u32,
-    pub(super) unique: u32,
+    pub(super) generation: u32,
 }
 
 #[cfg(test)]
 impl LinkId {
     pub(in super::super) const fn for_test(slot: u32) -> Self {
-        Self { slot, unique: 0 }
+        Self {
+            slot,
+            generation: 0,
+        }
     }
 }
 
@@ -90,7 +93,7 @@ pub enum LinkEvent<P> {
         leaves: SimTime,
         batch: u32,
         sequence: u64,
-        item: Item<P>,
+        item: LinkItem<P>,
     },
     /// A close notification arrives at one end.
     #[doc(hidden)]
@@ -111,7 +114,7 @@ pub enum LinkEvent<P> {
 /// The unit of transmission on a link.
 #[doc(hidden)]
 #[derive(Clone, Debug)]
-pub enum Item<P> {
+pub enum LinkItem<P> {
     Dial,
     Accept,
     Message(P),
@@ -119,43 +122,43 @@ pub enum Item<P> {
 }
 
 /// The interval between attempts to dial an unresponsive node.
-pub(super) const DIAL_AGAIN: Duration = Duration::from_millis(500);
+pub(super) const DIAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) const DIALER: u8 = 0;
 pub(super) const ACCEPTOR: u8 = 1;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum LinkEndState {
     /// The acceptor has not received the dial, or the dialer has not received the accept.
     Waiting,
     Open,
     /// Closed, and a notification was sent to the peer.
-    Left,
+    ClosedWithNotice,
     /// Closed without notifying the peer.
     Gone,
 }
 
-impl State {
+impl LinkEndState {
     pub(super) const fn is_closed(self) -> bool {
-        matches!(self, Self::Left | Self::Gone)
+        matches!(self, Self::ClosedWithNotice | Self::Gone)
     }
 }
 
 /// One end of a link, including the traffic in flight to it.
-pub(super) struct End<P> {
+pub(super) struct LinkEnd<P> {
     pub(super) node: NodeIndex,
-    pub(super) life: u32,
-    pub(super) state: State,
+    pub(super) boot: u32,
+    pub(super) state: LinkEndState,
     /// The latest scheduled arrival. To preserve order, no later item arrives before this time.
     pub(super) last_arrival: SimTime,
     /// The time since which the path to this end has been partitioned.
-    pub(super) cut_since: Option<SimTime>,
+    pub(super) partitioned_since: Option<SimTime>,
     /// The items for this end that are blocked by a partition or by the handshake, keyed by
     /// sequence number.
-    pub(super) held_up: BTreeMap<u64, (Item<P>, usize)>,
+    pub(super) blocked: BTreeMap<u64, (LinkItem<P>, usize)>,
     pub(super) next_sequence: u64,
     /// The number of items in flight to this end, including blocked ones.
-    pub(super) under_way: usize,
+    pub(super) in_flight: usize,
     /// A counter that is incremented to invalidate the scheduled arrivals.
     pub(super) batch: u32,
     /// Whether this end exceeded the queue limit and is about to be closed.
@@ -164,38 +167,38 @@ pub(super) struct End<P> {
     pub(super) silent: bool,
     pub(super) silence: u32,
     /// The time at which the sender crashed. Items that would have been transmitted later are lost.
-    pub(super) sender_gone: SimTime,
+    pub(super) sender_crashed_at: SimTime,
 }
 
-impl<P> End<P> {
-    pub(super) const fn new(node: NodeIndex, life: u32) -> Self {
+impl<P> LinkEnd<P> {
+    pub(super) const fn new(node: NodeIndex, boot: u32) -> Self {
         Self {
             node,
-            life,
-            state: State::Waiting,
+            boot,
+            state: LinkEndState::Waiting,
             last_arrival: SimTime::ZERO,
-            cut_since: None,
-            held_up: BTreeMap::new(),
+            partitioned_since: None,
+            blocked: BTreeMap::new(),
             next_sequence: 0,
-            under_way: 0,
+            in_flight: 0,
             batch: 0,
             overflowed: false,
             silent: false,
             silence: 0,
-            sender_gone: SimTime::NEVER,
+            sender_crashed_at: SimTime::NEVER,
         }
     }
 
     /// Discards everything in flight to this end.
-    pub(super) fn lose_all_under_way(&mut self) {
+    pub(super) fn discard_in_flight(&mut self) {
         self.batch += 1;
-        self.under_way = 0;
-        self.held_up.clear();
+        self.in_flight = 0;
+        self.blocked.clear();
     }
 }
 
 pub(super) struct Link<P> {
-    pub(super) ends: [End<P>; 2],
+    pub(super) ends: [LinkEnd<P>; 2],
 }
 
 pub(super) const fn other(end: u8) -> u8 {

@@ -14,7 +14,7 @@ const EXAMPLES: usize = 3;
 
 /// The result of checking a history.
 #[derive(Debug, Default)]
-pub(crate) struct Findings {
+pub(crate) struct CheckReport {
     /// The number of writes and strong reads that were started.
     pub(crate) operations: usize,
     /// The number of acknowledged writes.
@@ -24,10 +24,10 @@ pub(crate) struct Findings {
     /// The longest period without an acknowledged write.
     pub(crate) longest_pause: Duration,
     /// The violations. The run has passed if this is empty.
-    pub(crate) wrong: Vec<String>,
+    pub(crate) violations: Vec<String>,
 }
 
-impl Findings {
+impl CheckReport {
     /// Creates the result of a schedule that has dedicated checks and has passed them.
     pub(crate) fn passed(acknowledged: usize, longest_pause: Duration) -> Self {
         Self {
@@ -40,7 +40,7 @@ impl Findings {
 }
 
 /// A pending strong read.
-struct Reading {
+struct PendingRead {
     /// The length of `known` when the read began.
     known: usize,
     /// Whether clients had been instructed to stop writing before the read began.
@@ -49,17 +49,17 @@ struct Reading {
 
 /// The state of the checker while it scans a history.
 #[derive(Default)]
-struct Walk {
-    findings: Findings,
+struct HistoryChecker {
+    report: CheckReport,
     /// The history index at which the write of each value began.
     written: BTreeMap<u64, usize>,
     acknowledged: BTreeSet<u64>,
-    refused: BTreeSet<u64>,
+    rejected: BTreeSet<u64>,
     repeated: BTreeSet<u64>,
     /// All values that have been acknowledged or read, in history order.
     known: Vec<u64>,
     seen: BTreeSet<u64>,
-    reads: BTreeMap<u32, Reading>,
+    reads: BTreeMap<u32, PendingRead>,
     /// For each running client, the acknowledged values that its final read missed, or `None`
     /// before that read.
     running: BTreeMap<u32, Option<BTreeSet<u64>>>,
@@ -69,30 +69,30 @@ struct Walk {
     healed: Option<(usize, Duration)>,
     has_stopped: bool,
     /// The time from the end of the faults until each client's first new write was acknowledged.
-    back: BTreeMap<u32, Duration>,
+    resumed_after: BTreeMap<u32, Duration>,
 }
 
 /// Checks a complete history. Each client that is running at the end must have completed a write
 /// within `bound` after the faults.
-pub(crate) fn check(history: &[Entry], bound: Duration) -> Findings {
-    let mut walk = Walk::default();
-    for (place, entry) in history.iter().enumerate() {
-        walk.step(place, entry);
+pub(crate) fn check(history: &[Entry], bound: Duration) -> CheckReport {
+    let mut checker = HistoryChecker::default();
+    for (index, entry) in history.iter().enumerate() {
+        checker.step(index, entry);
     }
-    walk.findings.longest_pause = longest_pause(history);
-    walk.conclude(bound)
+    checker.report.longest_pause = longest_pause(history);
+    checker.conclude(bound)
 }
 
-impl Walk {
-    fn step(&mut self, place: usize, entry: &Entry) {
+impl HistoryChecker {
+    fn step(&mut self, index: usize, entry: &Entry) {
         let client = entry.client;
         match &entry.event {
             Event::Started => {
                 self.running.insert(client, None);
             }
             Event::Write(value) => {
-                self.findings.operations += 1;
-                self.written.insert(*value, place);
+                self.report.operations += 1;
+                self.written.insert(*value, index);
                 self.open.entry(client).or_default().insert(*value);
                 self.running.entry(client).or_default();
             }
@@ -106,24 +106,24 @@ impl Walk {
                 if let Some((healed, at)) = self.healed
                     && self.written.get(value).is_some_and(|begun| *begun > healed)
                 {
-                    self.back.entry(client).or_insert(entry.at - at);
+                    self.resumed_after.entry(client).or_insert(entry.at - at);
                 }
             }
             Event::Refused(value, _) => {
                 self.close(client, *value);
-                self.refused.insert(*value);
+                self.rejected.insert(*value);
             }
             Event::Unknown(value, _) => self.close(client, *value),
             Event::BeginsRead(number) => {
-                self.findings.operations += 1;
-                let reading = Reading {
+                self.report.operations += 1;
+                let pending = PendingRead {
                     known: self.known.len(),
                     is_last: self.has_stopped,
                 };
-                self.reads.insert(*number, reading);
+                self.reads.insert(*number, pending);
             }
-            Event::Read(number, shown) => self.read(client, *number, shown),
-            Event::Healed => self.healed = Some((place, entry.at)),
+            Event::Read(number, returned) => self.read(client, *number, returned),
+            Event::Healed => self.healed = Some((index, entry.at)),
             Event::Ended => {
                 self.running.remove(&client);
                 self.open.remove(&client);
@@ -148,82 +148,82 @@ impl Walk {
         }
     }
 
-    fn read(&mut self, client: u32, number: u32, shown: &Ranges) {
-        let Some(reading) = self.reads.remove(&number) else {
+    fn read(&mut self, client: u32, number: u32, returned: &Ranges) {
+        let Some(pending) = self.reads.remove(&number) else {
             let text = format!("client {client} answered a read that was not requested");
-            self.findings.wrong.push(text);
+            self.report.violations.push(text);
             return;
         };
-        let known = self.known[..reading.known].iter().copied();
-        let missing: BTreeSet<u64> = known.filter(|it| !contains(shown, *it)).collect();
-        if reading.is_last {
+        let known = self.known[..pending.known].iter().copied();
+        let missing: BTreeSet<u64> = known.filter(|it| !contains(returned, *it)).collect();
+        if pending.is_last {
             let lost = missing.intersection(&self.acknowledged).copied();
             self.running.insert(client, Some(lost.collect()));
         }
         self.stale.extend(missing);
-        for value in shown.iter().flat_map(|(first, last)| *first..=*last) {
+        for value in returned.iter().flat_map(|(first, last)| *first..=*last) {
             self.learn(value);
         }
     }
 
-    fn conclude(mut self, bound: Duration) -> Findings {
-        let mut findings = self.findings;
-        let mut wrong = std::mem::take(&mut findings.wrong);
-        findings.acknowledged = self.acknowledged.len();
+    fn conclude(mut self, bound: Duration) -> CheckReport {
+        let mut report = self.report;
+        let mut violations = std::mem::take(&mut report.violations);
+        report.acknowledged = self.acknowledged.len();
         for (client, lost) in &self.running {
             let Some(lost) = lost else {
-                wrong.push(format!("client {client} cannot read after all writes"));
+                violations.push(format!("client {client} cannot read after all writes"));
                 continue;
             };
             if !lost.is_empty() {
                 let values = Values(lost);
-                wrong.push(format!(
+                violations.push(format!(
                     "client {client} is missing acknowledged writes: {values}"
                 ));
             }
-            findings.lost.extend(lost);
+            report.lost.extend(lost);
         }
-        let mut say = |what: &str, values: &BTreeSet<u64>| {
+        let mut add_violation = |what: &str, values: &BTreeSet<u64>| {
             if !values.is_empty() {
-                wrong.push(format!("{what}: {}", Values(values)));
+                violations.push(format!("{what}: {}", Values(values)));
             }
         };
         let is_invented = |value: &u64| !self.written.contains_key(value);
         let invented = self.seen.iter().copied().filter(is_invented).collect();
-        say("read but never written", &invented);
-        let undead = self.refused.intersection(&self.seen).copied().collect();
-        say("read although the write was rejected", &undead);
-        say("written twice", &self.repeated);
-        self.stale.retain(|value| !findings.lost.contains(value));
-        say(
+        add_violation("read but never written", &invented);
+        let rejected_but_read = self.rejected.intersection(&self.seen).copied().collect();
+        add_violation("read although the write was rejected", &rejected_but_read);
+        add_violation("written twice", &self.repeated);
+        self.stale.retain(|value| !report.lost.contains(value));
+        add_violation(
             "missed by a strong read although previously visible",
             &self.stale,
         );
         for (client, open) in &self.open {
             if !open.is_empty() {
                 let values = Values(open);
-                wrong.push(format!(
+                violations.push(format!(
                     "client {client} has writes without an outcome: {values}"
                 ));
             }
         }
         for client in self.running.keys() {
-            match self.back.get(client) {
+            match self.resumed_after.get(client) {
                 Some(after) if *after <= bound => {}
-                Some(after) => wrong.push(format!(
+                Some(after) => violations.push(format!(
                     "client {client} resumed writing only {:.1} s after the faults",
                     after.as_secs_f64()
                 )),
-                None => wrong.push(format!(
+                None => violations.push(format!(
                     "client {client} never resumed writing after the faults"
                 )),
             }
         }
         if self.running.is_empty() {
-            wrong.push("no client is running at the end".to_owned());
+            violations.push("no client is running at the end".to_owned());
         }
-        findings.wrong = wrong;
-        findings
+        report.violations = violations;
+        report
     }
 }
 

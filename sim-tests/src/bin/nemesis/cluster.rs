@@ -20,17 +20,17 @@ use crate::runs::name;
 use crate::{Failure, Storage};
 
 /// The time limit for each node to resume writing after a fault.
-pub(crate) const BOUND: Duration = Duration::from_secs(30);
+pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time limit for one step of a schedule that has its own workload.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time limit for a write to have an outcome: the default command timeout of 30 s, plus a
 /// margin for paused nodes.
-const OUTCOME_MAX: Duration = Duration::from_secs(35);
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// The time limit for a graceful shutdown.
-const LEAVING_MAX: Duration = Duration::from_secs(15);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The interval between strong reads on all nodes.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ const TURN: Duration = Duration::from_millis(50);
 const EVENTS_PER_TURN: usize = 1_000;
 
 /// A running node.
-struct Node {
+struct RunningNode {
     process: Process,
     client: u32,
     is_paused: bool,
@@ -66,7 +66,7 @@ struct Node {
 
 /// The parameters for the next start of a node.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Start {
+pub(crate) struct StartParameters {
     /// The number of times that the node has been started.
     processes: u32,
     /// The number of the node's key, starting at 0. With a different key, the node returns as a new
@@ -80,7 +80,7 @@ pub(crate) struct Start {
 }
 
 /// The environment of a run.
-pub(crate) struct Place<'a> {
+pub(crate) struct RunEnv<'a> {
     pub(crate) hosts: Hosts<'a>,
     pub(crate) interrupted: &'a AtomicBool,
     /// The executable of the other build, if any.
@@ -89,39 +89,39 @@ pub(crate) struct Place<'a> {
     pub(crate) directory: &'a Path,
 }
 
-pub(crate) struct Cluster<'a> {
-    place: Place<'a>,
+pub(crate) struct ProcessCluster<'a> {
+    env: RunEnv<'a>,
     storage: Storage,
     /// The number of nodes if all are running.
     pub(crate) size: u32,
     begun: Instant,
-    nodes: BTreeMap<u32, Node>,
-    starts: BTreeMap<u32, Start>,
-    said: Receiver<(u32, Event)>,
+    nodes: BTreeMap<u32, RunningNode>,
+    starts: BTreeMap<u32, StartParameters>,
+    receiver: Receiver<(u32, Event)>,
     sender: Sender<(u32, Event)>,
     reads: u32,
     next_read: Instant,
     pub(crate) history: Vec<Entry>,
     /// The violations that the history does not reveal.
-    pub(crate) wrong: Vec<String>,
+    pub(crate) violations: Vec<String>,
 }
 
-impl<'a> Cluster<'a> {
-    pub(crate) fn new(place: Place<'a>, size: u32, storage: Storage) -> Self {
-        let (sender, said) = channel();
+impl<'a> ProcessCluster<'a> {
+    pub(crate) fn new(env: RunEnv<'a>, size: u32, storage: Storage) -> Self {
+        let (sender, receiver) = channel();
         Self {
-            place,
+            env,
             storage,
             size,
             begun: Instant::now(),
             nodes: BTreeMap::new(),
             starts: BTreeMap::new(),
-            said,
+            receiver,
             sender,
             reads: 0,
             next_read: Instant::now(),
             history: Vec::new(),
-            wrong: Vec::new(),
+            violations: Vec::new(),
         }
     }
 
@@ -133,7 +133,7 @@ impl<'a> Cluster<'a> {
     pub(crate) fn start(&mut self, number: u32) -> Result<(), Failure> {
         let start = self.starts.entry(number).or_default();
         start.processes += 1;
-        let Start {
+        let StartParameters {
             processes,
             key,
             changed,
@@ -141,9 +141,9 @@ impl<'a> Cluster<'a> {
             workload,
         } = *start;
         let client = number * PROCESSES_MAX + processes;
-        let other = self.place.other.filter(|_| is_other);
+        let other = self.env.other.filter(|_| is_other);
         let program = other.map_or_else(std::env::current_exe, |it| Ok(it.to_owned()))?;
-        let mut command = self.place.hosts.node_command(number, &program);
+        let mut command = self.env.hosts.node_command(number, &program);
         command.args(["--node-key", &secret(number, key)]);
         // Older builds, which the upgrade schedules start, do not have this option.
         if workload != Workload::Map {
@@ -157,7 +157,7 @@ impl<'a> Cluster<'a> {
         if changed > 0 {
             command.args(["--changed", &changed.to_string()]);
         }
-        let directory = self.place.directory;
+        let directory = self.env.directory;
         if self.is_durable() {
             command.args(["--storage", "durable", "--directory"]);
             command.arg(directory.join(format!("node-{number}-key-{key}")));
@@ -173,7 +173,7 @@ impl<'a> Cluster<'a> {
                 event.unwrap_or_else(|_| Event::Failed(format!("unexpected output '{line}'")));
             sender.send((client, event)).is_ok()
         })?;
-        let node = Node {
+        let node = RunningNode {
             process,
             client,
             is_paused: false,
@@ -188,7 +188,7 @@ impl<'a> Cluster<'a> {
             has_read: None,
         };
         self.nodes.insert(number, node);
-        self.note(client, Event::Started);
+        self.record(client, Event::Started);
         Ok(())
     }
 
@@ -203,7 +203,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Returns the parameters for the next start of a node.
-    pub(crate) fn start_of(&mut self, number: u32) -> &mut Start {
+    pub(crate) fn start_of(&mut self, number: u32) -> &mut StartParameters {
         self.starts.entry(number).or_default()
     }
 
@@ -220,7 +220,7 @@ impl<'a> Cluster<'a> {
             return None;
         };
         let id = SecretKey::from(secret(peer, key(peer)).as_str()).peer_id();
-        Some(PeerAddr::new(id, [self.place.hosts.address(peer)]))
+        Some(PeerAddr::new(id, [self.env.hosts.address(peer)]))
     }
 
     /// Kills nodes.
@@ -237,27 +237,27 @@ impl<'a> Cluster<'a> {
 
     /// Kills the process if it is still running, and processes its remaining output.
     fn end(&mut self, number: u32) {
-        let Some(Node {
+        let Some(RunningNode {
             client, process, ..
         }) = self.nodes.remove(&number)
         else {
             return;
         };
         drop(process);
-        while let Ok((client, event)) = self.said.try_recv() {
-            self.hear(client, event);
+        while let Ok((client, event)) = self.receiver.try_recv() {
+            self.on_event(client, event);
         }
-        self.note(client, Event::Ended);
+        self.record(client, Event::Ended);
     }
 
     /// Waits until a node reports that it is safe to stop.
     pub(crate) fn wait_until_safe(&mut self, number: u32) -> Result<(), Failure> {
         if let Some(node) = self.nodes.get_mut(&number) {
-            node.process.say(MAY_STOP)?;
+            node.process.write_line(MAY_STOP)?;
         }
         let may_stop = |it: &Self| it.nodes.get(&number).is_some_and(|node| node.may_stop);
-        if !self.wait_until(BOUND, may_stop)? {
-            let limit = BOUND.as_secs();
+        if !self.wait_until(RESUME_TIMEOUT, may_stop)? {
+            let limit = RESUME_TIMEOUT.as_secs();
             self.fail(format!(
                 "node {number} did not become safe to stop within {limit} s"
             ));
@@ -273,12 +273,12 @@ impl<'a> Cluster<'a> {
             if comes_back {
                 node.process.signal("TERM")?;
             } else {
-                node.process.say(LEAVE)?;
+                node.process.write_line(LEAVE)?;
             }
             node.is_leaving = true;
         }
-        if !self.wait_until(LEAVING_MAX, |it| !it.nodes.contains_key(&number))? {
-            let limit = LEAVING_MAX.as_secs();
+        if !self.wait_until(SHUTDOWN_TIMEOUT, |it| !it.nodes.contains_key(&number))? {
+            let limit = SHUTDOWN_TIMEOUT.as_secs();
             self.fail(format!("node {number} has not shut down within {limit} s"));
             self.end(number);
         }
@@ -309,7 +309,7 @@ impl<'a> Cluster<'a> {
         passes: impl Fn(u32, u32) -> bool,
     ) -> Result<(), Failure> {
         self.fault(what);
-        match self.place.hosts {
+        match self.env.hosts {
             Hosts::Namespaces(switch) => Ok(switch.connect(passes)?),
             Hosts::Loopback(_) => Err("loopback cannot be partitioned".to_owned().into()),
         }
@@ -318,13 +318,13 @@ impl<'a> Cluster<'a> {
     /// Records and prints a fault.
     pub(crate) fn fault(&mut self, what: String) {
         println!("{:7.1} s  {what}", self.begun.elapsed().as_secs_f64());
-        self.note(0, Event::Fault(what));
+        self.record(0, Event::Fault(what));
     }
 
     /// Records a violation that the history does not reveal.
     fn fail(&mut self, what: String) {
-        if !self.wrong.contains(&what) {
-            self.wrong.push(what.clone());
+        if !self.violations.contains(&what) {
+            self.violations.push(what.clone());
         }
         self.fault(what);
     }
@@ -343,7 +343,7 @@ impl<'a> Cluster<'a> {
     /// Sends a request to all running nodes.
     pub(crate) fn request_all(&mut self, request: &str) -> Result<(), Failure> {
         for node in self.nodes.values_mut() {
-            node.process.say(request)?;
+            node.process.write_line(request)?;
         }
         Ok(())
     }
@@ -355,10 +355,10 @@ impl<'a> Cluster<'a> {
         goal: &str,
         mut is_reached: impl FnMut(&Self) -> bool,
     ) -> Result<(), Failure> {
-        if !self.wait_until(limit, |it| !it.wrong.is_empty() || is_reached(it))? {
+        if !self.wait_until(limit, |it| !it.violations.is_empty() || is_reached(it))? {
             self.fail(format!("timed out after {limit:?} waiting until {goal}"));
         }
-        match self.wrong.is_empty() {
+        match self.violations.is_empty() {
             true => Ok(()),
             false => Err(Failure::Violation),
         }
@@ -373,7 +373,7 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    fn note(&mut self, client: u32, event: Event) {
+    fn record(&mut self, client: u32, event: Event) {
         let at = self.begun.elapsed();
         self.history.push(Entry { at, client, event });
     }
@@ -384,21 +384,21 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Waits up to `limit` until `is_so` returns `true`. Returns `false` on timeout.
+    /// Waits up to `limit` until `is_reached` returns `true`. Returns `false` on timeout.
     fn wait_until(
         &mut self,
         limit: Duration,
-        mut is_so: impl FnMut(&Self) -> bool,
+        mut is_reached: impl FnMut(&Self) -> bool,
     ) -> Result<bool, Failure> {
         let deadline = Instant::now() + limit;
-        while !is_so(self) {
+        while !is_reached(self) {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return Ok(false);
             }
             if Instant::now() >= self.next_read {
                 self.next_read = Instant::now() + READ_INTERVAL;
-                let writes = |node: &Node| node.acknowledged.is_some();
+                let writes = |node: &RunningNode| node.acknowledged.is_some();
                 self.read(writes)?;
             }
             self.turn(left.min(TURN))?;
@@ -414,18 +414,19 @@ impl<'a> Cluster<'a> {
             .iter()
             .map(|(number, node)| (*number, node.begun));
         let begun: BTreeMap<u32, Option<u64>> = begun.collect();
-        let writes = move |number: &u32, node: &Node| {
+        let writes = move |number: &u32, node: &RunningNode| {
             node.acknowledged.is_some() && node.acknowledged > begun.get(number).copied().flatten()
         };
-        if self.wait_until(BOUND, |it| it.nodes.iter().all(|(n, node)| writes(n, node)))? {
+        if self.wait_until(RESUME_TIMEOUT, |it| {
+            it.nodes.iter().all(|(n, node)| writes(n, node))
+        })? {
             return Ok(true);
         }
-        let silent = self.nodes.iter().filter(|(n, node)| !writes(n, node));
-        let silent: Vec<u32> = silent.map(|(number, _)| *number).collect();
-        let limit = BOUND.as_secs();
-        let text = format!(
-            "nodes {silent:?} did not resume writing within {limit} s after the last fault"
-        );
+        let stuck = self.nodes.iter().filter(|(n, node)| !writes(n, node));
+        let stuck: Vec<u32> = stuck.map(|(number, _)| *number).collect();
+        let limit = RESUME_TIMEOUT.as_secs();
+        let text =
+            format!("nodes {stuck:?} did not resume writing within {limit} s after the last fault");
         self.fail(text);
         Ok(false)
     }
@@ -435,13 +436,15 @@ impl<'a> Cluster<'a> {
     /// Clients continue for `aftermath` once all have resumed writing, to reveal delayed effects of
     /// faults.
     pub(crate) fn conclude(&mut self, aftermath: Duration) -> Result<(), Failure> {
-        self.note(0, Event::Healed);
+        self.record(0, Event::Healed);
         if self.all_write()? {
             self.wait(aftermath)?;
         }
-        self.note(0, Event::Stop);
+        self.record(0, Event::Stop);
         self.request_all(STOP)?;
-        self.wait_until(OUTCOME_MAX, |it| it.nodes.values().all(|it| it.has_settled))?;
+        self.wait_until(OUTCOME_TIMEOUT, |it| {
+            it.nodes.values().all(|it| it.has_settled)
+        })?;
         // The checker reports the clients that cannot read.
         self.all_read().map(drop)
     }
@@ -454,8 +457,8 @@ impl<'a> Cluster<'a> {
     /// Waits until every running node has completed a new strong read. Returns `false` on timeout.
     pub(crate) fn all_read(&mut self) -> Result<bool, Failure> {
         let last = self.reads;
-        let deadline = Instant::now() + BOUND;
-        let reads = |node: &Node| node.has_read > Some(last);
+        let deadline = Instant::now() + RESUME_TIMEOUT;
+        let reads = |node: &RunningNode| node.has_read > Some(last);
         while !self.nodes.values().all(reads) && Instant::now() < deadline {
             self.read(|node| !reads(node))?;
             self.turn(TURN)?;
@@ -463,24 +466,24 @@ impl<'a> Cluster<'a> {
         Ok(self.nodes.values().all(reads))
     }
 
-    /// Starts a strong read on each node for which `may` returns `true` and that has no pending
+    /// Starts a strong read on each node for which `is_selected` returns `true` and that has no pending
     /// read.
-    fn read(&mut self, may: impl Fn(&Node) -> bool) -> Result<(), Failure> {
+    fn read(&mut self, is_selected: impl Fn(&RunningNode) -> bool) -> Result<(), Failure> {
         let numbers: Vec<u32> = self.nodes.keys().copied().collect();
         for number in numbers {
             let Some(node) = self.nodes.get_mut(&number) else {
                 continue;
             };
-            if !node.can_read || node.is_paused || node.reading.is_some() || !may(node) {
+            if !node.can_read || node.is_paused || node.reading.is_some() || !is_selected(node) {
                 continue;
             }
             self.reads += 1;
             let (read, client) = (self.reads, node.client);
             node.reading = Some(read);
-            self.note(client, Event::BeginsRead(read));
+            self.record(client, Event::BeginsRead(read));
             if let Some(node) = self.nodes.get_mut(&number) {
                 // If the process has just exited, the next turn detects it.
-                let _ = node.process.say(&read.to_string());
+                let _ = node.process.write_line(&read.to_string());
             }
         }
         Ok(())
@@ -488,20 +491,20 @@ impl<'a> Cluster<'a> {
 
     /// Waits up to `limit` for events, processes them, and checks for processes that have exited.
     fn turn(&mut self, limit: Duration) -> Result<(), Failure> {
-        if self.place.interrupted.load(Ordering::Relaxed) {
+        if self.env.interrupted.load(Ordering::Relaxed) {
             return Err(Failure::Interrupted);
         }
-        let first = self.said.recv_timeout(limit).into_iter();
+        let first = self.receiver.recv_timeout(limit).into_iter();
         let events: Vec<_> = first
-            .chain(self.said.try_iter())
+            .chain(self.receiver.try_iter())
             .take(EVENTS_PER_TURN)
             .collect();
         for (client, event) in events {
-            self.hear(client, event);
+            self.on_event(client, event);
         }
         let mut ended = Vec::new();
         for (number, node) in &mut self.nodes {
-            if node.process.ended()?.is_some() {
+            if node.process.exit_status()?.is_some() {
                 ended.push((*number, node.is_leaving));
             }
         }
@@ -514,7 +517,7 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    fn hear(&mut self, client: u32, event: Event) {
+    fn on_event(&mut self, client: u32, event: Event) {
         let nodes = self.nodes.values_mut();
         if let Some(node) = nodes.into_iter().find(|node| node.client == client) {
             match &event {
@@ -533,7 +536,7 @@ impl<'a> Cluster<'a> {
         if let Event::Failed(error) = &event {
             self.fail(format!("client {client} failed: {error}"));
         }
-        self.note(client, event);
+        self.record(client, event);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use smalti_sim_tests::versions::told::Said;
+use smalti_sim_tests::versions::reports::NodeReport;
 
 /// Each process of a node is one client. The client numbers of node `n` start at `n` times this
 /// value.
@@ -50,7 +50,7 @@ pub(crate) enum Event {
     /// A consumer received this value, and all earlier values of the same client.
     Received(u64),
     /// A report of the application that the schedule `versions` runs.
-    Application(Said),
+    Application(NodeReport),
     /// The client has failed with this error.
     Failed(String),
     /// The client is about to be instructed to start the strong read with this number.

@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use smalti::groups::{ApplyContext, ConsensusConfig, GroupKey, Serialized, StateMachine, Storage};
 use smalti::{Consistency::Strong, Network, UniqueId, unique_id};
 
-use crate::checker::{Findings, check};
-use crate::cluster::{BOUND, Cluster};
+use crate::checker::{CheckReport, check};
+use crate::cluster::{ProcessCluster, RESUME_TIMEOUT};
 use crate::history::{Event, Ranges, client_of};
-use crate::node::{Requests, STOP, Workload, say};
+use crate::node::{Requests, STOP, Workload, emit};
 use crate::{Failure, Result};
 
 /// The number of commands that each client keeps in flight.
@@ -26,7 +26,7 @@ const IN_FLIGHT: usize = 64;
 const COMMANDS_PER_ROUND: usize = 3_000;
 
 /// Kills and restarts all nodes `rounds` times. Every node reads the ledger after each restart.
-pub(crate) fn run(cluster: &mut Cluster<'_>, rounds: u32) -> Result<Findings, Failure> {
+pub(crate) fn run(cluster: &mut ProcessCluster<'_>, rounds: u32) -> Result<CheckReport, Failure> {
     let all: Vec<u32> = (1..=cluster.size).collect();
     for round in 0..=rounds {
         for number in &all {
@@ -41,7 +41,7 @@ pub(crate) fn run(cluster: &mut Cluster<'_>, rounds: u32) -> Result<Findings, Fa
         }
     }
     cluster.conclude(Duration::ZERO)?;
-    Ok(check(&cluster.history, BOUND))
+    Ok(check(&cluster.history, RESUME_TIMEOUT))
 }
 
 /// Submits consecutive values from `first` at full speed, and answers read requests.
@@ -64,16 +64,16 @@ pub(crate) async fn client(network: &Network, first: u64, mut requests: Requests
         let (mut in_flight, mut value) = (FuturesUnordered::new(), first);
         loop {
             while in_flight.len() < IN_FLIGHT && !is_stopped.get() {
-                say(&Event::Write(value));
+                emit(&Event::Write(value));
                 let pending = group.feed(value).await?;
                 in_flight.push(async move { pending.await.map(|_| value) });
                 value += 1;
             }
             let Some(acknowledged) = in_flight.next().await else {
-                say(&Event::Settled);
+                emit(&Event::Settled);
                 return Result::<()>::Ok(());
             };
-            say(&Event::Acknowledged(acknowledged?));
+            emit(&Event::Acknowledged(acknowledged?));
         }
     };
     let read = async {
@@ -83,7 +83,7 @@ pub(crate) async fn client(network: &Network, first: u64, mut requests: Requests
                 continue;
             }
             let number = request.parse()?;
-            say(&match group.query((), Strong).await {
+            emit(&match group.query((), Strong).await {
                 Ok(ledger) => Event::Read(number, ledger.result.values()?),
                 Err(error) => Event::Unread(number, error.to_string()),
             });

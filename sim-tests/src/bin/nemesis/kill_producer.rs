@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use smalti::Network;
 use smalti::streams::{History, Start, TrySendError};
 
-use crate::checker::{Findings, longest_pause};
-use crate::cluster::{Cluster, STEP_TIMEOUT};
+use crate::checker::{CheckReport, longest_pause};
+use crate::cluster::{ProcessCluster, STEP_TIMEOUT};
 use crate::history::{Event, VALUES_MAX, node_of};
-use crate::node::{Workload, say};
+use crate::node::{Workload, emit};
 use crate::{Failure, Result};
 
 /// The node that consumes during the whole run.
@@ -33,7 +33,7 @@ struct Message {
 }
 
 /// Kills and restarts the producer `rounds` times.
-pub(crate) fn run(cluster: &mut Cluster<'_>, rounds: u32) -> Result<Findings, Failure> {
+pub(crate) fn run(cluster: &mut ProcessCluster<'_>, rounds: u32) -> Result<CheckReport, Failure> {
     cluster.start_workload(FOLLOWER, Workload::Consumer)?;
     for round in 0..rounds as usize {
         cluster.start_workload(PRODUCER, Workload::Producer)?;
@@ -61,7 +61,7 @@ pub(crate) fn run(cluster: &mut Cluster<'_>, rounds: u32) -> Result<Findings, Fa
         }
         missing.is_empty()
     })?;
-    Ok(Findings::passed(syncs, longest_pause(&cluster.history)))
+    Ok(CheckReport::passed(syncs, longest_pause(&cluster.history)))
 }
 
 /// Sends consecutive values from `first`, and reports each sync as an acknowledgement.
@@ -81,7 +81,7 @@ pub(crate) async fn produce(network: &Network, first: u64) -> Result<()> {
         }
         if value.is_multiple_of(SYNC_INTERVAL) {
             producer.synced().await?;
-            say(&Event::Acknowledged(value));
+            emit(&Event::Acknowledged(value));
         }
     }
     std::future::pending().await
@@ -97,7 +97,7 @@ pub(crate) async fn consume(network: &Network) -> Result<()> {
             return Err(format!("received value {value} after {previous}").into());
         }
         if value.is_multiple_of(SYNC_INTERVAL) {
-            say(&Event::Received(value));
+            emit(&Event::Received(value));
         }
         previous = value;
     }

@@ -52,7 +52,7 @@ Exit codes:
 #[command(name = "nemesis", version, after_help = NOTES, max_term_width = 120)]
 struct Cli {
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<NemesisCommand>,
     #[command(flatten)]
     options: Options,
 }
@@ -84,7 +84,7 @@ struct Options {
 }
 
 #[derive(Subcommand)]
-enum Command {
+enum NemesisCommand {
     /// Run one node (started by the tool itself)
     #[command(hide = true)]
     Node(NodeOptions),
@@ -157,7 +157,7 @@ impl From<String> for Failure {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let result = match &cli.command {
-        Some(Command::Node(options)) => node::run(options).map(|()| true),
+        Some(NemesisCommand::Node(options)) => node::run(options).map(|()| true),
         None => runs::run(&cli.options).map_err(Into::into),
     };
     match result {

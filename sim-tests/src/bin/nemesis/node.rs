@@ -70,7 +70,7 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
             builder = builder.with_data_dir(directory);
         }
         let network = builder.build().await?;
-        let (first, requests) = (options.first, listen());
+        let (first, requests) = (options.first, read_requests());
         let workload = async {
             match options.workload {
                 Workload::Map => client(&network, options, settings.consensus, requests).await,
@@ -84,7 +84,7 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
         smalti::select! {
             _ = terminate.recv() => (),
             result = workload => if let Err(error) = result {
-                say(&Event::Failed(error.to_string()));
+                emit(&Event::Failed(error.to_string()));
             },
         }
         network.shutdown().await;
@@ -94,7 +94,7 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
 
 /// Writes an event to standard output as one line and flushes it, because only reported events
 /// count. Errors are ignored, since this process exits soon if its parent has exited.
-pub(crate) fn say(event: &Event) {
+pub(crate) fn emit(event: &Event) {
     if let Ok(line) = serde_json::to_string(event) {
         let mut out = std::io::stdout().lock();
         let _ = writeln!(out, "{line}").and_then(|()| out.flush());
@@ -114,14 +114,14 @@ async fn client(
         .with_config(config)
         .online_writer()
         .await?;
-    let places = Arc::new(Semaphore::new(WRITES_MAX as usize));
-    let writes = tokio::spawn(write(map.clone(), places.clone(), options.first));
+    let permits = Arc::new(Semaphore::new(WRITES_MAX as usize));
+    let writes = tokio::spawn(write(map.clone(), permits.clone(), options.first));
     while let Some(line) = requests.recv().await {
         if line == MAY_STOP {
             let condition = map.when().safe_to_stop();
             tokio::spawn(async move {
                 if condition.await.is_ok() {
-                    say(&Event::MayStop);
+                    emit(&Event::MayStop);
                 }
             });
             continue;
@@ -135,10 +135,10 @@ async fn client(
             continue;
         }
         writes.abort();
-        let places = places.clone();
+        let permits = permits.clone();
         tokio::spawn(async move {
-            if places.acquire_many(WRITES_MAX).await.is_ok() {
-                say(&Event::Settled);
+            if permits.acquire_many(WRITES_MAX).await.is_ok() {
+                emit(&Event::Settled);
             }
         });
     }
@@ -147,8 +147,8 @@ async fn client(
 
 /// Returns the lines of standard input. The input closes when the parent exits, and this process
 /// then exits too.
-fn listen() -> Requests {
-    let (sender, told) = mpsc::unbounded_channel();
+fn read_requests() -> Requests {
+    let (sender, receiver) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
         let lines = std::io::stdin().lock().lines();
         for line in lines.map_while(Result::ok) {
@@ -158,36 +158,36 @@ fn listen() -> Requests {
         }
         std::process::exit(1);
     });
-    told
+    receiver
 }
 
 /// Writes consecutive values from `first` until the task is aborted.
-async fn write(map: MapWriter<u64, u64>, places: Arc<Semaphore>, first: u64) {
+async fn write(map: MapWriter<u64, u64>, permits: Arc<Semaphore>, first: u64) {
     let mut ticks = tokio::time::interval(WRITE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for value in first.. {
         ticks.tick().await;
-        let Ok(place) = places.clone().acquire_owned().await else {
+        let Ok(permit) = permits.clone().acquire_owned().await else {
             return;
         };
         // There is no await point from here on, so an abort cannot interrupt a write that has been
         // reported.
-        say(&Event::Write(value));
+        emit(&Event::Write(value));
         let map = map.clone();
         tokio::spawn(async move {
-            say(&match map.insert(value, value).await {
+            emit(&match map.insert(value, value).await {
                 Ok(written) if written.output.is_some() => Event::Repeated(value),
                 Ok(_) => Event::Acknowledged(value),
                 Err(error) if error.is_rejected() => Event::Refused(value, error.to_string()),
                 Err(error) => Event::Unknown(value, error.to_string()),
             });
-            drop(place);
+            drop(permit);
         });
     }
 }
 
 async fn read(map: MapWriter<u64, u64>, number: u32) {
-    say(&match map.strong().await {
+    emit(&match map.strong().await {
         Ok(view) => Event::Read(number, ranges(view.values().copied())),
         Err(error) => Event::Unread(number, error.to_string()),
     });

@@ -11,8 +11,8 @@ use clap::ValueEnum;
 use smalti_sim::rng::Streams;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::checker::Findings;
-use crate::cluster::{Cluster, Place};
+use crate::checker::CheckReport;
+use crate::cluster::{ProcessCluster, RunEnv};
 use crate::history::Entry;
 use crate::hosts::Hosts;
 use crate::schedule::{Schedule, shuffled};
@@ -101,30 +101,30 @@ fn run_all(
                 }
                 _ => Hosts::loopback(options.nodes)?,
             };
-            let place = Place {
+            let env = RunEnv {
                 hosts,
                 interrupted,
                 other: options.other.as_deref(),
                 directory: &directory,
             };
-            let mut cluster = Cluster::new(place, options.nodes, storage);
+            let mut cluster = ProcessCluster::new(env, options.nodes, storage);
             let rng = &mut Streams::new(seed).stream("strikes");
-            let mut findings = match schedule.run(&mut cluster, rng, options.rounds) {
-                Err(Failure::Violation) => Findings::default(),
+            let mut report = match schedule.run(&mut cluster, rng, options.rounds) {
+                Err(Failure::Violation) => CheckReport::default(),
                 result => result?,
             };
             cluster.stop_all();
-            findings.wrong.append(&mut cluster.wrong);
-            for wrong in &findings.wrong {
-                println!("     violation: {wrong}");
+            report.violations.append(&mut cluster.violations);
+            for violation in &report.violations {
+                println!("     violation: {violation}");
             }
-            if findings.wrong.is_empty() {
+            if report.violations.is_empty() {
                 fs::remove_dir_all(&directory)?;
             } else {
                 all_passed = false;
                 save(&cluster.history, &directory.join("history"))?;
             }
-            rows.push(row(&name, &kind, &findings));
+            rows.push(row(&name, &kind, &report));
         }
         if options.minutes.is_none() {
             break;
@@ -197,15 +197,15 @@ fn save(history: &[Entry], file: &Path) -> Result<(), Failure> {
     Ok(file.flush()?)
 }
 
-fn row(schedule: &str, storage: &str, findings: &Findings) -> Row {
-    let has_passed = findings.wrong.is_empty();
+fn row(schedule: &str, storage: &str, report: &CheckReport) -> Row {
+    let has_passed = report.violations.is_empty();
     [
         schedule.to_owned(),
         storage.to_owned(),
-        findings.operations.to_string(),
-        findings.acknowledged.to_string(),
-        findings.lost.len().to_string(),
-        format!("{:.1} s", findings.longest_pause.as_secs_f64()),
+        report.operations.to_string(),
+        report.acknowledged.to_string(),
+        report.lost.len().to_string(),
+        format!("{:.1} s", report.longest_pause.as_secs_f64()),
         if has_passed { "passed" } else { "FAILED" }.to_owned(),
     ]
 }

@@ -6,24 +6,24 @@ use clap::ValueEnum;
 use rand_chacha::ChaCha8Rng;
 use smalti_sim::rng::{below, between};
 
-use crate::checker::{Findings, check};
-use crate::cluster::{BOUND, Cluster, Start};
+use crate::checker::{CheckReport, check};
+use crate::cluster::{ProcessCluster, RESUME_TIMEOUT, StartParameters};
 use crate::{Failure, kill_all, kill_producer, settings, versions};
 
 /// How long new faults are injected. The last fault may end later.
-const STRIKES: Duration = Duration::from_secs(20);
+const FAULT_PHASE: Duration = Duration::from_secs(20);
 
 /// How long clients continue after the faults, to reveal group merges and evictions that come late.
 const AFTERMATH: Duration = Duration::from_secs(10);
 
 /// The number of settings that each restart changes.
-const SETTINGS_AT_ONCE: usize = 7;
+const SETTINGS_PER_RESTART: usize = 7;
 
 /// The downtime of the bootstrap peer.
-const GONE: Duration = Duration::from_secs(10);
+const BOOTSTRAP_DOWNTIME: Duration = Duration::from_secs(10);
 
 /// The delay with which the bootstrap peer starts after the other nodes.
-const LATE: Duration = Duration::from_secs(15);
+const BOOTSTRAP_DELAY: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Schedule {
@@ -78,10 +78,10 @@ impl Schedule {
     /// Runs the schedule and checks the result.
     pub(crate) fn run(
         self,
-        cluster: &mut Cluster<'_>,
+        cluster: &mut ProcessCluster<'_>,
         rng: &mut ChaCha8Rng,
         rounds: u32,
-    ) -> Result<Findings, Failure> {
+    ) -> Result<CheckReport, Failure> {
         match self {
             Self::KillAll => kill_all::run(cluster, rounds),
             Self::KillProducer => kill_producer::run(cluster, rounds),
@@ -89,14 +89,18 @@ impl Schedule {
             _ => {
                 self.inject_faults(cluster, rng)?;
                 cluster.conclude(AFTERMATH)?;
-                Ok(check(&cluster.history, BOUND))
+                Ok(check(&cluster.history, RESUME_TIMEOUT))
             }
         }
     }
 
     /// Starts all nodes and injects the schedule's faults, all of which have ended on return.
     /// Returns early if nodes do not resume writing, which the cluster records as a violation.
-    fn inject_faults(self, cluster: &mut Cluster<'_>, rng: &mut ChaCha8Rng) -> Result<(), Failure> {
+    fn inject_faults(
+        self,
+        cluster: &mut ProcessCluster<'_>,
+        rng: &mut ChaCha8Rng,
+    ) -> Result<(), Failure> {
         if self == Self::UpgradeOnly {
             for number in 1..=cluster.size {
                 cluster.start_of(number).is_other = true;
@@ -107,7 +111,7 @@ impl Schedule {
             cluster.start(number)?;
         }
         if is_late {
-            cluster.wait(LATE)?;
+            cluster.wait(BOOTSTRAP_DELAY)?;
             return cluster.start(1);
         }
         if !cluster.all_write()? {
@@ -115,19 +119,19 @@ impl Schedule {
         }
         if self == Self::BootstrapGone {
             cluster.kill(&[1]);
-            cluster.wait(GONE)?;
+            cluster.wait(BOOTSTRAP_DOWNTIME)?;
             return cluster.start(1);
         }
         match self {
             Self::Settings => return change_all_settings(cluster),
-            Self::Upgrade => return replace(cluster, &[true, false]),
-            Self::UpgradeOnly => return replace(cluster, &[false]),
+            Self::Upgrade => return switch_builds(cluster, &[true, false]),
+            Self::UpgradeOnly => return switch_builds(cluster, &[false]),
             _ => {}
         }
         let begun = Instant::now();
-        while begun.elapsed() < STRIKES {
+        while begun.elapsed() < FAULT_PHASE {
             cluster.wait(between(rng, seconds(1), seconds(3)))?;
-            if !self.strike(cluster, rng)? {
+            if !self.inject_fault(cluster, rng)? {
                 break;
             }
         }
@@ -135,7 +139,11 @@ impl Schedule {
     }
 
     /// Injects and repairs one fault, and returns whether all nodes resumed writing.
-    fn strike(self, cluster: &mut Cluster<'_>, rng: &mut ChaCha8Rng) -> Result<bool, Failure> {
+    fn inject_fault(
+        self,
+        cluster: &mut ProcessCluster<'_>,
+        rng: &mut ChaCha8Rng,
+    ) -> Result<bool, Failure> {
         let size = cluster.size;
         let order = shuffled(rng, (1..=size).collect());
         match self {
@@ -145,7 +153,7 @@ impl Schedule {
                 } else {
                     (size - 1) / 2
                 };
-                let victims = some(rng, &order, most);
+                let victims = random_prefix(rng, &order, most);
                 cluster.kill(victims);
                 cluster.wait(between(rng, seconds(0), seconds(5)))?;
                 for number in victims {
@@ -154,19 +162,19 @@ impl Schedule {
                 return cluster.all_write();
             }
             Self::Pause => {
-                let victims = some(rng, &order, size);
+                let victims = random_prefix(rng, &order, size);
                 cluster.pause(victims, true)?;
                 cluster.wait(between(rng, seconds(1), seconds(8)))?;
                 cluster.pause(victims, false)?;
                 return cluster.all_write();
             }
-            Self::Rolling => return roll(cluster, true, |_| {}),
-            Self::RollingNewKeys => return roll(cluster, false, |start| start.key += 1),
+            Self::Rolling => return rolling_restart(cluster, true, |_| {}),
+            Self::RollingNewKeys => return rolling_restart(cluster, false, |start| start.key += 1),
             _ => {}
         }
-        let part = some(rng, &order, size - 1);
+        let part = random_prefix(rng, &order, size - 1);
         let (half, middle) = order.split_at(size as usize / 2);
-        let place = |number: u32| order.iter().position(|it| *it == number);
+        let position = |number: u32| order.iter().position(|it| *it == number);
         match self {
             Self::Partition => cluster.connect(format!("partition {part:?}"), |from, to| {
                 part.contains(&from) == part.contains(&to)
@@ -183,7 +191,7 @@ impl Schedule {
                 })?;
             }
             _ => cluster.connect(format!("ring {order:?}"), |from, to| {
-                let (Some(from), Some(to)) = (place(from), place(to)) else {
+                let (Some(from), Some(to)) = (position(from), position(to)) else {
                     return false;
                 };
                 [1, order.len() - 1].contains(&from.abs_diff(to))
@@ -197,10 +205,10 @@ impl Schedule {
 
 /// Performs a graceful rolling restart, applying `change` to each node while it is down. Returns
 /// whether all nodes resumed writing.
-fn roll(
-    cluster: &mut Cluster<'_>,
+fn rolling_restart(
+    cluster: &mut ProcessCluster<'_>,
     comes_back: bool,
-    change: impl Fn(&mut Start),
+    change: impl Fn(&mut StartParameters),
 ) -> Result<bool, Failure> {
     for number in 1..=cluster.size {
         cluster.wait_until_safe(number)?;
@@ -211,14 +219,14 @@ fn roll(
     cluster.all_write()
 }
 
-fn change_all_settings(cluster: &mut Cluster<'_>) -> Result<(), Failure> {
+fn change_all_settings(cluster: &mut ProcessCluster<'_>) -> Result<(), Failure> {
     let mut changed = 0;
     while changed < settings::count() {
-        let next = settings::count().min(changed + SETTINGS_AT_ONCE);
+        let next = settings::count().min(changed + SETTINGS_PER_RESTART);
         let names = settings::names(changed..next).join(", ");
         cluster.fault(format!("change {names}"));
         changed = next;
-        if !roll(cluster, true, |start| start.changed = changed)? {
+        if !rolling_restart(cluster, true, |start| start.changed = changed)? {
             break;
         }
     }
@@ -226,11 +234,11 @@ fn change_all_settings(cluster: &mut Cluster<'_>) -> Result<(), Failure> {
 }
 
 /// Performs a rolling restart for each element of `builds`, where `true` selects the other build.
-fn replace(cluster: &mut Cluster<'_>, builds: &[bool]) -> Result<(), Failure> {
+fn switch_builds(cluster: &mut ProcessCluster<'_>, builds: &[bool]) -> Result<(), Failure> {
     for &is_other in builds {
         let which = if is_other { "the other" } else { "this" };
         cluster.fault(format!("switch to {which} build"));
-        if !roll(cluster, true, |start| start.is_other = is_other)? {
+        if !rolling_restart(cluster, true, |start| start.is_other = is_other)? {
             break;
         }
     }
@@ -245,13 +253,13 @@ const fn seconds(seconds: u64) -> Duration {
 pub(crate) fn shuffled<T>(rng: &mut ChaCha8Rng, mut left: Vec<T>) -> Vec<T> {
     let mut order = Vec::new();
     while !left.is_empty() {
-        let place = below(rng, left.len() as u64) as usize;
-        order.push(left.swap_remove(place));
+        let position = below(rng, left.len() as u64) as usize;
+        order.push(left.swap_remove(position));
     }
     order
 }
 
 /// Returns a random prefix of `order` with 1 to `most` elements.
-fn some<'a>(rng: &mut ChaCha8Rng, order: &'a [u32], most: u32) -> &'a [u32] {
+fn random_prefix<'a>(rng: &mut ChaCha8Rng, order: &'a [u32], most: u32) -> &'a [u32] {
     &order[..1 + below(rng, u64::from(most)) as usize]
 }

@@ -15,7 +15,7 @@ pub(crate) struct Settings {
 }
 
 /// The name of a setting, and a function that changes it.
-type Change = (&'static str, fn(&mut Settings));
+type SettingChange = (&'static str, fn(&mut Settings));
 
 macro_rules! changes {
     ($($part:ident { $($name:ident = $value:expr),* $(,)? })*) => {
@@ -24,7 +24,7 @@ macro_rules! changes {
 }
 
 /// A change to a non-default value for every setting.
-const ALL: &[Change] = changes! {
+const ALL: &[SettingChange] = changes! {
     consensus {
         heartbeat_interval = millis(400),
         heartbeat_jitter = millis(100),

@@ -108,14 +108,14 @@ fn mac(host: u32) -> String {
 
 /// Runs `ip` with space-separated arguments. The command gets a new process group, so that Ctrl-C
 /// cannot interrupt the cleanup.
-fn ip(words: &str) -> Result<(), String> {
+fn ip(arguments: &str) -> Result<(), String> {
     let mut command = Command::new("ip");
-    command.args(words.split(' ')).stdin(Stdio::null());
+    command.args(arguments.split(' ')).stdin(Stdio::null());
     let output = command.process_group(0).output();
     let output = output.map_err(|error| format!("failed to run `ip`: {error}"))?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(format!("`ip {words}` failed: {}", said.trim()))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(format!("`ip {arguments}` failed: {}", stderr.trim()))
 }

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use smalti::Network;
 use smalti::groups::ConsensusConfig;
-use smalti_sim_tests::versions::told::{Place, Said, Told, Writes};
-use smalti_sim_tests::versions::{Board, Version, serve};
+use smalti_sim_tests::versions::reports::{CountTarget, NodeReport, PauseMeter, ReportLog};
+use smalti_sim_tests::versions::{AppVersion, Harness, serve};
 
-use crate::checker::Findings;
-use crate::cluster::{Cluster, STEP_TIMEOUT};
+use crate::checker::CheckReport;
+use crate::cluster::{ProcessCluster, STEP_TIMEOUT};
 use crate::history::{Event, client_of, node_of};
-use crate::node::{Requests, STOP, Workload, say};
+use crate::node::{Requests, STOP, Workload, emit};
 use crate::{Failure, Result};
 
 /// The request to submit a command that only the new version knows, until [`STOP`] is requested.
@@ -24,7 +24,7 @@ const TRY_NEW_COMMAND: &str = "try new command";
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Upgrades all nodes one at a time, rolls them back, and upgrades them again.
-pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<Findings, Failure> {
+pub(crate) fn run(cluster: &mut ProcessCluster<'_>) -> Result<CheckReport, Failure> {
     // Only voters can block a new command, so the group must not have further members.
     cluster.size = cluster.size.min(ConsensusConfig::default().max_voters);
     let (size, mut monitor) = (cluster.size, Monitor::default());
@@ -58,42 +58,45 @@ pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<Findings, Failure> {
         }
     }
     monitor.settle(cluster)?;
-    let writes: u64 = Place::ALL.map(|it| monitor.told.count(it)).iter().sum();
-    Ok(Findings::passed(writes as usize, monitor.longest_pause))
+    let writes: u64 = CountTarget::ALL
+        .map(|it| monitor.reports.count(it))
+        .iter()
+        .sum();
+    Ok(CheckReport::passed(writes as usize, monitor.longest_pause))
 }
 
 /// Follows the reports of the nodes.
 #[derive(Default)]
 struct Monitor {
-    told: Told,
-    writes: Writes,
+    reports: ReportLog,
+    writes: PauseMeter,
     /// The number of history entries that have been processed.
     processed: usize,
     longest_pause: Duration,
 }
 
 impl Monitor {
-    fn update(&mut self, cluster: &Cluster<'_>) {
+    fn update(&mut self, cluster: &ProcessCluster<'_>) {
         for entry in &cluster.history[self.processed..] {
             if let Event::Application(report) = &entry.event {
-                self.told.note(writer(entry.client), report.clone());
+                self.reports.record(writer(entry.client), report.clone());
             }
         }
         self.processed = cluster.history.len();
-        let pause = self.writes.pause(&self.told, cluster.elapsed());
+        let pause = self.writes.pause(&self.reports, cluster.elapsed());
         self.longest_pause = self.longest_pause.max(pause);
     }
 
     /// Waits until `is_reached` returns `true`, and fails if writes pause for too long meanwhile.
     fn require(
         &mut self,
-        cluster: &mut Cluster<'_>,
+        cluster: &mut ProcessCluster<'_>,
         goal: &str,
-        mut is_reached: impl FnMut(&mut Told) -> bool,
+        mut is_reached: impl FnMut(&mut ReportLog) -> bool,
     ) -> Result<(), Failure> {
         cluster.require(STEP_TIMEOUT, goal, |cluster| {
             self.update(cluster);
-            self.longest_pause > PAUSE_MAX || is_reached(&mut self.told)
+            self.longest_pause > PAUSE_MAX || is_reached(&mut self.reports)
         })?;
         if self.longest_pause > PAUSE_MAX {
             return Err(cluster.violation(format!("no write was acknowledged for {PAUSE_MAX:?}")));
@@ -101,23 +104,26 @@ impl Monitor {
         Ok(())
     }
 
-    fn settle(&mut self, cluster: &mut Cluster<'_>) -> Result<(), Failure> {
+    fn settle(&mut self, cluster: &mut ProcessCluster<'_>) -> Result<(), Failure> {
         self.update(cluster);
-        let (size, mark) = (cluster.size, self.told.mark());
+        let (size, mark) = (cluster.size, self.reports.mark());
         let goal =
             "all nodes write, receive each other's messages and have all acknowledged writes";
-        self.require(cluster, goal, |told| told.is_settled(size, &mark))
+        self.require(cluster, goal, |reports| reports.is_settled(size, &mark))
     }
 
     /// Has the upgraded nodes submit a new command. Returns the error if the group rejected it.
-    fn try_new_command(&mut self, cluster: &mut Cluster<'_>) -> Result<Option<String>, Failure> {
+    fn try_new_command(
+        &mut self,
+        cluster: &mut ProcessCluster<'_>,
+    ) -> Result<Option<String>, Failure> {
         // Discard late results of the previous attempt.
         self.update(cluster);
-        self.told.take_tried();
+        self.reports.take_tried();
         cluster.request_all(TRY_NEW_COMMAND)?;
         let mut result = None;
-        self.require(cluster, "the new command has a result", |told| {
-            result = told.take_tried();
+        self.require(cluster, "the new command has a result", |reports| {
+            result = reports.take_tried();
             result.is_some()
         })?;
         cluster.request_all(STOP)?;
@@ -136,24 +142,24 @@ struct Reporter {
     tries_new_command: AtomicBool,
 }
 
-impl Board for Reporter {
-    fn hear(&self, report: Said) {
-        say(&Event::Application(report));
+impl Harness for Reporter {
+    fn report(&self, report: NodeReport) {
+        emit(&Event::Application(report));
     }
 
-    fn is_to_try(&self) -> bool {
+    fn should_try_new_command(&self) -> bool {
         self.tries_new_command.load(Ordering::Relaxed)
     }
 }
 
 /// Runs version `V` of the application.
-pub(crate) async fn client<V: Version>(
+pub(crate) async fn client<V: AppVersion>(
     network: &Network,
     first: u64,
     mut requests: Requests,
 ) -> Result<()> {
     let reporter = Arc::new(Reporter::default());
-    let board = reporter.clone();
+    let harness = reporter.clone();
     tokio::spawn(async move {
         while let Some(request) = requests.recv().await {
             let tries = request == TRY_NEW_COMMAND;
@@ -162,6 +168,6 @@ pub(crate) async fn client<V: Version>(
     });
     // Frequent snapshots make each version restore snapshots that the other version wrote.
     let config = ConsensusConfig::default().with_snapshot_interval(256);
-    let served = serve::<V>(network.clone(), writer(client_of(first)), config, board).await;
+    let served = serve::<V>(network.clone(), writer(client_of(first)), config, harness).await;
     served.map_err(|error| error.to_string().into())
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Run a relay, or a node that connects to another node through it
 #[derive(Parser)]
-struct Options {
+struct PathsOptions {
     /// The address to listen on
     #[arg(long)]
     listen: SocketAddr,
@@ -31,7 +31,7 @@ struct Options {
 
 #[tokio::main(worker_threads = 2)]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let options = Options::parse();
+    let options = PathsOptions::parse();
     if let (true, IpAddr::V4(address)) = (options.directory, options.listen.ip()) {
         let start = move || Testnet::builder(10).bind_address(address).build();
         let directory = tokio::task::spawn_blocking(start).await??;
@@ -53,18 +53,18 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let other = other.peers().find(|peer| Some(*peer.id()) != relay.id);
     let other = *other.ok_or("the relay has an unexpected id")?.id();
 
-    let met = Instant::now();
+    let discovered = Instant::now();
     network.inspect(other).await?;
-    println!("connected after {} ms", met.elapsed().as_millis());
-    let straight = async {
+    println!("connected after {} ms", discovered.elapsed().as_millis());
+    let direct = async {
         while !matches!(network.path_to(other), Some(PeerPath::Direct(_))) {
             // An idle connection does not look for a direct path.
             let _ = timeout(Duration::from_millis(100), network.inspect(other)).await;
             sleep(Duration::from_millis(2)).await;
         }
     };
-    match timeout(Duration::from_secs(options.seconds), straight).await {
-        Ok(()) => println!("direct after {} ms", met.elapsed().as_millis()),
+    match timeout(Duration::from_secs(options.seconds), direct).await {
+        Ok(()) => println!("direct after {} ms", discovered.elapsed().as_millis()),
         Err(_) => println!("relayed"),
     }
     // The other node may still be looking for a direct path.

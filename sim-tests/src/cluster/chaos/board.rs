@@ -12,20 +12,27 @@ use smalti_core::watch;
 use smalti_messaging::streams::segment::SEGMENT_LEN;
 
 use super::super::Findings;
-use super::super::gaps::{Gaps, Shown, unreceived};
-use super::{Mode, Setup};
+use super::super::gaps::{Arrival, GapChecker, unreceived};
+use super::{Mode, StreamsSetup};
 
 pub(super) const MISSED: &str = "a consumer was notified of missed messages";
-pub(super) const NEXT_LIFE: &str = "a consumer continued with a restarted producer";
+pub(super) const NEXT_INSTANCE: &str = "a consumer continued with a restarted producer";
 pub(super) const WAITED: &str = "a consumer waited for a slot";
-pub(super) const PLACED: &str = "a waiting consumer was admitted";
+pub(super) const ADMITTED: &str = "a waiting consumer was admitted";
 pub(super) const TOO_SLOW: &str = "a consumer was disconnected for being too slow";
-pub(super) const WENT_OVER: &str = "a consumer switched to a preferred producer";
-pub(super) const CUT_OFF: &str = "a consumer with criteria was notified of missed messages";
+pub(super) const SWITCHED: &str = "a consumer switched to a preferred producer";
+pub(super) const FILTERED_MISSED: &str = "a consumer with criteria was notified of missed messages";
 pub(super) const EDGES: &str = "a condition became true and false again";
 
-pub(super) const RARE_STATES: &[&str] = &[
-    MISSED, NEXT_LIFE, WAITED, PLACED, TOO_SLOW, WENT_OVER, CUT_OFF, EDGES,
+pub(super) const COVERAGE_POINTS: &[&str] = &[
+    MISSED,
+    NEXT_INSTANCE,
+    WAITED,
+    ADMITTED,
+    TOO_SLOW,
+    SWITCHED,
+    FILTERED_MISSED,
+    EDGES,
 ];
 
 /// A consumer with criteria selects one in this many readings.
@@ -51,51 +58,51 @@ pub(super) struct Reading {
 
 /// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum ChaosPhase {
     /// Producers and consumers are repeatedly dropped and recreated.
-    Changing,
+    Churning,
     /// Producers and consumers are no longer dropped.
-    Staying,
+    Stable,
     /// Producers send this many more readings and then stop.
     Last(u64),
 }
 
 /// The delivery checker. Clones share their state.
 #[derive(Clone)]
-pub(super) struct Board {
-    pub(super) setup: Setup,
+pub(super) struct ChaosTracker {
+    pub(super) setup: StreamsSetup,
     pub(super) findings: Findings,
-    state: Rc<RefCell<State>>,
-    phase: watch::Sender<Phase>,
+    state: Rc<RefCell<ChaosState>>,
+    phase: watch::Sender<ChaosPhase>,
 }
 
 #[derive(Default)]
-struct State {
+struct ChaosState {
     /// The send progress of each producer, by node.
-    sent: BTreeMap<PeerId, Sent>,
+    sent: BTreeMap<PeerId, ProducerProgress>,
     /// The receive progress of each consumer, by node.
-    received: BTreeMap<PeerId, Received>,
+    received: BTreeMap<PeerId, ConsumerProgress>,
     readings: u64,
     missing: u64,
     most_queued: u64,
 }
 
 #[derive(Default)]
-struct Sent {
+struct ProducerProgress {
     /// All instances of the producer in order, each with its next number.
-    lives: Vec<(Life, u64)>,
+    instances: Vec<(Life, u64)>,
     /// The number of the first final reading.
     last_from: Option<u64>,
     done: bool,
 }
 
 #[derive(Default)]
-struct Received {
+struct ConsumerProgress {
     /// The kind of readings that the consumer selects, or `None` for all readings.
     kind: Option<u64>,
     producers: BTreeSet<PeerId>,
-    gaps: BTreeMap<PeerId, Gaps<Life>>,
-    chosen: BTreeMap<PeerId, Chosen>,
+    gaps: BTreeMap<PeerId, GapChecker<Life>>,
+    filtered: BTreeMap<PeerId, FilteredProgress>,
 }
 
 /// The progress of a consumer with criteria for one producer.
@@ -103,15 +110,15 @@ struct Received {
 /// Loss reports count every reading that was sent while the consumer was not subscribed, whether or
 /// not it matches the criteria. The reported count is therefore an upper bound of the actual loss.
 #[derive(Clone, Copy, Default)]
-struct Chosen {
+struct FilteredProgress {
     at: Option<(Life, u64)>,
-    told: u64,
+    reported: u64,
     missed: u64,
     /// The number from which all matching readings have been received.
-    unbroken_from: u64,
+    contiguous_from: u64,
 }
 
-impl Chosen {
+impl FilteredProgress {
     /// Returns whether all matching readings among the first `next` readings of `life` have been
     /// received or, if `may_miss` is set, reported as lost.
     fn has_all_of(&self, life: Life, next: u64, kind: u64, may_miss: bool) -> bool {
@@ -119,10 +126,10 @@ impl Chosen {
             return false;
         };
         let left = (due..next).filter(|number| number % KINDS == kind).count() as u64;
-        left == 0 || may_miss && self.missed + left <= self.told
+        left == 0 || may_miss && self.missed + left <= self.reported
     }
 
-    fn take(&mut self, reading: &Reading, kind: u64) -> Result<u64, String> {
+    fn receive(&mut self, reading: &Reading, kind: u64) -> Result<u64, String> {
         let Reading { life, number, .. } = *reading;
         if number % KINDS != kind {
             return Err(format!("the criteria only select kind {kind}"));
@@ -137,19 +144,19 @@ impl Chosen {
                     .count() as u64
             }
             _ => {
-                self.unbroken_from = number;
+                self.contiguous_from = number;
                 0
             }
         };
         if missing > 0 {
-            self.unbroken_from = number;
+            self.contiguous_from = number;
         }
         self.at = Some((life, number + 1));
         self.missed += missing;
-        if self.missed > self.told {
-            let told = self.told;
+        if self.missed > self.reported {
+            let reported = self.reported;
             return Err(format!(
-                "{} readings are missing, but only {told} were reported as lost",
+                "{} readings are missing, but only {reported} were reported as lost",
                 self.missed
             ));
         }
@@ -157,34 +164,34 @@ impl Chosen {
     }
 }
 
-impl Board {
-    pub(super) fn new(setup: Setup, findings: Findings) -> Self {
+impl ChaosTracker {
+    pub(super) fn new(setup: StreamsSetup, findings: Findings) -> Self {
         Self {
             setup,
             findings,
             state: Rc::default(),
-            phase: watch::Sender::new(Phase::Changing),
+            phase: watch::Sender::new(ChaosPhase::Churning),
         }
     }
 
-    pub(super) fn phase(&self) -> watch::Receiver<Phase> {
+    pub(super) fn phase(&self) -> watch::Receiver<ChaosPhase> {
         self.phase.subscribe()
     }
 
     /// Ends the churn of producers and consumers.
-    pub(super) fn stay(&self) {
-        self.phase.send_replace(Phase::Staying);
+    pub(super) fn end_churn(&self) {
+        self.phase.send_replace(ChaosPhase::Stable);
     }
 
     /// Instructs all producers to send `readings` more readings and then stop.
     pub(super) fn finish(&self, readings: u64) {
-        self.phase.send_replace(Phase::Last(readings));
+        self.phase.send_replace(ChaosPhase::Last(readings));
     }
 
-    pub(super) fn begin_life(&self, producer: PeerId, life: Life) {
+    pub(super) fn begin_producer(&self, producer: PeerId, life: Life) {
         let mut state = self.state.borrow_mut();
         let sent = state.sent.entry(producer).or_default();
-        sent.lives.push((life, 0));
+        sent.instances.push((life, 0));
         (sent.last_from, sent.done) = (None, false);
     }
 
@@ -195,7 +202,7 @@ impl Board {
         if let Some((_, next)) = state
             .sent
             .get_mut(&producer)
-            .and_then(|sent| sent.lives.last_mut())
+            .and_then(|sent| sent.instances.last_mut())
         {
             *next = number + 1;
         }
@@ -214,35 +221,39 @@ impl Board {
     /// Registers a new consumer, replacing any previous consumer on the same node.
     pub(super) fn begin_consumer(&self, consumer: PeerId, kind: Option<u64>) {
         let mut state = self.state.borrow_mut();
-        let received = Received {
+        let received = ConsumerProgress {
             kind,
-            ..Received::default()
+            ..ConsumerProgress::default()
         };
         state.received.insert(consumer, received);
     }
 
     /// Records that a consumer has drained its queue and is subscribed to `producers`.
-    pub(super) fn show(&self, consumer: PeerId, producers: Vec<PeerId>) {
+    pub(super) fn record_drained(&self, consumer: PeerId, producers: Vec<PeerId>) {
         let mut state = self.state.borrow_mut();
         if let Some(received) = state.received.get_mut(&consumer) {
             received.producers = producers.into_iter().collect();
-            received.gaps.values_mut().for_each(Gaps::all_taken);
+            received.gaps.values_mut().for_each(GapChecker::drained);
         }
     }
 
-    pub(super) fn told(&self, consumer: PeerId, producer: PeerId, messages: u64) {
+    pub(super) fn reported(&self, consumer: PeerId, producer: PeerId, messages: u64) {
         let mut state = self.state.borrow_mut();
         if let Some(received) = state.received.get_mut(&consumer) {
             if received.kind.is_some() {
-                received.chosen.entry(producer).or_default().told += messages;
+                received.filtered.entry(producer).or_default().reported += messages;
             } else {
-                received.gaps.entry(producer).or_default().told(messages);
+                received
+                    .gaps
+                    .entry(producer)
+                    .or_default()
+                    .reported(messages);
             }
         }
     }
 
     /// Records a reading, and checks that it is not a duplicate and that any gap was reported.
-    pub(super) fn take(
+    pub(super) fn receive(
         &self,
         consumer: PeerId,
         producer: PeerId,
@@ -256,21 +267,22 @@ impl Board {
             return Err(format!("{consumer} has not started"));
         };
         if let Some(kind) = received.kind {
-            let chosen = received.chosen.entry(producer).or_default();
-            let missing = chosen.take(reading, kind)?;
+            let filtered = received.filtered.entry(producer).or_default();
+            let missing = filtered.receive(reading, kind)?;
             state.missing += missing;
             if missing > 0 {
-                self.findings.reach(CUT_OFF);
+                self.findings.reach(FILTERED_MISSED);
             }
             return Ok(());
         }
         let gaps = received.gaps.entry(producer).or_default();
-        let of_earlier_lives =
-            sent.map_or(0, |sent| unreceived(&sent.lives, gaps.next(), reading.life));
-        match gaps.take(reading.life, reading.number, of_earlier_lives)? {
-            Shown::Next | Shown::First => {}
-            Shown::NextLife => self.findings.reach(NEXT_LIFE),
-            Shown::Missing(messages) => {
+        let of_earlier_instances = sent.map_or(0, |sent| {
+            unreceived(&sent.instances, gaps.next(), reading.life)
+        });
+        match gaps.receive(reading.life, reading.number, of_earlier_instances)? {
+            Arrival::Next | Arrival::First => {}
+            Arrival::NextBoot => self.findings.reach(NEXT_INSTANCE),
+            Arrival::Missing(messages) => {
                 self.findings.reach(MISSED);
                 state.missing += messages;
             }
@@ -296,28 +308,31 @@ impl Board {
     /// Returns whether a consumer has received a reading from the current instance of each of its
     /// producers. The consumer may still be subscribed to the previous instance, whose end is in
     /// flight.
-    fn is_present(received: &Received, sent: &BTreeMap<PeerId, Sent>) -> bool {
+    fn is_up_to_date(
+        received: &ConsumerProgress,
+        sent: &BTreeMap<PeerId, ProducerProgress>,
+    ) -> bool {
         received.producers.iter().all(|producer| {
-            let present = sent.get(producer).and_then(|sent| sent.lives.last());
+            let present = sent.get(producer).and_then(|sent| sent.instances.last());
             let of = match received.kind {
-                Some(_) => received.chosen.get(producer).and_then(|it| it.at),
-                None => received.gaps.get(producer).and_then(Gaps::next),
+                Some(_) => received.filtered.get(producer).and_then(|it| it.at),
+                None => received.gaps.get(producer).and_then(GapChecker::next),
             };
             of.map(|(life, _)| life) == present.map(|(life, _)| *life)
         })
     }
 
     /// Checks that every consumer has the subscriptions that the mode requires.
-    pub(super) fn is_settled(&self) -> Result<(), String> {
+    pub(super) fn check_subscriptions(&self) -> Result<(), String> {
         let state = self.state.borrow();
-        let Setup {
+        let StreamsSetup {
             producers,
             consumers,
             mode,
             ..
         } = self.setup;
         let mut late = state.received.iter();
-        if let Some((consumer, _)) = late.find(|(_, it)| !Self::is_present(it, &state.sent)) {
+        if let Some((consumer, _)) = late.find(|(_, it)| !Self::is_up_to_date(it, &state.sent)) {
             return Err(format!(
                 "{consumer} has received nothing from the current instance of a producer"
             ));
@@ -332,11 +347,11 @@ impl Board {
         by_cost.sort_by_key(cost);
         let expected: BTreeSet<PeerId> = match mode {
             Mode::FewProducers(max) => by_cost.into_iter().take(max).collect(),
-            Mode::All | Mode::FewPlaces(_) => by_cost.into_iter().collect(),
+            Mode::All | Mode::FewSlots(_) => by_cost.into_iter().collect(),
         };
-        if let Mode::FewPlaces(max) = mode {
+        if let Mode::FewSlots(max) = mode {
             for producer in &expected {
-                let having = |received: &&Received| received.producers.contains(producer);
+                let having = |received: &&ConsumerProgress| received.producers.contains(producer);
                 let count = state.received.values().filter(having).count();
                 if count != max.min(consumers) {
                     return Err(format!(
@@ -367,7 +382,7 @@ impl Board {
                     return Err(format!("{producer} has sent nothing"));
                 };
                 let (Some(&(life, next)), Some(from), true) =
-                    (sent.lives.last(), sent.last_from, sent.done)
+                    (sent.instances.last(), sent.last_from, sent.done)
                 else {
                     return Err(format!("{producer} is not done"));
                 };
@@ -376,16 +391,16 @@ impl Board {
                 let may_miss = self.setup.disconnect_lagging;
                 let has_all = match received.kind {
                     Some(kind) => {
-                        let chosen = received.chosen.get(producer).copied().unwrap_or_default();
-                        chosen.has_all_of(life, next, kind, may_miss)
-                            && (may_miss || chosen.unbroken_from < from + KINDS)
+                        let filtered = received.filtered.get(producer).copied().unwrap_or_default();
+                        filtered.has_all_of(life, next, kind, may_miss)
+                            && (may_miss || filtered.contiguous_from < from + KINDS)
                     }
                     None => {
                         let gaps = received.gaps.get(producer).copied().unwrap_or_default();
-                        let told = gaps.unaccounted();
-                        let is_whole = gaps.unbroken_from(life) <= Some(from) && told == 0;
-                        gaps.next().map(|(of, due)| (of, due + told)) == Some((life, next))
-                            && (may_miss || is_whole)
+                        let reported = gaps.unaccounted();
+                        let is_complete = gaps.contiguous_from(life) <= Some(from) && reported == 0;
+                        gaps.next().map(|(of, due)| (of, due + reported)) == Some((life, next))
+                            && (may_miss || is_complete)
                     }
                 };
                 if !has_all {
@@ -401,9 +416,9 @@ impl Board {
 
     pub(super) fn totals(&self) -> String {
         let state = self.state.borrow();
-        let lives: usize = state.sent.values().map(|sent| sent.lives.len()).sum();
+        let instances: usize = state.sent.values().map(|sent| sent.instances.len()).sum();
         format!(
-            "{} readings received from {lives} producer instances, {} reported as missing, at \
+            "{} readings received from {instances} producer instances, {} reported as missing, at \
              most {} queued",
             state.readings, state.missing, state.most_queued
         )

@@ -8,7 +8,7 @@ use smalti_core::streams::{Subscribed, When};
 
 /// Watches a condition and its negation, which must complete alternately and only when they are
 /// true.
-pub(super) struct Edges {
+pub(super) struct EdgeChecker {
     subscribed: Subscribed,
     unsubscribed: Subscribed,
     /// Whether `subscribed` completed last, or `None` if neither condition has completed.
@@ -16,7 +16,7 @@ pub(super) struct Edges {
     seen: u64,
 }
 
-impl Edges {
+impl EdgeChecker {
     pub(super) fn new(when: &When) -> Self {
         Self {
             subscribed: when.subscribed(),
@@ -33,13 +33,13 @@ impl Edges {
 
     /// Polls for a violation and returns its description. Both conditions are polled every time, so
     /// that they observe the same states.
-    pub(super) fn poll_wrong(&mut self, cx: &mut Context<'_>) -> Poll<String> {
+    pub(super) fn poll_violation(&mut self, cx: &mut Context<'_>) -> Poll<String> {
         let completed = [
             Pin::new(&mut self.subscribed).poll(cx) == Poll::Ready(Ok(())),
             Pin::new(&mut self.unsubscribed).poll(cx) == Poll::Ready(Ok(())),
         ];
         let now = match completed {
-            [false, false] => return self.agree(),
+            [false, false] => return self.check_current(),
             [true, true] => {
                 return Poll::Ready("a condition and its negation both completed".into());
             }
@@ -51,11 +51,11 @@ impl Edges {
         }
         self.last = Some(now);
         self.seen += 1;
-        self.agree()
+        self.check_current()
     }
 
     /// Checks that the condition that completed last is the one that currently holds.
-    fn agree(&self) -> Poll<String> {
+    fn check_current(&self) -> Poll<String> {
         let (is, is_not) = (
             self.subscribed.is_condition_met(),
             self.unsubscribed.is_condition_met(),

@@ -15,26 +15,26 @@ use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{Control, Simulation};
 
 use self::apps::Application;
-use self::board::Board;
+use self::board::ChaosTracker;
 use self::short_lived::ShortLived;
-use super::{Findings, HOSTS, draw_config, draw_faults, name, observe};
+use super::{Findings, HOSTS, name, observe, random_config, random_faults};
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `streams-chaos`.
 pub struct StreamsChaos;
 
 /// The duration of the phase with faults and application churn.
-const TROUBLE: Duration = Duration::from_secs(40);
+const FAULT_PHASE: Duration = Duration::from_secs(40);
 /// The maximum time until a dead connection is detected.
-const CALMS_DOWN: Duration = Duration::from_secs(15);
+const GRACE_PERIOD: Duration = Duration::from_secs(15);
 /// The time limit for the expected subscriptions to be established after the faults.
-const SETTLES_WITHIN: Duration = Duration::from_secs(120);
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of final readings that each producer then sends, all of which must arrive.
 const LAST_READINGS: u64 = 200;
 /// The time limit for the final readings to arrive.
-const ARRIVES_WITHIN: Duration = Duration::from_secs(60);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between progress checks.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The subscriptions that are expected at the end of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,14 +42,14 @@ enum Mode {
     /// Every consumer subscribes to every producer.
     All,
     /// Each producer admits at most this many consumers.
-    FewPlaces(usize),
+    FewSlots(usize),
     /// Each consumer subscribes to this many of its preferred producers.
     FewProducers(usize),
 }
 
 /// The stream parameters generated from the seed.
 #[derive(Clone, Debug)]
-struct Setup {
+struct StreamsSetup {
     producers: usize,
     consumers: usize,
     mode: Mode,
@@ -68,13 +68,13 @@ struct Setup {
     stalls: bool,
 }
 
-impl Setup {
-    fn draw(rng: &mut impl Rng, hosts: usize) -> Self {
+impl StreamsSetup {
+    fn generate(rng: &mut impl Rng, hosts: usize) -> Self {
         let producers = 2 + below(rng, 2) as usize;
         let consumers = hosts - producers;
         let mode = match below(rng, 3) {
             0 => Mode::All,
-            1 => Mode::FewPlaces(1 + below(rng, consumers as u64) as usize),
+            1 => Mode::FewSlots(1 + below(rng, consumers as u64) as usize),
             _ => Mode::FewProducers(1 + below(rng, producers as u64 - 1) as usize),
         };
         let pace = between(rng, Duration::from_millis(2), Duration::from_millis(40));
@@ -110,15 +110,15 @@ impl Scenario for StreamsChaos {
     }
 
     fn coverage_points(&self) -> &'static [&'static str] {
-        board::RARE_STATES
+        board::COVERAGE_POINTS
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
         let hosts = options.nodes(HOSTS) as usize;
-        let (plan, config) = (draw_faults(&streams), draw_config(&streams));
-        let setup = Setup::draw(&mut streams.stream("setup"), hosts);
-        let drawn = vec![
+        let (plan, config) = (random_faults(&streams), random_config(&streams));
+        let setup = StreamsSetup::generate(&mut streams.stream("setup"), hosts);
+        let generated = vec![
             format!("{plan:?}"),
             format!("{config:?}"),
             format!("{setup:?}"),
@@ -127,19 +127,19 @@ impl Scenario for StreamsChaos {
         // what these applications need.
         let clears_links = options.full_stack;
         let findings = Findings::default();
-        let board = Board::new(setup.clone(), findings.clone());
+        let board = ChaosTracker::new(setup.clone(), findings.clone());
         let short_lived = ShortLived::new(&setup, &streams, findings.clone());
         // The checker follows the runs of each producer by its node id.
         let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
             .with_stable_keys()
             .faults(plan)
-            .faults_until(TROUBLE)
+            .faults_until(FAULT_PHASE)
             .duration(
-                TROUBLE
-                    + CALMS_DOWN
-                    + SETTLES_WITHIN
-                    + ARRIVES_WITHIN * 2
+                FAULT_PHASE
+                    + GRACE_PERIOD
+                    + SUBSCRIBE_TIMEOUT
+                    + DELIVERY_TIMEOUT * 2
                     + short_lived::DURATION_MAX,
             );
         for host in 0..hosts {
@@ -160,9 +160,9 @@ impl Scenario for StreamsChaos {
                 }
             });
         }
-        let noted = findings.clone();
+        let script_findings = findings.clone();
         let simulation = simulation.script(move |control| {
-            let (board, findings) = (board.clone(), noted.clone());
+            let (board, findings) = (board.clone(), script_findings.clone());
             let short_lived = short_lived.clone();
             async move {
                 let phases = async {
@@ -172,39 +172,41 @@ impl Scenario for StreamsChaos {
                 findings.conclude(phases.await);
             }
         });
-        observe(simulation, drawn, &findings, options)
+        observe(simulation, generated, &findings, options)
     }
 }
 
 async fn script(
     control: &Control,
-    board: &Board,
+    board: &ChaosTracker,
     findings: &Findings,
     clears_links: bool,
 ) -> Result<(), String> {
-    control.sleep(TROUBLE).await;
+    control.sleep(FAULT_PHASE).await;
     control.repair_all();
     if clears_links {
         control.links(LinkFaults::default());
     }
-    board.stay();
-    control.sleep(CALMS_DOWN).await;
-    let calm = control.elapsed();
-    while let Err(cause) = board.is_settled() {
-        if control.elapsed() > calm + SETTLES_WITHIN {
-            return Err(format!("{SETTLES_WITHIN:?} after the last fault: {cause}"));
+    board.end_churn();
+    control.sleep(GRACE_PERIOD).await;
+    let faults_ended = control.elapsed();
+    while let Err(cause) = board.check_subscriptions() {
+        if control.elapsed() > faults_ended + SUBSCRIBE_TIMEOUT {
+            return Err(format!(
+                "{SUBSCRIBE_TIMEOUT:?} after the last fault: {cause}"
+            ));
         }
-        control.sleep(LOOK_EVERY).await;
+        control.sleep(POLL_INTERVAL).await;
     }
     board.finish(LAST_READINGS);
     let finished = control.elapsed();
     while let Err(cause) = board.all_received() {
-        if control.elapsed() > finished + ARRIVES_WITHIN {
+        if control.elapsed() > finished + DELIVERY_TIMEOUT {
             return Err(format!(
-                "{ARRIVES_WITHIN:?} after the subscriptions settled: {cause}"
+                "{DELIVERY_TIMEOUT:?} after the subscriptions settled: {cause}"
             ));
         }
-        control.sleep(LOOK_EVERY).await;
+        control.sleep(POLL_INTERVAL).await;
     }
     findings.measure(board.totals());
     Ok(())

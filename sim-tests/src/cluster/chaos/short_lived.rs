@@ -26,7 +26,7 @@ use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{AppResult, Control, sleep, timeout};
 
 use super::super::Findings;
-use super::{LOOK_EVERY, Setup};
+use super::{POLL_INTERVAL, StreamsSetup};
 
 const ROUNDS: u32 = 3;
 /// The number of producers that each producer host creates in a round.
@@ -70,10 +70,10 @@ pub(super) struct ShortLived {
     findings: Findings,
     /// The current round, or `None` before the phase has started.
     round: watch::Sender<Option<u32>>,
-    state: Rc<RefCell<State>>,
+    state: Rc<RefCell<RoundState>>,
 }
 
-struct State {
+struct RoundState {
     rng: ChaCha8Rng,
     /// The number of producer hosts that have finished the current round.
     finished: usize,
@@ -87,13 +87,13 @@ struct State {
 }
 
 impl ShortLived {
-    pub(super) fn new(setup: &Setup, streams: &Streams, findings: Findings) -> Self {
+    pub(super) fn new(setup: &StreamsSetup, streams: &Streams, findings: Findings) -> Self {
         Self {
             producers: setup.producers,
             consumers: setup.consumers,
             findings,
             round: watch::Sender::new(None),
-            state: Rc::new(RefCell::new(State {
+            state: Rc::new(RefCell::new(RoundState {
                 rng: streams.stream("short-lived"),
                 finished: 0,
                 stable: BTreeSet::new(),
@@ -114,7 +114,7 @@ impl ShortLived {
                 if control.elapsed() > deadline {
                     return Err(format!("short-lived round {round}: {cause}"));
                 }
-                control.sleep(LOOK_EVERY).await;
+                control.sleep(POLL_INTERVAL).await;
             }
         }
         let delivered: u64 = self.state.borrow().expected.values().sum();

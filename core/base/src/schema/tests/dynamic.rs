@@ -267,14 +267,14 @@ impl Serialize for Typed<'_> {
 
 /// Interns a list of names, because serde requires a `'static` slice.
 fn names(names: impl Iterator<Item = &'static str>) -> &'static [&'static str] {
-    static KEPT: Mutex<BTreeSet<&'static [&'static str]>> = Mutex::new(BTreeSet::new());
+    static INTERNED: Mutex<BTreeSet<&'static [&'static str]>> = Mutex::new(BTreeSet::new());
     let names: Vec<_> = names.collect();
-    let mut kept = KEPT.lock().ignore_poison();
-    if let Some(names) = kept.get(&names[..]) {
+    let mut interned = INTERNED.lock().ignore_poison();
+    if let Some(names) = interned.get(&names[..]) {
         return names;
     }
     let names = Vec::leak(names);
-    kept.insert(names);
+    interned.insert(names);
     names
 }
 

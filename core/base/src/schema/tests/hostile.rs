@@ -180,8 +180,8 @@ fn read<T: DeserializeOwned>(schema: &Schema, data: &[&[u8]]) {
         let read = decode_as::<T>(data, schema);
         assert!(read.is_err() || fit.is_readable);
     }
-    let mut told = fit.differences.iter().map(ToString::to_string);
-    assert!(told.all(|text| text.len() < 4 * text::LEN_MAX));
+    let mut messages = fit.differences.iter().map(ToString::to_string);
+    assert!(messages.all(|text| text.len() < 4 * text::LEN_MAX));
 }
 
 #[test]

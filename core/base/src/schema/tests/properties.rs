@@ -7,8 +7,8 @@ use serde::de::DeserializeSeed;
 use serde::{Deserialize, Serialize};
 
 use super::dynamic::{Field, Parts, Type, Typed, Value, Variant};
-use super::random::{Choices, Values, a_reader, a_type, a_value};
-use crate::schema::fit::fit_by;
+use super::random::{Choices, ValueRange, random_reader, random_type, random_value};
+use crate::schema::fit::fit_with;
 use crate::schema::shape::Primitive;
 use crate::schema::source::Source;
 use crate::schema::{ReadError, Schema, recast};
@@ -16,7 +16,7 @@ use crate::wire;
 
 fn read(of: &Type, encoded: &[u8], writer: &Schema) -> Result<Value, ReadError> {
     let value = Source::new(encoded, writer).read_all(of);
-    value.map_err(|trouble| trouble.told(writer.path_root()))
+    value.map_err(|trouble| trouble.into_read_error(writer.path_root()))
 }
 
 fn read_json(of: &Type, json: &[u8]) -> serde_json::Result<Value> {
@@ -129,9 +129,9 @@ proptest! {
     #[test]
     fn values_are_decoded_with_the_rules_of_json(choices in choices(150)) {
         let mut choices = Choices::new(&choices);
-        let writer = a_type(&mut choices, 3);
-        let reader = a_reader(&mut choices, &writer);
-        let Some(value) = a_value(&mut choices, &writer, Values::All) else {
+        let writer = random_type(&mut choices, 3);
+        let reader = random_reader(&mut choices, &writer);
+        let Some(value) = random_value(&mut choices, &writer, ValueRange::All) else {
             return Ok(());
         };
         let encoded = wire::encode(&Typed(&writer, &value)).unwrap();
@@ -154,12 +154,12 @@ proptest! {
     #[test]
     fn compatibility_check_agrees_with_decoding(choices in choices(150)) {
         let mut choices = Choices::new(&choices);
-        let writer = a_type(&mut choices, 3);
-        let reader = a_reader(&mut choices, &writer);
+        let writer = random_type(&mut choices, 3);
+        let reader = random_reader(&mut choices, &writer);
         let schema = writer.schema();
-        let fit = fit_by(&schema, &|source| source.read_all(&reader).map(drop));
+        let fit = fit_with(&schema, &|source| source.read_all(&reader).map(drop));
         for _ in 0..8 {
-            let Some(value) = a_value(&mut choices, &writer, Values::Small) else {
+            let Some(value) = random_value(&mut choices, &writer, ValueRange::Small) else {
                 return Ok(());
             };
             let encoded = wire::encode(&Typed(&writer, &value)).unwrap();
@@ -176,9 +176,9 @@ proptest! {
     #[test]
     fn recast_value_equals_the_value_decoded_by_name(choices in choices(150)) {
         let mut choices = Choices::without_attributes(&choices);
-        let writer = a_type(&mut choices, 3);
-        let reader = a_reader(&mut choices, &writer);
-        let Some(value) = a_value(&mut choices, &writer, Values::All) else {
+        let writer = random_type(&mut choices, 3);
+        let reader = random_reader(&mut choices, &writer);
+        let Some(value) = random_value(&mut choices, &writer, ValueRange::All) else {
             return Ok(());
         };
         let encoded = wire::encode(&Typed(&writer, &value)).unwrap();

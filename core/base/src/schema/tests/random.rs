@@ -60,7 +60,7 @@ impl<'a> Choices<'a> {
 }
 
 /// Generates a type with at most `depth` levels of nesting.
-pub(super) fn a_type(choices: &mut Choices<'_>, depth: usize) -> Type {
+pub(super) fn random_type(choices: &mut Choices<'_>, depth: usize) -> Type {
     let kinds = if depth == 0 { 5 } else { 20 };
     let inner = depth.saturating_sub(1);
     match choices.below(kinds) {
@@ -69,25 +69,28 @@ pub(super) fn a_type(choices: &mut Choices<'_>, depth: usize) -> Type {
         2 => Type::Bool,
         3 => Type::Char,
         4 => Type::Unit,
-        5 => Type::Option(Box::new(a_type(choices, inner))),
-        6 => Type::Sequence(Box::new(a_type(choices, inner))),
-        7 => Type::Map(Box::new(a_type(choices, inner))),
-        8 => Type::Tuple(vec![a_type(choices, inner), a_type(choices, inner)]),
-        9..15 => Type::Struct(choices.one_of(&TYPES), some_parts(choices, inner)),
+        5 => Type::Option(Box::new(random_type(choices, inner))),
+        6 => Type::Sequence(Box::new(random_type(choices, inner))),
+        7 => Type::Map(Box::new(random_type(choices, inner))),
+        8 => Type::Tuple(vec![
+            random_type(choices, inner),
+            random_type(choices, inner),
+        ]),
+        9..15 => Type::Struct(choices.one_of(&TYPES), random_parts(choices, inner)),
         _ => {
-            let mut variants = choices.some(|choices| a_variant(choices, inner));
+            let mut variants = choices.some(|choices| random_variant(choices, inner));
             distinct(&mut variants, |it| (it.name, &mut it.alias));
             Type::Enum(choices.one_of(&TYPES), variants)
         }
     }
 }
 
-fn some_parts(choices: &mut Choices<'_>, depth: usize) -> Parts {
+fn random_parts(choices: &mut Choices<'_>, depth: usize) -> Parts {
     match choices.below(4) {
         0 => Parts::None,
-        1 => Parts::Tuple(choices.some(|choices| a_type(choices, depth))),
+        1 => Parts::Tuple(choices.some(|choices| random_type(choices, depth))),
         _ => {
-            let mut fields = choices.some(|choices| a_field(choices, depth));
+            let mut fields = choices.some(|choices| random_field(choices, depth));
             distinct(&mut fields, |it| (it.name, &mut it.alias));
             let denies_unknown = choices.has_attribute();
             Parts::Fields {
@@ -98,8 +101,8 @@ fn some_parts(choices: &mut Choices<'_>, depth: usize) -> Parts {
     }
 }
 
-fn a_field(choices: &mut Choices<'_>, depth: usize) -> Field {
-    let of = a_type(choices, depth);
+fn random_field(choices: &mut Choices<'_>, depth: usize) -> Field {
+    let of = random_type(choices, depth);
     Field {
         name: choices.one_of(&FIELDS),
         alias: choices.has_attribute().then(|| choices.one_of(&FIELDS)),
@@ -108,8 +111,8 @@ fn a_field(choices: &mut Choices<'_>, depth: usize) -> Field {
     }
 }
 
-fn a_variant(choices: &mut Choices<'_>, depth: usize) -> Variant {
-    let parts = some_parts(choices, depth);
+fn random_variant(choices: &mut Choices<'_>, depth: usize) -> Variant {
+    let parts = random_parts(choices, depth);
     Variant {
         name: choices.one_of(&VARIANTS),
         alias: choices.has_attribute().then(|| choices.one_of(&VARIANTS)),
@@ -135,9 +138,9 @@ fn distinct<T>(all: &mut Vec<T>, names: fn(&mut T) -> (&'static str, &mut Option
 }
 
 /// Generates a reader type, which is usually `writer` with a few changes.
-pub(super) fn a_reader(choices: &mut Choices<'_>, writer: &Type) -> Type {
+pub(super) fn random_reader(choices: &mut Choices<'_>, writer: &Type) -> Type {
     if choices.is_rare(16) {
-        return a_type(choices, 2);
+        return random_type(choices, 2);
     }
     let mut reader = writer.clone();
     for _ in 0..choices.below(6) {
@@ -147,16 +150,16 @@ pub(super) fn a_reader(choices: &mut Choices<'_>, writer: &Type) -> Type {
 }
 
 fn change(choices: &mut Choices<'_>, of: &mut Type) {
-    let way = choices.below(12);
+    let choice = choices.below(12);
     let old = of.clone();
-    *of = match (way, old) {
+    *of = match (choice, old) {
         (0, old) => Type::Option(Box::new(old)),
         (1, Type::Option(inner) | Type::Sequence(inner)) => *inner,
         (2, old) => Type::Struct(choices.one_of(&TYPES), Parts::Tuple(vec![old])),
         (3, Type::Number(_)) => Type::Number(choices.one_of(&NUMBERS)),
         (3, Type::Sequence(inner)) => Type::Tuple(vec![*inner; 2]),
-        (3, Type::Struct(..)) => Type::Map(Box::new(a_type(choices, 0))),
-        (4, _) => a_type(choices, 1),
+        (3, Type::Struct(..)) => Type::Map(Box::new(random_type(choices, 0))),
+        (4, _) => random_type(choices, 1),
         (_, mut same) => {
             change_inside(choices, &mut same);
             same
@@ -168,7 +171,7 @@ fn change_inside(choices: &mut Choices<'_>, of: &mut Type) {
     match of {
         Type::Unit | Type::Bool | Type::Char | Type::Text | Type::Number(_) => {}
         Type::Option(inner) | Type::Sequence(inner) | Type::Map(inner) => change(choices, inner),
-        Type::Tuple(types) => change_one(choices, types, |choices| a_type(choices, 1), change),
+        Type::Tuple(types) => change_one(choices, types, |choices| random_type(choices, 1), change),
         Type::Struct(_, parts) => change_parts(choices, parts),
         Type::Enum(_, variants) => {
             let change = |choices: &mut Choices<'_>, it: &mut Variant| match choices.below(4) {
@@ -182,7 +185,12 @@ fn change_inside(choices: &mut Choices<'_>, of: &mut Type) {
                     it.is_other &= it.parts == Parts::None;
                 }
             };
-            change_one(choices, variants, |choices| a_variant(choices, 1), change);
+            change_one(
+                choices,
+                variants,
+                |choices| random_variant(choices, 1),
+                change,
+            );
             distinct(variants, |it| (it.name, &mut it.alias));
         }
     }
@@ -190,9 +198,11 @@ fn change_inside(choices: &mut Choices<'_>, of: &mut Type) {
 
 fn change_parts(choices: &mut Choices<'_>, parts: &mut Parts) {
     match parts {
-        _ if choices.is_rare(16) => *parts = some_parts(choices, 1),
+        _ if choices.is_rare(16) => *parts = random_parts(choices, 1),
         Parts::None => {}
-        Parts::Tuple(types) => change_one(choices, types, |choices| a_type(choices, 1), change),
+        Parts::Tuple(types) => {
+            change_one(choices, types, |choices| random_type(choices, 1), change);
+        }
         Parts::Fields { fields, .. } => {
             let change = |choices: &mut Choices<'_>, it: &mut Field| match choices.below(4) {
                 0 => {
@@ -205,7 +215,7 @@ fn change_parts(choices: &mut Choices<'_>, parts: &mut Parts) {
                     it.has_default &= it.of.default().is_some();
                 }
             };
-            change_one(choices, fields, |choices| a_field(choices, 1), change);
+            change_one(choices, fields, |choices| random_field(choices, 1), change);
             distinct(fields, |it| (it.name, &mut it.alias));
         }
     }
@@ -230,16 +240,20 @@ fn change_one<T>(
 
 /// The range of generated values.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Values {
+pub(super) enum ValueRange {
     All,
     /// Only values whose integers fit every integer type.
     Small,
 }
 
 /// Generates a value of this type. Returns `None` if that requires a value of an empty enum.
-pub(super) fn a_value(choices: &mut Choices<'_>, of: &Type, values: Values) -> Option<Value> {
+pub(super) fn random_value(
+    choices: &mut Choices<'_>,
+    of: &Type,
+    values: ValueRange,
+) -> Option<Value> {
     let mut several = |types: &[Type]| {
-        let values = types.iter().map(|of| a_value(choices, of, values));
+        let values = types.iter().map(|of| random_value(choices, of, values));
         values.collect::<Option<_>>().map(Value::Parts)
     };
     Some(match of {
@@ -252,33 +266,35 @@ pub(super) fn a_value(choices: &mut Choices<'_>, of: &Type, values: Values) -> O
         Type::Bool => Value::Bool(choices.below(2) == 1),
         Type::Char => Value::Char(choices.one_of(&['1', 'a', 'ß'])),
         Type::Text => Value::Text(choices.one_of(&TEXTS).to_owned()),
-        Type::Number(kind) => a_number(choices, *kind, values),
+        Type::Number(kind) => random_number(choices, *kind, values),
         Type::Option(of) => {
             let value = choices.below(3) > 0;
-            let value = value.then(|| a_value(choices, of, values)).flatten();
+            let value = value.then(|| random_value(choices, of, values)).flatten();
             Value::Option(value.map(Box::new))
         }
-        Type::Sequence(of) => Value::Parts(some_values(choices, of, values)?),
+        Type::Sequence(of) => Value::Parts(random_values(choices, of, values)?),
         Type::Map(of) => {
-            let values = some_values(choices, of, values)?;
+            let values = random_values(choices, of, values)?;
             let mut key = || choices.one_of(&TEXTS).to_owned();
             Value::Map(values.into_iter().map(|value| (key(), value)).collect())
         }
         Type::Enum(_, variants) => {
             let at = choices.below(variants.len().max(1));
             let (name, parts) = (variants.get(at)?.name, variants[at].parts.clone());
-            let value = a_value(choices, &Type::Struct(name, parts), values)?;
+            let value = random_value(choices, &Type::Struct(name, parts), values)?;
             Value::Variant(at, Box::new(value))
         }
     })
 }
 
-fn some_values(choices: &mut Choices<'_>, of: &Type, values: Values) -> Option<Vec<Value>> {
+fn random_values(choices: &mut Choices<'_>, of: &Type, values: ValueRange) -> Option<Vec<Value>> {
     let len = choices.below(4);
-    (0..len).map(|_| a_value(choices, of, values)).collect()
+    (0..len)
+        .map(|_| random_value(choices, of, values))
+        .collect()
 }
 
-fn a_number(choices: &mut Choices<'_>, kind: Primitive, values: Values) -> Value {
+fn random_number(choices: &mut Choices<'_>, kind: Primitive, values: ValueRange) -> Value {
     let bits = match kind {
         U8 | I8 => 8,
         U16 | I16 => 16,
@@ -290,12 +306,12 @@ fn a_number(choices: &mut Choices<'_>, kind: Primitive, values: Values) -> Value
     // Choose a bit width at or just beyond the limit of another integer type.
     let spare = 128 - bits.min(choices.one_of(&[7, 8, 15, 16, 31, 32, 63, 64, 127, 128]));
     match (is_signed(kind), values) {
-        (true, Values::Small) => Value::Signed(small.into()),
-        (false, Values::Small) => Value::Unsigned(small.into()),
-        (true, Values::All) => {
+        (true, ValueRange::Small) => Value::Signed(small.into()),
+        (false, ValueRange::Small) => Value::Unsigned(small.into()),
+        (true, ValueRange::All) => {
             Value::Signed(choices.one_of(&[small.into(), i128::MAX >> spare, i128::MIN >> spare]))
         }
-        (false, Values::All) => {
+        (false, ValueRange::All) => {
             Value::Unsigned(choices.one_of(&[small.into(), u128::MAX >> spare]))
         }
     }

@@ -8,7 +8,7 @@ use serde::de;
 #[derive(Debug)]
 pub(super) enum Error {
     /// The type rejected a sample.
-    Refused,
+    Rejected,
     /// The next pass will make a different choice.
     Retry,
     /// No alternatives remain at this position, or a limit was reached.
@@ -18,7 +18,7 @@ pub(super) enum Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Refused => "a sample was rejected",
+            Self::Rejected => "a sample was rejected",
             Self::Retry => "the pass must be retried with another choice",
             Self::Stuck => "no alternatives remain",
         })
@@ -29,6 +29,6 @@ impl std::error::Error for Error {}
 
 impl de::Error for Error {
     fn custom<T: fmt::Display>(_: T) -> Self {
-        Self::Refused
+        Self::Rejected
     }
 }

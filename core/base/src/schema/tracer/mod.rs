@@ -18,11 +18,11 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use error::Error;
-use place::At;
+use place::TracingDeserializer;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::labels::{Labels, Shifted};
+use super::labels::{Labels, ShiftedVariant};
 use super::shape::{Schema, Shape};
 
 /// The maximum number of passes for one type. Each pass visits a variant or rejects a sample.
@@ -36,13 +36,13 @@ const EXPLORE_DEPTH_MAX: usize = 64;
 /// The maximum depth at which values are generated.
 const DEPTH_MAX: usize = 112;
 /// The maximum number of rejected samples that are replaced in one trace.
-const REFUSALS_MAX: usize = 1_024;
+const REJECTIONS_MAX: usize = 1_024;
 /// The maximum number of failures of a type or variant for reasons other than a rejected sample.
 const ATTEMPTS_MAX: u8 = 3;
 
 /// The part of a named type that has been traced so far.
 #[derive(Debug)]
-pub(super) struct Node {
+pub(super) struct TracedType {
     pub(super) name: &'static str,
     /// The variant names that the type accepts, or `None` for a struct, which has one body.
     pub(super) variants: Option<&'static [&'static str]>,
@@ -50,61 +50,67 @@ pub(super) struct Node {
 }
 
 /// The result of tracing a type.
-pub(super) struct Traced {
+pub(super) struct TraceResult {
     pub(super) schema: Schema,
     /// Whether all generated values survived a round trip through the codec.
-    pub(super) comes_back: bool,
+    pub(super) round_trips: bool,
     /// A variant that would be decoded as a different variant.
-    pub(super) shifted: Option<Shifted>,
+    pub(super) shifted: Option<ShiftedVariant>,
 }
 
-/// Traces `T`. `comes_back` returns whether a value can be encoded and decoded again.
-pub(super) fn trace<T: Serialize + DeserializeOwned>(comes_back: impl Fn(&T) -> bool) -> Traced {
-    let (mut labels, mut do_all_come_back) = (Labels::default(), true);
+/// Traces `T`. `round_trips` returns whether a value can be encoded and decoded again.
+pub(super) fn trace<T: Serialize + DeserializeOwned>(
+    round_trips: impl Fn(&T) -> bool,
+) -> TraceResult {
+    let (mut labels, mut all_round_trip) = (Labels::default(), true);
     let value = Cell::new(None);
-    let (root, nodes) = trace_by(
+    let (root, nodes) = trace_with(
         &|at| T::deserialize(at).map(|made| value.set(Some(made))),
         &mut |root, nodes| {
             if let Some(value) = value.take() {
                 labels.record(&value, root, nodes);
-                do_all_come_back &= comes_back(&value);
+                all_round_trip &= round_trips(&value);
             }
         },
     );
     let shifted = labels.shifted();
-    Traced {
+    TraceResult {
         schema: Schema::new(root.compact(), labels.apply(nodes)),
-        comes_back: do_all_come_back,
+        round_trips: all_round_trip,
         shifted,
     }
 }
 
-/// Traces the type that `deserialize` constructs, and calls `look` after each successful pass.
-fn trace_by(
-    deserialize: &dyn Fn(At<'_>) -> Result<(), Error>,
-    look: &mut dyn FnMut(&Shape, &[Node]),
-) -> (Shape, Vec<Node>) {
+/// Traces the type that `deserialize` constructs, and calls `on_value` after each successful pass.
+fn trace_with(
+    deserialize: &dyn Fn(TracingDeserializer<'_>) -> Result<(), Error>,
+    on_value: &mut dyn FnMut(&Shape, &[TracedType]),
+) -> (Shape, Vec<TracedType>) {
     let mut tracer = Tracer::default();
     let mut root = Shape::Unknown;
     let mut stalled = 0;
     for pass in 0..PASSES_MAX {
-        let marks = tracer.marks;
+        let updates = tracer.updates;
         tracer.begin(pass);
         let mut seen = Shape::Unknown;
-        let result = deserialize(At {
+        let result = deserialize(TracingDeserializer {
             tracer: &mut tracer,
             slot: &mut seen,
-            place: Place::default(),
+            place: TracePosition::default(),
             exploring: true,
             depth: 0,
         });
         root.merge(seen);
-        let failed = result.map_err(|error| tracer.settle(error, 0)).is_err();
+        let failed = result.map_err(|error| tracer.backtrack(error, 0)).is_err();
         if !failed {
-            look(&root, &tracer.nodes);
+            on_value(&root, &tracer.nodes);
         }
-        stalled = if tracer.marks > marks { 0 } else { stalled + 1 };
-        let complete = !failed && stalled > 0 && !root.any_type(&|node| tracer.leads_on(node));
+        stalled = if tracer.updates > updates {
+            0
+        } else {
+            stalled + 1
+        };
+        let complete = !failed && stalled > 0 && !root.any_type(&|node| tracer.is_unfinished(node));
         if complete || stalled > PASSES_STALLED_MAX || tracer.steps > STEPS_MAX {
             break;
         }
@@ -114,12 +120,12 @@ fn trace_by(
 
 /// A position in a value, as a named type and a path within that type.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct TracePosition {
     node: Option<usize>,
     steps: Vec<usize>,
 }
 
-impl Place {
+impl TracePosition {
     fn within(&self, step: usize) -> Self {
         let mut place = self.clone();
         place.steps.push(step);
@@ -131,7 +137,7 @@ impl Place {
 ///
 /// `type_name` serves only as an identity here, and is not part of any digest.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
+struct TypeKey {
     name: &'static str,
     names: Option<&'static [&'static str]>,
     visitor: &'static str,
@@ -139,7 +145,7 @@ struct Key {
 
 /// The tracing progress of one body. A struct has one body, and an enum has one per variant.
 #[derive(Clone, Default)]
-struct Progress {
+struct BodyProgress {
     /// Whether a value of this body was generated while exploring.
     explored: bool,
     /// The number of failures while exploring.
@@ -154,21 +160,21 @@ struct Progress {
 struct Tracer {
     pass: usize,
     steps: usize,
-    refusals: usize,
+    rejections: usize,
     /// The number of state updates that affect later passes.
-    marks: usize,
-    nodes: Vec<Node>,
-    progress: Vec<Vec<Progress>>,
+    updates: usize,
+    nodes: Vec<TracedType>,
+    progress: Vec<Vec<BodyProgress>>,
     /// For each node, the first body for which a value was generated. That value used only nodes
     /// that already had such a body, so following these bodies always terminates.
     known_body: Vec<Option<usize>>,
-    keys: BTreeMap<Key, usize>,
+    keys: BTreeMap<TypeKey, usize>,
     /// The index of the sample for each position that does not use its first sample.
-    choices: BTreeMap<Place, usize>,
+    choices: BTreeMap<TracePosition, usize>,
     /// The positions sampled in this pass, in order, each with its number of available samples.
-    recent: Vec<(Place, usize)>,
+    recent: Vec<(TracePosition, usize)>,
     /// The nodes that this pass should visit, because they lead to an unexplored body.
-    leading_on: BTreeSet<usize>,
+    unfinished: BTreeSet<usize>,
     /// The number of nodes at the start of the pass. Nodes with higher indexes are new.
     known: usize,
 }
@@ -178,77 +184,77 @@ impl Tracer {
         self.pass = pass;
         self.recent.clear();
         self.known = self.nodes.len();
-        self.leading_on = (0..self.known)
-            .filter(|&node| self.progress[node].iter().any(Progress::is_open))
+        self.unfinished = (0..self.known)
+            .filter(|&node| self.progress[node].iter().any(BodyProgress::is_open))
             .collect();
         // Each round adds a node or is the last, so one round per node is sufficient.
         for _ in 0..self.known {
             let more: Vec<usize> = (0..self.known)
-                .filter(|node| !self.leading_on.contains(node))
+                .filter(|node| !self.unfinished.contains(node))
                 .filter(|&node| {
                     self.nodes[node]
                         .bodies
                         .iter()
-                        .any(|body| body.any_type(&|n| self.leads_on(n)))
+                        .any(|body| body.any_type(&|n| self.is_unfinished(n)))
                 })
                 .collect();
             if more.is_empty() {
                 break;
             }
-            self.leading_on.extend(more);
+            self.unfinished.extend(more);
         }
     }
 
-    fn leads_on(&self, node: usize) -> bool {
-        node >= self.known || self.leading_on.contains(&node)
+    fn is_unfinished(&self, node: usize) -> bool {
+        node >= self.known || self.unfinished.contains(&node)
     }
 
-    fn node(&mut self, key: Key) -> usize {
+    fn node(&mut self, key: TypeKey) -> usize {
         if let Some(&node) = self.keys.get(&key) {
             return node;
         }
         let node = self.nodes.len();
         let bodies = key.names.map_or(1, <[_]>::len);
-        self.nodes.push(Node {
+        self.nodes.push(TracedType {
             name: key.name,
             variants: key.names,
             bodies: vec![Shape::Unknown; bodies],
         });
-        self.progress.push(vec![Progress::default(); bodies]);
+        self.progress.push(vec![BodyProgress::default(); bodies]);
         self.known_body.push(None);
         self.keys.insert(key, node);
-        self.marks += 1;
+        self.updates += 1;
         node
     }
 
     /// Returns the index of the sample to use at `place`, out of `count` samples.
-    fn choose(&mut self, place: &Place, count: usize) -> usize {
+    fn choose(&mut self, place: &TracePosition, count: usize) -> usize {
         self.recent.push((place.clone(), count));
         self.choices.get(place).copied().unwrap_or(0)
     }
 
     /// Advances to the next sample at `place`. Returns `false` if there is none.
-    fn next_choice(&mut self, place: &Place, count: usize) -> bool {
+    fn next_choice(&mut self, place: &TracePosition, count: usize) -> bool {
         let choice = self.choices.get(place).copied().unwrap_or(0) + 1;
-        if choice >= count || self.refusals >= REFUSALS_MAX {
+        if choice >= count || self.rejections >= REJECTIONS_MAX {
             return false;
         }
         self.choices.insert(place.clone(), choice);
-        self.refusals += 1;
-        self.marks += 1;
+        self.rejections += 1;
+        self.updates += 1;
         true
     }
 
     /// Handles a rejection by selecting the next combination of the samples used since `start`, one
     /// of which must have caused it.
-    fn settle(&mut self, error: Error, start: usize) -> Error {
+    fn backtrack(&mut self, error: Error, start: usize) -> Error {
         match error {
             Error::Retry | Error::Stuck => error,
-            Error::Refused => {
-                let blamed = self.recent.split_off(start);
-                for (i, (place, count)) in blamed.iter().enumerate().rev() {
+            Error::Rejected => {
+                let suspects = self.recent.split_off(start);
+                for (i, (place, count)) in suspects.iter().enumerate().rev() {
                     if self.next_choice(place, *count) {
-                        for (later, _) in &blamed[i + 1..] {
+                        for (later, _) in &suspects[i + 1..] {
                             self.choices.remove(later);
                         }
                         return Error::Retry;
@@ -263,12 +269,11 @@ impl Tracer {
     fn body(&self, node: usize, exploring: bool) -> Option<usize> {
         let progress = &self.progress[node];
         if exploring {
-            let unexplored = progress.iter().position(Progress::is_open);
-            let leading_on = || {
-                self.nodes[node]
-                    .bodies
-                    .iter()
-                    .position(|body| body.any_type(&|inner| inner != node && self.leads_on(inner)))
+            let unexplored = progress.iter().position(BodyProgress::is_open);
+            let unfinished = || {
+                self.nodes[node].bodies.iter().position(|body| {
+                    body.any_type(&|inner| inner != node && self.is_unfinished(inner))
+                })
             };
             // The variant of an enum may determine the shapes that follow it, so rotate through all
             // variants.
@@ -278,7 +283,7 @@ impl Tracer {
                     .collect();
                 (!explored.is_empty()).then(|| explored[self.pass % explored.len()])
             };
-            if let Some(body) = unexplored.or_else(leading_on).or_else(in_turn) {
+            if let Some(body) = unexplored.or_else(unfinished).or_else(in_turn) {
                 return Some(body);
             }
         }
@@ -290,17 +295,17 @@ impl Tracer {
     }
 
     /// Generates a value for `body` of `node`, and records the outcome.
-    fn make<T>(
+    fn generate<T>(
         &mut self,
         node: usize,
         body: usize,
         exploring: bool,
-        make: impl FnOnce(&mut Self, &mut Shape) -> Result<T, Error>,
+        generate: impl FnOnce(&mut Self, &mut Shape) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let start = self.recent.len();
         let mut shape = Shape::Unknown;
         self.progress[node][body].active += 1;
-        let result = make(self, &mut shape).map_err(|error| self.settle(error, start));
+        let result = generate(self, &mut shape).map_err(|error| self.backtrack(error, start));
         self.nodes[node].bodies[body].merge(shape);
         let progress = &mut self.progress[node][body];
         progress.active -= 1;
@@ -308,18 +313,18 @@ impl Tracer {
             Ok(value) => {
                 if exploring && !progress.explored {
                     progress.explored = true;
-                    self.marks += 1;
+                    self.updates += 1;
                 }
                 if self.known_body[node].is_none() {
                     self.known_body[node] = Some(body);
-                    self.forgive();
+                    self.reset_failures();
                 }
                 Ok(value)
             }
             // The innermost body is charged first. Enclosing bodies are charged once it has no
             // attempts left.
-            Err(Error::Stuck) if progress.blame(exploring) => {
-                self.marks += 1;
+            Err(Error::Stuck) if progress.record_failure(exploring) => {
+                self.updates += 1;
                 Err(Error::Retry)
             }
             Err(error) => Err(error),
@@ -327,8 +332,8 @@ impl Tracer {
     }
 
     /// Resets all failures, because a value can now be generated for one more type.
-    fn forgive(&mut self) {
-        self.marks += 1;
+    fn reset_failures(&mut self) {
+        self.updates += 1;
         for progress in self.progress.iter_mut().flatten() {
             progress.attempts = 0;
             progress.dead_end = false;
@@ -336,13 +341,13 @@ impl Tracer {
     }
 }
 
-impl Progress {
+impl BodyProgress {
     fn is_open(&self) -> bool {
         !self.explored && self.attempts < ATTEMPTS_MAX
     }
 
     /// Records a failure. Returns `false` if the limit had already been reached.
-    fn blame(&mut self, exploring: bool) -> bool {
+    fn record_failure(&mut self, exploring: bool) -> bool {
         if exploring {
             let counts = self.attempts < ATTEMPTS_MAX;
             self.attempts += u8::from(counts);

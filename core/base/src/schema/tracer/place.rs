@@ -7,23 +7,23 @@ use serde::de::{
 };
 
 use super::error::Error;
-use super::{DEPTH_MAX, EXPLORE_DEPTH_MAX, Key, Place, STEPS_MAX, Tracer, samples};
+use super::{DEPTH_MAX, EXPLORE_DEPTH_MAX, STEPS_MAX, TracePosition, Tracer, TypeKey, samples};
 use crate::schema::shape::{Name, Primitive, Shape};
 
 /// The deserializer for one position in a generated value.
-pub(super) struct At<'t> {
+pub(super) struct TracingDeserializer<'t> {
     pub(super) tracer: &'t mut Tracer,
     /// Receives the shape of this position.
     pub(super) slot: &'t mut Shape,
-    pub(super) place: Place,
+    pub(super) place: TracePosition,
     pub(super) exploring: bool,
     pub(super) depth: usize,
 }
 
-impl<'t> At<'t> {
+impl<'t> TracingDeserializer<'t> {
     /// Returns the deserializer for the child at index `step`.
-    fn part<'a>(&'a mut self, step: usize, slot: &'a mut Shape) -> At<'a> {
-        At {
+    fn part<'a>(&'a mut self, step: usize, slot: &'a mut Shape) -> TracingDeserializer<'a> {
+        TracingDeserializer {
             tracer: self.tracer,
             slot,
             place: self.place.within(step),
@@ -50,7 +50,7 @@ impl<'t> At<'t> {
     /// Chooses a number of elements, and generates them.
     fn elements<T>(
         mut self,
-        make: impl FnOnce(&mut Self, usize) -> Result<T, Error>,
+        generate: impl FnOnce(&mut Self, usize) -> Result<T, Error>,
     ) -> Result<T, Error> {
         self.step()?;
         let lens = if self.exploring {
@@ -61,7 +61,7 @@ impl<'t> At<'t> {
         let place = self.place.within(usize::from(self.exploring));
         let len = lens[self.tracer.choose(&place, lens.len())];
         let exploring = self.exploring;
-        let result = make(&mut self, len);
+        let result = generate(&mut self, len);
         // If no element can be generated, retry with an empty container.
         match result {
             Err(Error::Stuck) if exploring && len == 1 && self.tracer.next_choice(&place, 2) => {
@@ -75,17 +75,17 @@ impl<'t> At<'t> {
     fn structure<V, T>(
         mut self,
         name: &'static str,
-        make: impl FnOnce(At<'_>) -> Result<T, Error>,
+        generate: impl FnOnce(TracingDeserializer<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         self.step()?;
         let (node, exploring) = self.enter(name, None, std::any::type_name::<V>());
         let depth = self.depth;
-        self.tracer.make(node, 0, exploring, |tracer, slot| {
-            let place = Place {
+        self.tracer.generate(node, 0, exploring, |tracer, slot| {
+            let place = TracePosition {
                 node: Some(node),
                 steps: Vec::new(),
             };
-            make(At {
+            generate(TracingDeserializer {
                 tracer,
                 slot,
                 place,
@@ -102,7 +102,7 @@ impl<'t> At<'t> {
         names: Option<&'static [&'static str]>,
         visitor: &'static str,
     ) -> (usize, bool) {
-        let node = self.tracer.node(Key {
+        let node = self.tracer.node(TypeKey {
             name,
             names,
             visitor,
@@ -113,7 +113,7 @@ impl<'t> At<'t> {
             && self.tracer.progress[node]
                 .iter()
                 .all(|body| body.active == 0)
-            && self.tracer.leads_on(node);
+            && self.tracer.is_unfinished(node);
         (node, exploring)
     }
 
@@ -127,7 +127,7 @@ impl<'t> At<'t> {
         // Do not preallocate, because the type may claim any length. The step budget limits the
         // elements.
         let mut shapes = Vec::new();
-        let result = visitor.visit_seq(Parts {
+        let result = visitor.visit_seq(TupleAccess {
             at: &mut self,
             shapes: &mut shapes,
             len,
@@ -138,13 +138,13 @@ impl<'t> At<'t> {
 }
 
 /// Generates elements that each have their own shape.
-struct Parts<'a, 't> {
-    at: &'a mut At<'t>,
+struct TupleAccess<'a, 't> {
+    at: &'a mut TracingDeserializer<'t>,
     shapes: &'a mut Vec<Shape>,
     len: usize,
 }
 
-impl<'de> SeqAccess<'de> for Parts<'_, '_> {
+impl<'de> SeqAccess<'de> for TupleAccess<'_, '_> {
     type Error = Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(
@@ -160,7 +160,7 @@ impl<'de> SeqAccess<'de> for Parts<'_, '_> {
         self.shapes.push(shape);
         result
             .map(Some)
-            .map_err(|error| self.at.tracer.settle(error, start))
+            .map_err(|error| self.at.tracer.backtrack(error, start))
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -169,15 +169,15 @@ impl<'de> SeqAccess<'de> for Parts<'_, '_> {
 }
 
 /// Generates elements or map entries that share one shape.
-struct Elements<'a, 't> {
-    at: &'a mut At<'t>,
+struct ElementAccess<'a, 't> {
+    at: &'a mut TracingDeserializer<'t>,
     key: &'a mut Shape,
     value: &'a mut Shape,
     left: usize,
 }
 
-impl Elements<'_, '_> {
-    fn make<'de, S: DeserializeSeed<'de>>(
+impl ElementAccess<'_, '_> {
+    fn generate<'de, S: DeserializeSeed<'de>>(
         &mut self,
         seed: S,
         is_key: bool,
@@ -193,11 +193,11 @@ impl Elements<'_, '_> {
             &mut *self.value
         }
         .merge(shape);
-        result.map_err(|error| self.at.tracer.settle(error, start))
+        result.map_err(|error| self.at.tracer.backtrack(error, start))
     }
 }
 
-impl<'de> SeqAccess<'de> for Elements<'_, '_> {
+impl<'de> SeqAccess<'de> for ElementAccess<'_, '_> {
     type Error = Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(
@@ -208,7 +208,7 @@ impl<'de> SeqAccess<'de> for Elements<'_, '_> {
             return Ok(None);
         }
         self.left -= 1;
-        self.make(seed, false).map(Some)
+        self.generate(seed, false).map(Some)
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -216,7 +216,7 @@ impl<'de> SeqAccess<'de> for Elements<'_, '_> {
     }
 }
 
-impl<'de> MapAccess<'de> for Elements<'_, '_> {
+impl<'de> MapAccess<'de> for ElementAccess<'_, '_> {
     type Error = Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(
@@ -227,11 +227,11 @@ impl<'de> MapAccess<'de> for Elements<'_, '_> {
             return Ok(None);
         }
         self.left -= 1;
-        self.make(seed, true).map(Some)
+        self.generate(seed, true).map(Some)
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
-        self.make(seed, false)
+        self.generate(seed, false)
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -240,23 +240,26 @@ impl<'de> MapAccess<'de> for Elements<'_, '_> {
 }
 
 /// The enum variant that the tracer has chosen.
-struct Chosen<'t> {
-    at: At<'t>,
+struct ChosenVariant<'t> {
+    at: TracingDeserializer<'t>,
     variant: usize,
 }
 
-impl<'de, 't> EnumAccess<'de> for Chosen<'t> {
+impl<'de, 't> EnumAccess<'de> for ChosenVariant<'t> {
     type Error = Error;
-    type Variant = At<'t>;
+    type Variant = TracingDeserializer<'t>;
 
-    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, At<'t>), Error> {
+    fn variant_seed<S: DeserializeSeed<'de>>(
+        self,
+        seed: S,
+    ) -> Result<(S::Value, TracingDeserializer<'t>), Error> {
         let index = u32::try_from(self.variant).map_err(|_| Error::Stuck)?;
         let index: U32Deserializer<Error> = index.into_deserializer();
         Ok((seed.deserialize(index)?, self.at))
     }
 }
 
-impl<'de> VariantAccess<'de> for At<'_> {
+impl<'de> VariantAccess<'de> for TracingDeserializer<'_> {
     type Error = Error;
 
     fn unit_variant(self) -> Result<(), Error> {
@@ -301,7 +304,7 @@ macro_rules! primitive {
     )*};
 }
 
-impl<'de> Deserializer<'de> for At<'_> {
+impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
     type Error = Error;
 
     fn is_human_readable(&self) -> bool {
@@ -367,7 +370,7 @@ impl<'de> Deserializer<'de> for At<'_> {
             } else {
                 let start = at.tracer.recent.len();
                 let result = visitor.visit_some(at.part(2, &mut inner));
-                result.map_err(|error| at.tracer.settle(error, start))
+                result.map_err(|error| at.tracer.backtrack(error, start))
             };
             *at.slot = Shape::Option(Box::new(inner));
             result
@@ -377,7 +380,7 @@ impl<'de> Deserializer<'de> for At<'_> {
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         self.elements(|at, left| {
             let (mut key, mut value) = (Shape::Unknown, Shape::Unknown);
-            let result = visitor.visit_seq(Elements {
+            let result = visitor.visit_seq(ElementAccess {
                 at,
                 key: &mut key,
                 value: &mut value,
@@ -391,7 +394,7 @@ impl<'de> Deserializer<'de> for At<'_> {
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         self.elements(|at, left| {
             let (mut key, mut value) = (Shape::Unknown, Shape::Unknown);
-            let result = visitor.visit_map(Elements {
+            let result = visitor.visit_map(ElementAccess {
                 at,
                 key: &mut key,
                 value: &mut value,
@@ -467,21 +470,22 @@ impl<'de> Deserializer<'de> for At<'_> {
         let (node, exploring) = self.enter(name, Some(variants), std::any::type_name::<V>());
         let variant = self.tracer.body(node, exploring).ok_or(Error::Stuck)?;
         let depth = self.depth + 1;
-        self.tracer.make(node, variant, exploring, |tracer, slot| {
-            let place = Place {
-                node: Some(node),
-                steps: vec![variant],
-            };
-            visitor.visit_enum(Chosen {
-                at: At {
-                    tracer,
-                    slot,
-                    place,
-                    exploring,
-                    depth,
-                },
-                variant,
+        self.tracer
+            .generate(node, variant, exploring, |tracer, slot| {
+                let place = TracePosition {
+                    node: Some(node),
+                    steps: vec![variant],
+                };
+                visitor.visit_enum(ChosenVariant {
+                    at: TracingDeserializer {
+                        tracer,
+                        slot,
+                        place,
+                        exploring,
+                        depth,
+                    },
+                    variant,
+                })
             })
-        })
     }
 }

@@ -8,13 +8,13 @@ use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, Side};
 
-use super::super::line::FRAMES_UNDER_WAY_MAX;
-use super::super::link::IDLE_OFFERS_MAX;
+use super::super::link::WASTED_OFFERS_MAX;
 use super::super::machine::GUESTS_MAX;
 use super::super::messages::FrameBuilder;
-use super::super::proof::{Ends, ProofKey};
+use super::super::proof::{ChannelBinding, ProofKey};
+use super::super::transmitter::FRAMES_IN_FLIGHT_MAX;
 use super::super::*;
-use super::world::{SECOND, group, key};
+use super::network::{SECOND, group, key};
 use crate::keys::WriteAccess;
 use crate::testing::BondsNode;
 
@@ -23,12 +23,12 @@ pub(super) const PEER: PeerId = PeerId::from_bytes([9; 32]);
 pub(super) const EXPORTER: [u8; 32] = [7; 32];
 
 /// A state machine that is in groups 1 and 2, and its outputs.
-pub(super) struct Case {
+pub(super) struct BondFixture {
     pub(super) driver: Driver<BondsNode>,
     outputs: Vec<Output>,
 }
 
-impl Case {
+impl BondFixture {
     fn new() -> Self {
         Self::of(LOCAL, Config::default())
     }
@@ -45,7 +45,7 @@ impl Case {
                 group: group(number),
                 key: key(number),
                 access: WriteAccess::Open,
-                by_ticket: false,
+                requires_ticket: false,
             });
         }
         case
@@ -61,7 +61,7 @@ impl Case {
     /// Returns a fixture with a bond in group 1.
     fn bonded() -> Self {
         let mut case = Self::linked();
-        case.say(&[offer(1, 1)]);
+        case.receive(&[offer(1, 1)]);
         assert_eq!(
             case.events(),
             [Event::Bonded {
@@ -98,30 +98,30 @@ impl Case {
         self.outputs.extend(self.driver.input(input));
     }
 
-    pub(super) fn say(&mut self, items: &[Item]) {
-        self.say_on(1, items);
+    pub(super) fn receive(&mut self, items: &[Item]) {
+        self.receive_on(1, items);
     }
 
-    fn say_on(&mut self, link: u64, items: &[Item]) {
+    fn receive_on(&mut self, link: u64, items: &[Item]) {
         let frame = frame(items);
         let link = LinkId(link);
         self.input(Input::Frame { link, frame });
     }
 
     /// Returns the items that were sent since the last call. The transport accepts every frame.
-    pub(super) fn said(&mut self) -> Vec<Item> {
-        let mut said = Vec::new();
+    pub(super) fn sent_items(&mut self) -> Vec<Item> {
+        let mut sent_items = Vec::new();
         loop {
             let sent: Vec<_> = self
                 .outputs
                 .extract_if(.., |output| matches!(output, Output::Send { .. }))
                 .collect();
             if sent.is_empty() {
-                return said;
+                return sent_items;
             }
             for output in sent {
                 if let Output::Send { link, frame } = output {
-                    said.extend(decode(&frame.body()).unwrap());
+                    sent_items.extend(decode(&frame.body()).unwrap());
                     self.input(Input::Sent(link));
                 }
             }
@@ -145,8 +145,8 @@ impl Case {
             Output::Close {
                 link,
                 code,
-                at_once,
-            } => Some((*link, *code, *at_once)),
+                immediate,
+            } => Some((*link, *code, *immediate)),
             _ => None,
         })
     }
@@ -158,7 +158,7 @@ impl Case {
     }
 
     /// Advances the time and handles all timeouts.
-    fn pass(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         let outputs = self.driver.advance(time).into_iter();
         self.outputs.extend(outputs.map(|(_, output)| output));
     }
@@ -172,8 +172,8 @@ fn frame(items: &[Item]) -> Bytes {
     builder.finish().body()
 }
 
-fn ends() -> Ends {
-    Ends {
+fn ends() -> ChannelBinding {
+    ChannelBinding {
         exporter: EXPORTER,
         dialer: PEER,
         acceptor: LOCAL,
@@ -185,7 +185,7 @@ fn offer(number: u8, with_key: u8) -> Item {
     offer_on(&ends(), Side::Dialer, number, with_key)
 }
 
-fn offer_on(ends: &Ends, side: Side, number: u8, with_key: u8) -> Item {
+fn offer_on(ends: &ChannelBinding, side: Side, number: u8, with_key: u8) -> Item {
     let proof = ProofKey::new(&key(with_key)).prove(side, group(number), ends);
     Item::Offer {
         group: group(number),
@@ -225,8 +225,8 @@ const NOT_MEMBER: CloseCode = CloseCode::GROUP_NOT_MEMBER;
 
 #[test]
 fn offer_is_answered_with_the_local_proof() {
-    let mut case = Case::bonded();
-    let said = case.said();
+    let mut case = BondFixture::bonded();
+    let sent_items = case.sent_items();
     let [
         Item::Offer {
             group: of,
@@ -234,14 +234,14 @@ fn offer_is_answered_with_the_local_proof() {
             reply: true,
             write: None,
         },
-    ] = said[..]
+    ] = sent_items[..]
     else {
-        panic!("{said:?}");
+        panic!("{sent_items:?}");
     };
     assert_eq!(of, group(1));
     let key = ProofKey::new(&key(1));
     assert!(key.verify(Side::Acceptor, of, &ends(), &proof));
-    case.say(&[message(1)]);
+    case.receive(&[message(1)]);
     assert!(matches!(
         &case.outputs[..],
         [Output::Message { peer: PEER, .. }]
@@ -250,16 +250,16 @@ fn offer_is_answered_with_the_local_proof() {
 
 #[test]
 fn proofs_for_another_link_are_refused() {
-    let replayed = Ends {
+    let replayed = ChannelBinding {
         exporter: [8; 32],
         ..ends()
     };
-    let crossed = Ends {
+    let crossed = ChannelBinding {
         dialer: LOCAL,
         acceptor: PEER,
         ..ends()
     };
-    let third = Ends {
+    let third = ChannelBinding {
         dialer: PeerId::from_bytes([3; 32]),
         ..ends()
     };
@@ -281,10 +281,10 @@ fn proofs_for_another_link_are_refused() {
         ),
     ];
     for (what, offer) in offers {
-        let mut case = Case::linked();
-        case.say(std::slice::from_ref(&offer));
-        assert_eq!(case.said(), [refuse(1, NOT_PROVED)], "{what}");
-        let why = BondRefusal::NotProved;
+        let mut case = BondFixture::linked();
+        case.receive(std::slice::from_ref(&offer));
+        assert_eq!(case.sent_items(), [refuse(1, NOT_PROVED)], "{what}");
+        let why = BondRefusal::InvalidProof;
         let refused = Event::Refused {
             group: group(1),
             peer: PEER,
@@ -293,7 +293,7 @@ fn proofs_for_another_link_are_refused() {
         assert_eq!(case.events(), [refused], "{what}");
         assert_eq!(case.driver.machine.stats().wrong_proofs, 1);
         // The other group is not affected.
-        case.say(&[self::offer(2, 2), message(2)]);
+        case.receive(&[self::offer(2, 2), message(2)]);
         let bonded = Event::Bonded {
             group: group(2),
             peer: PEER,
@@ -302,21 +302,21 @@ fn proofs_for_another_link_are_refused() {
         assert_eq!(case.events(), [bonded], "{what}");
         assert_eq!(case.closed(), None, "{what}");
         // A second invalid proof closes the link.
-        case.say(&[offer]);
+        case.receive(&[offer]);
         case.assert_violation(NOT_PROVED);
     }
 }
 
 #[test]
 fn a_bond_is_lost_with_a_wrong_proof() {
-    let mut case = Case::bonded();
-    case.say(&[offer(1, 3), message(1)]);
+    let mut case = BondFixture::bonded();
+    case.receive(&[offer(1, 3), message(1)]);
     let events = case.events();
-    let (group, peer, why) = (group(1), PEER, BondRefusal::NotProved);
+    let (group, peer, why) = (group(1), PEER, BondRefusal::InvalidProof);
     let lost = Event::Unbonded {
         group,
         peer,
-        why: Loss::Refused(why),
+        why: UnbondReason::Refused(why),
     };
     assert_eq!(events, [lost, Event::Refused { group, peer, why }]);
     assert_eq!(case.driver.machine.stats().stray, 1);
@@ -324,10 +324,13 @@ fn a_bond_is_lost_with_a_wrong_proof() {
 
 #[test]
 fn offer_for_an_unknown_group_is_refused() {
-    let mut case = Case::linked();
-    case.say(&[offer(7, 7), offer(1, 1)]);
-    let said = case.said();
-    assert!(said.contains(&refuse(7, NOT_MEMBER)), "{said:?}");
+    let mut case = BondFixture::linked();
+    case.receive(&[offer(7, 7), offer(1, 1)]);
+    let sent_items = case.sent_items();
+    assert!(
+        sent_items.contains(&refuse(7, NOT_MEMBER)),
+        "{sent_items:?}"
+    );
     assert_eq!(
         case.events(),
         [Event::Bonded {
@@ -341,18 +344,18 @@ fn offer_for_an_unknown_group_is_refused() {
 
 #[test]
 fn bonds_are_offered_only_in_shared_groups() {
-    let mut case = Case::linked();
-    assert_eq!(case.said(), []);
+    let mut case = BondFixture::linked();
+    assert_eq!(case.sent_items(), []);
     // This node offers no bond in a group that only the peer is in.
     let groups = [group(7)].into();
     case.input(Input::Peer { peer: PEER, groups });
-    assert_eq!(case.said(), []);
+    assert_eq!(case.sent_items(), []);
     let groups = [group(2), group(7)].into();
     case.input(Input::Peer { peer: PEER, groups });
-    let said = case.said();
+    let sent_items = case.sent_items();
     assert!(
-        matches!(said[..], [Item::Offer { group: of, .. }] if of == group(2)),
-        "{said:?}"
+        matches!(sent_items[..], [Item::Offer { group: of, .. }] if of == group(2)),
+        "{sent_items:?}"
     );
 }
 
@@ -362,14 +365,14 @@ fn malformed_frame_closes_the_link_and_delivers_nothing() {
     let cut = good.slice(..good.len() - 1);
     let followed = Bytes::from([&good[..], &[0xff]].concat());
     for garbage in [Bytes::from_static(&[0xff; 40]), cut, followed] {
-        let mut case = Case::bonded();
-        case.said();
+        let mut case = BondFixture::bonded();
+        case.sent_items();
         case.input(Input::Frame {
             link: LinkId(1),
             frame: garbage,
         });
         case.assert_violation(CloseCode::PROTOCOL_VIOLATION);
-        let why = Loss::Violation(CloseCode::PROTOCOL_VIOLATION);
+        let why = UnbondReason::Violation(CloseCode::PROTOCOL_VIOLATION);
         assert_eq!(
             case.events(),
             [Event::Unbonded {
@@ -385,13 +388,13 @@ fn malformed_frame_closes_the_link_and_delivers_nothing() {
 
 #[test]
 fn undecodable_message_closes_the_link() {
-    let mut case = Case::bonded();
-    case.input(Input::Garbled {
+    let mut case = BondFixture::bonded();
+    case.input(Input::Undecodable {
         group: group(2),
         peer: PEER,
     });
     assert_eq!(case.closed(), None, "the bond does not exist");
-    case.input(Input::Garbled {
+    case.input(Input::Undecodable {
         group: group(1),
         peer: PEER,
     });
@@ -401,14 +404,14 @@ fn undecodable_message_closes_the_link() {
 #[test]
 fn messages_before_a_proof_close_the_link() {
     for number in [1, 7] {
-        let mut case = Case::linked();
-        case.say(&[message(number)]);
+        let mut case = BondFixture::linked();
+        case.receive(&[message(number)]);
         case.assert_violation(CloseCode::GROUP_NOT_BONDED);
     }
     // A message is tolerated if the peer may not know yet that the bond has ended.
-    let mut case = Case::bonded();
+    let mut case = BondFixture::bonded();
     case.input(Input::Left(group(1)));
-    case.say(&[message(1)]);
+    case.receive(&[message(1)]);
     assert_eq!(case.closed(), None);
     assert_eq!(case.driver.machine.stats().stray, 1);
     let is_message = |output: &Output| matches!(output, Output::Message { .. });
@@ -417,24 +420,24 @@ fn messages_before_a_proof_close_the_link() {
 
 #[test]
 fn unsolicited_reply_establishes_no_bond() {
-    let mut case = Case::linked();
-    case.say(&[answer(1, 1)]);
+    let mut case = BondFixture::linked();
+    case.receive(&[answer(1, 1)]);
     assert_eq!(case.events(), []);
-    assert_eq!(case.said(), []);
+    assert_eq!(case.sent_items(), []);
 }
 
 #[test]
 fn repeated_offer_is_answered_but_a_reply_is_not() {
-    let mut case = Case::bonded();
-    case.said();
-    case.say(&[offer(1, 1)]);
-    let said = case.said();
+    let mut case = BondFixture::bonded();
+    case.sent_items();
+    case.receive(&[offer(1, 1)]);
+    let sent_items = case.sent_items();
     assert!(
-        matches!(said[..], [Item::Offer { reply: true, .. }]),
-        "{said:?}"
+        matches!(sent_items[..], [Item::Offer { reply: true, .. }]),
+        "{sent_items:?}"
     );
-    case.say(&[answer(1, 1)]);
-    assert_eq!(case.said(), []);
+    case.receive(&[answer(1, 1)]);
+    assert_eq!(case.sent_items(), []);
     assert_eq!(case.events(), []);
 }
 
@@ -458,13 +461,13 @@ fn a_flood_of_offers_closes_the_link() {
         }),
     ];
     for (what, flood) in floods {
-        let mut case = Case::linked();
+        let mut case = BondFixture::linked();
         let mut made = 0;
         while case.closed().is_none() {
             let items: Vec<_> = (made..made + 512).map(flood).collect();
             made += 512;
-            case.say(&items);
-            assert!(made <= 3 * IDLE_OFFERS_MAX, "{what}");
+            case.receive(&items);
+            assert!(made <= 3 * WASTED_OFFERS_MAX, "{what}");
         }
         case.assert_violation(CloseCode::TOO_MANY);
     }
@@ -472,13 +475,13 @@ fn a_flood_of_offers_closes_the_link() {
 
 #[test]
 fn peer_that_sends_but_never_reads_times_out() {
-    let mut case = Case::bonded();
-    let frames = |case: &Case| {
+    let mut case = BondFixture::bonded();
+    let frames = |case: &BondFixture| {
         let is_frame = |output: &&Output| matches!(output, Output::Send { .. });
         case.outputs.iter().filter(is_frame).count()
     };
     for number in 0..1_000 {
-        case.say(&[Item::Ping(number)]);
+        case.receive(&[Item::Ping(number)]);
         case.input(Input::Send {
             group: group(1),
             peer: PEER,
@@ -486,7 +489,7 @@ fn peer_that_sends_but_never_reads_times_out() {
             can_wait: false,
         });
     }
-    assert_eq!(frames(&case), FRAMES_UNDER_WAY_MAX);
+    assert_eq!(frames(&case), FRAMES_IN_FLIGHT_MAX);
     assert!(
         case.driver.machine.stats().dropped > 500,
         "{:?}",
@@ -494,12 +497,12 @@ fn peer_that_sends_but_never_reads_times_out() {
     );
     // The peer keeps sending, so only the send timeout can expire.
     for number in 0..12 {
-        case.pass(SECOND / 2);
-        case.say(&[Item::Ping(number)]);
+        case.advance(SECOND / 2);
+        case.receive(&[Item::Ping(number)]);
     }
     let closed = (LinkId(1), CloseCode::TIMED_OUT, true);
     assert_eq!(case.closed(), Some(closed));
-    let why = Loss::Stalled;
+    let why = UnbondReason::Stalled;
     let lost = Event::Unbonded {
         group: group(1),
         peer: PEER,
@@ -510,23 +513,23 @@ fn peer_that_sends_but_never_reads_times_out() {
 
 #[test]
 fn missed_heartbeats_end_the_bond_and_the_peer_is_dialled_again() {
-    let mut case = Case::bonded();
+    let mut case = BondFixture::bonded();
     let groups = [group(1)].into();
     case.input(Input::Peer { peer: PEER, groups });
-    case.said();
+    case.sent_items();
     for _ in 0..8 {
-        case.pass(SECOND / 2);
-        let said = case.said();
+        case.advance(SECOND / 2);
+        let sent_items = case.sent_items();
         assert!(
-            said.iter().all(|item| matches!(item, Item::Ping(_))),
-            "{said:?}"
+            sent_items.iter().all(|item| matches!(item, Item::Ping(_))),
+            "{sent_items:?}"
         );
     }
     assert_eq!(case.closed(), None);
-    case.pass(SECOND * 2);
+    case.advance(SECOND * 2);
     let closed = (LinkId(1), CloseCode::TIMED_OUT, true);
     assert_eq!(case.closed(), Some(closed));
-    let why = Loss::Silent;
+    let why = UnbondReason::Silent;
     assert_eq!(
         case.events(),
         [Event::Unbonded {
@@ -535,22 +538,22 @@ fn missed_heartbeats_end_the_bond_and_the_peer_is_dialled_again() {
             why
         }]
     );
-    let dials = |case: &Case| {
+    let dials = |case: &BondFixture| {
         let is_dial = |output: &&Output| **output == Output::Dial(PEER);
         case.outputs.iter().filter(is_dial).count()
     };
-    case.pass(SECOND);
+    case.advance(SECOND);
     assert_eq!(dials(&case), 1);
     for times in 2..6 {
         case.input(Input::DialFailed(PEER));
-        case.pass(SECOND * 5);
+        case.advance(SECOND * 5);
         assert_eq!(dials(&case), times);
     }
 }
 
 #[test]
 fn unreachable_peer_is_dialed_with_backoff() {
-    let mut case = Case::new();
+    let mut case = BondFixture::new();
     let groups = [group(1)].into();
     case.input(Input::Peer { peer: PEER, groups });
     let mut dials = Vec::new();
@@ -566,7 +569,7 @@ fn unreachable_peer_is_dialed_with_backoff() {
             assert!(dials.len() < 100, "{dials:?}");
             case.input(Input::DialFailed(PEER));
         }
-        case.pass(SECOND / 100);
+        case.advance(SECOND / 100);
     }
     assert_eq!(
         dials[0],
@@ -587,7 +590,7 @@ fn simultaneous_dial_keeps_the_link_of_the_smaller_id() {
     let smaller = PeerId::from_bytes([3; 32]);
     for (peer, ours_stays) in [(PEER, true), (smaller, false)] {
         for ours_first in [true, false] {
-            let mut case = Case::new();
+            let mut case = BondFixture::new();
             let (ours, theirs) = (1, 2);
             if ours_first {
                 case.dialled(ours, peer);
@@ -606,20 +609,20 @@ fn simultaneous_dial_keeps_the_link_of_the_smaller_id() {
 
 #[test]
 fn a_pong_measures_its_own_ping() {
-    let mut case = Case::bonded();
-    case.said();
+    let mut case = BondFixture::bonded();
+    case.sent_items();
     let mut pings = Vec::new();
     while pings.len() < 2 {
-        case.pass(SECOND / 100);
-        let said = case.said();
-        pings.extend(said.into_iter().filter_map(|item| match item {
+        case.advance(SECOND / 100);
+        let sent_items = case.sent_items();
+        pings.extend(sent_items.into_iter().filter_map(|item| match item {
             Item::Ping(number) => Some((number, case.driver.now)),
             _ => None,
         }));
     }
-    case.pass(SECOND / 10);
+    case.advance(SECOND / 10);
     // Pongs for an older ping and for an unsent ping are ignored.
-    case.say(&[
+    case.receive(&[
         Item::Pong(pings[1].0),
         Item::Pong(pings[0].0),
         Item::Pong(u64::MAX),
@@ -631,21 +634,21 @@ fn a_pong_measures_its_own_ping() {
 
 #[test]
 fn unanswered_offer_is_retried_with_backoff() {
-    let mut case = Case::linked();
+    let mut case = BondFixture::linked();
     let groups = [group(1)].into();
     case.input(Input::Peer { peer: PEER, groups });
     let mut offers = 0;
     for number in 0..240 {
-        case.pass(SECOND / 2);
-        let said = case.said();
-        offers += said
+        case.advance(SECOND / 2);
+        let sent_items = case.sent_items();
+        offers += sent_items
             .iter()
             .filter(|item| matches!(item, Item::Offer { .. }))
             .count();
-        case.say(&[Item::Ping(number)]);
+        case.receive(&[Item::Ping(number)]);
     }
     assert!((4..14).contains(&offers), "{offers} offers in two minutes");
-    let why = BondRefusal::NoAnswer;
+    let why = BondRefusal::NoResponse;
     let refused = Event::Refused {
         group: group(1),
         peer: PEER,
@@ -653,7 +656,7 @@ fn unanswered_offer_is_retried_with_backoff() {
     };
     assert_eq!(case.events(), [refused], "reported once");
     // Even a late reply establishes the bond.
-    case.say(&[answer(1, 1)]);
+    case.receive(&[answer(1, 1)]);
     let group = group(1);
     assert_eq!(
         case.events(),
@@ -667,7 +670,7 @@ fn unanswered_offer_is_retried_with_backoff() {
 
 #[test]
 fn unused_links_are_limited_and_time_out() {
-    let mut case = Case::new();
+    let mut case = BondFixture::new();
     for i in 0..GUESTS_MAX + 10 {
         let mut id = [0; 32];
         id[..8].copy_from_slice(&i.to_le_bytes());
@@ -678,7 +681,7 @@ fn unused_links_are_limited_and_time_out() {
         case.closed(),
         Some((_, CloseCode::TOO_MANY, true))
     ));
-    case.pass(SECOND * 6);
+    case.advance(SECOND * 6);
     assert_eq!(case.driver.machine.links(), 0);
     let idle = |output: &&Output| {
         matches!(
@@ -694,12 +697,12 @@ fn unused_links_are_limited_and_time_out() {
 
 #[test]
 fn link_of_a_restarted_peer_replaces_the_old_link() {
-    let mut case = Case::bonded();
-    case.said();
+    let mut case = BondFixture::bonded();
+    case.sent_items();
     case.events();
     case.open(2, PEER, 2, [8; 32]);
     assert_eq!(case.closed(), Some((LinkId(1), CloseCode::REPLACED, false)));
-    let why = Loss::Replaced;
+    let why = UnbondReason::Replaced;
     assert_eq!(
         case.events(),
         [Event::Unbonded {
@@ -709,18 +712,18 @@ fn link_of_a_restarted_peer_replaces_the_old_link() {
         }]
     );
     // Frames on the old link are ignored, and the new link requires new proofs.
-    case.say_on(1, &[message(1)]);
-    case.say_on(2, &[offer(1, 1)]);
-    assert_eq!(case.said(), [refuse(1, NOT_PROVED)]);
-    let ends = Ends {
+    case.receive_on(1, &[message(1)]);
+    case.receive_on(2, &[offer(1, 1)]);
+    assert_eq!(case.sent_items(), [refuse(1, NOT_PROVED)]);
+    let ends = ChannelBinding {
         exporter: [8; 32],
         ..ends()
     };
     assert_eq!(case.driver.machine.links(), 1);
-    let mut case = Case::bonded();
+    let mut case = BondFixture::bonded();
     case.open(2, PEER, 2, [8; 32]);
     case.events();
-    case.say_on(2, &[offer_on(&ends, Side::Dialer, 1, 1)]);
+    case.receive_on(2, &[offer_on(&ends, Side::Dialer, 1, 1)]);
     assert_eq!(
         case.events(),
         [Event::Bonded {
@@ -733,8 +736,8 @@ fn link_of_a_restarted_peer_replaces_the_old_link() {
 
 #[test]
 fn a_message_that_is_too_long_is_not_sent() {
-    let mut case = Case::bonded();
-    case.said();
+    let mut case = BondFixture::bonded();
+    case.sent_items();
     let mut send = |len: usize| {
         case.input(Input::Send {
             group: group(1),
@@ -743,7 +746,7 @@ fn a_message_that_is_too_long_is_not_sent() {
             can_wait: false,
         });
         let is_message = |item: &&Item| matches!(item, Item::Message { .. });
-        case.said().iter().filter(is_message).count()
+        case.sent_items().iter().filter(is_message).count()
     };
     assert_eq!(send(PAYLOAD_LEN_MAX + 1), 0);
     assert_eq!(send(PAYLOAD_LEN_MAX), 1);
@@ -755,7 +758,7 @@ fn debug_output_omits_secrets() {
         group: group(1),
         key: key(1),
         access: WriteAccess::Open,
-        by_ticket: false,
+        requires_ticket: false,
     };
     let opened = Input::LinkOpened {
         link: LinkId(1),

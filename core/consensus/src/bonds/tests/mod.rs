@@ -6,8 +6,8 @@
 
 mod cluster;
 mod hostile;
+mod network;
 mod proofs;
 mod random;
 mod tickets;
-mod world;
 mod writers;

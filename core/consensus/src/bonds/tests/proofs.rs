@@ -4,34 +4,34 @@ use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::wire::Side;
 
 use super::super::*;
-use super::hostile::{Case, EXPORTER, LOCAL, NOT_PROVED, PEER, refuse};
-use super::world::group;
+use super::hostile::{BondFixture, EXPORTER, LOCAL, NOT_PROVED, PEER, refuse};
+use super::network::group;
 
 /// Returns the offer that the state machine sends to `peer` for group 1.
-fn offer_to(case: &mut Case, peer: PeerId) -> Vec<Item> {
+fn offer_to(case: &mut BondFixture, peer: PeerId) -> Vec<Item> {
     let groups = [group(1)].into();
     case.input(Input::Peer { peer, groups });
-    let said = case.said();
-    assert!(matches!(said[..], [Item::Offer { reply: false, .. }]));
-    said
+    let sent = case.sent_items();
+    assert!(matches!(sent[..], [Item::Offer { reply: false, .. }]));
+    sent
 }
 
 /// Asserts that the state machine refuses `offer` because of an invalid proof.
-fn is_refused(mut case: Case, offer: &[Item]) {
-    case.say(offer);
-    assert_eq!(case.said(), [refuse(1, NOT_PROVED)]);
+fn assert_refused(mut case: BondFixture, offer: &[Item]) {
+    case.receive(offer);
+    assert_eq!(case.sent_items(), [refuse(1, NOT_PROVED)]);
     assert_eq!(case.driver.machine.stats().wrong_proofs, 1);
 }
 
 fn own_proof_is_refused(config: Config) {
-    let mut case = Case::of(LOCAL, config);
+    let mut case = BondFixture::of(LOCAL, config);
     case.open(1, PEER, 1, EXPORTER);
     let offer = offer_to(&mut case, PEER);
-    is_refused(case, &offer);
+    assert_refused(case, &offer);
 }
 
 fn proof_of_another_connection_is_refused(config: Config) {
-    let mut peer = Case::of(PEER, config.clone());
+    let mut peer = BondFixture::of(PEER, config.clone());
     peer.input(Input::LinkOpened {
         link: LinkId(1),
         peer: LOCAL,
@@ -40,9 +40,9 @@ fn proof_of_another_connection_is_refused(config: Config) {
         exporter: [8; 32],
     });
     let offer = offer_to(&mut peer, LOCAL);
-    let mut case = Case::of(LOCAL, config);
+    let mut case = BondFixture::of(LOCAL, config);
     case.open(1, PEER, 1, EXPORTER);
-    is_refused(case, &offer);
+    assert_refused(case, &offer);
 }
 
 #[test]

@@ -4,12 +4,12 @@
 use proptest::prelude::*;
 use smalti_base::time::Duration;
 
-use super::world::{BY_TICKET, SECOND, World};
+use super::network::{BY_TICKET, BondNetwork, SECOND};
 
 #[derive(Clone, Debug)]
 enum Op {
     Break(usize, usize),
-    Cut(usize, usize, bool),
+    Partition(usize, usize, bool),
     Stall(usize, usize, bool),
     Restart(usize),
     Pause(usize, u64),
@@ -17,7 +17,7 @@ enum Op {
     Leave(usize, u8),
     Announce(usize),
     Admit(usize, usize, bool),
-    JudgeAnew(usize),
+    Revalidate(usize),
     Send(usize, u8, usize, bool),
     Flood(usize, u8, usize),
 }
@@ -27,7 +27,7 @@ fn ops() -> impl Strategy<Value = Vec<(u64, Op)>> {
     let group = 1..5u8;
     let op = prop_oneof![
         2 => (node.clone(), node.clone()).prop_map(|(a, b)| Op::Break(a, b)),
-        2 => (node.clone(), node.clone(), any::<bool>()).prop_map(|(a, b, on)| Op::Cut(a, b, on)),
+        2 => (node.clone(), node.clone(), any::<bool>()).prop_map(|(a, b, on)| Op::Partition(a, b, on)),
         2 => (node.clone(), node.clone(), any::<bool>()).prop_map(|(a, b, on)| Op::Stall(a, b, on)),
         1 => node.clone().prop_map(Op::Restart),
         1 => (node.clone(), 0..8_000u64).prop_map(|(a, ms)| Op::Pause(a, ms)),
@@ -50,7 +50,7 @@ fn ticket_ops() -> impl Strategy<Value = Vec<(u64, Op)>> {
     let node = 0..2usize;
     let op = prop_oneof![
         6 => (node.clone(), any::<bool>()).prop_map(|(a, on)| Op::Admit(a, 1 - a, on)),
-        4 => node.clone().prop_map(Op::JudgeAnew),
+        4 => node.clone().prop_map(Op::Revalidate),
         4 => node.clone().prop_map(|a| Op::Join(a, BY_TICKET)),
         2 => node.clone().prop_map(|a| Op::Leave(a, BY_TICKET)),
         2 => (node.clone(), 0..8_000u64).prop_map(|(a, ms)| Op::Pause(a, ms)),
@@ -66,12 +66,14 @@ fn key_of(node: usize, group: u8) -> u8 {
     if (node, group) == (4, 3) { 99 } else { group }
 }
 
-fn apply(world: &mut World, op: &Op) {
-    let size = world.ids.len();
+fn apply(net: &mut BondNetwork, op: &Op) {
+    let size = net.ids.len();
     let (a, b) = match *op {
-        Op::Break(a, b) | Op::Cut(a, b, _) | Op::Stall(a, b, _) | Op::Admit(a, b, _) => (a, b),
+        Op::Break(a, b) | Op::Partition(a, b, _) | Op::Stall(a, b, _) | Op::Admit(a, b, _) => {
+            (a, b)
+        }
         Op::Send(a, _, b, _) | Op::Flood(a, _, b) => (a, b),
-        Op::Restart(a) | Op::Pause(a, _) | Op::Announce(a) | Op::JudgeAnew(a) => (a, a + 1),
+        Op::Restart(a) | Op::Pause(a, _) | Op::Announce(a) | Op::Revalidate(a) => (a, a + 1),
         Op::Join(a, _) | Op::Leave(a, _) => (a, a + 1),
     };
     let (a, b) = (a % size, b % size);
@@ -79,34 +81,34 @@ fn apply(world: &mut World, op: &Op) {
         return;
     }
     match *op {
-        Op::Break(..) => world.break_links(a, b),
-        Op::Cut(_, _, on) => world.set_cut(a, b, on),
-        Op::Stall(_, _, on) => world.set_stalled(a, b, on),
+        Op::Break(..) => net.break_links(a, b),
+        Op::Partition(_, _, on) => net.set_partitioned(a, b, on),
+        Op::Stall(_, _, on) => net.set_stalled(a, b, on),
         Op::Restart(_) => {
-            let groups: Vec<u8> = world
+            let groups: Vec<u8> = net
                 .node(a)
                 .groups
                 .keys()
                 .map(|id| id.as_bytes()[0])
                 .collect();
-            world.crash(a);
-            world.start(a);
+            net.crash(a);
+            net.start(a);
             for group in groups {
-                world.join(a, group, key_of(a, group));
+                net.join(a, group, key_of(a, group));
             }
         }
-        Op::Pause(_, ms) => world.pause(a, Duration::from_millis(ms)),
-        Op::Join(_, group) => world.join(a, group, key_of(a, group)),
-        Op::Leave(_, group) => world.leave(a, group),
-        Op::Announce(_) => world.announce(a),
-        Op::Admit(_, _, on) => world.admit(a, b, on),
-        Op::JudgeAnew(_) => world.judge_anew(a, b),
+        Op::Pause(_, ms) => net.pause(a, Duration::from_millis(ms)),
+        Op::Join(_, group) => net.join(a, group, key_of(a, group)),
+        Op::Leave(_, group) => net.leave(a, group),
+        Op::Announce(_) => net.announce(a),
+        Op::Admit(_, _, on) => net.admit(a, b, on),
+        Op::Revalidate(_) => net.revalidate(a, b),
         Op::Send(_, group, _, wait) => {
-            world.send(a, group, b, wait);
+            net.send(a, group, b, wait);
         }
         Op::Flood(_, group, _) => {
             for _ in 0..50 {
-                world.send(a, group, b, false);
+                net.send(a, group, b, false);
             }
         }
     }
@@ -115,36 +117,35 @@ fn apply(world: &mut World, op: &Op) {
 /// Applies `ops` and heals the network. Then checks that each expected bond exists at both ends,
 /// and every other bond at neither end.
 fn check(seed: u64, size: usize, ops: &[(u64, Op)]) -> Result<(), TestCaseError> {
-    let mut world = World::with_groups(seed, size, &[1]);
+    let mut net = BondNetwork::with_groups(seed, size, &[1]);
     for (pause, op) in ops {
-        world.run(Duration::from_millis(*pause));
-        apply(&mut world, op);
+        net.run(Duration::from_millis(*pause));
+        apply(&mut net, op);
     }
     for a in 0..size {
         for b in 0..a {
-            world.set_cut(a, b, false);
-            world.set_stalled(a, b, false);
+            net.set_partitioned(a, b, false);
+            net.set_stalled(a, b, false);
         }
     }
     // Allow for a pause of 8 s, a link timeout of 5 s, a redial backoff of 5 s and an offer backoff
     // of 30 s.
-    world.run(SECOND * 50);
+    net.run(SECOND * 50);
     for group in 1..5u8 {
         for a in 0..size {
             for b in 0..size {
                 let member = |node: usize| {
-                    world
-                        .node(node)
+                    net.node(node)
                         .groups
-                        .contains_key(&super::world::group(group))
+                        .contains_key(&super::network::group(group))
                 };
                 let expected = a != b
                     && member(a)
                     && member(b)
                     && key_of(a, group) == key_of(b, group)
-                    && (group != BY_TICKET || world.admits(a, b) && world.admits(b, a));
+                    && (group != BY_TICKET || net.admits(a, b) && net.admits(b, a));
                 prop_assert_eq!(
-                    world.is_bonded(a, group, b),
+                    net.is_bonded(a, group, b),
                     expected,
                     "group {}, {} with {}",
                     group,
@@ -152,10 +153,10 @@ fn check(seed: u64, size: usize, ops: &[(u64, Op)]) -> Result<(), TestCaseError>
                     b
                 );
                 if expected {
-                    let before = world.node(b).received.len();
-                    prop_assert!(world.send(a, group, b, false));
-                    world.run(SECOND / 5);
-                    prop_assert_eq!(world.node(b).received.len(), before + 1);
+                    let before = net.node(b).received.len();
+                    prop_assert!(net.send(a, group, b, false));
+                    net.run(SECOND / 5);
+                    prop_assert_eq!(net.node(b).received.len(), before + 1);
                 }
             }
         }

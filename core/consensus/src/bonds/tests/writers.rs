@@ -7,18 +7,18 @@ use smalti_base::testing::Driver;
 use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
 
-use super::super::link::{IDLE_OFFERS_MAX, WRITE_PROOF_WEIGHT};
+use super::super::link::{WASTED_OFFERS_MAX, WRITE_PROOF_COST};
 use super::super::messages::FrameBuilder;
-use super::super::proof::{Ends, ProofKey, WriteGuard};
+use super::super::proof::{ChannelBinding, ProofKey, WriteGuard};
 use super::super::*;
-use super::world::{group, key};
+use super::network::{group, key};
 use crate::keys::{WriteAccess, WriteKey};
 use crate::testing::{BondsNode, instant_transport};
 
 const LOCAL: PeerId = PeerId::from_bytes([5; 32]);
 const PEER: PeerId = PeerId::from_bytes([9; 32]);
 const EXPORTER: [u8; 32] = [7; 32];
-const ENDS: Ends = Ends {
+const ENDS: ChannelBinding = ChannelBinding {
     exporter: EXPORTER,
     dialer: PEER,
     acceptor: LOCAL,
@@ -38,12 +38,12 @@ fn reader() -> WriteAccess {
 }
 
 /// A state machine in group 1, with a link that the peer has opened.
-struct Case {
+struct WriterFixture {
     driver: Driver<BondsNode>,
     access: WriteAccess,
 }
 
-impl Case {
+impl WriterFixture {
     fn new(access: WriteAccess) -> Self {
         let node = BondsNode::new(LOCAL, Config::default(), ChaCha8Rng::seed_from_u64(1));
         let mut driver = Driver::new(node, Instant::from_nanos(1));
@@ -65,35 +65,35 @@ impl Case {
             group: group(1),
             key: key(1),
             access: self.access.clone(),
-            by_ticket: false,
+            requires_ticket: false,
         })
     }
 
-    fn say(&mut self, items: &[Item]) -> Told {
+    fn receive(&mut self, items: &[Item]) -> Reaction {
         let mut frame = FrameBuilder::new();
         for item in items {
             frame.push(item.clone());
         }
         let frame = frame.finish().body();
         let link = LinkId(1);
-        let mut told = Told::default();
+        let mut reaction = Reaction::default();
         for output in self.driver.input(Input::Frame { link, frame }) {
             match output {
-                Output::Send { frame, .. } => told.said.extend(decode(&frame.body()).unwrap()),
-                Output::Event(Event::Bonded { may_write, .. }) => told.bonded = Some(may_write),
-                Output::Event(Event::Refused { why, .. }) => told.refused = Some(why),
-                Output::Close { code, .. } => told.closed = Some(code),
+                Output::Send { frame, .. } => reaction.sent.extend(decode(&frame.body()).unwrap()),
+                Output::Event(Event::Bonded { may_write, .. }) => reaction.bonded = Some(may_write),
+                Output::Event(Event::Refused { why, .. }) => reaction.refused = Some(why),
+                Output::Close { code, .. } => reaction.closed = Some(code),
                 _ => {}
             }
         }
-        told
+        reaction
     }
 }
 
 /// The state machine's reaction to a frame from the peer.
 #[derive(Debug, Default)]
-struct Told {
-    said: Vec<Item>,
+struct Reaction {
+    sent: Vec<Item>,
     /// Whether the peer may write, if a bond was established.
     bonded: Option<bool>,
     refused: Option<BondRefusal>,
@@ -110,7 +110,7 @@ fn offer(write: Option<Signature>) -> Item {
     }
 }
 
-fn proof(access: &WriteAccess, side: Side, of: u8, ends: &Ends) -> Option<Signature> {
+fn proof(access: &WriteAccess, side: Side, of: u8, ends: &ChannelBinding) -> Option<Signature> {
     WriteGuard::new(access).prove(side, group(of), ends)
 }
 
@@ -128,22 +128,22 @@ fn wrong() -> Option<Signature> {
 fn bond_reports_whether_the_peer_may_write() {
     for access in [writer(), reader()] {
         for (write, may_write) in [(good(), true), (None, false)] {
-            let told = Case::new(access.clone()).say(&[offer(write)]);
-            assert_eq!(told.bonded, Some(may_write), "{access:?}");
+            let reaction = WriterFixture::new(access.clone()).receive(&[offer(write)]);
+            assert_eq!(reaction.bonded, Some(may_write), "{access:?}");
         }
     }
     // A group without a write key requires no write proof and accepts none.
-    let told = Case::new(WriteAccess::Open).say(&[offer(None)]);
-    assert_eq!(told.bonded, Some(true));
-    let told = Case::new(WriteAccess::Open).say(&[offer(good())]);
-    assert_eq!(told.refused, Some(BondRefusal::WriteNotProved));
+    let reaction = WriterFixture::new(WriteAccess::Open).receive(&[offer(None)]);
+    assert_eq!(reaction.bonded, Some(true));
+    let reaction = WriterFixture::new(WriteAccess::Open).receive(&[offer(good())]);
+    assert_eq!(reaction.refused, Some(BondRefusal::InvalidWriteProof));
 }
 
 #[test]
 fn a_node_proves_that_it_may_write_on_its_own_side_of_the_link() {
     let own = |access: WriteAccess| {
-        let said = Case::new(access).say(&[offer(None)]).said;
-        let offers = said.into_iter().find_map(|item| match item {
+        let sent = WriterFixture::new(access).receive(&[offer(None)]).sent;
+        let offers = sent.into_iter().find_map(|item| match item {
             Item::Offer { write, .. } => Some(write),
             _ => None,
         });
@@ -154,15 +154,15 @@ fn a_node_proves_that_it_may_write_on_its_own_side_of_the_link() {
     let guard = WriteGuard::new(&reader());
     assert!(guard.verify(Side::Acceptor, group(1), &ENDS, proved.as_ref()));
     // A reflected proof is invalid.
-    let told = Case::new(writer()).say(&[offer(proved)]);
-    assert_eq!(told.refused, Some(BondRefusal::WriteNotProved));
+    let reaction = WriterFixture::new(writer()).receive(&[offer(proved)]);
+    assert_eq!(reaction.refused, Some(BondRefusal::InvalidWriteProof));
     assert_eq!(own(reader()), None);
     assert_eq!(own(WriteAccess::Open), None);
 }
 
 #[test]
 fn wrong_proofs_are_refused_and_then_end_the_link() {
-    let another_link = Ends {
+    let another_link = ChannelBinding {
         exporter: [8; 32],
         ..ENDS
     };
@@ -174,13 +174,13 @@ fn wrong_proofs_are_refused_and_then_end_the_link() {
     ];
     for access in [writer(), reader()] {
         for write in wrong {
-            let mut case = Case::new(access.clone());
-            let told = case.say(&[offer(write)]);
-            assert_eq!(told.bonded, None);
-            assert_eq!(told.refused, Some(BondRefusal::WriteNotProved));
+            let mut case = WriterFixture::new(access.clone());
+            let reaction = case.receive(&[offer(write)]);
+            assert_eq!(reaction.bonded, None);
+            assert_eq!(reaction.refused, Some(BondRefusal::InvalidWriteProof));
             let (of, code) = (group(1), NOT_PROVED);
-            assert_eq!(told.said, [Item::Refuse { group: of, code }]);
-            assert_eq!(case.say(&[offer(write)]).closed, Some(NOT_PROVED));
+            assert_eq!(reaction.sent, [Item::Refuse { group: of, code }]);
+            assert_eq!(case.receive(&[offer(write)]).closed, Some(NOT_PROVED));
         }
     }
     // Two invalid proofs of different kinds also close the link, in either order.
@@ -194,46 +194,51 @@ fn wrong_proofs_are_refused_and_then_end_the_link() {
         [offer(wrong[0]), wrong_key.clone()],
         [wrong_key, offer(wrong[0])],
     ] {
-        assert!(Case::new(reader()).say(&mistakes).closed.is_some());
+        assert!(
+            WriterFixture::new(reader())
+                .receive(&mistakes)
+                .closed
+                .is_some()
+        );
     }
 }
 
 #[test]
 fn peer_with_an_invalid_write_proof_can_still_bond_as_a_reader() {
-    let mut case = Case::new(reader());
-    case.say(&[offer(wrong())]);
-    assert_eq!(case.say(&[offer(None)]).bonded, Some(false));
+    let mut case = WriterFixture::new(reader());
+    case.receive(&[offer(wrong())]);
+    assert_eq!(case.receive(&[offer(None)]).bonded, Some(false));
 }
 
 #[test]
 fn write_access_of_a_bond_cannot_change() {
     for (first, second) in [(None, good()), (good(), None), (good(), wrong())] {
-        let mut case = Case::new(reader());
-        case.say(&[offer(first)]);
+        let mut case = WriterFixture::new(reader());
+        case.receive(&[offer(first)]);
         assert_eq!(
-            case.say(&[offer(first)]).closed,
+            case.receive(&[offer(first)]).closed,
             None,
             "a repeated offer is accepted"
         );
-        assert_eq!(case.say(&[offer(second)]).closed, Some(NOT_PROVED));
+        assert_eq!(case.receive(&[offer(second)]).closed, Some(NOT_PROVED));
     }
     // A peer that departs may return with another write access.
-    let mut case = Case::new(reader());
+    let mut case = WriterFixture::new(reader());
     for (write, may_write) in [(None, false), (good(), true), (None, false)] {
-        let told = case.say(&[offer(write), Item::Depart(group(1))]);
-        assert_eq!((told.bonded, told.closed), (Some(may_write), None));
+        let reaction = case.receive(&[offer(write), Item::Depart(group(1))]);
+        assert_eq!((reaction.bonded, reaction.closed), (Some(may_write), None));
     }
     // This node may also rejoin with another write access, and then creates a new proof.
-    case.say(&[offer(None)]);
+    case.receive(&[offer(None)]);
     for (access, proves) in [(writer(), true), (reader(), false), (writer(), true)] {
         case.driver.input(Input::Left(group(1)));
         case.access = access;
         case.join();
-        let told = case.say(&[offer(good())]);
-        assert_eq!(told.bonded, Some(true));
+        let reaction = case.receive(&[offer(good())]);
+        assert_eq!(reaction.bonded, Some(true));
         let own =
             |item: &Item| matches!(item, Item::Offer { write, .. } if write.is_some() == proves);
-        assert!(told.said.iter().any(own), "{told:?}");
+        assert!(reaction.sent.iter().any(own), "{reaction:?}");
     }
 }
 
@@ -244,8 +249,9 @@ fn signature_verifications_are_rate_limited() {
     // Two consecutive invalid proofs would close the link, so insert a valid offer.
     let wrong = vec![offer(wrong()), offer(None), depart()];
     for again in [right, wrong] {
-        let mut case = Case::new(reader());
-        let times = (0..=IDLE_OFFERS_MAX / WRITE_PROOF_WEIGHT + 1).map(|_| case.say(&again).closed);
+        let mut case = WriterFixture::new(reader());
+        let times =
+            (0..=WASTED_OFFERS_MAX / WRITE_PROOF_COST + 1).map(|_| case.receive(&again).closed);
         let closed: Vec<_> = times.flatten().collect();
         assert_eq!(closed, [CloseCode::TOO_MANY]);
     }
@@ -253,7 +259,7 @@ fn signature_verifications_are_rate_limited() {
 
 #[test]
 fn write_violation_closes_the_link() {
-    let overstepped = Input::Overstepped {
+    let violation = Input::WriteViolation {
         group: group(1),
         peer: PEER,
     };
@@ -262,14 +268,14 @@ fn write_violation_closes_the_link() {
         let mut outputs = outputs.iter();
         outputs.any(|output| matches!(output, Output::Close { code: of, .. } if *of == code))
     };
-    let mut case = Case::new(reader());
-    case.say(&[offer(None)]);
-    assert!(closes(&case.driver.input(overstepped)));
+    let mut case = WriterFixture::new(reader());
+    case.receive(&[offer(None)]);
+    assert!(closes(&case.driver.input(violation)));
     assert_eq!(case.driver.machine.stats().violations, 1);
     // The bond may have ended since.
-    let mut case = Case::new(reader());
-    case.say(&[offer(None), Item::Depart(group(1))]);
-    let late = Input::Overstepped {
+    let mut case = WriterFixture::new(reader());
+    case.receive(&[offer(None), Item::Depart(group(1))]);
+    let late = Input::WriteViolation {
         group: group(1),
         peer: PEER,
     };
@@ -278,21 +284,20 @@ fn write_violation_closes_the_link() {
 
 #[test]
 fn writer_and_reader_bond_in_either_dial_direction() {
-    let mut world = super::world::World::new(1, 3);
+    let mut net = super::network::BondNetwork::new(1, 3);
     for index in 0..3 {
-        world.start(index);
-        world.join_as(index, 1, if index == 1 { reader() } else { writer() });
+        net.start(index);
+        net.join_as(index, 1, if index == 1 { reader() } else { writer() });
     }
-    world.run(super::world::SECOND * 5);
+    net.run(super::network::SECOND * 5);
     for (at, with) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
         let bonded = Event::Bonded {
             group: group(1),
-            peer: world.ids[with],
+            peer: net.ids[with],
             may_write: with != 1,
         };
         assert_eq!(
-            world
-                .node(at)
+            net.node(at)
                 .events
                 .iter()
                 .filter(|it| **it == bonded)

@@ -46,15 +46,15 @@ pub(super) struct Node {
     pub(super) waiting: Option<Waiting>,
     pub(super) registration: Option<Registration>,
     machine: Option<Bootstrap>,
-    stored: Stored,
-    saving: Option<Stored>,
+    stored: StoredTable,
+    saving: Option<StoredTable>,
 }
 
 /// The messages in flight on a link, in each direction.
 #[derive(Default)]
 struct Link {
-    requests: VecDeque<Request>,
-    replies: VecDeque<Reply>,
+    requests: VecDeque<RegistrarRequest>,
+    replies: VecDeque<RegistrarReply>,
 }
 
 pub(super) struct Cluster {
@@ -96,7 +96,7 @@ impl Cluster {
             waiting: None,
             registration: None,
             machine: None,
-            stored: Stored::default(),
+            stored: StoredTable::default(),
             saving: None,
         };
         Self {
@@ -167,7 +167,7 @@ impl Cluster {
             Claim::Member(registration) => Some(registration.clone()),
             _ => None,
         };
-        self.tell(node, GroupInput::Claim(claim));
+        self.group_input(node, GroupInput::Claim(claim));
     }
 
     pub(super) fn leave(&mut self, node: usize) {
@@ -175,7 +175,7 @@ impl Cluster {
         self.input(node, Input::Leave(group()));
     }
 
-    pub(super) fn tell(&mut self, node: usize, input: GroupInput) {
+    pub(super) fn group_input(&mut self, node: usize, input: GroupInput) {
         self.input(node, Input::Group(group(), input));
     }
 
@@ -247,7 +247,7 @@ impl Cluster {
             .iter()
             .filter(|it| !self.partitions.contains(it.0))
         {
-            let is_held = |it: &Request| {
+            let is_held = |it: &RegistrarRequest| {
                 let is_attempt = matches!(&it.0, ToRegistrar::State(_, it) if it.attempt.is_some());
                 is_attempt && self.holds_attempt == Some(*ends)
             };
@@ -276,7 +276,7 @@ impl Cluster {
 
     fn drain(&mut self, node: usize) {
         while let Some(output) = self.nodes[node].machine.as_mut().unwrap().poll_output() {
-            self.carry_out(node, output);
+            self.handle_output(node, output);
         }
         self.nodes[node]
             .machine
@@ -297,7 +297,7 @@ impl Cluster {
         is_up && !self.partitions.contains(&(from, to))
     }
 
-    fn carry_out(&mut self, node: usize, output: Output) {
+    fn handle_output(&mut self, node: usize, output: Output) {
         match output {
             Output::Resolve(hosts) => {
                 let found = self.nodes[node].dns.iter().copied().map(address).collect();

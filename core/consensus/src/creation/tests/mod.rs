@@ -139,10 +139,10 @@ fn a_durable_registration_ends_only_by_command(mutant: Option<Mutant>) {
         waiting.to_string().contains("smalti group restore"),
         "{waiting}"
     );
-    cluster.tell(2, GroupInput::Force { is_restore: true });
+    cluster.group_input(2, GroupInput::Force { is_restore: true });
     cluster.run(10.0);
     assert_eq!(cluster.nodes[2].waiting, Some(Waiting::Restore));
-    cluster.tell(2, GroupInput::Restored);
+    cluster.group_input(2, GroupInput::Restored);
     cluster.run(0.0);
     assert!(cluster.is_serving(2));
     assert_eq!(cluster.nodes[2].registration.as_ref().unwrap().epoch, 1);
@@ -392,7 +392,7 @@ fn a_tombstone_reaches_absent_members_and_stale_peers() {
     cluster.make_durable();
     create(&mut cluster, 3);
     cluster.partition(&[2], &[3]);
-    cluster.tell(3, GroupInput::Delete);
+    cluster.group_input(3, GroupInput::Delete);
     cluster.run(1.0);
     assert!(
         cluster.nodes[3]
@@ -423,7 +423,7 @@ fn a_node_that_has_lost_its_only_peer_creates_only_new_in_memory_groups() {
         cluster.start(&[1]);
         cluster.input(1, Input::CatalogSynced);
         assert_waits(&mut cluster, 1, 59.0);
-        cluster.tell(1, GroupInput::Advertised(case == "registered"));
+        cluster.group_input(1, GroupInput::Advertised(case == "registered"));
         cluster.run(30.0);
         assert_eq!(cluster.is_serving(1), case == "new", "{case}");
     }
@@ -439,7 +439,7 @@ fn options_delay_the_creation() {
     assert_eq!(assert_waits(&mut cluster, 2, 100.0), Waiting::Expected(2));
     cluster.nodes[0].settings.needs_ticket = true;
     assert_eq!(assert_waits(&mut cluster, 0, 100.0), Waiting::Ticket);
-    cluster.tell(0, GroupInput::Admitted);
+    cluster.group_input(0, GroupInput::Admitted);
     cluster.run(0.0);
     assert!(cluster.is_serving(0));
 }

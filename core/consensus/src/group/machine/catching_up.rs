@@ -4,13 +4,13 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::{GroupMachine, UNCOMMITTED_MAX};
-use crate::raft::{CatchUp, Gained, Gap};
+use crate::raft::{CatchUp, CatchUpOutput, Gap};
 use crate::{Index, Member, Position, StateMachine};
 
 impl<S: StateMachine> GroupMachine<S> {
     /// Updates the catch-up after an append from the leader. `is_gap` specifies whether entries are
     /// missing before the append.
-    pub(crate) fn appended(
+    pub(crate) fn after_append(
         &mut self,
         now: Instant,
         leader: Member,
@@ -41,7 +41,7 @@ impl<S: StateMachine> GroupMachine<S> {
             Some(catch_up) if catch_up.has_sources() && !catch_up.is_complete() => {
                 // The catch-up may have started under another leader.
                 catch_up.sources_changed(now, &sources, leader.peer);
-                catch_up.leader_at(now, commit, first_retained);
+                catch_up.update_leader(now, commit, first_retained);
             }
             _ => {
                 let gap = Gap {
@@ -70,8 +70,8 @@ impl<S: StateMachine> GroupMachine<S> {
         // A peer ignores requests until it has received this member's hello. The hello waits for
         // the disk, so a request could overtake it.
         let knows_us = |member: &Member| {
-            let contact = group.contacts.get(&member.peer);
-            contact.is_some_and(|it| it.pong > 0) || group.raft.leader() == Some(*member)
+            let handshake = group.handshakes.get(&member.peer);
+            handshake.is_some_and(|it| it.pong > 0) || group.raft.leader() == Some(*member)
         };
         let members = group.writers();
         members
@@ -91,22 +91,22 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     /// Stores the entries and snapshots that the catch-up has fetched, and sends its next requests.
-    pub(crate) fn go_on_catching_up(&mut self, now: Instant) {
+    pub(crate) fn advance_catch_up(&mut self, now: Instant) {
         // Apply backpressure, so that a stalled disk does not cause entries to fill the memory.
         let is_disk_behind = self.group.raft.last().index.0 - self.group.ctx.disk.durable_last().0
             >= UNCOMMITTED_MAX;
-        while let Some(gained) = self
+        while let Some(fetched) = self
             .catch_up
             .as_mut()
             .filter(|_| !is_disk_behind)
-            .and_then(CatchUp::poll_gained)
+            .and_then(CatchUp::poll_output)
         {
-            match gained {
-                Gained::Entries(entries) => {
+            match fetched {
+                CatchUpOutput::Entries(entries) => {
                     let group = &mut self.group;
-                    group.raft.take_committed(&mut group.ctx, now, entries);
+                    group.raft.append_committed(&mut group.ctx, now, entries);
                 }
-                Gained::Snapshot(snapshot) => self.install(now, snapshot),
+                CatchUpOutput::Snapshot(snapshot) => self.install(now, snapshot),
             }
         }
         let Some(catch_up) = &mut self.catch_up else {

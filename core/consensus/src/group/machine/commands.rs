@@ -30,7 +30,7 @@ impl TermBound {
             self.fenced.remove(&call);
         }
         match outcome {
-            Outcome::GivenUp if is_fenced => Outcome::Rejected(Rejection::NotLeader),
+            Outcome::Cancelled if is_fenced => Outcome::Rejected(Rejection::NotLeader),
             outcome => outcome,
         }
     }
@@ -43,7 +43,7 @@ impl<S: StateMachine> GroupMachine<S> {
         } else if let Err(rejection) = self.client.execute(call, command) {
             self.reject(call, 1, &rejection);
         } else {
-            self.group.await_answer(self.now);
+            self.group.expect_leader_response(self.now);
         }
     }
 
@@ -54,7 +54,7 @@ impl<S: StateMachine> GroupMachine<S> {
         } else if let Err(rejection) = self.client.execute_many(first, commands) {
             self.reject(first, count, &rejection);
         } else {
-            self.group.await_answer(self.now);
+            self.group.expect_leader_response(self.now);
         }
     }
 
@@ -79,14 +79,14 @@ impl<S: StateMachine> GroupMachine<S> {
     /// whether the original entry has survived, so the outcome is still exact.
     pub(super) fn fence_calls(&mut self) {
         let (raft, bound) = (&self.group.raft, &mut self.term_bound);
-        let leadership = raft.leading().map(|it| (raft.me(), it.term));
+        let leadership = raft.leader_state().map(|it| (raft.me(), it.term));
         let has_changed = std::mem::replace(&mut bound.leadership, leadership) != leadership;
         if !has_changed || mutant!(self.group.config, CommandRetriedInLaterTerm) {
             return;
         }
         for call in std::mem::take(&mut bound.calls) {
             bound.fenced.insert(call);
-            self.client.give_up(call);
+            self.client.cancel(call);
         }
         self.complete_calls();
     }

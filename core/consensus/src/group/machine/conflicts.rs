@@ -7,7 +7,7 @@ use crate::{Output, ReadError, Rejection, StateMachine, StopReason};
 
 impl<S: StateMachine> GroupMachine<S> {
     /// Updates the reported conflict, and fails the requests that the conflict blocks.
-    pub(super) fn note_conflict(&mut self) {
+    pub(super) fn update_conflict(&mut self) {
         let found = self.group.find_conflict();
         self.group.merging.conflict = found.map(|(conflict, _)| conflict);
         let Some(conflict) = self.group.blocking_conflict() else {
@@ -16,7 +16,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.client.reject_queued(Rejection::Conflict(conflict));
         self.complete_calls();
         let outputs = &mut self.group.ctx.outputs;
-        self.asking.fail_all(ReadError::Conflict(conflict), outputs);
+        self.reads.fail_all(ReadError::Conflict(conflict), outputs);
     }
 
     /// Requests a backup of each durable state that a restore has replaced.
@@ -28,7 +28,7 @@ impl<S: StateMachine> GroupMachine<S> {
 
     /// Requests a backup of a durable log before the snapshot of another generation replaces it.
     pub(super) fn back_up_log(&mut self) -> Result<(), StopReason> {
-        if !self.group.ctx.disk.is_kept() {
+        if !self.group.ctx.disk.is_persistent() {
             return Ok(());
         }
         // A member that has restarted without a leader does not know which entries are committed.

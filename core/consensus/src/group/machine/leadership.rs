@@ -34,7 +34,7 @@ impl<S: StateMachine> GroupMachine<S> {
         }
         // The leader selects voters and transfer targets by the preferences in the latest hellos.
         if !mutant!(self.group.config, PreferenceNotAnnounced) {
-            self.group.introduce_anew(now);
+            self.group.broadcast_new_hello(now);
         }
     }
 
@@ -44,7 +44,7 @@ impl<S: StateMachine> GroupMachine<S> {
         }
         let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
         let me = raft.me().peer;
-        if target == Some(me) && raft.takes_commands() {
+        if target == Some(me) && raft.accepts_commands() {
             return self.group.event(Event::TransferEnded(Ok(me)));
         }
         match raft.transfer(ctx, now, target) {
@@ -66,7 +66,7 @@ impl<S: StateMachine> GroupMachine<S> {
         };
         let raft = &self.group.raft;
         let elected = raft.leader().filter(|_| raft.term() != request.term);
-        let is_abandoned = raft.leading().is_some_and(|it| it.transfer.is_none());
+        let is_abandoned = raft.leader_state().is_some_and(|it| it.transfer.is_none());
         let result = match elected.map(|leader| leader.peer) {
             Some(leader)
                 if request

@@ -5,7 +5,7 @@ use smalti_base::time::Instant;
 
 use super::GroupMachine;
 use crate::group::held_events::HeldEvents;
-use crate::group::readiness::{Leadership, Readiness};
+use crate::group::readiness::{Leadership, ReadinessCheck};
 use crate::{Event, Generation, Index, Output, StateMachine, StopReason, StorageClass, WriteId};
 
 impl<S: StateMachine> GroupMachine<S> {
@@ -15,7 +15,7 @@ impl<S: StateMachine> GroupMachine<S> {
     /// strong read for each new leader.
     #[must_use]
     pub fn with_readiness_check(mut self) -> Self {
-        self.readiness = Some(Readiness::default());
+        self.readiness = Some(ReadinessCheck::default());
         self.group.is_starting = true;
         self
     }
@@ -35,7 +35,7 @@ impl<S: StateMachine> GroupMachine<S> {
         // A new leader may not know yet which writes its predecessors have acknowledged.
         let is_confirmed =
             readiness.is_confirmed(leadership) || mutant!(self.group.config, OnlineBeforeLevel);
-        is_confirmed && self.replica.standing().is_confirmed()
+        is_confirmed && self.replica.conflict_state().is_confirmed()
     }
 
     /// Starts the strong read of the readiness check if one is due, and returns whether it did.
@@ -44,10 +44,10 @@ impl<S: StateMachine> GroupMachine<S> {
         let timeout = self.group.config.query_timeout;
         let readiness = self.readiness.as_mut();
         let has_started =
-            readiness.is_some_and(|it| it.update(now, leadership, &mut self.asking, timeout));
+            readiness.is_some_and(|it| it.update(now, leadership, &mut self.reads, timeout));
         if has_started {
-            self.group.raft.note_input(&self.group.ctx, now, true);
-            self.group.await_answer(now);
+            self.group.raft.record_input(&self.group.ctx, now, true);
+            self.group.expect_leader_response(now);
         }
         has_started
     }
@@ -55,7 +55,7 @@ impl<S: StateMachine> GroupMachine<S> {
     /// Returns the current leadership, unless this member cannot serve requests under any leader.
     fn leadership(&self) -> Option<Leadership> {
         let raft = &self.group.raft;
-        let is_open = !self.group.is_stopped() && self.replica.standing().is_open();
+        let is_open = !self.group.is_stopped() && self.replica.conflict_state().is_open();
         if !is_open || self.catch_up.is_some() {
             return None;
         }

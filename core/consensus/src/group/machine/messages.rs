@@ -4,11 +4,11 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_base::{Machine, mutant};
 
-use super::{Asker, GroupMachine};
+use super::{GroupMachine, ReadOrigin};
 use crate::common::access;
-use crate::raft::{Reader, fetch};
+use crate::raft::{ReadIndexOrigin, fetch};
 use crate::{
-    Batch, Envelope, Index, Input, Member, Merge, Message, Output, Owner, Payload, Relay,
+    Batch, Envelope, Index, Input, Member, Merge, Message, Output, Payload, Relay, SessionOwner,
     StateMachine, Summary, TERM_MAX,
 };
 
@@ -34,18 +34,18 @@ impl<S: StateMachine> GroupMachine<S> {
 
     pub(super) fn message(&mut self, now: Instant, by: PeerId, envelope: Envelope) {
         let group = &mut self.group;
-        let Some((id, mut envelope)) = group.arrived(now, by, envelope) else {
+        let Some((id, mut envelope)) = group.route_incoming(now, by, envelope) else {
             return;
         };
         // Terms count up from one, so no correct member reaches the limit. A term near the maximum
         // could overflow.
-        let is_absurd = envelope.message.term() > Some(TERM_MAX);
-        let Some(peer) = group.ctx.peers.get(&id).filter(|_| !is_absurd) else {
+        let is_term_invalid = envelope.message.term() > Some(TERM_MAX);
+        let Some(peer) = group.ctx.peers.get(&id).filter(|_| !is_term_invalid) else {
             return;
         };
         if !peer.may_write && !mutant!(group.config, ReaderHeard) {
-            let Some(message) = access::heard(envelope.message) else {
-                group.ctx.outputs.push_back(Output::Overstepped(id));
+            let Some(message) = access::sanitize(envelope.message) else {
+                group.ctx.outputs.push_back(Output::AccessViolation(id));
                 return;
             };
             envelope.message = message;
@@ -55,15 +55,15 @@ impl<S: StateMachine> GroupMachine<S> {
             incarnation: envelope.from,
         };
         if let Message::Hello(hello) = &envelope.message {
-            if !group.agrees_with(now, id, envelope.generation, hello) {
+            if !group.check_compatibility(now, id, envelope.generation, hello) {
                 return;
             }
             if group.on_hello(now, id, &envelope, hello) {
                 if let Some(seal) = hello.sealed {
-                    group.on_seal_told(id, seal);
+                    group.on_seal_reported(id, seal);
                 }
                 group.join_generation_of(now, id, hello);
-                group.hear_whether_led(now, from, envelope.generation, hello);
+                group.on_leader_report(now, from, envelope.generation, hello);
                 self.sources_changed(now);
             }
             return;
@@ -74,8 +74,8 @@ impl<S: StateMachine> GroupMachine<S> {
         let Some(envelope) = self.group_message(now, from, envelope) else {
             return;
         };
-        if self.follows(&envelope, from) {
-            self.destination_message(now, from, envelope.message);
+        if self.is_from_switch_source(&envelope, from) {
+            self.on_switch_message(now, from, envelope.message);
             return;
         }
         // Each generation has its own log, so messages from another generation do not apply.
@@ -86,7 +86,7 @@ impl<S: StateMachine> GroupMachine<S> {
         let is_ignored = ours.is_some() && mutant!(self.group.config, GenerationIgnored);
         if is_ours || fetches_state || is_ignored {
             self.member_message(now, from, envelope.message);
-            self.group.note_leader(now);
+            self.group.reset_recovery_if_led(now);
         }
     }
 
@@ -101,13 +101,13 @@ impl<S: StateMachine> GroupMachine<S> {
         let group = &mut self.group;
         match envelope.message {
             Message::Merge(merge) => self.on_merge(now, from, merge),
-            Message::FetchState { above } => self.give_state(now, from, above.as_deref()),
+            Message::FetchState { above } => self.serve_snapshot(now, from, above.as_deref()),
             Message::Recovery(inquiry) => {
                 group.on_recovery(now, from, envelope.generation, *inquiry);
             }
-            Message::Kept(kept) => {
+            Message::Certified(kept) => {
                 let is_ours = envelope.generation == group.raft.generation();
-                self.on_kept(now, from, is_ours, *kept);
+                self.on_certified_state(now, from, is_ours, *kept);
             }
             _ => return Some(envelope),
         }
@@ -123,37 +123,37 @@ impl<S: StateMachine> GroupMachine<S> {
             // A vote or an acknowledgement could keep a generation alive that this member has
             // promised to leave.
             Message::PreVote(request) | Message::RequestVote(request) => {
-                let may_vote = !group.is_held_to_word(&from);
-                if group.raft.follows_a_sleeper() && group.raft.hears_leader(now) {
-                    group.doubt_sleeper(now);
+                let may_vote = !group.is_blocked_by_promise(&from);
+                if group.raft.follows_quiescent_leader() && group.raft.has_live_leader(now) {
+                    group.probe_quiescent_leader(now);
                 }
                 let (raft, ctx) = (&mut group.raft, &mut group.ctx);
                 raft.on_vote_request(ctx, now, from, (request, is_pre), may_vote);
             }
             Message::Append(append) => {
                 let (commit, first_retained) = (append.commit, append.first_retained);
-                let is_gap = !group.is_held_to_word(&from)
+                let is_gap = !group.is_blocked_by_promise(&from)
                     && group.raft.on_append(&mut group.ctx, now, from, append);
-                self.appended(now, from, is_gap, commit, first_retained);
+                self.after_append(now, from, is_gap, commit, first_retained);
             }
             Message::Vote(vote) => raft.on_vote(ctx, now, from, vote),
             Message::AppendReply(reply) => {
                 raft.on_append_reply(ctx, now, from, reply);
-                raft.go_on_with_transfer(ctx, now);
+                raft.advance_transfer(ctx, now);
             }
             Message::TimeoutNow { term } => raft.on_timeout_now(ctx, now, from.peer, term),
-            Message::Sleep {
+            Message::Quiesce {
                 term,
                 round,
-                patience,
-            } => raft.on_sleep(ctx, now, from, (term, round, patience)),
-            Message::Forward { batches } => self.forwarded(from, batches),
+                leader_timeout: timeout,
+            } => raft.on_quiesce(ctx, now, from, (term, round, timeout)),
+            Message::Forward { batches } => self.on_forward(from, batches),
             Message::OpenSession { run } => {
-                if group.takes_commands() && !self.is_full() {
-                    let owner = Owner { member: from, run };
+                if group.accepts_commands() && !self.is_full() {
+                    let owner = SessionOwner { member: from, run };
                     self.group.append_own(Payload::Open(owner));
                 } else {
-                    self.refuse(from);
+                    self.reply_not_leader(from);
                 }
             }
             Message::NotLeader { term, leader } => {
@@ -167,33 +167,33 @@ impl<S: StateMachine> GroupMachine<S> {
             Message::ReadIndex { id } => {
                 let peer = ctx.peers.get(&from.peer);
                 let reader = if peer.is_some_and(|peer| peer.may_write) {
-                    Reader::Remote(from, id)
+                    ReadIndexOrigin::Remote(from, id)
                 } else {
-                    Reader::Unproved(from, id)
+                    ReadIndexOrigin::ReadOnly(from, id)
                 };
                 raft.read_index(ctx, reader);
             }
             Message::ReadIndexReply { id, index } => {
-                let is_at_once = mutant!(group.config, ReadBeforeApplied);
-                let index = if is_at_once { Index::ZERO } else { index };
-                self.asking.answered(id, index);
+                let skips_wait = mutant!(group.config, ReadBeforeApplied);
+                let index = if skips_wait { Index::ZERO } else { index };
+                self.reads.set_read_index(id, index);
             }
-            Message::Farewell => raft.on_farewell(ctx, now, from),
+            Message::Leave => raft.on_leave(ctx, now, from),
             Message::Cleared(intent) => raft.on_cleared(from, intent),
-            Message::AskToStop => group.on_ask_to_stop(now, from),
+            Message::RequestStop => group.on_stop_request(now, from),
             Message::MayStop => group.on_may_stop(now),
             Message::Fetch { first, last } => {
-                self.shelf.fetches(now, from.peer, first);
+                self.snapshot_cache.record_fetch(now, from.peer, first);
                 let answer = fetch(&group.config, raft, first, last);
                 group.send(from.peer, answer);
             }
             Message::FetchManifest => {
-                self.make_snapshot(now);
-                let answer = self.shelf.manifest(now, from.peer);
+                self.cache_snapshot(now);
+                let answer = self.snapshot_cache.manifest(now, from.peer);
                 self.group.send(from.peer, answer);
             }
             Message::FetchChunk { position, number } => {
-                let answer = self.shelf.chunk(now, from.peer, position, number);
+                let answer = self.snapshot_cache.chunk(now, from.peer, position, number);
                 group.send(from.peer, answer);
             }
             Message::Fetched {
@@ -205,13 +205,13 @@ impl<S: StateMachine> GroupMachine<S> {
                     catch_up.fetched(now, from.peer, first, entries, commit);
                 }
             }
-            Message::Gone {
+            Message::EntriesUnavailable {
                 first,
                 first_retained,
                 commit,
             } => {
                 if let Some(catch_up) = &mut self.catch_up {
-                    catch_up.gone(now, from.peer, first, first_retained, commit);
+                    catch_up.entries_unavailable(now, from.peer, first, first_retained, commit);
                 }
             }
             Message::Manifest(manifest) => {
@@ -230,24 +230,26 @@ impl<S: StateMachine> GroupMachine<S> {
             }
             Message::Hello(_)
             | Message::Schema(_)
-            | Message::Holds { .. }
+            | Message::StateDigest { .. }
             | Message::Merge(_)
             | Message::FetchState { .. }
             | Message::Recovery(_)
-            | Message::Kept(_) => {}
+            | Message::Certified(_) => {}
         }
     }
 
     /// Handles a message about merging with the generation of `from`.
     fn on_merge(&mut self, now: Instant, from: Member, merge: Merge) {
         match merge {
-            Merge::Ask { round } => {
+            Merge::Request { round } => {
                 // The response requires a strong read, which proves that this generation has a live
                 // quorum and can accept the other generation's members.
-                let patience = self.group.config.query_timeout;
+                let timeout = self.group.config.query_timeout;
                 // If too many reads are pending, the other leader retries.
-                let _ = self.asking.ask(now, Asker::Other(from, round), patience);
-                self.group.await_answer(now);
+                let _ = self
+                    .reads
+                    .start(now, ReadOrigin::OtherGeneration(from, round), timeout);
+                self.group.expect_leader_response(now);
             }
             Merge::Summary { round, summary } => self.group.on_summary(now, round, summary),
             Merge::Resolve {
@@ -259,23 +261,25 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     /// Handles a snapshot request from a member that is switching to this generation.
-    fn give_state(&mut self, now: Instant, from: Member, above: Option<&Summary>) {
+    fn serve_snapshot(&mut self, now: Instant, from: Member, above: Option<&Summary>) {
         let snapshot = match above {
             None => self.replica.latest_snapshot(),
             Some(_) if mutant!(self.group.config, LeavesWithLosingState) => {
                 self.replica.latest_snapshot()
             }
             // A generation that is not open accepts no members.
-            Some(above) if self.group.standing.is_open() => self.replica.snapshot_above(above),
+            Some(above) if self.group.generation_status.is_open() => {
+                self.replica.snapshot_above(above)
+            }
             Some(_) => None,
         };
         let answer = match snapshot {
             Some(snapshot) => {
-                let on_shelf = self.shelf.latest().map(|it| it.manifest.position);
-                if Some(snapshot.manifest.position) > on_shelf {
-                    self.shelf.put(now, snapshot);
+                let cached = self.snapshot_cache.latest().map(|it| it.manifest.position);
+                if Some(snapshot.manifest.position) > cached {
+                    self.snapshot_cache.put(now, snapshot);
                 }
-                self.shelf.manifest(now, from.peer)
+                self.snapshot_cache.manifest(now, from.peer)
             }
             None => Message::Manifest(None),
         };
@@ -283,19 +287,19 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     /// Appends the commands that a member has forwarded to the leader.
-    fn forwarded(&mut self, from: Member, batches: Vec<Batch>) {
-        if !self.group.takes_commands() {
-            self.refuse(from);
+    fn on_forward(&mut self, from: Member, batches: Vec<Batch>) {
+        if !self.group.accepts_commands() {
+            self.reply_not_leader(from);
             return;
         }
         for batch in batches {
-            if !self.is_full() && batch.is_sound() {
+            if !self.is_full() && batch.is_valid() {
                 self.group.append_own(Payload::Commands(batch));
             }
         }
     }
 
-    fn refuse(&mut self, from: Member) {
+    fn reply_not_leader(&mut self, from: Member) {
         let refusal = Message::NotLeader {
             term: self.group.raft.term(),
             leader: self.group.raft.leader(),

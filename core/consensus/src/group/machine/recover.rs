@@ -3,33 +3,33 @@
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
-use crate::group::state::Decision;
-use crate::{Ancestor, Genesis, Index, Owner, Position, StateMachine, StopReason, Term};
+use crate::group::state::RecoveryDecision;
+use crate::{Ancestor, Genesis, Index, Position, SessionOwner, StateMachine, StopReason, Term};
 
 impl<S: StateMachine> GroupMachine<S> {
     /// Performs the pending recovery steps, after all inputs of the turn have been handled.
-    pub(crate) fn go_on_recovering(&mut self, now: Instant) {
+    pub(crate) fn advance_recovery(&mut self, now: Instant) {
         if let Some(decision) = self.group.recovering.take_decision() {
             self.recover(now, decision);
         }
-        if let Some((genesis, regained)) = self.group.regaining.take_begun() {
-            self.begin_with(now, &genesis, regained);
+        if let Some((genesis, verified)) = self.group.observer_restore.take_scheduled() {
+            self.create_from_verified_state(now, &genesis, verified);
         }
         if self.group.recovering.has_promised() {
             // After its promise, the member must not accept further entries of this generation.
             self.catch_up = None;
         }
-        self.go_on_following(now);
+        self.advance_generation_switch(now);
     }
 
     /// Creates a generation that continues from this member's entire log. Entries above the commit
     /// index are included, because they may have been acknowledged.
-    fn recover(&mut self, now: Instant, decision: Decision) {
+    fn recover(&mut self, now: Instant, decision: RecoveryDecision) {
         let Some(parent) = self.group.raft.generation() else {
             return;
         };
         let (applied, at) = (self.replica.applied().index, self.group.raft.last());
-        let genesis = self.group.genesis_of_recovery(parent);
+        let genesis = self.group.recovery_genesis(parent);
         if let Err(reason) = self.apply_remaining_log() {
             self.group.stop(reason);
             return;
@@ -37,10 +37,10 @@ impl<S: StateMachine> GroupMachine<S> {
         let ancestor = Ancestor {
             generation: parent,
             at,
-            word: decision.word,
+            promise_digest: decision.promise_digest,
         };
         let term = self.group.raft.term();
-        self.continue_alone(
+        self.start_recovered_generation(
             now,
             &genesis,
             (ancestor, decision.by_operator),
@@ -54,7 +54,7 @@ impl<S: StateMachine> GroupMachine<S> {
     pub(super) fn apply_remaining_log(&mut self) -> Result<(), StopReason> {
         let indexes = self.replica.applied().index.next().0..=self.group.raft.last().index.0;
         for entry in indexes.map_while(|index| self.group.raft.log().entry(Index(index))) {
-            if let Some(difference) = self.group.own.difference_from(entry) {
+            if let Some(difference) = self.group.capabilities.difference_from(entry) {
                 return Err(StopReason::Differs(difference));
             }
             self.replica.apply(entry, &mut |_| {});
@@ -68,7 +68,7 @@ impl<S: StateMachine> GroupMachine<S> {
     ///
     /// `term` is the last term of the ancestor. `known` is the highest index that this member knew
     /// to be committed in the ancestor.
-    pub(crate) fn continue_alone(
+    pub(crate) fn start_recovered_generation(
         &mut self,
         now: Instant,
         genesis: &Genesis,
@@ -76,13 +76,13 @@ impl<S: StateMachine> GroupMachine<S> {
         term: Term,
         known: Index,
     ) {
-        let owner = Owner {
+        let owner = SessionOwner {
             member: genesis.creator,
             run: self.group.raft.run(),
         };
-        self.client.begin_anew(owner);
+        self.client.reset_as(owner);
         self.complete_calls();
-        self.asking.generation_left();
+        self.reads.generation_left();
         // Start above every known position of the ancestor, so that terms and indexes only
         // increase.
         let position = Position {
@@ -102,14 +102,14 @@ impl<S: StateMachine> GroupMachine<S> {
         self.enter(now, &snapshot, genesis.creator.incarnation);
         // The member leads only in this run, and sends nothing until the new generation is durable.
         // Otherwise, a crash could erase a generation to which other members have already switched.
-        self.group.raft.vote_for_itself(&mut self.group.ctx);
-        self.tell_recovered(ancestor.generation, known, &ancestor, None);
+        self.group.raft.vote_for_self(&mut self.group.ctx);
+        self.report_recovery(ancestor.generation, known, &ancestor, None);
         self.group.raft.lead_as_creator(&mut self.group.ctx, now);
-        self.group.note_leader(now);
-        self.group.note_voting();
+        self.group.reset_recovery_if_led(now);
+        self.group.report_voting_change();
         // A forced recovery needs no confirmation, because the operator has asserted (directly or
         // through `recover_after`) that the other members have failed.
-        if ancestor.word.is_some() {
+        if ancestor.promise_digest.is_some() {
             self.group.await_confirmation();
         }
     }

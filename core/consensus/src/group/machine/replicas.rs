@@ -50,7 +50,7 @@ impl<S: StateMachine> GroupMachine<S> {
         match &envelope.message {
             _ if envelope.relay.is_some() => return false,
             Message::Schema(announcement) => self.receive_schema(peer, announcement),
-            Message::Holds { index, digest } => {
+            Message::StateDigest { index, digest } => {
                 self.receive_digest(peer, envelope.generation, *index, *digest);
             }
             _ => return false,
@@ -104,7 +104,7 @@ impl<S: StateMachine> GroupMachine<S> {
             let generation = self.group.raft.generation();
             self.digests.record_own(generation, index, digest);
             for peer in self.bonded_peers() {
-                self.send_unaddressed(peer, Message::Holds { index, digest });
+                self.send_unaddressed(peer, Message::StateDigest { index, digest });
             }
         }
         self.compare_digests();

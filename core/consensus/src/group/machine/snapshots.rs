@@ -13,9 +13,9 @@ impl<S: StateMachine> GroupMachine<S> {
         let position = snapshot.manifest.position;
         let is_ours = group.raft.generation() == Some(snapshot.manifest.generation);
         // An older snapshot would undo entries that are already committed locally.
-        let is_news =
+        let is_newer =
             position.index > group.raft.commit() || mutant!(group.config, SnapshotOverNewerLog);
-        if !is_ours || !is_news {
+        if !is_ours || !is_newer {
             return;
         }
         let snapshot = std::sync::Arc::new(snapshot);
@@ -28,46 +28,46 @@ impl<S: StateMachine> GroupMachine<S> {
         group.event(Event::Restored(position.index));
         let (generation, sessions) = (snapshot.manifest.generation, self.replica.sessions());
         self.client.restored(now, generation, sessions);
-        self.shelf.put(now, snapshot);
+        self.snapshot_cache.put(now, snapshot);
     }
 
     /// Adds the snapshot of the latest snapshot point to the snapshot cache.
-    pub(crate) fn make_snapshot(&mut self, now: Instant) {
-        let on_shelf = self.shelf.latest().map(|it| it.manifest.position);
-        if self.replica.snapshot_position() > on_shelf
+    pub(crate) fn cache_snapshot(&mut self, now: Instant) {
+        let cached = self.snapshot_cache.latest().map(|it| it.manifest.position);
+        if self.replica.snapshot_position() > cached
             && let Some(snapshot) = self.replica.snapshot()
         {
-            self.shelf.put(now, snapshot);
+            self.snapshot_cache.put(now, snapshot);
         }
     }
 
     /// Saves the latest snapshot if the group is durable, and compacts the log that it covers.
-    pub(crate) fn go_on_compacting(&mut self, now: Instant) {
+    pub(crate) fn advance_compaction(&mut self, now: Instant) {
         let Some(point) = self.replica.snapshot_position() else {
             return;
         };
-        if self.saving.wants(point.index)
+        if self.saving.should_save(point.index)
             && let Some(snapshot) = self.replica.snapshot()
         {
             self.saving.begin(snapshot);
         }
         let group = &mut self.group;
-        self.saving.go_on(&mut group.ctx);
+        self.saving.advance(&mut group.ctx);
         // A restart loads the durable snapshot and replays the log. Compacting beyond that snapshot
         // would leave a gap (schedule H25).
-        let mut covered = self.saving.covers().unwrap_or(point.index);
+        let mut covered = self.saving.durable_index().unwrap_or(point.index);
         if mutant!(group.config, CompactBeyondDurableSnapshot) {
             covered = self.replica.applied().index;
         }
         let log = group.raft.log();
         let wanted = self.saving.window_from(covered, &group.config, log);
-        let seen = (wanted, self.shelf.changes());
+        let seen = (wanted, self.snapshot_cache.changes());
         if wanted <= log.first_retained() || self.compacted == seen {
             return;
         }
         self.compacted = seen;
         let size = |index| log.entry(index).map(Entry::size);
-        let keep = self.shelf.keep_from(now, wanted, size);
+        let keep = self.snapshot_cache.retain_from(now, wanted, size);
         if keep > log.first_retained() {
             group.raft.compact_through(&mut group.ctx, keep.previous());
         }

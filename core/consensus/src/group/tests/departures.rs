@@ -14,7 +14,7 @@ const WINDOW: Duration = Duration::from_secs(15);
 
 /// The manner in which a node departs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum DepartureKind {
     /// The node leaves permanently, or an in-memory member shuts down.
     Leaves,
     /// The node leaves, and a node with another key replaces it.
@@ -24,7 +24,7 @@ enum Kind {
 
 /// The role of the departing node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Role {
+enum DepartingRole {
     Leader,
     /// A voting follower, or a learner if there is none.
     Follower,
@@ -32,7 +32,7 @@ enum Role {
     Learner,
 }
 
-struct Case {
+struct DepartureCase {
     cluster: Net,
     /// The nodes that never vote.
     observers: Range<usize>,
@@ -42,13 +42,13 @@ struct Case {
 
 /// The outcome of a test case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
-    WentOn,
+enum CaseOutcome {
+    StayedAvailable,
     /// A crash would break the quorum, or no node has the required role.
     OutOfBounds,
 }
 
-impl Case {
+impl DepartureCase {
     fn new(members: usize, observers: usize, storage: StorageClass) -> Self {
         let config = Config {
             storage,
@@ -71,7 +71,7 @@ impl Case {
 
     fn status(&self, n: usize) -> Option<Status<'_>> {
         let node = self.cluster.machine(n)?;
-        Some(node.status()).filter(|status| status.role != crate::Role::Stopped)
+        Some(node.status()).filter(|status| status.role != Role::Stopped)
     }
 
     fn present(&self) -> impl Iterator<Item = usize> {
@@ -86,35 +86,35 @@ impl Case {
         status.is_some_and(|status| status.configuration.is_voter(&status.me))
     }
 
-    fn node(&self, role: Role, gone: Option<usize>) -> Option<usize> {
+    fn node(&self, role: DepartingRole, gone: Option<usize>) -> Option<usize> {
         let leader = self.cluster.leader();
         let others = || {
             self.present()
                 .filter(|n| Some(*n) != gone && Some(*n) != leader)
         };
         match role {
-            Role::Leader => leader.filter(|n| Some(*n) != gone),
-            Role::Follower => others()
+            DepartingRole::Leader => leader.filter(|n| Some(*n) != gone),
+            DepartingRole::Follower => others()
                 .find(|n| self.votes(*n))
                 .or_else(|| others().next()),
-            Role::Learner => others().filter(|n| !self.votes(*n)).last(),
+            DepartingRole::Learner => others().filter(|n| !self.votes(*n)).last(),
         }
     }
 
     /// Returns whether the other members retain a quorum if node `n` crashes.
-    fn can_die(&self, n: usize) -> bool {
+    fn can_crash(&self, n: usize) -> bool {
         let Some(status) = self.status(n) else {
             return false;
         };
-        let lives = |voter: &Member| {
+        let is_alive = |voter: &Member| {
             let mut present = self.present().filter(|other| *other != n);
             present.any(|other| self.status(other).is_some_and(|it| it.me == *voter))
         };
-        status.configuration.is_quorum(lives)
+        status.configuration.is_quorum(is_alive)
     }
 
-    fn begin(&mut self, n: usize, kind: Kind) {
-        if kind == Kind::IsKilled {
+    fn begin(&mut self, n: usize, kind: DepartureKind) {
+        if kind == DepartureKind::IsKilled {
             self.remove(n);
         } else {
             let deadline = self.cluster.now + WINDOW;
@@ -123,7 +123,7 @@ impl Case {
     }
 
     /// Waits until the node has left, or its request to leave has been refused.
-    fn finish(&mut self, n: usize, kind: Kind) {
+    fn finish(&mut self, n: usize, kind: DepartureKind) {
         let until = self.cluster.now + WINDOW;
         while self.status(n).is_some() && self.cluster.now < until {
             self.cluster.run(Duration::from_millis(50));
@@ -132,13 +132,13 @@ impl Case {
             // Only a durable voter stays, if another one is dead or no member can take its data.
             let voters = self.status(n).unwrap().configuration.voters.len();
             assert!(self.cluster.config.storage == StorageClass::Durable && self.votes(n));
-            assert!(voters == 1 || !self.can_die(n));
+            assert!(voters == 1 || !self.can_crash(n));
             return;
         }
         // Deliver the node's last messages.
         self.cluster.run(Duration::from_millis(1));
         self.remove(n);
-        if kind == Kind::IsReplaced {
+        if kind == DepartureKind::IsReplaced {
             let next = self.cluster.harness.nodes().count();
             self.cluster.join(next, next as u64);
         }
@@ -175,7 +175,7 @@ impl Case {
         }
     }
 
-    fn has_all(&self) -> Result<(), String> {
+    fn check_no_write_lost(&self) -> Result<(), String> {
         for n in self.present() {
             let list = self.cluster.list(n);
             if let Some(lost) = self.written.iter().find(|command| !list.contains(command)) {
@@ -185,28 +185,32 @@ impl Case {
         Ok(())
     }
 
-    fn run(&mut self, gone: [(Role, Kind); 2], at_once: bool) -> Result<End, String> {
+    fn run(
+        &mut self,
+        gone: [(DepartingRole, DepartureKind); 2],
+        simultaneous: bool,
+    ) -> Result<CaseOutcome, String> {
         // A leader's crash must be detected first.
-        let limit = |kind: Kind| match kind {
-            Kind::IsKilled => Duration::from_secs(5),
-            Kind::Leaves | Kind::IsReplaced => Duration::from_secs(2),
+        let limit = |kind: DepartureKind| match kind {
+            DepartureKind::IsKilled => Duration::from_secs(5),
+            DepartureKind::Leaves | DepartureKind::IsReplaced => Duration::from_secs(2),
         };
         self.writes(Duration::from_secs(2))?;
         let mut first = None;
         for (role, kind) in gone {
             let Some(n) = self.node(role, first) else {
-                return Ok(End::OutOfBounds);
+                return Ok(CaseOutcome::OutOfBounds);
             };
-            if kind == Kind::IsKilled && !self.can_die(n) {
-                return Ok(End::OutOfBounds);
+            if kind == DepartureKind::IsKilled && !self.can_crash(n) {
+                return Ok(CaseOutcome::OutOfBounds);
             }
             let stays = |other: &usize| *other != n && Some(*other) != first;
             if !self.present().any(|other| stays(&other)) {
                 // The last node takes all in-memory state with it.
-                return Ok(End::OutOfBounds);
+                return Ok(CaseOutcome::OutOfBounds);
             }
             self.begin(n, kind);
-            if at_once && first.is_none() {
+            if simultaneous && first.is_none() {
                 first = Some(n);
                 continue;
             }
@@ -217,15 +221,15 @@ impl Case {
             self.writes(limit(kind).max(limit(gone[0].1)))?;
         }
         self.cluster.run(Duration::from_secs(3));
-        self.has_all()?;
-        Ok(End::WentOn)
+        self.check_no_write_lost()?;
+        Ok(CaseOutcome::StayedAvailable)
     }
 }
 
 #[test]
 fn crash_of_late_joiners_does_not_break_the_quorum() {
     for later in 1..=5 {
-        let mut case = Case::new(3, 0, StorageClass::Volatile);
+        let mut case = DepartureCase::new(3, 0, StorageClass::Volatile);
         for n in 3..3 + later {
             case.cluster.join(n, n as u64);
         }
@@ -239,45 +243,53 @@ fn crash_of_late_joiners_does_not_break_the_quorum() {
             Ok(()),
             "{later} members joined later"
         );
-        assert_eq!(case.has_all(), Ok(()));
+        assert_eq!(case.check_no_write_lost(), Ok(()));
     }
 }
 
 #[test]
 fn remaining_members_stay_available_and_lose_no_writes() {
-    let kinds = [Kind::Leaves, Kind::IsReplaced, Kind::IsKilled];
-    let roles = [Role::Leader, Role::Follower, Role::Learner];
-    let all: Vec<(Role, Kind)> = roles
+    let kinds = [
+        DepartureKind::Leaves,
+        DepartureKind::IsReplaced,
+        DepartureKind::IsKilled,
+    ];
+    let roles = [
+        DepartingRole::Leader,
+        DepartingRole::Follower,
+        DepartingRole::Learner,
+    ];
+    let all: Vec<(DepartingRole, DepartureKind)> = roles
         .iter()
         .flat_map(|role| kinds.map(|kind| (*role, kind)))
         .collect();
-    let (mut went_on, mut failures) = (0, Vec::new());
+    let (mut available, mut failures) = (0, Vec::new());
     for storage in [StorageClass::Volatile, StorageClass::Durable] {
         for (members, observers) in [(1, 1), (2, 0), (2, 1), (3, 0), (4, 1), (5, 0)] {
             for (first, second) in all
                 .iter()
                 .flat_map(|first| all.iter().map(move |second| (first, second)))
             {
-                for at_once in [false, true] {
-                    let mut case = Case::new(members, observers, storage);
-                    match case.run([*first, *second], at_once) {
-                        Ok(End::WentOn) => went_on += 1,
-                        Ok(End::OutOfBounds) => {}
+                for simultaneous in [false, true] {
+                    let mut case = DepartureCase::new(members, observers, storage);
+                    match case.run([*first, *second], simultaneous) {
+                        Ok(CaseOutcome::StayedAvailable) => available += 1,
+                        Ok(CaseOutcome::OutOfBounds) => {}
                         Err(why) => failures.push(format!(
                             "{storage:?}, {members} members, {observers} observers, {first:?} \
-                             then {second:?}, simultaneous: {at_once}: {why}"
+                             then {second:?}, simultaneous: {simultaneous}: {why}"
                         )),
                     }
                 }
             }
         }
     }
-    println!("{went_on} cases stayed available");
+    println!("{available} cases stayed available");
     assert!(
         failures.is_empty(),
         "{} cases failed:\n{}",
         failures.len(),
         failures.join("\n")
     );
-    assert!(went_on > 500, "{went_on}");
+    assert!(available > 500, "{available}");
 }

@@ -2,7 +2,7 @@
 
 use smalti_base::id::{Digest, PeerId};
 
-use super::{Single, blank, hear_in, hello, position, single};
+use super::{Single, blank, hello, position, receive_in, single};
 use crate::*;
 
 const HOSTILE: PeerId = PeerId::from_bytes([2; 32]);
@@ -11,14 +11,14 @@ const HOSTILE: PeerId = PeerId::from_bytes([2; 32]);
 fn victim() -> Single {
     let mut victim = single();
     victim.input(Input::Bonded(HOSTILE));
-    hear(&mut victim, Message::Hello(Box::new(hello())));
+    receive(&mut victim, Message::Hello(Box::new(hello())));
     assert!(victim.machine.status().generation.is_some());
     victim
 }
 
-fn hear(victim: &mut Single, message: Message) -> Vec<Output> {
+fn receive(victim: &mut Single, message: Message) -> Vec<Output> {
     let generation = Generation(Digest::of("hostile", &[]));
-    hear_in(victim, HOSTILE, message, Some(generation))
+    receive_in(victim, HOSTILE, message, Some(generation))
 }
 
 /// Sends an append, and returns whether the victim replies.
@@ -32,7 +32,7 @@ fn append(victim: &mut Single, previous: Position, entries: Vec<Entry>, commit: 
         round: 1,
         can_wait: false,
     });
-    hear(victim, append).iter().any(|output| match output {
+    receive(victim, append).iter().any(|output| match output {
         Output::Send(_, envelope) => matches!(envelope.message, Message::AppendReply(_)),
         _ => false,
     })

@@ -96,8 +96,8 @@ fn start_with(config: Config) -> Subject {
 /// Returns an in-memory voter that follows `A`, and the outputs of `A`'s first append.
 fn follower() -> (Subject, Vec<Output>) {
     let mut subject = start(StorageClass::Volatile);
-    meet(&mut subject, A, GENERATION);
-    meet(&mut subject, B, GENERATION);
+    connect(&mut subject, A, GENERATION);
+    connect(&mut subject, B, GENERATION);
     let voters = [subject.machine.status().me, member(A), member(B)].into();
     let entry = Entry {
         term: Term(1),
@@ -116,10 +116,10 @@ fn follower() -> (Subject, Vec<Output>) {
     (subject, outputs)
 }
 
-fn meet(subject: &mut Subject, peer: PeerId, generation: Generation) -> Vec<Output> {
+fn connect(subject: &mut Subject, peer: PeerId, generation: Generation) -> Vec<Output> {
     let mut outputs = subject.input(Input::Bonded(peer));
     let mut hello = hello();
-    hello.terms.storage = subject.machine.config().storage;
+    hello.options.storage = subject.machine.config().storage;
     let mut envelope = envelope(subject, peer, Message::Hello(Box::new(hello)));
     envelope.generation = Some(generation);
     outputs.extend(subject.input(Input::Message(peer, envelope)));
@@ -194,7 +194,7 @@ fn a_follower_is_ready_once_its_strong_read_completes_and_the_leader_clears_it()
     assert!(status.awaits_vote && !status.is_ready);
     receive(&mut subject, A, Message::Cleared(Intent::Starting));
     assert!(subject.machine.status().is_ready);
-    receive(&mut subject, A, Message::Farewell);
+    receive(&mut subject, A, Message::Leave);
     assert!(!subject.machine.status().is_ready);
 }
 
@@ -203,7 +203,7 @@ fn joining_a_generation_is_reported_once_it_is_durable() {
     let joined = [Event::Joined(GENERATION)];
     let join = || {
         let mut subject = start(StorageClass::Durable);
-        let outputs = meet(&mut subject, A, GENERATION);
+        let outputs = connect(&mut subject, A, GENERATION);
         let write = outputs.iter().rev().find_map(|output| match output {
             Output::Persist(write, _) => Some(*write),
             _ => None,
@@ -232,7 +232,7 @@ fn an_in_memory_voter_that_is_not_released_departs_at_the_deadline() {
     let sent = messages(outputs);
     let leaves =
         |it: &_| matches!(it, (A, Message::Hello(hello)) if hello.intent == Intent::Leaving);
-    assert!(sent.iter().any(leaves) && sent.contains(&(B, Message::Farewell)));
+    assert!(sent.iter().any(leaves) && sent.contains(&(B, Message::Leave)));
     assert!(subject.machine.ends_permanently());
 }
 
@@ -244,7 +244,7 @@ fn a_durable_member_keeps_its_store_unless_it_leaves() {
         (Input::LeaveBy(deadline), StopReason::Left, true),
     ] {
         let mut subject = start(StorageClass::Durable);
-        meet(&mut subject, A, GENERATION);
+        connect(&mut subject, A, GENERATION);
         assert_eq!(stop_reason(&subject.input(input)), Some(reason));
         assert_eq!(subject.machine.ends_permanently(), is_permanent);
         assert_eq!(subject.machine.must_delete_store(), is_permanent);
@@ -267,9 +267,9 @@ fn deliberate_bugs_are_detected() {
 fn a_voter_stops_if_a_majority_of_its_generation_has_another_state() {
     let (mut subject, _) = follower();
     let (index, [own, other]) = (Index(1), [1, 2].map(|n| Digest::from_bytes([n; 32])));
-    let holds = |digest| Message::Holds { index, digest };
+    let holds = |digest| Message::StateDigest { index, digest };
     subject.machine.state().digests.replace(vec![(index, own)]);
-    let sent = messages(subject.input(Input::Heard(A)));
+    let sent = messages(subject.input(Input::Reachable(A)));
     assert_eq!(sent, [(A, holds(own)), (B, holds(own))]);
 
     let outputs = receive(&mut subject, A, holds(other));
@@ -312,7 +312,7 @@ fn schemas_are_exchanged_on_connection_and_those_from_readers_are_ignored() {
 fn a_relayed_message_of_an_unauthorized_sender_is_dropped() {
     for is_authorized in [false, true] {
         let mut subject = start(StorageClass::Volatile);
-        meet(&mut subject, A, GENERATION);
+        connect(&mut subject, A, GENERATION);
         let mut envelope = envelope(&subject, B, Message::Hello(Box::new(hello())));
         envelope.relay = Some(Relay::From(B));
         let (machine, now) = (&mut subject.machine, subject.now);
@@ -336,7 +336,7 @@ fn idle_heartbeats_can_wait_and_the_round_of_a_strong_read_cannot() {
     subject.input(Input::Create(Creation::default()));
     let generation = subject.machine.status().generation.unwrap();
     subject.input(Input::Confirm(generation));
-    let outputs = meet(&mut subject, A, generation);
+    let outputs = connect(&mut subject, A, generation);
     assert!(!acknowledge(&mut subject, outputs).contains(&true));
     let (idle_at, mut can_wait) = (subject.now + 5 * SECOND, Vec::new());
     while subject.now < idle_at {

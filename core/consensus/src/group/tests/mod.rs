@@ -17,7 +17,9 @@ use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant};
 
 use super::GroupMachine;
-use crate::testing::{Boot, Cluster, Expected, Harness, Hooks, Ledger, List, Members, peer};
+use crate::testing::{
+    Boot, Cluster, Harness, Hooks, Ledger, LedgerOptions, List, MemberBehavior, peer,
+};
 use crate::*;
 
 /// The calls and reads that have completed.
@@ -39,17 +41,17 @@ struct Net {
     cluster: Cluster<List, Results>,
     config: Config,
     /// Links that lose all messages, as pairs of sender and receiver.
-    cut: BTreeSet<(usize, usize)>,
+    blocked_links: BTreeSet<(usize, usize)>,
 }
 
 impl Net {
     fn new(count: usize, config: Config) -> Self {
-        let expected = Expected { is_canonical: true };
-        let harness = Harness::new(expected, Members::Compatible);
+        let expected = LedgerOptions { is_canonical: true };
+        let harness = Harness::new(expected, MemberBehavior::Compatible);
         let mut net = Self {
             cluster: Cluster::new(harness, Results::default()),
             config,
-            cut: BTreeSet::new(),
+            blocked_links: BTreeSet::new(),
         };
         (0..count).for_each(|node| net.join(node, node as u64));
         net
@@ -71,7 +73,7 @@ impl Net {
         let until = self.now + time;
         loop {
             while let Some(packet) = self.wire.pop_front() {
-                if !self.cut.contains(&(packet.from, packet.to)) {
+                if !self.blocked_links.contains(&(packet.from, packet.to)) {
                     self.deliver(packet);
                 }
             }
@@ -155,7 +157,7 @@ fn envelope(
 }
 
 /// Delivers a message from a peer in `generation`, and returns the outputs.
-fn hear_in(
+fn receive_in(
     member: &mut Single,
     from: PeerId,
     message: Message,
@@ -183,13 +185,13 @@ fn blank(index: u64, term: u64) -> Entry {
 /// Returns the first hello of a peer with an empty log.
 fn hello() -> Hello {
     Hello {
-        terms: Terms::default(),
-        patience: Duration::ZERO,
+        options: SharedOptions::default(),
+        leader_timeout: Duration::ZERO,
         preference: LeadershipPreference::Normal,
         intent: Intent::Running,
         ping: 1,
         pong: 0,
-        awaits_answer: true,
+        awaits_ack: true,
         runs: Runs::NONE,
         recovered: Index::ZERO,
         leader: None,

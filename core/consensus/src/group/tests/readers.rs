@@ -5,7 +5,7 @@ use smalti_base::Machine;
 use smalti_base::id::{Digest, Incarnation, PeerId};
 use smalti_base::time::Duration;
 
-use super::{Single, blank, envelope, hear_in, hello, position, single};
+use super::{Single, blank, envelope, hello, position, receive_in, single};
 use crate::common::access;
 use crate::*;
 
@@ -17,7 +17,7 @@ const ELSEWHERE: Generation = Generation(Digest::from_bytes([9; 32]));
 fn candidate(reads: bool) -> Single {
     let mut case = single();
     if reads {
-        case.machine = case.machine.reading_only();
+        case.machine = case.machine.read_only();
     }
     case.input(Input::BondedReader(READER));
     case
@@ -26,35 +26,35 @@ fn candidate(reads: bool) -> Single {
 /// Returns a member that has created the group alone, and has a bond with a reader.
 fn leader() -> Single {
     let mut case = candidate(false);
-    introduce(&mut case, READER, hello());
+    receive_hello(&mut case, READER, hello());
     case.input(Input::Create(Creation::default()));
     case.input(Input::Confirm(case.machine.status().generation.unwrap()));
     assert_eq!(case.machine.status().role, Role::Leader);
-    introduce(&mut case, READER, Hello { ping: 2, ..hello() });
+    receive_hello(&mut case, READER, Hello { ping: 2, ..hello() });
     case
 }
 
-fn introduce(case: &mut Single, peer: PeerId, hello: Hello) {
-    hear(case, peer, Message::Hello(Box::new(hello)));
+fn receive_hello(case: &mut Single, peer: PeerId, hello: Hello) {
+    receive(case, peer, Message::Hello(Box::new(hello)));
 }
 
-fn introduce_in(case: &mut Single, peer: PeerId, hello: Hello, generation: Option<Generation>) {
-    hear_in(case, peer, Message::Hello(Box::new(hello)), generation);
+fn receive_hello_in(case: &mut Single, peer: PeerId, hello: Hello, generation: Option<Generation>) {
+    receive_in(case, peer, Message::Hello(Box::new(hello)), generation);
 }
 
-fn hear(case: &mut Single, peer: PeerId, message: Message) -> Vec<Output> {
+fn receive(case: &mut Single, peer: PeerId, message: Message) -> Vec<Output> {
     let ours = case.machine.status().generation;
-    hear_in(case, peer, message, ours)
+    receive_in(case, peer, message, ours)
 }
 
 /// Describes the observable state of a member.
-fn shown(case: &Single) -> String {
+fn describe(case: &Single) -> String {
     format!("{:?} {:?}", case.machine.status(), case.machine.state())
 }
 
 /// Returns one message of each type that readers must not send, with contents chosen by an
 /// attacker.
-fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
+fn writer_only_messages(victim: &Status<'_>) -> Vec<Message> {
     let (term, last) = (victim.term.next(), victim.last.index);
     let request = VoteRequest {
         term,
@@ -69,12 +69,12 @@ fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
         configuration: Configuration::default(),
         chunks: Vec::new(),
     };
-    let remains = Remains {
-        goes_on: false,
-        has_gone_over: true,
+    let remains = SurvivingState {
+        has_leader: false,
+        has_switched: true,
         sealed: Some(seal(ours)),
-        part: None,
-        knows: Vec::new(),
+        log: None,
+        bonded: Vec::new(),
         departed: Vec::new(),
         rolled_back: vec![victim.me],
     };
@@ -116,7 +116,7 @@ fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
             entries: vec![blank(last.0 + 1, term.0)],
             commit: last.next(),
         },
-        Message::Gone {
+        Message::EntriesUnavailable {
             first: last,
             first_retained: Index(u64::MAX),
             commit: Index(u64::MAX),
@@ -127,7 +127,7 @@ fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
             number: 0,
             bytes: Some(Bytes::from_static(b"anything")),
         },
-        Message::Merge(Merge::Ask { round: 1 }),
+        Message::Merge(Merge::Request { round: 1 }),
         Message::Merge(Merge::Resolve {
             keep: ours,
             discard: ELSEWHERE,
@@ -137,30 +137,32 @@ fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
             round: 1,
             summary: Box::new(winning(ELSEWHERE)),
         }),
-        Message::Recovery(Box::new(Inquiry::Ask {
+        Message::Recovery(Box::new(ProbeMessage::Request {
             of: ours,
             round: 1,
             floor: Position::ZERO,
-            forced: Some(Forced::Operator),
+            forced: Some(ForceReason::Operator),
             promise: None,
         })),
-        Message::Recovery(Box::new(Inquiry::Answer {
+        Message::Recovery(Box::new(ProbeMessage::Response {
             of: ours,
             round: 1,
-            remains,
+            surviving: remains,
         })),
-        Message::Kept(Box::new(Kept::Certificate(Box::new(Certificate {
-            generation: ours,
-            at: victim.last,
-            stretches: Vec::new(),
-            proof: Digest::from_bytes([1; 32]),
-        })))),
-        Message::Kept(Box::new(Kept::Ask)),
-        Message::Kept(Box::new(Kept::FetchChunks {
+        Message::Certified(Box::new(CertifiedMessage::Certificate(Box::new(
+            Certificate {
+                generation: ours,
+                at: victim.last,
+                segments: Vec::new(),
+                proof: Digest::from_bytes([1; 32]),
+            },
+        )))),
+        Message::Certified(Box::new(CertifiedMessage::RequestOffer)),
+        Message::Certified(Box::new(CertifiedMessage::FetchChunks {
             position: victim.last,
             first: 0,
         })),
-        Message::Kept(Box::new(Kept::FetchEntries {
+        Message::Certified(Box::new(CertifiedMessage::FetchEntries {
             first: Index(1),
             last,
         })),
@@ -187,15 +189,15 @@ fn seal(generation: Generation) -> Seal {
 #[test]
 fn writer_only_messages_from_a_reader_change_nothing_and_end_the_bond() {
     let mut case = leader();
-    let before = shown(&case);
-    for message in not_for_readers(&case.machine.status()) {
+    let before = describe(&case);
+    for message in writer_only_messages(&case.machine.status()) {
         for of in [case.machine.status().generation, Some(ELSEWHERE), None] {
-            let outputs = hear_in(&mut case, READER, message.clone(), of);
+            let outputs = receive_in(&mut case, READER, message.clone(), of);
             assert!(
-                matches!(outputs[..], [Output::Overstepped(READER)]),
+                matches!(outputs[..], [Output::AccessViolation(READER)]),
                 "{message:?}: {outputs:?}"
             );
-            assert_eq!(shown(&case), before, "{message:?}");
+            assert_eq!(describe(&case), before, "{message:?}");
         }
     }
 }
@@ -203,28 +205,28 @@ fn writer_only_messages_from_a_reader_change_nothing_and_end_the_bond() {
 #[test]
 fn reader_never_sends_writer_only_messages() {
     let mut case = leader();
-    for message in not_for_readers(&case.machine.status()) {
-        assert!(!access::may_say(&message), "{message:?}");
+    for message in writer_only_messages(&case.machine.status()) {
+        assert!(!access::reader_may_send(&message), "{message:?}");
     }
     // Send a reader every request that a writer would answer, and trigger every message that a
     // member sends unprompted.
     case = candidate(true);
     case.input(Input::Bonded(WRITER));
-    introduce_in(&mut case, WRITER, hello(), Some(ELSEWHERE));
-    let mut said = Vec::new();
-    for message in not_for_readers(&case.machine.status()) {
-        said.extend(hear(&mut case, WRITER, message));
+    receive_hello_in(&mut case, WRITER, hello(), Some(ELSEWHERE));
+    let mut emitted = Vec::new();
+    for message in writer_only_messages(&case.machine.status()) {
+        emitted.extend(receive(&mut case, WRITER, message));
     }
     case.input(Input::Read(ReadId(1)));
     case.input(Input::Recover);
     case.input(Input::TransferLeadership(None));
     let later = case.advance(Duration::from_secs(60));
-    said.extend(later.into_iter().map(|(_, output)| output));
+    emitted.extend(later.into_iter().map(|(_, output)| output));
     let mut kinds = 0;
-    for output in said {
+    for output in emitted {
         if let Output::Send(_, envelope) = output {
             kinds += 1;
-            assert!(access::may_say(&envelope.message), "{envelope:?}");
+            assert!(access::reader_may_send(&envelope.message), "{envelope:?}");
         }
     }
     assert!(kinds > 10, "{kinds} messages");
@@ -241,18 +243,18 @@ fn reader_is_served_but_its_term_is_ignored() {
         });
         sent.collect()
     };
-    let said = hear(&mut case, READER, Message::FetchManifest);
-    assert_eq!(answers(said), [Message::Manifest(None)]);
+    let emitted = receive(&mut case, READER, Message::FetchManifest);
+    assert_eq!(answers(emitted), [Message::Manifest(None)]);
     let (first, until) = (Index(1), last.index);
-    let said = hear(&mut case, READER, Message::Fetch { first, last: until });
+    let emitted = receive(&mut case, READER, Message::Fetch { first, last: until });
     assert!(
-        matches!(&answers(said)[..], [Message::Fetched { entries, .. }] if !entries.is_empty())
+        matches!(&answers(emitted)[..], [Message::Fetched { entries, .. }] if !entries.is_empty())
     );
-    let said = hear(&mut case, READER, Message::ReadIndex { id: 7 });
+    let emitted = receive(&mut case, READER, Message::ReadIndex { id: 7 });
     let is_answer = |message: &Message| matches!(message, Message::ReadIndexReply { id: 7, .. });
-    assert!(answers(said).iter().any(is_answer));
+    assert!(answers(emitted).iter().any(is_answer));
     let position = last;
-    let said = hear(
+    let emitted = receive(
         &mut case,
         READER,
         Message::FetchChunk {
@@ -261,7 +263,7 @@ fn reader_is_served_but_its_term_is_ignored() {
         },
     );
     assert!(matches!(
-        answers(said)[..],
+        answers(emitted)[..],
         [Message::Chunk { bytes: None, .. }]
     ));
     // A writer with such a term would depose the leader.
@@ -271,7 +273,7 @@ fn reader_is_served_but_its_term_is_ignored() {
         outcome: AppendOutcome::Matched(Index(1_000)),
         can_wait: false,
     });
-    answers(hear(&mut case, READER, reply));
+    answers(receive(&mut case, READER, reply));
     let status = case.machine.status();
     assert_eq!((status.role, status.term), (Role::Leader, term));
 }
@@ -280,7 +282,7 @@ fn reader_is_served_but_its_term_is_ignored() {
 fn generation_claims_of_a_reader_are_ignored() {
     let mut case = leader();
     let ours = case.machine.status().generation.unwrap();
-    let before = shown(&case);
+    let before = describe(&case);
     let mut lie = Hello {
         ping: 3,
         commit: Index(1_000),
@@ -288,11 +290,11 @@ fn generation_claims_of_a_reader_are_ignored() {
         succeeds: Some(ours),
         ..hello()
     };
-    introduce_in(&mut case, READER, lie, Some(ELSEWHERE));
-    assert_eq!(shown(&case), before);
+    receive_hello_in(&mut case, READER, lie, Some(ELSEWHERE));
+    assert_eq!(describe(&case), before);
     // A reader is never promoted to a voter, regardless of its preference.
     lie.ping = 4;
-    introduce(&mut case, READER, lie);
+    receive_hello(&mut case, READER, lie);
     for round in 0..100 {
         let status = case.machine.status();
         let reply = Message::AppendReply(AppendReply {
@@ -301,14 +303,14 @@ fn generation_claims_of_a_reader_are_ignored() {
             outcome: AppendOutcome::Matched(status.last.index),
             can_wait: false,
         });
-        hear(&mut case, READER, reply);
+        receive(&mut case, READER, reply);
         case.advance(Duration::from_millis(500));
     }
     assert_eq!(case.machine.status().configuration.voters.len(), 1);
 
     // A candidate neither joins nor waits for a generation that a reader announces.
     let mut case = candidate(false);
-    introduce_in(&mut case, READER, lie, Some(ELSEWHERE));
+    receive_hello_in(&mut case, READER, lie, Some(ELSEWHERE));
     assert_eq!(case.machine.status().generation, None);
     case.input(Input::Create(Creation::default()));
     let joined = case.machine.status().generation;
@@ -316,7 +318,7 @@ fn generation_claims_of_a_reader_are_ignored() {
     // A candidate does join a generation that a writer announces.
     let mut case = candidate(false);
     case.input(Input::Bonded(WRITER));
-    introduce_in(&mut case, WRITER, hello(), Some(ELSEWHERE));
+    receive_hello_in(&mut case, WRITER, hello(), Some(ELSEWHERE));
     assert_eq!(case.machine.status().generation, Some(ELSEWHERE));
 }
 
@@ -341,16 +343,16 @@ fn reader_cannot_starve_other_reads_or_trigger_hellos_to_other_peers() {
     });
     assert_eq!(answers.count(), 32_768);
     // Answered requests no longer count towards the limit.
-    let said = hear(&mut case, READER, Message::ReadIndex { id: 1 });
+    let emitted = receive(&mut case, READER, Message::ReadIndex { id: 1 });
     let is_reply = |output: &Output| match output {
         Output::Send(_, envelope) => matches!(envelope.message, Message::ReadIndexReply { .. }),
         _ => false,
     };
-    assert!(said.iter().any(is_reply));
+    assert!(emitted.iter().any(is_reply));
 
     // If a reader changes its run or incarnation, only that reader is sent a hello.
     case.input(Input::Bonded(WRITER));
-    introduce(&mut case, WRITER, hello());
+    receive_hello(&mut case, WRITER, hello());
     case.advance(Duration::from_secs(1));
     for incarnation in 10..200 {
         let envelope = Envelope {

@@ -28,7 +28,7 @@ fn leader_defers_its_own_commands_during_a_transfer() {
     cluster.execute(leader, 1);
     cluster.run(Duration::from_millis(100));
     for other in 0..3 {
-        cluster.cut.insert((other, leader));
+        cluster.blocked_links.insert((other, leader));
     }
     cluster.execute(leader, 2);
     cluster.run(Duration::from_millis(1_500));
@@ -59,7 +59,9 @@ fn follower_that_conflicts_at_the_leaders_first_index_catches_up() {
     let leader = cluster.leader().unwrap();
     // The partitioned leader appends entries that no other member receives.
     for other in (0..3).filter(|other| *other != leader) {
-        cluster.cut.extend([(leader, other), (other, leader)]);
+        cluster
+            .blocked_links
+            .extend([(leader, other), (other, leader)]);
     }
     let mut call = 0;
     for _ in 0..40 {
@@ -72,21 +74,21 @@ fn follower_that_conflicts_at_the_leaders_first_index_catches_up() {
         status.role == Role::Leader && status.term > Term(1)
     });
     let next = next.unwrap();
-    let kept = |cluster: &Net| cluster.status(next).first_retained;
+    let first_retained = |cluster: &Net| cluster.status(next).first_retained;
     let status = cluster.status(leader);
     let (shared, last) = (status.commit, status.last.index);
     // Compact the new leader's log until it starts within the old leader's conflicting entries.
-    while kept(&cluster) <= shared.next() {
+    while first_retained(&cluster) <= shared.next() {
         cluster.execute(next, call);
         call += 1;
         cluster.run(Duration::from_millis(1));
     }
     assert!(
-        kept(&cluster) <= last,
+        first_retained(&cluster) <= last,
         "the first retained index {} exceeds {last}",
-        kept(&cluster)
+        first_retained(&cluster)
     );
-    cluster.cut.clear();
+    cluster.blocked_links.clear();
     cluster.run(Duration::from_secs(5));
     assert_eq!(cluster.list(leader), cluster.list(next));
 }

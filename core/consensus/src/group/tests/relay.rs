@@ -3,14 +3,14 @@
 use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::Duration;
 
-use super::{Net, envelope, hear_in, hello, single};
+use super::{Net, envelope, hello, receive_in, single};
 use crate::*;
 
 /// The pairs of node indexes that are not connected.
-type Cuts = &'static [(usize, usize)];
+type DisconnectedPairs = &'static [(usize, usize)];
 
 /// Topologies in which any two nodes are connected directly or through one other node.
-const NETWORKS: [(&str, usize, Cuts); 6] = [
+const NETWORKS: [(&str, usize, DisconnectedPairs); 6] = [
     ("a line of three", 3, &[(0, 2)]),
     ("a ring of four", 4, &[(0, 2), (1, 3)]),
     (
@@ -27,15 +27,23 @@ const NETWORKS: [(&str, usize, Cuts); 6] = [
     ("one disconnected pair", 5, &[(1, 4)]),
 ];
 
-/// Disconnects the pairs in `cuts`, with node indexes rotated by `turn`, and checks that every
+/// Disconnects the pairs in `disconnected`, with node indexes rotated by `rotation`, and checks that every
 /// member can write and read.
-fn all_go_on(name: &str, count: usize, cuts: Cuts, turn: usize) {
+fn assert_all_available(
+    name: &str,
+    count: usize,
+    disconnected: DisconnectedPairs,
+    rotation: usize,
+) {
     let mut cluster = Net::new(count, Config::default());
     cluster.run(Duration::from_secs(8));
-    let place = |it: usize| (it + turn) % count;
-    for (one, other) in cuts.iter().map(|(one, other)| (place(*one), place(*other))) {
+    let rotate = |it: usize| (it + rotation) % count;
+    for (one, other) in disconnected
+        .iter()
+        .map(|(one, other)| (rotate(*one), rotate(*other)))
+    {
         for (from, to) in [(one, other), (other, one)] {
-            cluster.cut.insert((from, to));
+            cluster.blocked_links.insert((from, to));
             cluster.unbond(from, to);
         }
     }
@@ -46,8 +54,12 @@ fn all_go_on(name: &str, count: usize, cuts: Cuts, turn: usize) {
         cluster.input(n, Input::Read(ReadId(n as u64)));
     }
     cluster.run(Duration::from_secs(2));
-    assert_eq!(cluster.hooks.calls.len(), count, "{name} rotated by {turn}");
-    assert_eq!(cluster.hooks.reads, count, "{name} rotated by {turn}");
+    assert_eq!(
+        cluster.hooks.calls.len(),
+        count,
+        "{name} rotated by {rotation}"
+    );
+    assert_eq!(cluster.hooks.reads, count, "{name} rotated by {rotation}");
     let leader = cluster.leader();
     let term = |cluster: &Net| cluster.status(0).term;
     let before = term(&cluster);
@@ -61,16 +73,16 @@ fn all_go_on(name: &str, count: usize, cuts: Cuts, turn: usize) {
         assert_eq!(
             cluster.list(n).len(),
             count,
-            "{name} rotated by {turn}: {n}"
+            "{name} rotated by {rotation}: {n}"
         );
     }
 }
 
 #[test]
 fn all_members_write_and_read_if_any_two_share_a_neighbor() {
-    for (name, count, cuts) in NETWORKS {
-        for turn in 0..count {
-            all_go_on(name, count, cuts, turn);
+    for (name, count, disconnected) in NETWORKS {
+        for rotation in 0..count {
+            assert_all_available(name, count, disconnected, rotation);
         }
     }
 }
@@ -91,7 +103,7 @@ fn id(n: u8) -> PeerId {
 ///
 /// Returns the recipient and the relay header of the relayed message, and whether the member
 /// reported a protocol violation.
-fn passed_on(
+fn try_relay(
     from: u8,
     relay: Relay,
     message: Message,
@@ -108,7 +120,7 @@ fn passed_on(
             _ => Input::Bonded(id(n)),
         });
         let hello = Message::Hello(Box::new(hello()));
-        hear_in(&mut member, id(n), hello, generation(n));
+        receive_in(&mut member, id(n), hello, generation(n));
     }
     let append = Message::Append(Append {
         term: Term(1),
@@ -119,7 +131,7 @@ fn passed_on(
         round: 1,
         can_wait: false,
     });
-    hear_in(&mut member, id(LEADER), append, generation(LEADER));
+    receive_in(&mut member, id(LEADER), append, generation(LEADER));
     let leader = member.machine.status().leader;
     assert_eq!(leader.map(|it| it.peer), Some(id(LEADER)));
     let envelope = Envelope {
@@ -127,17 +139,17 @@ fn passed_on(
         ..envelope(&member, id(from), generation(from), message)
     };
     member.now += later;
-    let (mut passed, mut is_shut_out) = (None, false);
+    let (mut relayed, mut is_violation) = (None, false);
     for output in member.input(Input::Message(id(from), envelope)) {
         match output {
             Output::Send(to, envelope) if envelope.relay.is_some() => {
-                passed = Some((to, envelope.relay));
+                relayed = Some((to, envelope.relay));
             }
-            Output::Overstepped(_) => is_shut_out = true,
+            Output::AccessViolation(_) => is_violation = true,
             _ => {}
         }
     }
-    (passed, is_shut_out)
+    (relayed, is_violation)
 }
 
 #[test]
@@ -177,12 +189,12 @@ fn messages_are_relayed_only_between_the_leader_and_connected_writers() {
     ];
     for (from, relay, message, later, expected) in cases {
         let case = format!("{relay:?} from {from}: {message:?}");
-        let (passed, is_shut_out) = passed_on(from, relay, message, later);
-        assert_eq!(passed, expected, "{case}");
-        assert!(!is_shut_out, "{case}");
+        let (relayed, is_violation) = try_relay(from, relay, message, later);
+        assert_eq!(relayed, expected, "{case}");
+        assert!(!is_violation, "{case}");
     }
     for relay in [Relay::ToLeader, to(LEADER), Relay::From(id(UNKNOWN))] {
-        let answer = passed_on(READER, relay, read(), soon);
+        let answer = try_relay(READER, relay, read(), soon);
         assert_eq!(answer, (None, true), "{relay:?} from a read-only member");
     }
 }

@@ -6,11 +6,11 @@
 //! acknowledged only after the leader's consistency check, and a member that is catching up votes
 //! and campaigns like any other.
 //!
-//! [`fetch`] and [`SnapshotShelf`] are the server.
+//! [`fetch`] and [`SnapshotCache`] are the server.
 
-mod pieces;
+mod ranges;
 mod serve;
-mod shelf;
+mod snapshot_cache;
 mod sources;
 mod transfer;
 
@@ -23,11 +23,11 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
-use self::pieces::Pieces;
+use self::ranges::FetchWindow;
 pub(crate) use self::serve::{LogView, fetch};
-pub(crate) use self::shelf::SnapshotShelf;
-use self::sources::{Asked, Pick, REQUESTS_MAX, Sources};
-use self::transfer::{Step, Transfer};
+pub(crate) use self::snapshot_cache::SnapshotCache;
+use self::sources::{FetchTarget, Pick, REQUESTS_MAX, Sources};
+use self::transfer::{DownloadStep, SnapshotDownload};
 use crate::{
     Config, Entry, Generation, Index, Manifest, Member, Message, Payload, Position, Snapshot, Term,
 };
@@ -47,7 +47,7 @@ pub(crate) struct Gap {
 
 /// Data that a catch-up yields, in log order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Gained {
+pub(crate) enum CatchUpOutput {
     /// Committed entries that directly follow the previous output.
     Entries(Vec<Entry>),
     /// A snapshot that is newer than the previous output.
@@ -58,15 +58,15 @@ pub(crate) enum Gained {
 /// leader's log, and dropped when the logs match or the generation changes.
 ///
 /// After each call, the caller must drain [`poll_message`](Self::poll_message) and
-/// [`poll_gained`](Self::poll_gained).
+/// [`poll_output`](Self::poll_output).
 #[derive(Debug)]
 pub(crate) struct CatchUp {
     generation: Generation,
     target: Index,
     sources: Sources,
-    pieces: Pieces,
-    transfer: Transfer,
-    gained: VecDeque<Gained>,
+    ranges: FetchWindow,
+    transfer: SnapshotDownload,
+    outputs: VecDeque<CatchUpOutput>,
     messages: VecDeque<(PeerId, Message)>,
 }
 
@@ -85,21 +85,21 @@ impl CatchUp {
             generation: gap.generation,
             target: gap.target,
             sources: Sources::new(leader, config),
-            pieces: Pieces::new(gap.have, config.fetch_batch()),
-            transfer: Transfer::new(gap.is_canonical),
-            gained: VecDeque::new(),
+            ranges: FetchWindow::new(gap.have, config.fetch_batch()),
+            transfer: SnapshotDownload::new(gap.is_canonical),
+            outputs: VecDeque::new(),
             messages: VecDeque::new(),
         };
         catch_up.sources.set(sources, leader);
-        catch_up.leader_at(now, gap.target, first_retained);
+        catch_up.update_leader(now, gap.target, first_retained);
         catch_up
     }
 
     /// Updates the leader's commit index and first retained index.
-    pub(crate) fn leader_at(&mut self, now: Instant, commit: Index, first_retained: Index) {
+    pub(crate) fn update_leader(&mut self, now: Instant, commit: Index, first_retained: Index) {
         self.target = self.target.max(commit);
         self.sources
-            .note(self.sources.leader(), first_retained, commit);
+            .record_bounds(self.sources.leader(), first_retained, commit);
         self.pump(now);
     }
 
@@ -122,13 +122,13 @@ impl CatchUp {
 
     /// Records that the log was committed up to `position` by other means.
     pub(crate) fn advance(&mut self, now: Instant, position: Position) {
-        self.pieces.advance(position.index, position.term);
+        self.ranges.advance(position.index, position.term);
         self.pump(now);
     }
 
     /// Returns whether all entries that are known to be committed have been yielded.
     pub(crate) fn is_complete(&self) -> bool {
-        self.pieces.have() >= self.target && self.gained.is_empty()
+        self.ranges.have() >= self.target && self.outputs.is_empty()
     }
 
     /// Returns whether a trusted source remains. If not, the caller must start a new catch-up,
@@ -146,14 +146,14 @@ impl CatchUp {
         entries: Vec<Entry>,
         commit: Index,
     ) {
-        let Some(last) = self.asked_for(from, first) else {
+        let Some(last) = self.complete_request(from, first) else {
             return;
         };
         if entries.is_empty() && commit < first {
-            self.sources.note_behind(now, from, commit);
-        } else if self.are_sound(&entries, first, last.min(commit)) {
-            self.sources.note(from, Index::ZERO, commit);
-            self.pieces.accept(from, entries);
+            self.sources.record_behind(now, from, commit);
+        } else if self.are_valid(&entries, first, last.min(commit)) {
+            self.sources.record_bounds(from, Index::ZERO, commit);
+            self.ranges.accept(from, entries);
         } else {
             self.sources.distrust(from);
         }
@@ -161,7 +161,7 @@ impl CatchUp {
     }
 
     /// Handles a peer's response that the entries are compacted or not committed yet.
-    pub(crate) fn gone(
+    pub(crate) fn entries_unavailable(
         &mut self,
         now: Instant,
         from: PeerId,
@@ -169,13 +169,13 @@ impl CatchUp {
         first_retained: Index,
         commit: Index,
     ) {
-        if self.asked_for(from, first).is_none() {
+        if self.complete_request(from, first).is_none() {
             return;
         }
         if commit < first {
-            self.sources.note_behind(now, from, commit);
+            self.sources.record_behind(now, from, commit);
         } else if first_retained > first {
-            self.sources.note(from, first_retained, commit);
+            self.sources.record_bounds(from, first_retained, commit);
         } else {
             self.sources.distrust(from);
         }
@@ -186,14 +186,14 @@ impl CatchUp {
     pub(crate) fn manifest(&mut self, now: Instant, from: PeerId, manifest: Option<Manifest>) {
         let is_asked = self
             .sources
-            .answered(from, |asked| *asked == Asked::Manifest);
+            .complete_request(from, |asked| *asked == FetchTarget::Manifest);
         if is_asked.is_none() {
             return;
         }
         if let Some(manifest) = &manifest {
-            self.sources.note_holding(from, manifest.position);
+            self.sources.record_holding(from, manifest.position);
         }
-        let have = self.pieces.have();
+        let have = self.ranges.have();
         let taken = self
             .transfer
             .manifest(from, manifest, self.generation, have);
@@ -212,13 +212,13 @@ impl CatchUp {
         number: u32,
         bytes: Option<Bytes>,
     ) {
-        let what = Asked::Chunk { position, number };
-        let is_asked = self.sources.answered(from, |asked| *asked == what);
+        let what = FetchTarget::Chunk { position, number };
+        let is_asked = self.sources.complete_request(from, |asked| *asked == what);
         if is_asked.is_none() {
             return;
         }
         match bytes {
-            None => self.sources.note_lacking(from, position),
+            None => self.sources.record_lacking(from, position),
             Some(bytes) => {
                 if self.transfer.chunk(position, number, bytes).is_err() {
                     self.sources.distrust(from);
@@ -230,7 +230,7 @@ impl CatchUp {
 
     /// Returns when [`handle_timeout`](Self::handle_timeout) must be called.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        if self.pieces.have() >= self.target {
+        if self.ranges.have() >= self.target {
             return None;
         }
         self.sources
@@ -253,34 +253,33 @@ impl CatchUp {
     }
 
     /// Returns the next entries or snapshot, in log order.
-    pub(crate) fn poll_gained(&mut self) -> Option<Gained> {
-        self.gained.pop_front()
+    pub(crate) fn poll_output(&mut self) -> Option<CatchUpOutput> {
+        self.outputs.pop_front()
     }
 
     /// Completes the request to `from` that starts at `first`, and returns its last index.
-    fn asked_for(&mut self, from: PeerId, first: Index) -> Option<Index> {
-        let is_such =
-            |asked: &Asked| matches!(asked, Asked::Entries { first: of, .. } if *of == first);
-        match self.sources.answered(from, is_such)? {
-            Asked::Entries { last, .. } => Some(last),
-            Asked::Manifest | Asked::Chunk { .. } => None,
+    fn complete_request(&mut self, from: PeerId, first: Index) -> Option<Index> {
+        let is_match = |asked: &FetchTarget| matches!(asked, FetchTarget::Entries { first: of, .. } if *of == first);
+        match self.sources.complete_request(from, is_match)? {
+            FetchTarget::Entries { last, .. } => Some(last),
+            FetchTarget::Manifest | FetchTarget::Chunk { .. } => None,
         }
     }
 
     /// Returns whether `entries` are a valid response to a request for `first..=last`.
-    fn are_sound(&self, entries: &[Entry], first: Index, last: Index) -> bool {
+    fn are_valid(&self, entries: &[Entry], first: Index, last: Index) -> bool {
         let mut next = first;
         let mut term = Term(1);
         for entry in entries {
             if entry.index != next || next > last || entry.term < term {
                 return false;
             }
-            let is_sound = match &entry.payload {
+            let is_valid = match &entry.payload {
                 Payload::Genesis(genesis) => {
                     next == Index(1) && genesis.generation() == self.generation
                 }
-                Payload::Commands(batch) => batch.is_sound(),
-                Payload::Configuration(configuration) => configuration.is_sound(),
+                Payload::Commands(batch) => batch.is_valid(),
+                Payload::Configuration(configuration) => configuration.is_valid(),
                 Payload::Blank
                 | Payload::Confirmed
                 | Payload::Open(_)
@@ -292,7 +291,7 @@ impl CatchUp {
                 | Payload::SharedName(_)
                 | Payload::Reopened { .. } => true,
             };
-            if !is_sound || (next == Index(1)) != matches!(entry.payload, Payload::Genesis(_)) {
+            if !is_valid || (next == Index(1)) != matches!(entry.payload, Payload::Genesis(_)) {
                 return false;
             }
             next = next.next();
@@ -304,27 +303,27 @@ impl CatchUp {
     /// Yields the data that is ready, and sends further requests.
     fn pump(&mut self, now: Instant) {
         let mut ready = Vec::new();
-        while let Err(liar) = self.pieces.drain(&mut ready) {
+        while let Err(liar) = self.ranges.drain(&mut ready) {
             self.sources.distrust(liar);
         }
         if !ready.is_empty() {
-            self.gained.push_back(Gained::Entries(ready));
+            self.outputs.push_back(CatchUpOutput::Entries(ready));
         }
-        if self.transfer.is_idle() && self.ask_for_entries(now) {
+        if self.transfer.is_idle() && self.request_entries(now) {
             self.transfer.begin(now + 4 * self.sources.pause());
         }
         let messages = &mut self.messages;
-        let have = self.pieces.have();
+        let have = self.ranges.have();
         let step = self
             .transfer
             .pump(now, have, &mut self.sources, |peer, asked| {
                 messages.push_back((peer, request(asked)));
             });
-        if let Step::Complete(snapshot) = step {
+        if let DownloadStep::Complete(snapshot) = step {
             let position = snapshot.manifest.position;
             self.target = self.target.max(position.index);
-            self.pieces.advance(position.index, position.term);
-            self.gained.push_back(Gained::Snapshot(snapshot));
+            self.ranges.advance(position.index, position.term);
+            self.outputs.push_back(CatchUpOutput::Snapshot(snapshot));
             // Buffered entries may directly follow the snapshot.
             self.pump(now);
         }
@@ -332,13 +331,12 @@ impl CatchUp {
 
     /// Requests entries from all sources that have capacity. Returns whether the first missing
     /// entry was compacted and no source can serve it.
-    fn ask_for_entries(&mut self, now: Instant) -> bool {
-        self.pieces.plan(self.target);
-        let next = self.pieces.have().next();
-        for (first, last) in self.pieces.wanted() {
-            let is_first =
-                |asked: &Asked| matches!(asked, Asked::Entries { first: of, .. } if *of == first);
-            if self.sources.is_asked(is_first) {
+    fn request_entries(&mut self, now: Instant) -> bool {
+        self.ranges.plan(self.target);
+        let next = self.ranges.have().next();
+        for (first, last) in self.ranges.wanted() {
+            let is_first = |asked: &FetchTarget| matches!(asked, FetchTarget::Entries { first: of, .. } if *of == first);
+            if self.sources.is_pending(is_first) {
                 continue;
             }
             let pick = self.sources.pick(
@@ -347,14 +345,14 @@ impl CatchUp {
                 |_, source| source.has_committed(last),
             );
             match pick {
-                Pick::Ask(peer) => {
-                    let what = Asked::Entries { first, last };
-                    self.sources.ask(now, peer, what);
+                Pick::Source(peer) => {
+                    let what = FetchTarget::Entries { first, last };
+                    self.sources.record_request(now, peer, what);
                     self.messages.push_back((peer, request(what)));
                 }
                 Pick::Wait => {}
-                Pick::Nobody => {
-                    if first == next && self.sources.is_gone_somewhere(first) {
+                Pick::Unavailable => {
+                    if first == next && self.sources.is_compacted_somewhere(first) {
                         return true;
                     }
                 }
@@ -364,10 +362,10 @@ impl CatchUp {
     }
 }
 
-fn request(asked: Asked) -> Message {
+fn request(asked: FetchTarget) -> Message {
     match asked {
-        Asked::Entries { first, last } => Message::Fetch { first, last },
-        Asked::Manifest => Message::FetchManifest,
-        Asked::Chunk { position, number } => Message::FetchChunk { position, number },
+        FetchTarget::Entries { first, last } => Message::Fetch { first, last },
+        FetchTarget::Manifest => Message::FetchManifest,
+        FetchTarget::Chunk { position, number } => Message::FetchChunk { position, number },
     }
 }

@@ -45,7 +45,7 @@ pub(crate) fn fetch(config: &Config, log: &impl LogView, first: Index, last: Ind
         next = next.next();
     }
     if entries.is_empty() {
-        return Message::Gone {
+        return Message::EntriesUnavailable {
             first,
             first_retained: log.first_retained(),
             commit,

@@ -23,15 +23,15 @@ const OVERDUE_MAX: usize = CHUNK_REQUESTS_MAX;
 
 /// The subject of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum FetchTarget {
     Entries { first: Index, last: Index },
     Manifest,
     Chunk { position: Position, number: u32 },
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Request {
-    what: Asked,
+struct PendingFetch {
+    target: FetchTarget,
     /// The deadline, or `None` after it has passed. The request may then be sent to another source,
     /// but a late response is still accepted.
     deadline: Option<Instant>,
@@ -54,8 +54,8 @@ pub(crate) struct Source {
     /// The number of consecutive timeouts.
     failures: u32,
     /// The end of the backoff after a timeout.
-    rests_until: Option<Instant>,
-    requests: Vec<Request>,
+    backoff_until: Option<Instant>,
+    requests: Vec<PendingFetch>,
 }
 
 impl Source {
@@ -68,13 +68,13 @@ impl Source {
             lacks: None,
             distrusted: false,
             failures: 0,
-            rests_until: None,
+            backoff_until: None,
             requests: Vec::new(),
         }
     }
 
     const fn is_usable(&self) -> bool {
-        !self.distrusted && self.rests_until.is_none()
+        !self.distrusted && self.backoff_until.is_none()
     }
 
     /// Returns whether the source may have the committed entry at `index`.
@@ -97,7 +97,7 @@ impl Source {
         self.behind = self.behind.filter(|(behind, _)| *behind >= self.commit);
     }
 
-    fn live(&self) -> impl Iterator<Item = &Request> {
+    fn live(&self) -> impl Iterator<Item = &PendingFetch> {
         self.requests
             .iter()
             .filter(|request| request.deadline.is_some())
@@ -108,11 +108,11 @@ impl Source {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pick {
     /// Send the request to this source.
-    Ask(PeerId),
+    Source(PeerId),
     /// All sources that may have the data are busy.
     Wait,
     /// No usable source may have the data.
-    Nobody,
+    Unavailable,
 }
 
 /// All sources and their pending requests.
@@ -161,7 +161,7 @@ impl Sources {
     }
 
     /// Records that the log of `peer` starts at `first_retained` and is committed up to `commit`.
-    pub(crate) fn note(&mut self, peer: PeerId, first_retained: Index, commit: Index) {
+    pub(crate) fn record_bounds(&mut self, peer: PeerId, first_retained: Index, commit: Index) {
         if let Some(source) = self.sources.get_mut(&peer) {
             source.first_retained = source.first_retained.max(first_retained);
             source.has_committed_at_least(commit);
@@ -170,14 +170,14 @@ impl Sources {
 
     /// Records that `peer` has only committed up to `commit`, so later entries are requested from
     /// it after a delay.
-    pub(crate) fn note_behind(&mut self, now: Instant, peer: PeerId, commit: Index) {
+    pub(crate) fn record_behind(&mut self, now: Instant, peer: PeerId, commit: Index) {
         if let Some(source) = self.sources.get_mut(&peer) {
             source.behind = Some((commit, now + self.pause));
         }
     }
 
     /// Records that `peer` does not have the snapshot at `position`.
-    pub(crate) fn note_lacking(&mut self, peer: PeerId, position: Position) {
+    pub(crate) fn record_lacking(&mut self, peer: PeerId, position: Position) {
         if let Some(source) = self.sources.get_mut(&peer) {
             source.lacks = Some(position);
         }
@@ -185,7 +185,7 @@ impl Sources {
 
     /// Records that `peer` has the snapshot at `position`. It may have lacked that snapshot earlier
     /// because it was lagging.
-    pub(crate) fn note_holding(&mut self, peer: PeerId, position: Position) {
+    pub(crate) fn record_holding(&mut self, peer: PeerId, position: Position) {
         if let Some(source) = self.sources.get_mut(&peer) {
             source.lacks = source.lacks.filter(|lacked| *lacked != position);
         }
@@ -205,25 +205,25 @@ impl Sources {
     }
 
     /// Returns whether a trusted source has reported the entry at `index` as compacted.
-    pub(crate) fn is_gone_somewhere(&self, index: Index) -> bool {
+    pub(crate) fn is_compacted_somewhere(&self, index: Index) -> bool {
         self.sources
             .values()
             .any(|source| !source.distrusted && source.first_retained > index)
     }
 
     /// Returns whether a matching request is pending at any source.
-    pub(crate) fn is_asked(&self, is_such: impl Fn(&Asked) -> bool) -> bool {
+    pub(crate) fn is_pending(&self, is_match: impl Fn(&FetchTarget) -> bool) -> bool {
         self.sources
             .values()
             .flat_map(Source::live)
-            .any(|request| is_such(&request.what))
+            .any(|request| is_match(&request.target))
     }
 
     /// Returns whether this request is pending at `peer`.
-    pub(crate) fn is_asked_of(&self, peer: PeerId, what: &Asked) -> bool {
+    pub(crate) fn is_pending_at(&self, peer: PeerId, target: &FetchTarget) -> bool {
         self.sources
             .get(&peer)
-            .is_some_and(|source| source.live().any(|request| request.what == *what))
+            .is_some_and(|source| source.live().any(|request| request.target == *target))
     }
 
     /// Returns whether `peer` is a source that has never sent an invalid response.
@@ -242,36 +242,40 @@ impl Sources {
             .map(|(peer, source)| (*peer, source.live().count() < REQUESTS_MAX))
     }
 
-    /// Returns whether a source that satisfies `may` can be used now or later.
-    pub(crate) fn is_any_left(&self, may: impl Fn(PeerId, &Source) -> bool) -> bool {
+    /// Returns whether a source that satisfies `eligible` can be used now or later.
+    pub(crate) fn is_any_left(&self, eligible: impl Fn(PeerId, &Source) -> bool) -> bool {
         self.sources.iter().any(|(peer, source)| {
-            !source.distrusted && source.failures < FAILURES_MAX && may(*peer, source)
+            !source.distrusted && source.failures < FAILURES_MAX && eligible(*peer, source)
         })
     }
 
-    /// Selects a source that satisfies `may` and has fewer than `most` pending requests.
+    /// Selects a source that satisfies `eligible` and has fewer than `max_requests` pending requests.
     ///
     /// The leader is the last resort. Other sources are ranked by their timeouts, then by `prefer`,
     /// and then by their load.
     pub(crate) fn pick(
         &self,
-        most: usize,
-        may: impl Fn(PeerId, &Source) -> bool,
+        max_requests: usize,
+        eligible: impl Fn(PeerId, &Source) -> bool,
         prefer: impl Fn(PeerId, &Source) -> bool,
     ) -> Pick {
         let is_last = |peer: &PeerId, source: &Source| {
             *peer == self.leader || source.failures >= FAILURES_MAX
         };
-        let may: Vec<_> = self
+        let eligible: Vec<_> = self
             .sources
             .iter()
-            .filter(|(peer, source)| source.is_usable() && may(**peer, source))
+            .filter(|(peer, source)| source.is_usable() && eligible(**peer, source))
             .collect();
-        let only_last = may.iter().all(|(peer, source)| is_last(peer, source));
+        let only_last = eligible.iter().all(|(peer, source)| is_last(peer, source));
         let room = |source: &Source| {
-            if source.failures == 0 { most } else { 1 }
+            if source.failures == 0 {
+                max_requests
+            } else {
+                1
+            }
         };
-        let best = may
+        let best = eligible
             .iter()
             .filter(|(peer, source)| is_last(peer, source) == only_last)
             .filter(|(_, source)| source.live().count() < room(source))
@@ -280,49 +284,49 @@ impl Sources {
                 (source.failures, !prefer(**peer, source), load, **peer)
             });
         match best {
-            Some((peer, _)) => Pick::Ask(**peer),
-            None if may.is_empty() => Pick::Nobody,
+            Some((peer, _)) => Pick::Source(**peer),
+            None if eligible.is_empty() => Pick::Unavailable,
             None => Pick::Wait,
         }
     }
 
     /// Records a request to `peer`.
-    pub(crate) fn ask(&mut self, now: Instant, peer: PeerId, what: Asked) {
-        let timeout = match what {
-            Asked::Entries { .. } => self.fetch_timeout,
-            Asked::Manifest | Asked::Chunk { .. } => self.snapshot_request_timeout,
+    pub(crate) fn record_request(&mut self, now: Instant, peer: PeerId, target: FetchTarget) {
+        let timeout = match target {
+            FetchTarget::Entries { .. } => self.fetch_timeout,
+            FetchTarget::Manifest | FetchTarget::Chunk { .. } => self.snapshot_request_timeout,
         };
         let Some(source) = self.sources.get_mut(&peer) else {
             return;
         };
-        source.requests.retain(|request| request.what != what);
+        source.requests.retain(|request| request.target != target);
         // The timeout grows for a source that has timed out before.
-        let patience = Backoff::exponential(timeout, timeout * 4).nth(source.failures);
-        source.requests.push(Request {
-            what,
-            deadline: Some(now + patience),
+        let extended = Backoff::exponential(timeout, timeout * 4).nth(source.failures);
+        source.requests.push(PendingFetch {
+            target,
+            deadline: Some(now + extended),
         });
     }
 
     /// Completes and returns the matching request to `peer`. Returns `None` if the response is
     /// unsolicited or a duplicate.
-    pub(crate) fn answered(
+    pub(crate) fn complete_request(
         &mut self,
         peer: PeerId,
-        is_such: impl Fn(&Asked) -> bool,
-    ) -> Option<Asked> {
+        is_match: impl Fn(&FetchTarget) -> bool,
+    ) -> Option<FetchTarget> {
         let source = self.sources.get_mut(&peer)?;
         let at = source
             .requests
             .iter()
-            .position(|request| is_such(&request.what))?;
+            .position(|request| is_match(&request.target))?;
         let request = source.requests.remove(at);
-        source.rests_until = None;
+        source.backoff_until = None;
         source.failures = match request.deadline {
             Some(_) => 0,
             None => source.failures.saturating_sub(1),
         };
-        Some(request.what)
+        Some(request.target)
     }
 
     /// Expires requests and backoffs.
@@ -330,7 +334,7 @@ impl Sources {
         let pause = self.pause;
         for source in self.sources.values_mut() {
             source.behind = source.behind.filter(|(_, until)| *until > now);
-            source.rests_until = source.rests_until.filter(|until| *until > now);
+            source.backoff_until = source.backoff_until.filter(|until| *until > now);
             let mut late = false;
             for request in &mut source.requests {
                 if request.deadline.is_some_and(|deadline| deadline <= now) {
@@ -341,7 +345,7 @@ impl Sources {
             if late {
                 source.failures = source.failures.saturating_add(1);
                 let backoff = Backoff::exponential(pause, pause * 16);
-                source.rests_until = Some(now + backoff.nth(source.failures));
+                source.backoff_until = Some(now + backoff.nth(source.failures));
             }
             let overdue = source.requests.len() - source.live().count();
             let mut excess = overdue.saturating_sub(OVERDUE_MAX);
@@ -361,7 +365,7 @@ impl Sources {
             .flat_map(|source| {
                 let requests = source.live().filter_map(|request| request.deadline);
                 requests
-                    .chain(source.rests_until)
+                    .chain(source.backoff_until)
                     .chain(source.behind.map(|(_, until)| until))
             })
             .min()

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::Instant;
 
-use super::sources::{Asked, CHUNK_REQUESTS_MAX, Pick, Sources};
+use super::sources::{CHUNK_REQUESTS_MAX, FetchTarget, Pick, Sources};
 use crate::{Generation, Index, Manifest, Position, Snapshot, chunk_digest};
 
 /// The maximum number of chunks in a snapshot.
@@ -20,13 +20,13 @@ pub(crate) const CHUNK_LEN_MAX: usize = 16 << 20;
 const INDEX_MAX: Index = Index(u64::MAX / 2);
 
 #[derive(Debug)]
-enum Stage {
+enum DownloadStage {
     /// No download is in progress.
     Idle,
     /// Manifests have been requested.
     Choosing {
         /// The responses so far. `None` marks a peer without a useful snapshot.
-        answers: BTreeMap<PeerId, Option<Manifest>>,
+        responses: BTreeMap<PeerId, Option<Manifest>>,
         /// The deadline for sources other than the leader, or `None` after it has passed.
         until: Option<Instant>,
     },
@@ -39,13 +39,13 @@ enum Stage {
         next: u32,
     },
     /// No source had a snapshot, or it became unavailable. The download is retried at this time.
-    Resting(Instant),
+    Backoff(Instant),
 }
 
 /// The progress of a download.
 #[derive(Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "the value is never stored")]
-pub(crate) enum Step {
+pub(crate) enum DownloadStep {
     /// The download is not complete.
     Wait,
     /// All chunks have been received.
@@ -54,31 +54,31 @@ pub(crate) enum Step {
 
 /// A snapshot download, which tries successive snapshots until one completes.
 #[derive(Debug)]
-pub(crate) struct Transfer {
+pub(crate) struct SnapshotDownload {
     /// Whether equal states encode to equal chunks on every member.
     is_canonical: bool,
-    stage: Stage,
+    stage: DownloadStage,
     /// The verified chunks. They are reused if the next manifest lists them too.
-    stock: BTreeMap<Digest, Bytes>,
+    received: BTreeMap<Digest, Bytes>,
 }
 
-impl Transfer {
+impl SnapshotDownload {
     pub(crate) const fn new(is_canonical: bool) -> Self {
         Self {
             is_canonical,
-            stage: Stage::Idle,
-            stock: BTreeMap::new(),
+            stage: DownloadStage::Idle,
+            received: BTreeMap::new(),
         }
     }
 
     pub(crate) const fn is_idle(&self) -> bool {
-        matches!(self.stage, Stage::Idle)
+        matches!(self.stage, DownloadStage::Idle)
     }
 
     /// Starts the download by requesting manifests.
     pub(crate) fn begin(&mut self, until: Instant) {
-        self.stage = Stage::Choosing {
-            answers: BTreeMap::new(),
+        self.stage = DownloadStage::Choosing {
+            responses: BTreeMap::new(),
             until: Some(until),
         };
     }
@@ -87,18 +87,18 @@ impl Transfer {
     /// download if it still needs a snapshot.
     pub(crate) fn expire(&mut self, now: Instant) {
         match &mut self.stage {
-            Stage::Resting(until) if *until <= now => self.stage = Stage::Idle,
-            Stage::Choosing { until, .. } => *until = until.filter(|until| *until > now),
-            Stage::Idle | Stage::Chunks { .. } | Stage::Resting(_) => {}
+            DownloadStage::Backoff(until) if *until <= now => self.stage = DownloadStage::Idle,
+            DownloadStage::Choosing { until, .. } => *until = until.filter(|until| *until > now),
+            DownloadStage::Idle | DownloadStage::Chunks { .. } | DownloadStage::Backoff(_) => {}
         }
     }
 
     /// Returns when [`expire`](Self::expire) must be called.
     pub(crate) const fn deadline(&self) -> Option<Instant> {
         match self.stage {
-            Stage::Resting(until) => Some(until),
-            Stage::Choosing { until, .. } => until,
-            Stage::Idle | Stage::Chunks { .. } => None,
+            DownloadStage::Backoff(until) => Some(until),
+            DownloadStage::Choosing { until, .. } => until,
+            DownloadStage::Idle | DownloadStage::Chunks { .. } => None,
         }
     }
 
@@ -113,16 +113,16 @@ impl Transfer {
         manifest: Option<Manifest>,
         generation: Generation,
         have: Index,
-    ) -> Result<(), Dishonest> {
+    ) -> Result<(), InvalidResponse> {
         if manifest
             .as_ref()
-            .is_some_and(|manifest| !is_sound(manifest, generation))
+            .is_some_and(|manifest| !is_valid(manifest, generation))
         {
-            return Err(Dishonest);
+            return Err(InvalidResponse);
         }
-        if let Stage::Choosing { answers, .. } = &mut self.stage {
+        if let DownloadStage::Choosing { responses, .. } = &mut self.stage {
             let newer = manifest.filter(|manifest| manifest.position.index > have);
-            answers.insert(from, newer);
+            responses.insert(from, newer);
         }
         Ok(())
     }
@@ -137,8 +137,8 @@ impl Transfer {
         position: Position,
         number: u32,
         bytes: Bytes,
-    ) -> Result<(), Dishonest> {
-        let Stage::Chunks { manifest, .. } = &self.stage else {
+    ) -> Result<(), InvalidResponse> {
+        let DownloadStage::Chunks { manifest, .. } = &self.stage else {
             return Ok(());
         };
         let digest = manifest.chunks.get(number as usize);
@@ -146,9 +146,9 @@ impl Transfer {
             return Ok(());
         };
         if bytes.len() > CHUNK_LEN_MAX || chunk_digest(&bytes) != *digest {
-            return Err(Dishonest);
+            return Err(InvalidResponse);
         }
-        self.stock.insert(*digest, bytes);
+        self.received.insert(*digest, bytes);
         Ok(())
     }
 
@@ -159,34 +159,34 @@ impl Transfer {
         now: Instant,
         have: Index,
         sources: &mut Sources,
-        mut asked: impl FnMut(PeerId, Asked),
-    ) -> Step {
-        if let Stage::Choosing { answers, until } = &self.stage {
-            let is_patient = until.is_some();
-            let Some(next) = choose(now, answers, is_patient, sources, &mut asked) else {
-                return Step::Wait;
+        mut asked: impl FnMut(PeerId, FetchTarget),
+    ) -> DownloadStep {
+        if let DownloadStage::Choosing { responses, until } = &self.stage {
+            let awaits_followers = until.is_some();
+            let Some(next) = choose(now, responses, awaits_followers, sources, &mut asked) else {
+                return DownloadStep::Wait;
             };
-            if let Stage::Chunks { manifest, .. } = &next {
+            if let DownloadStage::Chunks { manifest, .. } = &next {
                 let named: BTreeSet<_> = manifest.chunks.iter().collect();
-                self.stock.retain(|digest, _| named.contains(digest));
+                self.received.retain(|digest, _| named.contains(digest));
             }
             self.stage = next;
         }
-        let Stage::Chunks {
+        let DownloadStage::Chunks {
             manifest,
             holders,
             next,
         } = &mut self.stage
         else {
-            return Step::Wait;
+            return DownloadStep::Wait;
         };
         let position = manifest.position;
         if position.index <= have {
-            self.stage = Stage::Idle;
-            return Step::Wait;
+            self.stage = DownloadStage::Idle;
+            return DownloadStep::Wait;
         }
         while let Some(digest) = manifest.chunks.get(*next as usize) {
-            if !self.stock.contains_key(digest) {
+            if !self.received.contains_key(digest) {
                 break;
             }
             *next += 1;
@@ -195,11 +195,11 @@ impl Transfer {
             return self.complete();
         }
         for (number, digest) in (0..).zip(&manifest.chunks).skip(*next as usize) {
-            if self.stock.contains_key(digest) {
+            if self.received.contains_key(digest) {
                 continue;
             }
-            let what = Asked::Chunk { position, number };
-            if sources.is_asked(|asked| *asked == what) {
+            let what = FetchTarget::Chunk { position, number };
+            if sources.is_pending(|asked| *asked == what) {
                 continue;
             }
             let is_canonical = self.is_canonical;
@@ -210,10 +210,10 @@ impl Transfer {
                 },
                 |peer, _| holders.contains(&peer),
             );
-            let Pick::Ask(peer) = pick else {
+            let Pick::Source(peer) = pick else {
                 break;
             };
-            sources.ask(now, peer, what);
+            sources.record_request(now, peer, what);
             asked(peer, what);
         }
         // Only sources that have sent the manifest are worth waiting for. Others merely might have
@@ -221,24 +221,26 @@ impl Transfer {
         let is_any_left = sources.is_any_left(|peer, source| {
             holders.contains(&peer) && source.may_have_snapshot(position)
         });
-        let is_awaited = sources.is_asked(|asked| matches!(asked, Asked::Chunk { .. }));
+        let is_awaited = sources.is_pending(|asked| matches!(asked, FetchTarget::Chunk { .. }));
         if !is_any_left && !is_awaited {
-            self.stage = Stage::Resting(now + sources.pause());
+            self.stage = DownloadStage::Backoff(now + sources.pause());
         }
-        Step::Wait
+        DownloadStep::Wait
     }
 
-    fn complete(&mut self) -> Step {
-        let Stage::Chunks { manifest, .. } = std::mem::replace(&mut self.stage, Stage::Idle) else {
-            return Step::Wait;
+    fn complete(&mut self) -> DownloadStep {
+        let DownloadStage::Chunks { manifest, .. } =
+            std::mem::replace(&mut self.stage, DownloadStage::Idle)
+        else {
+            return DownloadStep::Wait;
         };
-        let stock = std::mem::take(&mut self.stock);
+        let received = std::mem::take(&mut self.received);
         let chunks = manifest
             .chunks
             .iter()
-            .filter_map(|digest| stock.get(digest).cloned())
+            .filter_map(|digest| received.get(digest).cloned())
             .collect();
-        Step::Complete(Snapshot { manifest, chunks })
+        DownloadStep::Complete(Snapshot { manifest, chunks })
     }
 }
 
@@ -246,38 +248,38 @@ impl Transfer {
 /// is decided.
 fn choose(
     now: Instant,
-    answers: &BTreeMap<PeerId, Option<Manifest>>,
-    is_patient: bool,
+    responses: &BTreeMap<PeerId, Option<Manifest>>,
+    awaits_followers: bool,
     sources: &mut Sources,
-    asked: &mut impl FnMut(PeerId, Asked),
-) -> Option<Stage> {
+    asked: &mut impl FnMut(PeerId, FetchTarget),
+) -> Option<DownloadStage> {
     for leader in [false, true] {
         let unasked: Vec<_> = sources
             .usable(leader)
-            .filter(|(peer, _)| !answers.contains_key(peer))
+            .filter(|(peer, _)| !responses.contains_key(peer))
             .collect();
         for (peer, has_room) in unasked {
-            if has_room && !sources.is_asked_of(peer, &Asked::Manifest) {
-                sources.ask(now, peer, Asked::Manifest);
-                asked(peer, Asked::Manifest);
+            if has_room && !sources.is_pending_at(peer, &FetchTarget::Manifest) {
+                sources.record_request(now, peer, FetchTarget::Manifest);
+                asked(peer, FetchTarget::Manifest);
             }
         }
         let is_open = sources
             .usable(leader)
-            .any(|(peer, _)| !answers.contains_key(&peer));
-        if is_open && (is_patient || leader) {
+            .any(|(peer, _)| !responses.contains_key(&peer));
+        if is_open && (awaits_followers || leader) {
             return None;
         }
-        let best = answers
+        let best = responses
             .iter()
             .filter(|(peer, _)| sources.is_trusted(peer))
             .filter_map(|(_, manifest)| manifest.as_ref())
             .max_by_key(|manifest| manifest.position.index);
         if let Some(best) = best {
             let has_it = |answer: &Option<Manifest>| answer.as_ref() == Some(best);
-            return Some(Stage::Chunks {
+            return Some(DownloadStage::Chunks {
                 manifest: best.clone(),
-                holders: answers
+                holders: responses
                     .iter()
                     .filter(|(_, answer)| has_it(answer))
                     .map(|(peer, _)| *peer)
@@ -286,17 +288,17 @@ fn choose(
             });
         }
     }
-    Some(Stage::Resting(now + sources.pause()))
+    Some(DownloadStage::Backoff(now + sources.pause()))
 }
 
 /// The error for a response that no honest source would send.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Dishonest;
+pub(crate) struct InvalidResponse;
 
-fn is_sound(manifest: &Manifest, generation: Generation) -> bool {
+fn is_valid(manifest: &Manifest, generation: Generation) -> bool {
     manifest.generation == generation
         && manifest.position.index <= INDEX_MAX
         && manifest.configured_at <= manifest.position.index
-        && manifest.configuration.is_sound()
+        && manifest.configuration.is_valid()
         && (1..=CHUNKS_MAX).contains(&manifest.chunks.len())
 }

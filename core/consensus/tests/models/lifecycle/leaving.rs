@@ -7,7 +7,7 @@ use super::{Set, Steps, bit, breaks, holds, is_majority};
 use crate::search::{Model, Step};
 
 const LOST: &str = "no node stores the latest acknowledged write";
-const STALLED: &str = "leave() stops a group that had a quorum";
+const QUORUM_LOST: &str = "leave() stops a group that had a quorum";
 
 #[derive(Clone, Copy, Debug, Hash)]
 struct State {
@@ -19,7 +19,7 @@ struct State {
     leaving: Set,
     /// The nodes that have deleted their copy.
     left: Set,
-    has_stalled: bool,
+    has_lost_quorum: bool,
 }
 
 impl State {
@@ -64,7 +64,7 @@ impl Model for Leaving {
             copies: all,
             leaving: 0,
             left: 0,
-            has_stalled: false,
+            has_lost_quorum: false,
         }]
     }
 
@@ -82,7 +82,7 @@ impl Model for Leaving {
             if has_leader && from.leaving == 0 && (remains || !self.checks_majority) {
                 steps.fault(("leave", node), |next| {
                     next.leaving = node;
-                    next.has_stalled = !next.is_quorum(next.running);
+                    next.has_lost_quorum = !next.is_quorum(next.running);
                 });
             }
             if self.deletes_after_timeout {
@@ -102,7 +102,7 @@ impl Model for Leaving {
 
     fn broken_by(&self, state: &State) -> Option<&'static str> {
         let lost = (state.copies == 0).then_some(LOST);
-        lost.or(state.has_stalled.then_some(STALLED))
+        lost.or(state.has_lost_quorum.then_some(QUORUM_LOST))
     }
 
     fn is_goal(&self, state: &State) -> bool {
@@ -118,7 +118,7 @@ fn leave_neither_loses_a_write_nor_stops_the_group() {
 #[test]
 fn leave_must_fail_if_no_live_majority_would_remain() {
     breaks(
-        STALLED,
+        QUORUM_LOST,
         Leaving {
             checks_majority: false,
             ..DESIGN

@@ -70,7 +70,7 @@ struct Bounds {
     establishments: u8,
     /// Entries that are based on stale information: a seal into a generation that has since lost
     /// its majority or been sealed, or a reopening although the other generation is reachable.
-    old_news: u8,
+    stale_entries: u8,
     /// Generations that an operator recovers.
     recoveries: u8,
 }
@@ -81,23 +81,23 @@ enum Rules {
     All,
     /// Omits rule 1: a seal is valid if the generation lost at any earlier position, such as the
     /// leader's applied index.
-    SealJudgedByLeader,
+    SealValidatedByLeader,
     /// Omits rule 2: a sealed generation can become established.
-    EstablishedBehindSeal,
+    EstablishedAfterSeal,
     /// Omits rule 3.
     NoReopening,
     /// Omits rule 4: a member leaves first and fetches the state later.
-    NoStateInHand,
+    LeavesWithoutState,
     /// Omits rule 4: a member accepts any state, however old.
-    AnyStateInHand,
+    LeavesWithAnyState,
     /// Omits rule 4: a member switches only to the generation that the seal names.
     NamedTargetOnly,
     /// Omits rule 5: a member leaves although its log has a `Reopened` after the seal.
-    LeavesBehindReopening,
+    LeavesAfterReopening,
     /// Omits the exception to rule 5.
-    StaysBehindReopening,
+    StaysAfterReopening,
     /// Omits rule 6.
-    NobodyTells,
+    SealNotAnnounced,
 }
 
 struct Merging {
@@ -118,7 +118,7 @@ enum Action {
     Apply(u8),
     AcceptReopening(u8),
     LoseReopening(u8),
-    GoOver { generation: u8, into: u8 },
+    Switch { generation: u8, into: u8 },
     Die(u8),
     Recover(u8),
     Follow { generation: u8, into: u8 },
@@ -135,7 +135,7 @@ impl fmt::Debug for Action {
             Self::Apply(id) => write!(f, "a member of {id} learns that its entries are committed"),
             Self::AcceptReopening(id) => write!(f, "a voter of {id} accepts a reopening"),
             Self::LoseReopening(id) => write!(f, "a new leader of {id} lacks the reopening"),
-            Self::GoOver { generation, into } => {
+            Self::Switch { generation, into } => {
                 write!(f, "a member of {generation} switches to {into}")
             }
             Self::Die(id) => write!(f, "a member of {id} fails"),
@@ -228,7 +228,7 @@ fn is_one_open(state: &State) -> bool {
 /// state of every live member.
 fn is_state_kept(state: &State, deaths: u8) -> bool {
     let kept = state
-        .living()
+        .live_members()
         .map(|member| state.rank(member.generation, member.accepted));
     let Some(best) = kept.max() else {
         return true;
@@ -252,7 +252,7 @@ fn is_held_by_majorities(state: &State, deaths: u8) -> bool {
 
 /// Returns whether all live members are in one open generation.
 fn is_merged(state: &State) -> bool {
-    let mut generations = state.living().map(|member| member.generation);
+    let mut generations = state.live_members().map(|member| member.generation);
     let Some(first) = generations.next() else {
         return true;
     };
@@ -266,10 +266,10 @@ impl Merging {
         let with_majority = state.generations().filter(|&id| state.has_majority(id));
         state.left.deaths < self.bounds.deaths
             && with_majority.count() <= 1
-            && state.living().all(|member| {
+            && state.live_members().all(|member| {
                 let id = member.generation;
                 state.is_open(id)
-                    || !state.has_majority(id) && self.ways_out(state, member).is_empty()
+                    || !state.has_majority(id) && self.switch_options(state, member).is_empty()
             })
     }
 }

@@ -11,10 +11,10 @@ pub(super) const GENERATIONS: usize = 3;
 const MEMBERS: usize = 6;
 
 /// The maximum number of positions that a log retains.
-const PLACES: usize = 12;
+const POINTS_MAX: usize = 12;
 
 /// The generation of a failed member.
-const NOWHERE: u8 = u8::MAX;
+const NO_GENERATION: u8 = u8::MAX;
 
 /// Whether the generation has writes, whether it is established, and its number. Without
 /// recoveries, a generation loses to exactly those with a greater rank.
@@ -22,7 +22,7 @@ pub(super) type Rank = (bool, bool, u8);
 
 /// The state of a generation at one position of its log.
 #[derive(Clone, Copy, Default, Eq, Hash, PartialEq)]
-pub(super) struct Place {
+pub(super) struct LogPoint {
     pub(super) established: bool,
     /// The number of commands in the generation's own log.
     pub(super) commands: u8,
@@ -32,7 +32,7 @@ pub(super) struct Place {
     pub(super) sealed: Option<u8>,
 }
 
-impl Place {
+impl LogPoint {
     pub(super) fn majority(&self) -> usize {
         self.voters as usize / 2 + 1
     }
@@ -42,7 +42,7 @@ impl Place {
 /// positions that members refer to.
 #[derive(Clone, Copy, Default, Eq, Hash, PartialEq)]
 pub(super) struct Log {
-    places: [Place; PLACES],
+    points: [LogPoint; POINTS_MAX],
     /// The last position, or 0 if the generation does not exist.
     pub(super) last: u8,
     /// The generation that had lost its majority, from which this one was recovered.
@@ -52,21 +52,21 @@ pub(super) struct Log {
 }
 
 impl Log {
-    pub(super) fn new(first: Place, recovered_from: Option<u8>) -> Self {
+    pub(super) fn new(first: LogPoint, recovered_from: Option<u8>) -> Self {
         let mut log = Self {
             recovered_from,
             ..Self::default()
         };
-        log.places[0] = first;
+        log.points[0] = first;
         log.push(first);
         log
     }
 
-    pub(super) fn at(&self, place: u8) -> Place {
-        self.places[place as usize]
+    pub(super) fn at(&self, point: u8) -> LogPoint {
+        self.points[point as usize]
     }
 
-    pub(super) fn newest(&self) -> Place {
+    pub(super) fn newest(&self) -> LogPoint {
         self.at(self.last)
     }
 
@@ -74,9 +74,9 @@ impl Log {
         self.newest().majority()
     }
 
-    fn push(&mut self, place: Place) {
+    fn push(&mut self, point: LogPoint) {
         self.last += 1;
-        self.places[self.last as usize] = place;
+        self.points[self.last as usize] = point;
     }
 
     /// Adds an open position between two sealed ones to the set `used`, if the log was reopened
@@ -84,10 +84,10 @@ impl Log {
     fn separate_seals(&self, mut used: u32) -> u32 {
         let mut after_seal = false;
         let mut open = 0;
-        for place in 0..=self.last {
-            let is_sealed = self.at(place).sealed.is_some();
-            if used >> place & 1 == 0 {
-                open = if is_sealed { open } else { 1 << place };
+        for point in 0..=self.last {
+            let is_sealed = self.at(point).sealed.is_some();
+            if used >> point & 1 == 0 {
+                open = if is_sealed { open } else { 1 << point };
                 continue;
             }
             if is_sealed && after_seal {
@@ -100,17 +100,17 @@ impl Log {
     }
 
     /// Drops all positions that are not in `used`. Returns the new number of each position.
-    fn keep(&mut self, used: u32) -> [u8; PLACES] {
-        let mut numbers = [0; PLACES];
+    fn keep(&mut self, used: u32) -> [u8; POINTS_MAX] {
+        let mut numbers = [0; POINTS_MAX];
         let mut kept = Self {
             recovered_from: self.recovered_from,
             inherited: self.inherited,
             ..Self::default()
         };
-        let places = (0..=self.last).filter(|place| used >> place & 1 == 1);
-        for (number, place) in (0..).zip(places) {
-            numbers[place as usize] = number;
-            kept.places[number as usize] = self.at(place);
+        let points = (0..=self.last).filter(|point| used >> point & 1 == 1);
+        for (number, point) in (0..).zip(points) {
+            numbers[point as usize] = number;
+            kept.points[number as usize] = self.at(point);
             kept.last = number;
         }
         *self = kept;
@@ -142,7 +142,7 @@ pub(super) struct Member {
 
 impl Member {
     pub(super) const DEAD: Self = Self {
-        generation: NOWHERE,
+        generation: NO_GENERATION,
         accepted: 0,
         applied: 0,
         votes: false,
@@ -154,15 +154,15 @@ impl Member {
     };
 
     pub(super) fn is_alive(&self) -> bool {
-        self.generation != NOWHERE
+        self.generation != NO_GENERATION
     }
 
-    /// Moves the member to `generation`, with the log applied up to `place`.
-    pub(super) fn enter(&mut self, generation: u8, place: u8, votes: bool) {
+    /// Moves the member to `generation`, with the log applied up to `point`.
+    pub(super) fn enter(&mut self, generation: u8, point: u8, votes: bool) {
         *self = Self {
             generation,
-            accepted: place,
-            applied: place,
+            accepted: point,
+            applied: point,
             votes,
             reopens: false,
             departures: self.departures,
@@ -186,11 +186,11 @@ impl State {
         let mut logs = [Log::default(); GENERATIONS];
         let mut free = members.iter_mut();
         for ((id, log), &voters) in (0..).zip(&mut logs).zip(voters) {
-            let place = Place {
+            let point = LogPoint {
                 voters,
-                ..Place::default()
+                ..LogPoint::default()
             };
-            *log = Log::new(place, None);
+            *log = Log::new(point, None);
             for member in free.by_ref().take(voters as usize) {
                 member.enter(id, 1, true);
             }
@@ -210,18 +210,18 @@ impl State {
         (0..GENERATIONS as u8).filter(|&id| self.log(id).last > 0)
     }
 
-    pub(super) fn living(&self) -> impl Iterator<Item = &Member> {
+    pub(super) fn live_members(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| member.is_alive())
     }
 
     pub(super) fn members_of(&self, generation: u8) -> impl Iterator<Item = &Member> {
-        self.living()
+        self.live_members()
             .filter(move |member| member.generation == generation)
     }
 
-    pub(super) fn rank(&self, generation: u8, place: u8) -> Rank {
-        let place = self.log(generation).at(place);
-        (place.commands > 0, place.established, generation)
+    pub(super) fn rank(&self, generation: u8, point: u8) -> Rank {
+        let point = self.log(generation).at(point);
+        (point.commands > 0, point.established, generation)
     }
 
     pub(super) fn newest_rank(&self, generation: u8) -> Rank {
@@ -229,9 +229,9 @@ impl State {
     }
 
     /// Returns how many commands of each generation a generation has at a log position.
-    fn writes(&self, (generation, place): (u8, u8)) -> [u8; GENERATIONS] {
+    fn writes(&self, (generation, point): (u8, u8)) -> [u8; GENERATIONS] {
         let (log, mut writes) = (self.log(generation), [0; GENERATIONS]);
-        writes[generation as usize] = log.at(place).commands;
+        writes[generation as usize] = log.at(point).commands;
         if let Some(parent) = log.recovered_from {
             writes[parent as usize] = log.inherited;
         }
@@ -244,10 +244,10 @@ impl State {
             let mut pairs = self.writes(one).into_iter().zip(self.writes(other));
             pairs.all(|(one, other)| one >= other)
         };
-        let rank = |(generation, place): (u8, u8)| {
+        let rank = |(generation, point): (u8, u8)| {
             let log = self.log(generation);
             let epoch = log.recovered_from.is_some();
-            (epoch, log.at(place).established, generation)
+            (epoch, log.at(point).established, generation)
         };
         match (includes(theirs, ours), includes(ours, theirs)) {
             (true, false) => true,
@@ -268,9 +268,9 @@ impl State {
 
     /// Commits an entry that the members in the set `quorum` have accepted. An uncommitted
     /// `Reopened` is lost.
-    pub(super) fn commit(&mut self, generation: u8, quorum: u32, place: Place) {
+    pub(super) fn commit(&mut self, generation: u8, quorum: u32, point: LogPoint) {
         let log = &mut self.logs[generation as usize];
-        log.push(place);
+        log.push(point);
         for (number, member) in self.members.iter_mut().enumerate() {
             if member.generation != generation {
                 continue;
@@ -290,14 +290,14 @@ impl State {
     pub(super) fn canonical(mut self) -> Self {
         for id in 0..GENERATIONS {
             if self.logs[id].last > 0 {
-                self.forget_places(id as u8);
+                self.compact_log(id as u8);
             }
         }
         self.members.sort_unstable();
         self
     }
 
-    fn forget_places(&mut self, generation: u8) {
+    fn compact_log(&mut self, generation: u8) {
         let id = generation as usize;
         if self.members_of(generation).next().is_none() {
             for member in &mut self.members {
@@ -305,7 +305,7 @@ impl State {
             }
         }
         let mut used = 1 | 1 << self.logs[id].last;
-        for member in self.living() {
+        for member in self.live_members() {
             used |= 1 << member.departures[id].seal;
             if member.generation == generation {
                 used |= 1 << member.accepted | 1 << member.applied;
@@ -329,8 +329,8 @@ impl fmt::Debug for State {
         for id in self.generations() {
             let separator = if id == 0 { "" } else { "\n  " };
             write!(f, "{separator}generation {id}:")?;
-            for place in 1..=self.log(id).last {
-                write!(f, " {place}=({:?})", self.log(id).at(place))?;
+            for point in 1..=self.log(id).last {
+                write!(f, " {point}=({:?})", self.log(id).at(point))?;
             }
             for member in self.members_of(id) {
                 write!(f, "; {member:?}")?;
@@ -340,7 +340,7 @@ impl fmt::Debug for State {
     }
 }
 
-impl fmt::Debug for Place {
+impl fmt::Debug for LogPoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "commands {}, voters {}", self.commands, self.voters)?;
         if self.established {

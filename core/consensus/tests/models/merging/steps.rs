@@ -1,15 +1,15 @@
 //! The steps of the protocol.
 
-use super::state::{Departure, Log, Member, Place, State};
+use super::state::{Departure, Log, LogPoint, Member, State};
 use super::{Action, Merging, Rules};
 use crate::search::Step;
 
 /// A generation to which a member can switch.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) struct WayOut {
+pub(super) struct SwitchOption {
     into: u8,
     /// The position in the target's log whose state the member fetches.
-    place: u8,
+    point: u8,
     /// The position of the seal under which the member leaves, or `None` if it follows a recovery.
     seal: Option<u8>,
 }
@@ -28,7 +28,7 @@ impl Merging {
         &self,
         state: &State,
         generation: u8,
-        place: Place,
+        point: LogPoint,
         others: u32,
     ) -> impl Iterator<Item = State> {
         let mut voters = 0u32;
@@ -43,7 +43,7 @@ impl Merging {
         let state = *state;
         quorums.map(move |quorum| {
             let mut next = state;
-            next.commit(generation, quorum | others, place);
+            next.commit(generation, quorum | others, point);
             next
         })
     }
@@ -54,8 +54,8 @@ impl Merging {
             return;
         }
         let commands = newest.commands + 1;
-        let place = Place { commands, ..newest };
-        for mut next in self.commits(state, generation, place, 0) {
+        let point = LogPoint { commands, ..newest };
+        for mut next in self.commits(state, generation, point, 0) {
             next.left.commands -= 1;
             add(steps, Action::Command(generation), next, false);
         }
@@ -68,20 +68,20 @@ impl Merging {
             return;
         }
         for into in state.generations().filter(|&into| into != generation) {
-            let loses_at = |place| state.loses((generation, place), (into, state.log(into).last));
+            let loses_at = |point| state.loses((generation, point), (into, state.log(into).last));
             let is_valid = loses_at(log.last)
-                || self.rules == Rules::SealJudgedByLeader && (0..log.last).any(loses_at);
+                || self.rules == Rules::SealValidatedByLeader && (0..log.last).any(loses_at);
             let is_fresh = state.is_open(into);
-            if !is_valid || !is_fresh && state.left.old_news == 0 {
+            if !is_valid || !is_fresh && state.left.stale_entries == 0 {
                 continue;
             }
             let sealed = Some(into);
-            let place = Place {
+            let point = LogPoint {
                 sealed,
                 ..log.newest()
             };
-            for mut next in self.commits(state, generation, place, 0) {
-                next.left.old_news -= u8::from(!is_fresh);
+            for mut next in self.commits(state, generation, point, 0) {
+                next.left.stale_entries -= u8::from(!is_fresh);
                 add(steps, Action::Seal { generation, into }, next, is_fresh);
             }
         }
@@ -93,12 +93,12 @@ impl Merging {
         }
         let newest = state.log(generation).newest();
         let voters = newest.voters + 1;
-        let place = Place { voters, ..newest };
+        let point = LogPoint { voters, ..newest };
         for (number, member) in state.members.iter().enumerate() {
             if member.generation != generation || member.votes {
                 continue;
             }
-            for mut next in self.commits(state, generation, place, 1 << number) {
+            for mut next in self.commits(state, generation, point, 1 << number) {
                 next.members[number].votes = true;
                 next.left.promotions -= 1;
                 add(steps, Action::Promote(generation), next, false);
@@ -107,13 +107,13 @@ impl Merging {
     }
 
     pub(super) fn establish(&self, state: &State, generation: u8, steps: &mut Steps) {
-        let mut place = state.log(generation).newest();
-        let has_effect = place.sealed.is_none() || self.rules == Rules::EstablishedBehindSeal;
-        if state.left.establishments == 0 || place.established || !has_effect {
+        let mut point = state.log(generation).newest();
+        let has_effect = point.sealed.is_none() || self.rules == Rules::EstablishedAfterSeal;
+        if state.left.establishments == 0 || point.established || !has_effect {
             return;
         }
-        place.established = true;
-        for mut next in self.commits(state, generation, place, 0) {
+        point.established = true;
+        for mut next in self.commits(state, generation, point, 0) {
             next.left.establishments -= 1;
             add(steps, Action::Establish(generation), next, false);
         }
@@ -169,11 +169,11 @@ impl Merging {
             return;
         }
         let is_due = has_begun || !state.is_open(target);
-        if !is_due && state.left.old_news == 0 {
+        if !is_due && state.left.stale_entries == 0 {
             return;
         }
         let mut next = *state;
-        next.left.old_news -= u8::from(!is_due);
+        next.left.stale_entries -= u8::from(!is_due);
         next.members[number].reopens = true;
         let mut quorum = 0u32;
         for (number, member) in next.members.iter().enumerate() {
@@ -183,11 +183,11 @@ impl Merging {
         }
         if quorum.count_ones() as usize >= log.majority() {
             let sealed = None;
-            let place = Place {
+            let point = LogPoint {
                 sealed,
                 ..log.newest()
             };
-            next.commit(generation, quorum, place);
+            next.commit(generation, quorum, point);
         }
         add(steps, Action::AcceptReopening(generation), next, is_due);
     }
@@ -195,60 +195,60 @@ impl Merging {
     pub(super) fn leave(&self, state: &State, number: usize, steps: &mut Steps) {
         let member = state.members[number];
         let generation = member.generation;
-        for WayOut { into, place, seal } in self.ways_out(state, &member) {
+        for SwitchOption { into, point, seal } in self.switch_options(state, &member) {
             let mut next = *state;
             let left = &mut next.members[number];
             let Some(seal) = seal else {
-                left.enter(into, place, false);
+                left.enter(into, point, false);
                 add(steps, Action::Follow { generation, into }, next, true);
                 continue;
             };
             let departure = &mut left.departures[generation as usize];
             let voted = departure.voted || member.votes;
             *departure = Departure { seal, voted };
-            left.enter(into, place, false);
-            add(steps, Action::GoOver { generation, into }, next, true);
+            left.enter(into, point, false);
+            add(steps, Action::Switch { generation, into }, next, true);
         }
     }
 
-    pub(super) fn ways_out(&self, state: &State, member: &Member) -> Vec<WayOut> {
+    pub(super) fn switch_options(&self, state: &State, member: &Member) -> Vec<SwitchOption> {
         let generation = member.generation;
-        let mut ways = Vec::new();
+        let mut options = Vec::new();
         for seal in self.seals_known_to(state, member) {
             let named = state.log(generation).at(seal).sealed;
-            for other in state.living() {
-                let (into, mut place) = (other.generation, other.applied);
-                if into == generation || state.log(into).at(place).sealed.is_some() {
+            for other in state.live_members() {
+                let (into, mut point) = (other.generation, other.applied);
+                if into == generation || state.log(into).at(point).sealed.is_some() {
                     continue;
                 }
-                let wins = state.loses((generation, seal), (into, place));
+                let wins = state.loses((generation, seal), (into, point));
                 let may_take = match self.rules {
-                    Rules::NoStateInHand | Rules::AnyStateInHand => Some(into) == named,
+                    Rules::LeavesWithoutState | Rules::LeavesWithAnyState => Some(into) == named,
                     Rules::NamedTargetOnly => Some(into) == named && wins,
                     _ => wins,
                 };
-                if self.rules == Rules::NoStateInHand {
-                    place = 0;
+                if self.rules == Rules::LeavesWithoutState {
+                    point = 0;
                 }
                 let seal = Some(seal);
-                ways.extend(may_take.then_some(WayOut { into, place, seal }));
+                options.extend(may_take.then_some(SwitchOption { into, point, seal }));
             }
         }
         if !state.has_majority(generation) {
-            for other in state.living() {
-                let (into, place) = (other.generation, other.applied);
+            for other in state.live_members() {
+                let (into, point) = (other.generation, other.applied);
                 let log = state.log(into);
-                if log.recovered_from == Some(generation) && log.at(place).sealed.is_none() {
-                    ways.push(WayOut {
+                if log.recovered_from == Some(generation) && log.at(point).sealed.is_none() {
+                    options.push(SwitchOption {
                         into,
-                        place,
+                        point,
                         seal: None,
                     });
                 }
             }
         }
-        ways.dedup();
-        ways
+        options.dedup();
+        options
     }
 
     /// Returns the positions of the seals under which `member` may leave. The member has applied
@@ -260,12 +260,12 @@ impl Merging {
         if log.at(member.applied).sealed.is_some() {
             seals.push(member.applied);
         }
-        if self.rules != Rules::NobodyTells {
-            let told = state.living().map(|other| other.departures[id].seal);
-            seals.extend(told.filter(|&seal| seal > member.applied));
+        if self.rules != Rules::SealNotAnnounced {
+            let announced = state.live_members().map(|other| other.departures[id].seal);
+            seals.extend(announced.filter(|&seal| seal > member.applied));
         }
         seals.retain(|&seal| {
-            let reopened = |place| log.at(place).sealed.is_none();
+            let reopened = |point| log.at(point).sealed.is_none();
             let is_last = !member.reopens && !(seal..=member.accepted).any(reopened);
             // Voters that left under the seal have not accepted a later reopening. The member knows
             // the required voters from its own log.
@@ -274,11 +274,11 @@ impl Merging {
                 departure.voted && departure.seal <= seal
             };
             let known = log.at(member.accepted);
-            let gone = state.living().filter(has_left).count();
+            let gone = state.live_members().filter(has_left).count();
             let may_be_committed = known.voters as usize >= known.majority() + gone;
             match self.rules {
-                Rules::LeavesBehindReopening => true,
-                Rules::StaysBehindReopening => is_last,
+                Rules::LeavesAfterReopening => true,
+                Rules::StaysAfterReopening => is_last,
                 _ => is_last || !may_be_committed,
             }
         });
@@ -305,7 +305,7 @@ impl Merging {
         let mut next = *state;
         next.left.recoveries -= 1;
         let applied = state.log(generation).at(member.applied);
-        let first = Place {
+        let first = LogPoint {
             voters: 1,
             commands: 0,
             sealed: None,

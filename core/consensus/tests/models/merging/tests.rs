@@ -35,7 +35,7 @@ fn merging((voters, bounds): Run, rules: Rules) -> Merging {
         deaths,
         promotions,
         establishments,
-        old_news,
+        stale_entries,
         recoveries,
     ] = bounds;
     let bounds = Bounds {
@@ -43,7 +43,7 @@ fn merging((voters, bounds): Run, rules: Rules) -> Merging {
         deaths,
         promotions,
         establishments,
-        old_news,
+        stale_entries,
         recoveries,
     };
     Merging {
@@ -78,31 +78,31 @@ fn broken(run: Run, rules: Rules) -> &'static str {
 #[test]
 fn seal_validated_only_by_leader_closes_both_generations() {
     let run: Run = (&[3, 1], [1, 0, 0, 0, 1, 0]);
-    assert_eq!(broken(run, Rules::SealJudgedByLeader), ONE_IS_OPEN);
+    assert_eq!(broken(run, Rules::SealValidatedByLeader), ONE_IS_OPEN);
 }
 
 #[test]
 fn rank_that_rises_after_seal_creates_cycle() {
     let run: Run = (&[1, 1, 1], [0, 0, 0, 1, 1, 0]);
-    assert_eq!(broken(run, Rules::EstablishedBehindSeal), ONE_IS_OPEN);
+    assert_eq!(broken(run, Rules::EstablishedAfterSeal), ONE_IS_OPEN);
 }
 
 #[test]
 fn leaving_without_target_state_can_lose_both_states() {
     let run: Run = (&[3, 1], [2, 1, 0, 0, 0, 0]);
-    assert_eq!(broken(run, Rules::NoStateInHand), STATE_IS_KEPT);
+    assert_eq!(broken(run, Rules::LeavesWithoutState), STATE_IS_KEPT);
 }
 
 #[test]
 fn leaving_with_stale_state_can_lose_both_states() {
     let run: Run = (&[1, 1, 1], [1, 1, 0, 0, 0, 0]);
-    assert_eq!(broken(run, Rules::AnyStateInHand), STATE_IS_KEPT);
+    assert_eq!(broken(run, Rules::LeavesWithAnyState), STATE_IS_KEPT);
 }
 
 #[test]
 fn leaving_after_reopening_can_lose_committed_commands() {
     let run: Run = (&[3, 1], [2, 0, 0, 0, 1, 0]);
-    assert_eq!(broken(run, Rules::LeavesBehindReopening), MAJORITY_HOLDS);
+    assert_eq!(broken(run, Rules::LeavesAfterReopening), MAJORITY_HOLDS);
 }
 
 /// Returns whether members can wait forever under `rules`.
@@ -120,13 +120,13 @@ fn without_reopening_generation_waits_for_failed_target() {
 #[test]
 fn staying_after_uncommitted_reopening_strands_member() {
     let run: Run = (&[3, 1], [1, 0, 0, 0, 1, 0]);
-    assert!(gets_stuck(run, Rules::StaysBehindReopening));
+    assert!(gets_stuck(run, Rules::StaysAfterReopening));
 }
 
 #[test]
 fn unannounced_seal_strands_member() {
     let run: Run = (&[3, 1], [1, 0, 0, 0, 0, 0]);
-    assert!(gets_stuck(run, Rules::NobodyTells));
+    assert!(gets_stuck(run, Rules::SealNotAnnounced));
 }
 
 #[test]
@@ -136,9 +136,9 @@ fn waiting_for_sealed_target_strands_member() {
 }
 
 /// The model with recoveries, in which a cycle of seals counts as a violation.
-struct WithoutCircle(Merging);
+struct WithoutCycle(Merging);
 
-impl Model for WithoutCircle {
+impl Model for WithoutCycle {
     type State = State;
     type Action = Action;
 
@@ -155,11 +155,11 @@ impl Model for WithoutCircle {
     fn broken_by(&self, state: &State) -> Option<&'static str> {
         let target = |id| state.log(id).newest().sealed;
         let mut generations = state.generations();
-        let has_circle = generations.any(|id| {
-            let former = state.log(id).recovered_from;
-            former.is_some() && target(id).and_then(target) == former
+        let has_cycle = generations.any(|id| {
+            let parent = state.log(id).recovered_from;
+            parent.is_some() && target(id).and_then(target) == parent
         });
-        has_circle.then_some("seals form no cycle")
+        has_cycle.then_some("seals form no cycle")
     }
 
     fn is_goal(&self, state: &State) -> bool {
@@ -171,7 +171,7 @@ impl Model for WithoutCircle {
 #[test]
 fn recovery_can_create_cycle_that_only_reopening_breaks() {
     let run: Run = (&[2, 2], [2, 1, 0, 0, 1, 1]);
-    let report = search(&WithoutCircle(merging(run, Rules::All)), STATES_MAX);
+    let report = search(&WithoutCycle(merging(run, Rules::All)), STATES_MAX);
     println!("{report}");
     assert!(report.broken.is_some(), "{report}");
     assert!(gets_stuck(run, Rules::NoReopening));

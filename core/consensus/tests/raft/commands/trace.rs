@@ -6,7 +6,7 @@ use bytes::Bytes;
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::testing::{Hooks, Ledger, List, Packet, node_of};
 use smalti_consensus::{
-    CommandsBuilder, Event, Kept, Message, Outcome, Output, Payload, ReadError,
+    CertifiedMessage, CommandsBuilder, Event, Message, Outcome, Output, Payload, ReadError,
 };
 
 use crate::names::{Names, name};
@@ -50,19 +50,19 @@ impl Trace {
 
 impl Hooks<List> for Trace {
     fn step(&mut self, machine: &GroupMachine<List>) {
-        self.names.born(machine.status().me);
+        self.names.register(machine.status().me);
     }
 
     fn output(&mut self, machine: &GroupMachine<List>, output: &Output, ledger: &mut Ledger) {
         let member = machine.status().me;
-        self.names.born(member);
+        self.names.register(member);
         let me = self.names.member(&member);
         let (detail, line) = match output {
             Output::Send(..) | Output::Claim(_) => return,
             Output::Ended(..) => {
                 for (call, outcome) in output.completions() {
                     if let Outcome::Applied(version, _) = &outcome {
-                        ledger.acknowledges(version, || false);
+                        ledger.check_late_acknowledgement(version, || false);
                     }
                     let command = text(&self.calls[call.0 as usize - 1]);
                     let line = format!("  {me} call {command} {}", self.names.outcome(&outcome));
@@ -79,7 +79,7 @@ impl Hooks<List> for Trace {
                 if let Event::Recovered(recovery) = event
                     && recovery.is_proved
                 {
-                    ledger.is_over(recovery.parent.generation);
+                    ledger.mark_ended(recovery.parent.generation);
                 }
                 (Detail::Events, self.names.event(event))
             }
@@ -102,7 +102,7 @@ impl Hooks<List> for Trace {
                 let read = &self.reads[read.0 as usize - 1];
                 (Detail::Events, format!("read {read} fails: {error}"))
             }
-            Output::Overstepped(peer) => {
+            Output::AccessViolation(peer) => {
                 (Detail::Events, format!("rejects {}", name(node_of(peer))))
             }
             Output::Stopped(reason) => (Detail::Events, format!("stops: {reason:?}")),
@@ -124,12 +124,12 @@ impl Hooks<List> for Trace {
 
 /// Replaces the state that a read-only member returns with different state of the same length.
 fn forge(message: &mut Message) {
-    let Message::Kept(kept) = message else {
+    let Message::Certified(kept) = message else {
         return;
     };
     let entries = match &mut **kept {
-        Kept::Entries { entries, .. } => entries,
-        Kept::Chunks { chunks, .. } => {
+        CertifiedMessage::Entries { entries, .. } => entries,
+        CertifiedMessage::Chunks { chunks, .. } => {
             for chunk in chunks {
                 *chunk = vec![b'x'; chunk.len()].into();
             }

@@ -3,7 +3,7 @@
 use smalti_consensus::testing::{Packet, node_of, peer};
 use smalti_consensus::{Member, Relay};
 
-use super::{Carried, Detail, Interpreter, STEPS_MAX};
+use super::{CommandResult, Detail, Interpreter, STEPS_MAX};
 use crate::names::name;
 use crate::show::{KINDS, kind};
 use crate::words::{number, value};
@@ -17,7 +17,7 @@ pub(super) struct Pattern {
 }
 
 impl Pattern {
-    pub(super) fn fits(&self, sent: &Packet) -> bool {
+    pub(super) fn matches(&self, sent: &Packet) -> bool {
         self.from.is_none_or(|from| from == sent.from)
             && self.to.is_none_or(|to| to == sent.to)
             && self
@@ -73,7 +73,7 @@ impl Interpreter {
         Ok(patterns.collect())
     }
 
-    pub(super) fn add_rule(&mut self, words: &[&str], holds: bool) -> Carried {
+    pub(super) fn add_rule(&mut self, words: &[&str], holds: bool) -> CommandResult {
         let patterns = Self::patterns(words)?;
         if holds {
             self.held.extend(patterns);
@@ -85,7 +85,7 @@ impl Interpreter {
 
     /// Delivers, drops or duplicates the matching in-flight messages. `count=N` selects the first
     /// `N`, and `last` selects the last one.
-    pub(super) fn deliver_some(&mut self, name: &str, words: &[&str]) -> Carried {
+    pub(super) fn deliver_some(&mut self, name: &str, words: &[&str]) -> CommandResult {
         let count = value(words, "count")?.unwrap_or(usize::MAX);
         let takes_last = words.contains(&"last");
         let words: Vec<&str> = words
@@ -96,7 +96,8 @@ impl Interpreter {
         let words: Vec<&str> = words.into_iter().filter(|it| *it != "last").collect();
         let patterns = Self::patterns(&words)?;
         let wire = &mut self.cluster.wire;
-        let matching = (0..wire.len()).filter(|at| patterns.iter().any(|it| it.fits(&wire[*at])));
+        let matching =
+            (0..wire.len()).filter(|at| patterns.iter().any(|it| it.matches(&wire[*at])));
         let mut indexes: Vec<usize> = matching.take(count).collect();
         if takes_last {
             indexes.drain(..indexes.len().saturating_sub(1));
@@ -165,10 +166,10 @@ impl Interpreter {
         }
     }
 
-    pub(super) fn show_flight(&mut self, words: &[&str]) -> Carried {
+    pub(super) fn show_flight(&mut self, words: &[&str]) -> CommandResult {
         let patterns = Self::patterns(words)?;
         for sent in self.cluster.wire.clone() {
-            if patterns.iter().any(|it| it.fits(&sent)) {
+            if patterns.iter().any(|it| it.matches(&sent)) {
                 self.show_packet(&sent, "..");
             }
         }
@@ -176,14 +177,14 @@ impl Interpreter {
     }
 
     /// Delivers messages without advancing time, until only held messages are in flight.
-    pub(super) fn settle(&mut self) -> Carried {
+    pub(super) fn settle(&mut self) -> CommandResult {
         for _ in 0..STEPS_MAX {
             let wire = &mut self.cluster.wire;
-            let is_free = |sent: &Packet| !self.held.iter().any(|it| it.fits(sent));
+            let is_free = |sent: &Packet| !self.held.iter().any(|it| it.matches(sent));
             let Some(sent) = wire.iter().position(is_free).and_then(|at| wire.remove(at)) else {
                 return Ok(());
             };
-            let is_partitioned = self.cut.iter().any(|it| it.fits(&sent));
+            let is_partitioned = self.cut.iter().any(|it| it.matches(&sent));
             self.deliver(sent, is_partitioned);
         }
         Err("livelock: messages keep being exchanged".to_owned())

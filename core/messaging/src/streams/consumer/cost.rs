@@ -5,24 +5,24 @@ use std::cmp::Ordering;
 use smalti_base::time::Duration;
 
 /// An RTT must be lower by at least its own value divided by this number to justify a switch.
-const RTT_MARGIN_PART: u32 = 4;
+const RTT_MARGIN_DIVISOR: u32 = 4;
 /// The minimum RTT difference that justifies a switch. Smaller differences are jitter.
 const RTT_MARGIN_MIN: Duration = Duration::from_millis(2);
 
 /// The cost of a producer, with the most significant component first. Lower costs are preferred.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Cost(pub Vec<Part>);
+pub struct Cost(pub Vec<CostComponent>);
 
 /// One component of a [`Cost`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum CostComponent {
     /// A value that is compared without a margin.
     Exact(u64),
     /// A round-trip time, which is subject to jitter. An unknown RTT ranks last.
     Rtt(Option<Duration>),
 }
 
-impl Part {
+impl CostComponent {
     fn order(self) -> (u64, Duration) {
         match self {
             Self::Exact(number) => (number, Duration::ZERO),
@@ -34,7 +34,7 @@ impl Part {
     fn is_clearly_below(self, other: Self) -> bool {
         match (self, other) {
             (Self::Rtt(Some(rtt)), Self::Rtt(Some(other))) => {
-                rtt.saturating_add((rtt / RTT_MARGIN_PART).max(RTT_MARGIN_MIN)) < other
+                rtt.saturating_add((rtt / RTT_MARGIN_DIVISOR).max(RTT_MARGIN_MIN)) < other
             }
             (one, other) => one.order() < other.order(),
         }
@@ -68,13 +68,13 @@ impl Cost {
 mod tests {
     use super::*;
 
-    fn rtt(millis: u64) -> Part {
-        Part::Rtt(Some(Duration::from_millis(millis)))
+    fn rtt(millis: u64) -> CostComponent {
+        CostComponent::Rtt(Some(Duration::from_millis(millis)))
     }
 
     #[test]
     fn the_first_component_outside_the_margin_decides() {
-        let exact = Part::Exact;
+        let exact = CostComponent::Exact;
         let table = [
             (vec![exact(1)], vec![exact(2)], true),
             (vec![exact(2)], vec![exact(2)], false),
@@ -86,8 +86,12 @@ mod tests {
             (vec![rtt(1)], vec![rtt(4)], true),
             (vec![rtt(100), exact(0)], vec![rtt(110), exact(1)], true),
             (vec![rtt(110), exact(0)], vec![rtt(100), exact(1)], true),
-            (vec![rtt(900)], vec![Part::Rtt(None)], true),
-            (vec![Part::Rtt(None)], vec![Part::Rtt(None)], false),
+            (vec![rtt(900)], vec![CostComponent::Rtt(None)], true),
+            (
+                vec![CostComponent::Rtt(None)],
+                vec![CostComponent::Rtt(None)],
+                false,
+            ),
             (vec![], vec![], false),
         ];
         for (one, other, expected) in table {
@@ -101,6 +105,9 @@ mod tests {
     fn initial_selection_uses_no_margin() {
         let (near, far) = (Cost(vec![rtt(100)]), Cost(vec![rtt(101)]));
         assert_eq!(near.compare(&far), Ordering::Less);
-        assert_eq!(far.compare(&Cost(vec![Part::Rtt(None)])), Ordering::Less);
+        assert_eq!(
+            far.compare(&Cost(vec![CostComponent::Rtt(None)])),
+            Ordering::Less
+        );
     }
 }

@@ -39,7 +39,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-pub use cost::{Cost, Part};
+pub use cost::{Cost, CostComponent};
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, PeerId};
@@ -50,12 +50,12 @@ use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 
 use super::history::Start;
-use super::{Backoff, Beginning, Place, ProducerInstance, SubscriptionRefusal};
+use super::{Backoff, Place, ProducerInstance, StartAt, SubscriptionRefusal};
 
 /// The number of stored positions above which those of departed producers are evicted.
-const SEEN_MAX: usize = 4_096;
+const POSITIONS_MAX: usize = 4_096;
 /// The interval at which a consumer with a producer limit checks for better producers.
-pub const REVIEW_EVERY: Duration = Duration::from_secs(5);
+pub const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
 /// The time that a replaced producer has to send its queued messages.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -111,9 +111,9 @@ pub enum Input {
     /// The catalog entries of some peers have changed.
     CatalogChanged {
         /// Peers that produce the stream now.
-        named: Vec<Candidate>,
+        listed: Vec<Candidate>,
         /// Peers that no longer produce the stream.
-        gone: Vec<PeerId>,
+        unlisted: Vec<PeerId>,
         /// Peers that are out of range, whether or not they produce the stream.
         far: Vec<PeerId>,
     },
@@ -143,7 +143,7 @@ pub enum Input {
     Live(AttemptId),
     /// The following messages belong to another run of the producer. Any gap before them is
     /// reported separately.
-    Entered {
+    RunChanged {
         /// The attempt.
         attempt: AttemptId,
         /// The position at which the subscription continues.
@@ -158,14 +158,14 @@ pub enum Input {
     },
     /// The producer's message type is incompatible. The attempt stays open until it is lost or
     /// cancelled, so that the producer can report this consumer.
-    Unreadable {
+    Incompatible {
         /// The attempt.
         attempt: AttemptId,
         /// The schema difference.
         difference: Difference,
     },
     /// Some of the producer's messages cannot be decoded. The attempt continues.
-    Differs {
+    SchemaDiffers {
         /// The attempt.
         attempt: AttemptId,
         /// The schema difference.
@@ -203,7 +203,7 @@ pub enum Output {
         /// The producer.
         peer: PeerId,
         /// The requested start position.
-        beginning: Beginning,
+        start_at: StartAt,
     },
     /// Cancel an attempt, or end its subscription.
     Unsubscribe(AttemptId),
@@ -320,18 +320,18 @@ pub enum State {
 struct Producer {
     version: EntryVersion,
     /// Whether the catalog lists the producer. If not, it is forgotten when its attempt ends.
-    named: bool,
+    listed: bool,
     /// `None` if the producer is listed but not accepted.
-    link: Option<Link>,
+    link: Option<ProducerLink>,
     failures: u32,
     cost: Cost,
     /// A random tie-breaker, so that consumers do not all select the same of several equal
     /// producers.
-    lot: u64,
+    tie_breaker: u64,
 }
 
 #[derive(Debug)]
-enum Link {
+enum ProducerLink {
     Standby,
     Connecting(AttemptId),
     Waiting(AttemptId),
@@ -355,7 +355,7 @@ enum Link {
 
 /// The state machine of one consumer. See the [module](self).
 #[derive(Debug)]
-pub struct Machine {
+pub struct ConsumerMachine {
     config: Config,
     rng: ChaCha8Rng,
     producers: BTreeMap<PeerId, Producer>,
@@ -367,7 +367,7 @@ pub struct Machine {
     leaving: BTreeMap<AttemptId, PeerId>,
     /// The position in each producer's sequence, including departed producers, which may return.
     /// The number orders the entries by recency.
-    seen: BTreeMap<PeerId, (Place, u64)>,
+    positions: BTreeMap<PeerId, (Place, u64)>,
     /// The requested run of each resuming attempt that the producer has not answered yet.
     resuming: BTreeMap<AttemptId, ProducerInstance>,
     /// The deadlines of all backoffs and of all subscriptions that are being left.
@@ -381,11 +381,11 @@ pub struct Machine {
     outputs: VecDeque<Output>,
 }
 
-impl Machine {
+impl ConsumerMachine {
     /// Creates a consumer without any producers.
     #[must_use]
     pub fn new(config: Config, rng: ChaCha8Rng) -> Self {
-        let seen = match &config.start {
+        let positions = match &config.start {
             Start::After(position) => {
                 let places = position.places().iter();
                 places.map(|(peer, place)| (*peer, (*place, 0))).collect()
@@ -400,7 +400,7 @@ impl Machine {
             suspects: BTreeSet::new(),
             attempts: BTreeMap::new(),
             leaving: BTreeMap::new(),
-            seen,
+            positions,
             resuming: BTreeMap::new(),
             deadlines: BTreeSet::new(),
             review_at: None,
@@ -421,16 +421,18 @@ impl Machine {
     #[must_use]
     pub fn state(&self, peer: &PeerId) -> Option<State> {
         Some(match self.producers.get(peer)?.link.as_ref()? {
-            Link::Standby => State::Standby,
-            Link::Connecting(_) => State::Connecting,
-            Link::Waiting(_) => State::Waiting,
-            Link::Subscribed { .. } => State::Subscribed,
-            Link::Leaving { .. } => State::Leaving,
-            Link::BackingOff { until, refusal } => State::BackingOff {
+            ProducerLink::Standby => State::Standby,
+            ProducerLink::Connecting(_) => State::Connecting,
+            ProducerLink::Waiting(_) => State::Waiting,
+            ProducerLink::Subscribed { .. } => State::Subscribed,
+            ProducerLink::Leaving { .. } => State::Leaving,
+            ProducerLink::BackingOff { until, refusal } => State::BackingOff {
                 until: *until,
                 refusal: refusal.clone(),
             },
-            Link::Incompatible { difference, .. } => State::Incompatible(difference.clone()),
+            ProducerLink::Incompatible { difference, .. } => {
+                State::Incompatible(difference.clone())
+            }
         })
     }
 
@@ -445,21 +447,24 @@ impl Machine {
     }
 
     /// Handles a producer that the catalog no longer lists.
-    fn gone(&mut self, peer: PeerId) {
+    fn unlisted(&mut self, peer: PeerId) {
         let Some(producer) = self.producers.get_mut(&peer) else {
             return;
         };
-        producer.named = false;
+        producer.listed = false;
         // Safety: gossip and subscriptions use different connections, so the catalog update can
         // overtake the producer's reply and the messages behind it. Only the subscription's own
         // stream shows whether the producer accepted the request and what it sent.
         let may_deliver = if mutant!(self.config, PendingSubscriptionCancelled) {
             matches!(
                 producer.link,
-                Some(Link::Subscribed { .. } | Link::Leaving { .. })
+                Some(ProducerLink::Subscribed { .. } | ProducerLink::Leaving { .. })
             )
         } else {
-            producer.link.as_ref().is_some_and(Link::may_deliver)
+            producer
+                .link
+                .as_ref()
+                .is_some_and(ProducerLink::may_deliver)
         };
         if !may_deliver {
             self.forget(peer);
@@ -472,46 +477,46 @@ impl Machine {
         self.producers.remove(&peer);
     }
 
-    fn named(&mut self, candidate: Candidate) {
+    fn listed(&mut self, candidate: Candidate) {
         let Candidate {
             peer,
             version,
             accepted,
             cost,
         } = candidate;
-        let lot = &mut self.rng;
+        let tie_breaker = &mut self.rng;
         let producer = self.producers.entry(peer).or_insert_with(|| Producer {
             version,
-            named: true,
+            listed: true,
             link: None,
             failures: 0,
             cost: Cost::default(),
-            lot: lot.random(),
+            tie_breaker: tie_breaker.random(),
         });
         let restarted = producer.version.run != version.run;
         producer.version = version;
-        producer.named = true;
+        producer.listed = true;
         producer.cost = cost;
         if !accepted {
             self.leave(peer);
-        } else if self.is_worth_asking(peer, restarted) {
-            self.set_link(peer, Some(Link::Standby));
+        } else if self.should_try(peer, restarted) {
+            self.set_link(peer, Some(ProducerLink::Standby));
         }
     }
 
     /// Returns whether an accepted producer can be tried now, because it is new or has restarted
     /// during a backoff.
-    fn is_worth_asking(&self, peer: PeerId, restarted: bool) -> bool {
+    fn should_try(&self, peer: PeerId, restarted: bool) -> bool {
         match self.producers.get(&peer).map(|producer| &producer.link) {
             Some(None) => true,
-            Some(Some(Link::BackingOff { .. })) => restarted,
+            Some(Some(ProducerLink::BackingOff { .. })) => restarted,
             Some(Some(
-                Link::Standby
-                | Link::Connecting(_)
-                | Link::Waiting(_)
-                | Link::Subscribed { .. }
-                | Link::Leaving { .. }
-                | Link::Incompatible { .. },
+                ProducerLink::Standby
+                | ProducerLink::Connecting(_)
+                | ProducerLink::Waiting(_)
+                | ProducerLink::Subscribed { .. }
+                | ProducerLink::Leaving { .. }
+                | ProducerLink::Incompatible { .. },
             ))
             | None => false,
         }
@@ -554,7 +559,7 @@ impl Machine {
         let can_choose = !self.attempts.is_empty() && self.standby.iter().any(has_cost);
         self.review_at = match self.review_at {
             _ if !can_choose => None,
-            None => Some(now + REVIEW_EVERY),
+            None => Some(now + REVIEW_INTERVAL),
             at => at,
         };
     }
@@ -570,9 +575,12 @@ impl Machine {
         self.attempts.values().copied().filter(|peer| {
             self.producers.get(peer).is_some_and(|producer| {
                 let link = producer.link.as_ref();
-                producer.named
+                producer.listed
                     && !self.suspects.contains(peer)
-                    && matches!(link, Some(Link::Connecting(_) | Link::Subscribed { .. }))
+                    && matches!(
+                        link,
+                        Some(ProducerLink::Connecting(_) | ProducerLink::Subscribed { .. })
+                    )
             })
         })
     }
@@ -585,7 +593,7 @@ impl Machine {
                     .contains(one)
                     .cmp(&self.suspects.contains(other));
                 let order = order.then_with(|| first.cost.compare(&second.cost));
-                order.then(first.lot.cmp(&second.lot))
+                order.then(first.tie_breaker.cmp(&second.tie_breaker))
             }
             _ => one.cmp(other),
         }
@@ -630,7 +638,7 @@ impl Machine {
             .producers
             .get(peer)
             .and_then(|producer| producer.link.as_ref());
-        matches!(link, Some(Link::Subscribed { .. }))
+        matches!(link, Some(ProducerLink::Subscribed { .. }))
     }
 
     /// Leaves the worst producers if there are more subscriptions than the limit.
@@ -652,9 +660,9 @@ impl Machine {
                 .producers
                 .get(&peer)
                 .and_then(|producer| producer.link.as_ref());
-            if let Some(attempt) = link.and_then(Link::attempt) {
+            if let Some(attempt) = link.and_then(ProducerLink::attempt) {
                 let until = now + LEAVE_TIMEOUT;
-                self.set_link(peer, Some(Link::Leaving { attempt, until }));
+                self.set_link(peer, Some(ProducerLink::Leaving { attempt, until }));
                 self.outputs.push_back(Output::Leave(attempt));
             }
         }
@@ -662,17 +670,17 @@ impl Machine {
 
     /// Handles an incompatible producer. The attempt stays open, but does not count towards the
     /// limit.
-    fn unreadable(&mut self, attempt: AttemptId, difference: Difference) {
+    fn handle_incompatible(&mut self, attempt: AttemptId, difference: Difference) {
         if let Some(&peer) = self.attempts.get(&attempt) {
             let refusal = SubscriptionRefusal::IncompatibleSchema(difference.clone());
-            let link = Link::Incompatible {
+            let link = ProducerLink::Incompatible {
                 attempt,
                 difference,
             };
             self.set_link(peer, Some(link));
             self.outputs
                 .push_back(Output::Event(Event::Refused { peer, refusal }));
-            if self.producers.get(&peer).is_some_and(|it| !it.named) {
+            if self.producers.get(&peer).is_some_and(|it| !it.listed) {
                 self.forget(peer);
             }
         }
@@ -681,21 +689,21 @@ impl Machine {
     fn connect(&mut self, peer: PeerId) {
         let attempt = AttemptId(self.next_attempt);
         self.next_attempt += 1;
-        self.set_link(peer, Some(Link::Connecting(attempt)));
+        self.set_link(peer, Some(ProducerLink::Connecting(attempt)));
         // Resume after the previous subscription regardless of the configured start, so that the
         // messages in between are not lost.
-        let beginning = match (self.config.state, self.seen.get(&peer)) {
-            (Some(state), _) => Beginning::State(state),
-            (None, Some(&(place, _))) => Beginning::At(place),
-            (None, None) => self.config.start.beginning(),
+        let start_at = match (self.config.state, self.positions.get(&peer)) {
+            (Some(state), _) => StartAt::State(state),
+            (None, Some(&(place, _))) => StartAt::At(place),
+            (None, None) => self.config.start.initial_position(),
         };
-        if let Beginning::At(place) = beginning {
+        if let StartAt::At(place) = start_at {
             self.resuming.insert(attempt, place.instance);
         }
         self.outputs.push_back(Output::Subscribe {
             attempt,
             peer,
-            beginning,
+            start_at,
         });
     }
 
@@ -703,21 +711,23 @@ impl Machine {
     fn leave(&mut self, peer: PeerId) {
         match self.set_link(peer, None) {
             Some(
-                Link::Connecting(attempt)
-                | Link::Waiting(attempt)
-                | Link::Incompatible { attempt, .. },
+                ProducerLink::Connecting(attempt)
+                | ProducerLink::Waiting(attempt)
+                | ProducerLink::Incompatible { attempt, .. },
             ) => {
                 // The subscription may have started without this having been reported yet.
                 self.leaving.insert(attempt, peer);
                 self.outputs.push_back(Output::Unsubscribe(attempt));
             }
-            Some(Link::Subscribed { attempt, .. } | Link::Leaving { attempt, .. }) => {
+            Some(
+                ProducerLink::Subscribed { attempt, .. } | ProducerLink::Leaving { attempt, .. },
+            ) => {
                 self.leaving.insert(attempt, peer);
                 self.outputs.push_back(Output::Unsubscribe(attempt));
                 self.outputs
                     .push_back(Output::Event(Event::Unsubscribed { peer, code: None }));
             }
-            Some(Link::Standby | Link::BackingOff { .. }) | None => {}
+            Some(ProducerLink::Standby | ProducerLink::BackingOff { .. }) | None => {}
         }
     }
 
@@ -726,7 +736,7 @@ impl Machine {
         let Some(producer) = self.producers.get_mut(&peer) else {
             return;
         };
-        if !producer.named {
+        if !producer.listed {
             self.set_link(peer, None);
             self.producers.remove(&peer);
             return;
@@ -737,21 +747,21 @@ impl Machine {
             _ => producer.failures.saturating_add(1),
         };
         let until = now + self.config.backoff.delay(producer.failures, &mut self.rng);
-        self.set_link(peer, Some(Link::BackingOff { until, refusal }));
+        self.set_link(peer, Some(ProducerLink::BackingOff { until, refusal }));
     }
 
     /// Replaces the link to `peer` and updates the indexes. All link changes must use this method.
-    fn set_link(&mut self, peer: PeerId, link: Option<Link>) -> Option<Link> {
+    fn set_link(&mut self, peer: PeerId, link: Option<ProducerLink>) -> Option<ProducerLink> {
         let producer = self.producers.get_mut(&peer)?;
-        let former = std::mem::replace(&mut producer.link, link);
-        if let Some(former) = &former {
-            if let Some(attempt) = former.attempt() {
+        let previous = std::mem::replace(&mut producer.link, link);
+        if let Some(previous) = &previous {
+            if let Some(attempt) = previous.attempt() {
                 self.attempts.remove(&attempt);
             }
-            if let Some(deadline) = former.deadline() {
+            if let Some(deadline) = previous.deadline() {
                 self.deadlines.remove(&(deadline, peer));
             }
-            if matches!(former, Link::Standby) {
+            if matches!(previous, ProducerLink::Standby) {
                 self.standby.remove(&peer);
             }
         }
@@ -762,17 +772,17 @@ impl Machine {
             if let Some(deadline) = link.deadline() {
                 self.deadlines.insert((deadline, peer));
             }
-            if matches!(link, Link::Standby) {
+            if matches!(link, ProducerLink::Standby) {
                 self.standby.insert(peer);
             }
         }
         self.outputs.push_back(Output::Changed(peer));
-        former
+        previous
     }
 
     fn waiting(&mut self, attempt: AttemptId, max: u64) {
         if let Some(&peer) = self.attempts.get(&attempt) {
-            self.set_link(peer, Some(Link::Waiting(attempt)));
+            self.set_link(peer, Some(ProducerLink::Waiting(attempt)));
             self.outputs
                 .push_back(Output::Event(Event::Waiting { peer, max }));
         }
@@ -782,10 +792,10 @@ impl Machine {
         let Some(&peer) = self.attempts.get(&attempt) else {
             return;
         };
-        let missing = self.began_at(peer, accepted);
+        let missing = self.record_start(peer, accepted);
         self.set_link(
             peer,
-            Some(Link::Subscribed {
+            Some(ProducerLink::Subscribed {
                 attempt,
                 since: now,
             }),
@@ -807,20 +817,20 @@ impl Machine {
             self.check_history(attempt, peer, span.map(|span| span.first_run));
         }
         if let Some(peer) = self.leaving.remove(&attempt) {
-            self.ended_at(peer, span);
+            self.record_end(peer, span);
             return;
         }
         let Some(&peer) = self.attempts.get(&attempt) else {
             return;
         };
-        self.ended_at(peer, span);
+        self.record_end(peer, span);
         let Some(producer) = self.producers.get_mut(&peer) else {
             return;
         };
-        let named = producer.named;
+        let listed = producer.listed;
         let mut failed = true;
         match producer.link {
-            Some(Link::Subscribed { since, .. }) => {
+            Some(ProducerLink::Subscribed { since, .. }) => {
                 // Only a lasting subscription resets the backoff, in case a producer repeatedly
                 // accepts and disconnects.
                 if now.since(since) >= self.config.backoff.max() {
@@ -829,7 +839,7 @@ impl Machine {
                 self.outputs
                     .push_back(Output::Event(Event::Unsubscribed { peer, code }));
             }
-            Some(Link::Leaving { .. }) => {
+            Some(ProducerLink::Leaving { .. }) => {
                 // The consumer requested the end.
                 failed = false;
                 let code = None;
@@ -838,15 +848,15 @@ impl Machine {
             }
             _ => {}
         }
-        if failed || !named {
+        if failed || !listed {
             self.back_off(now, peer, None);
         } else {
-            self.set_link(peer, Some(Link::Standby));
+            self.set_link(peer, Some(ProducerLink::Standby));
         }
     }
 }
 
-impl Link {
+impl ProducerLink {
     /// Returns whether messages can still arrive on this link without a new request.
     const fn may_deliver(&self) -> bool {
         match self {
@@ -881,7 +891,7 @@ impl Link {
     }
 }
 
-impl smalti_base::Machine for Machine {
+impl smalti_base::Machine for ConsumerMachine {
     type Input = Input;
     type Output = Output;
 
@@ -890,12 +900,16 @@ impl smalti_base::Machine for Machine {
             return;
         }
         match input {
-            Input::CatalogChanged { named, gone, far } => {
-                gone.into_iter().for_each(|peer| self.gone(peer));
+            Input::CatalogChanged {
+                listed,
+                unlisted,
+                far,
+            } => {
+                unlisted.into_iter().for_each(|peer| self.unlisted(peer));
                 far.into_iter().for_each(|peer| self.forget(peer));
-                named
+                listed
                     .into_iter()
-                    .for_each(|candidate| self.named(candidate));
+                    .for_each(|candidate| self.listed(candidate));
             }
             Input::Reviewed(costs) => self.reviewed(costs),
             Input::Suspects(suspects) => self.suspects = suspects,
@@ -906,7 +920,7 @@ impl smalti_base::Machine for Machine {
                     .filter(|(_, producer)| {
                         matches!(
                             producer.link,
-                            Some(Link::BackingOff {
+                            Some(ProducerLink::BackingOff {
                                 refusal: Some(SubscriptionRefusal::Rejected),
                                 ..
                             })
@@ -915,15 +929,15 @@ impl smalti_base::Machine for Machine {
                     .map(|(&peer, _)| peer)
                     .collect();
                 for peer in refused {
-                    self.set_link(peer, Some(Link::Standby));
+                    self.set_link(peer, Some(ProducerLink::Standby));
                 }
             }
             Input::Waiting { attempt, max } => self.waiting(attempt, max),
             Input::Subscribed { attempt, accepted } => self.subscribed(now, attempt, accepted),
-            Input::Entered { attempt, place } => {
+            Input::RunChanged { attempt, place } => {
                 let peer = self.attempts.get(&attempt).or(self.leaving.get(&attempt));
                 if let Some(&peer) = peer {
-                    self.seen.insert(peer, (place, self.next_attempt));
+                    self.positions.insert(peer, (place, self.next_attempt));
                 }
             }
             Input::Live(attempt) => {
@@ -942,11 +956,11 @@ impl smalti_base::Machine for Machine {
                     self.back_off(now, peer, Some(refusal));
                 }
             }
-            Input::Unreadable {
+            Input::Incompatible {
                 attempt,
                 difference,
-            } => self.unreadable(attempt, difference),
-            Input::Differs {
+            } => self.handle_incompatible(attempt, difference),
+            Input::SchemaDiffers {
                 attempt,
                 difference,
             } => {
@@ -991,21 +1005,21 @@ impl smalti_base::Machine for Machine {
                 .producers
                 .get(&peer)
                 .and_then(|producer| producer.link.as_ref());
-            if matches!(link, Some(Link::Leaving { .. })) {
+            if matches!(link, Some(ProducerLink::Leaving { .. })) {
                 self.leave(peer);
             }
             if self
                 .producers
                 .get(&peer)
-                .is_some_and(|producer| producer.named)
+                .is_some_and(|producer| producer.listed)
             {
-                self.set_link(peer, Some(Link::Standby));
+                self.set_link(peer, Some(ProducerLink::Standby));
             } else {
                 self.producers.remove(&peer);
             }
         }
         if self.review_at.is_some_and(|at| at <= now) {
-            self.review_at = Some(now + REVIEW_EVERY);
+            self.review_at = Some(now + REVIEW_INTERVAL);
             self.outputs.push_back(Output::Review);
         }
         self.fill(now);
@@ -1040,17 +1054,17 @@ impl smalti_base::Machine for Machine {
             .collect();
         assert_eq!(deadlines, self.deadlines, "each backoff has a deadline");
         assert!(
-            self.seen.len() <= SEEN_MAX.max(self.producers.len() + 1),
+            self.positions.len() <= POSITIONS_MAX.max(self.producers.len() + 1),
             "memory is bounded"
         );
         assert!(
             (self.producers.values())
-                .all(|it| it.named || it.link.as_ref().is_some_and(Link::may_deliver)),
+                .all(|it| it.listed || it.link.as_ref().is_some_and(ProducerLink::may_deliver)),
             "an unlisted producer is retained only while it can deliver messages"
         );
         assert!(
             links()
-                .filter(|(_, link)| matches!(link, Link::Standby))
+                .filter(|(_, link)| matches!(link, ProducerLink::Standby))
                 .map(|(peer, _)| peer)
                 .eq(self.standby.iter().copied()),
             "the standby index matches the links"

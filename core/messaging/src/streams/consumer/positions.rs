@@ -3,10 +3,10 @@
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
 
-use super::{AttemptId, Event, Machine, Output, SEEN_MAX, Span};
+use super::{AttemptId, ConsumerMachine, Event, Output, POSITIONS_MAX, Span};
 use crate::streams::{Place, ProducerInstance};
 
-impl Machine {
+impl ConsumerMachine {
     /// Reports a lost history if `attempt` was accepted in another run than it requested.
     /// `accepted` is `None` if the attempt has ended without being accepted.
     pub(super) fn check_history(
@@ -25,40 +25,41 @@ impl Machine {
 
     /// Records the start of a subscription to `peer`, and returns the number of messages missing
     /// before it.
-    pub(super) fn began_at(&mut self, peer: PeerId, accepted: Place) -> u64 {
+    pub(super) fn record_start(&mut self, peer: PeerId, accepted: Place) -> u64 {
         let first = accepted.next;
-        let met = self.next_attempt;
-        let missing = match self.seen.insert(peer, (accepted, met)) {
+        let recency = self.next_attempt;
+        let missing = match self.positions.insert(peer, (accepted, recency)) {
             // Messages sent before the first subscription do not count as missing.
             None => 0,
-            Some((former, _)) if former.instance == accepted.instance => {
-                first.saturating_sub(former.next)
+            Some((previous, _)) if previous.instance == accepted.instance => {
+                first.saturating_sub(previous.next)
             }
             // The producer has restarted, so all earlier messages of its new run are missing.
             Some(_) => first,
         };
-        if self.seen.len() > SEEN_MAX {
+        if self.positions.len() > POSITIONS_MAX {
             // Evict the least recently used position. If that producer returns, its retained
             // messages may be delivered again.
-            let gone = (self.seen.iter()).filter(|(peer, _)| !self.producers.contains_key(peer));
-            let forgotten = gone.min_by_key(|(_, (_, met))| *met);
-            if let Some(forgotten) = forgotten.map(|(peer, _)| *peer) {
-                self.seen.remove(&forgotten);
+            let gone =
+                (self.positions.iter()).filter(|(peer, _)| !self.producers.contains_key(peer));
+            let evicted = gone.min_by_key(|(_, (_, recency))| *recency);
+            if let Some(evicted) = evicted.map(|(peer, _)| *peer) {
+                self.positions.remove(&evicted);
             }
         }
         missing
     }
 
     /// Records the range of messages that a subscription to `peer` has received.
-    pub(super) fn ended_at(&mut self, peer: PeerId, span: Option<Span>) {
+    pub(super) fn record_end(&mut self, peer: PeerId, span: Option<Span>) {
         let Some(Span { accepted, next, .. }) = span else {
             return;
         };
         // This returns zero if the start has already been reported.
-        let missing = self.began_at(peer, accepted);
+        let missing = self.record_start(peer, accepted);
         self.missing(peer, missing);
         // Safety: resuming at `next` neither repeats nor skips a message.
-        if let Some(seen) = self.seen.get_mut(&peer)
+        if let Some(seen) = self.positions.get_mut(&peer)
             && !mutant!(self.config, ReceivedAskedForAgain)
         {
             seen.0.next = next;

@@ -9,10 +9,10 @@ use super::*;
 use crate::streams::ProducerInstance;
 use crate::streams::history::Position;
 
-const LIFE: ProducerInstance = ProducerInstance::from_bytes([2; 32]);
+const RUN: ProducerInstance = ProducerInstance::from_bytes([2; 32]);
 
-fn machine() -> Machine {
-    Machine::new(Config::default(), ChaCha8Rng::seed_from_u64(7))
+fn machine() -> ConsumerMachine {
+    ConsumerMachine::new(Config::default(), ChaCha8Rng::seed_from_u64(7))
 }
 
 fn peer(n: u8) -> PeerId {
@@ -32,48 +32,48 @@ fn candidate(n: u8) -> Candidate {
     }
 }
 
-fn drain(machine: &mut Machine) -> Vec<Output> {
+fn drain(machine: &mut ConsumerMachine) -> Vec<Output> {
     machine.check_invariants();
     std::iter::from_fn(|| machine.poll_output())
         .filter(|output| !matches!(output, Output::Changed(_)))
         .collect()
 }
 
-fn handle(machine: &mut Machine, now: Instant, input: Input) -> Vec<Output> {
+fn handle(machine: &mut ConsumerMachine, now: Instant, input: Input) -> Vec<Output> {
     machine.handle(now, input);
     drain(machine)
 }
 
 /// Returns a catalog update after which exactly `candidates` produce the stream.
-fn catalog(machine: &Machine, candidates: &[Candidate]) -> Input {
-    let is_named = |peer: &PeerId| candidates.iter().any(|candidate| candidate.peer == *peer);
+fn catalog(machine: &ConsumerMachine, candidates: &[Candidate]) -> Input {
+    let is_listed = |peer: &PeerId| candidates.iter().any(|candidate| candidate.peer == *peer);
     let known = machine.producers.keys().copied();
     Input::CatalogChanged {
-        named: candidates.to_vec(),
-        gone: known.filter(|peer| !is_named(peer)).collect(),
+        listed: candidates.to_vec(),
+        unlisted: known.filter(|peer| !is_listed(peer)).collect(),
         far: Vec::new(),
     }
 }
 
-fn named(machine: &mut Machine, now: Instant, candidates: &[Candidate]) -> Vec<Output> {
+fn listed(machine: &mut ConsumerMachine, now: Instant, candidates: &[Candidate]) -> Vec<Output> {
     let input = catalog(machine, candidates);
     handle(machine, now, input)
 }
 
 fn subscribe(attempt: u64, n: u8) -> Output {
-    subscribe_at(attempt, n, Beginning::Now)
+    subscribe_at(attempt, n, StartAt::Now)
 }
 
 const fn place(next: u64) -> Place {
-    let instance = LIFE;
+    let instance = RUN;
     Place { instance, next }
 }
 
-fn subscribe_at(attempt: u64, n: u8, beginning: Beginning) -> Output {
+fn subscribe_at(attempt: u64, n: u8, beginning: StartAt) -> Output {
     Output::Subscribe {
         attempt: AttemptId(attempt),
         peer: peer(n),
-        beginning,
+        start_at: beginning,
     }
 }
 
@@ -115,7 +115,7 @@ fn unsubscribed(n: u8) -> Output {
 }
 
 /// Advances to the next timeout and returns the outputs.
-fn wait(machine: &mut Machine, now: &mut Instant) -> Vec<Output> {
+fn wait(machine: &mut ConsumerMachine, now: &mut Instant) -> Vec<Output> {
     let (deadline, _) = machine.poll_timeout().unwrap();
     *now = deadline;
     machine.handle_timeout(*now);
@@ -127,21 +127,21 @@ fn listed_producers_are_subscribed_to_and_removed_when_they_end() {
     let mut machine = machine();
     let now = Instant::ZERO;
     assert_eq!(
-        named(&mut machine, now, &[candidate(1), candidate(2)]),
+        listed(&mut machine, now, &[candidate(1), candidate(2)]),
         [subscribe(0, 1), subscribe(1, 2)]
     );
     // Repeating the update has no effect.
-    assert_eq!(named(&mut machine, now, &[candidate(1), candidate(2)]), []);
+    assert_eq!(listed(&mut machine, now, &[candidate(1), candidate(2)]), []);
     assert_eq!(
-        handle(&mut machine, now, subscribed(0, LIFE, 5)),
+        handle(&mut machine, now, subscribed(0, RUN, 5)),
         [Output::Event(Event::Subscribed { peer: peer(1) })]
     );
-    assert_eq!(named(&mut machine, now, &[]), []);
+    assert_eq!(listed(&mut machine, now, &[]), []);
     assert_eq!(handle(&mut machine, now, lost(1, None)), []);
     // A subscribed producer can send its remaining messages before it is removed.
     assert_eq!(machine.producers().count(), 1);
     assert_eq!(
-        handle(&mut machine, now, lost(0, span(LIFE, 5, 9))),
+        handle(&mut machine, now, lost(0, span(RUN, 5, 9))),
         [unsubscribed(1)]
     );
     assert_eq!(
@@ -152,22 +152,22 @@ fn listed_producers_are_subscribed_to_and_removed_when_they_end() {
 
 /// The catalog update that removes two producers overtakes their replies.
 fn pending_requests_survive_catalog_removal(config: Config) {
-    let mut machine = Machine::new(config, ChaCha8Rng::seed_from_u64(7));
+    let mut machine = ConsumerMachine::new(config, ChaCha8Rng::seed_from_u64(7));
     let now = Instant::ZERO;
-    named(&mut machine, now, &[candidate(1), candidate(2)]);
+    listed(&mut machine, now, &[candidate(1), candidate(2)]);
     let waiting = Input::Waiting {
         attempt: AttemptId(1),
         max: 1,
     };
     handle(&mut machine, now, waiting);
-    assert_eq!(named(&mut machine, now, &[]), []);
+    assert_eq!(listed(&mut machine, now, &[]), []);
     for (attempt, n) in [(0, 1), (1, 2)] {
         assert_eq!(
-            handle(&mut machine, now, subscribed(attempt, LIFE, 0)),
-            [told_subscribed(n)]
+            handle(&mut machine, now, subscribed(attempt, RUN, 0)),
+            [subscribed_event(n)]
         );
         assert_eq!(
-            handle(&mut machine, now, lost(attempt, span(LIFE, 0, 1))),
+            handle(&mut machine, now, lost(attempt, span(RUN, 0, 1))),
             [unsubscribed(n)]
         );
     }
@@ -188,14 +188,14 @@ fn a_failed_request_to_an_unlisted_producer_is_not_retried() {
     for failure in [
         lost(0, None),
         Input::Refused { attempt, refusal },
-        Input::Unreadable {
+        Input::Incompatible {
             attempt,
             difference,
         },
     ] {
         let mut machine = machine();
-        named(&mut machine, Instant::ZERO, &[candidate(1)]);
-        named(&mut machine, Instant::ZERO, &[]);
+        listed(&mut machine, Instant::ZERO, &[candidate(1)]);
+        listed(&mut machine, Instant::ZERO, &[]);
         handle(&mut machine, Instant::ZERO, failure);
         assert!(machine.producers.is_empty());
         assert_eq!(machine.poll_timeout(), None);
@@ -204,18 +204,18 @@ fn a_failed_request_to_an_unlisted_producer_is_not_retried() {
 
 #[test]
 fn a_pending_request_to_an_unlisted_producer_does_not_delay_its_replacement() {
-    let mut machine = choosy(1);
+    let mut machine = with_producer_limit(1);
     let now = Instant::ZERO;
-    named(&mut machine, now, &[at_cost(1, 10), at_cost(2, 20)]);
+    listed(&mut machine, now, &[at_cost(1, 10), at_cost(2, 20)]);
     assert_eq!(
-        named(&mut machine, now, &[at_cost(2, 20)]),
+        listed(&mut machine, now, &[at_cost(2, 20)]),
         [subscribe(1, 2)]
     );
-    handle(&mut machine, now, subscribed(1, LIFE, 0));
+    handle(&mut machine, now, subscribed(1, RUN, 0));
     // The closing producer delivers its last messages without displacing the replacement.
     assert_eq!(
-        handle(&mut machine, now, subscribed(0, LIFE, 0)),
-        [told_subscribed(1)]
+        handle(&mut machine, now, subscribed(0, RUN, 0)),
+        [subscribed_event(1)]
     );
 }
 
@@ -223,12 +223,12 @@ fn a_pending_request_to_an_unlisted_producer_does_not_delay_its_replacement() {
 fn a_subscription_survives_a_temporary_removal_from_the_catalog() {
     let mut machine = machine();
     let now = Instant::ZERO;
-    named(&mut machine, now, &[candidate(1)]);
-    handle(&mut machine, now, subscribed(0, LIFE, 0));
-    assert_eq!(named(&mut machine, now, &[]), []);
-    assert_eq!(named(&mut machine, now, &[candidate(1)]), []);
+    listed(&mut machine, now, &[candidate(1)]);
+    handle(&mut machine, now, subscribed(0, RUN, 0));
+    assert_eq!(listed(&mut machine, now, &[]), []);
+    assert_eq!(listed(&mut machine, now, &[candidate(1)]), []);
     assert_eq!(
-        handle(&mut machine, now, lost(0, span(LIFE, 0, 0))),
+        handle(&mut machine, now, lost(0, span(RUN, 0, 0))),
         [unsubscribed(1)]
     );
     assert!(machine.poll_timeout().is_some());
@@ -243,13 +243,16 @@ fn subscriptions_follow_changes_of_predicate_results() {
         ..candidate(1)
     };
     assert_eq!(
-        named(&mut machine, now, std::slice::from_ref(&rejected)),
+        listed(&mut machine, now, std::slice::from_ref(&rejected)),
         []
     );
-    assert_eq!(named(&mut machine, now, &[candidate(1)]), [subscribe(0, 1)]);
-    handle(&mut machine, now, subscribed(0, LIFE, 0));
     assert_eq!(
-        named(&mut machine, now, &[rejected]),
+        listed(&mut machine, now, &[candidate(1)]),
+        [subscribe(0, 1)]
+    );
+    handle(&mut machine, now, subscribed(0, RUN, 0));
+    assert_eq!(
+        listed(&mut machine, now, &[rejected]),
         [Output::Unsubscribe(AttemptId(0)), unsubscribed(1)]
     );
     assert_eq!(machine.producers().count(), 0);
@@ -259,18 +262,18 @@ fn subscriptions_follow_changes_of_predicate_results() {
 fn the_gap_between_two_subscriptions_in_one_run_is_counted() {
     let mut machine = machine();
     let mut now = Instant::ZERO;
-    named(&mut machine, now, &[candidate(1)]);
-    handle(&mut machine, now, subscribed(0, LIFE, 5));
+    listed(&mut machine, now, &[candidate(1)]);
+    handle(&mut machine, now, subscribed(0, RUN, 5));
     assert_eq!(
-        handle(&mut machine, now, lost(0, span(LIFE, 5, 10))),
+        handle(&mut machine, now, lost(0, span(RUN, 5, 10))),
         [unsubscribed(1)]
     );
     assert_eq!(
         wait(&mut machine, &mut now),
-        [subscribe_at(1, 1, Beginning::At(place(10)))]
+        [subscribe_at(1, 1, StartAt::At(place(10)))]
     );
     assert_eq!(
-        handle(&mut machine, now, subscribed(1, LIFE, 17)),
+        handle(&mut machine, now, subscribed(1, RUN, 17)),
         [
             Output::Event(Event::Subscribed { peer: peer(1) }),
             Output::Event(Event::Lagged {
@@ -295,11 +298,11 @@ fn the_gap_between_two_subscriptions_in_one_run_is_counted() {
         accepted: false,
         ..candidate(1)
     };
-    named(&mut machine, now, &[rejected]);
-    handle(&mut machine, now, lost(1, span(LIFE, 17, 20)));
-    named(&mut machine, now, &[candidate(1)]);
+    listed(&mut machine, now, &[rejected]);
+    handle(&mut machine, now, lost(1, span(RUN, 17, 20)));
+    listed(&mut machine, now, &[candidate(1)]);
     assert_eq!(
-        handle(&mut machine, now, subscribed(2, LIFE, 21)),
+        handle(&mut machine, now, subscribed(2, RUN, 21)),
         [
             Output::Event(Event::Subscribed { peer: peer(1) }),
             Output::Event(Event::Lagged {
@@ -314,24 +317,24 @@ fn the_gap_between_two_subscriptions_in_one_run_is_counted() {
 fn messages_missed_after_a_producer_restart_are_counted() {
     let mut machine = machine();
     let mut now = Instant::ZERO;
-    named(&mut machine, now, &[candidate(1)]);
+    listed(&mut machine, now, &[candidate(1)]);
     // Messages sent before the first subscription do not count as missing.
     assert_eq!(
-        handle(&mut machine, now, subscribed(0, LIFE, 5)),
+        handle(&mut machine, now, subscribed(0, RUN, 5)),
         [Output::Event(Event::Subscribed { peer: peer(1) })]
     );
-    let mut former = span(LIFE, 5, 30);
-    for (attempt, life, first, missing) in [(1, 3, 0, 0), (2, 4, 100, 100), (3, 4, 101, 71)] {
-        handle(&mut machine, now, lost(attempt - 1, former));
+    let mut previous = span(RUN, 5, 30);
+    for (attempt, run, first, missing) in [(1, 3, 0, 0), (2, 4, 100, 100), (3, 4, 101, 71)] {
+        handle(&mut machine, now, lost(attempt - 1, previous));
         wait(&mut machine, &mut now);
-        let life = ProducerInstance::from_bytes([life; 32]);
-        former = span(life, first, 30);
+        let run = ProducerInstance::from_bytes([run; 32]);
+        previous = span(run, first, 30);
         let mut expected = subscribed_and_lagged(missing);
         if attempt < 3 {
             expected.insert(1, Output::Event(Event::HistoryLost { peer: peer(1) }));
         }
         assert_eq!(
-            handle(&mut machine, now, subscribed(attempt, life, first)),
+            handle(&mut machine, now, subscribed(attempt, run, first)),
             expected
         );
     }
@@ -340,17 +343,17 @@ fn messages_missed_after_a_producer_restart_are_counted() {
 #[test]
 fn a_cancelled_attempt_reports_a_lost_history_only_if_it_was_accepted_in_another_run() {
     let other = ProducerInstance::from_bytes([3; 32]);
-    for (first_run, is_lost) in [(LIFE, false), (other, true)] {
+    for (first_run, is_lost) in [(RUN, false), (other, true)] {
         let (mut machine, mut now) = (machine(), Instant::ZERO);
-        named(&mut machine, now, &[candidate(1)]);
-        handle(&mut machine, now, subscribed(0, LIFE, 0));
-        handle(&mut machine, now, lost(0, span(LIFE, 0, 10)));
+        listed(&mut machine, now, &[candidate(1)]);
+        handle(&mut machine, now, subscribed(0, RUN, 0));
+        handle(&mut machine, now, lost(0, span(RUN, 0, 10)));
         wait(&mut machine, &mut now);
         let rejected = Candidate {
             accepted: false,
             ..candidate(1)
         };
-        named(&mut machine, now, &[rejected]);
+        listed(&mut machine, now, &[rejected]);
         let ended = span(other, 0, 5).map(|span| Span { first_run, ..span });
         let event = Output::Event(Event::HistoryLost { peer: peer(1) });
         assert_eq!(
@@ -360,15 +363,15 @@ fn a_cancelled_attempt_reports_a_lost_history_only_if_it_was_accepted_in_another
     }
 }
 
-fn what_was_received_is_not_asked_for_again(config: Config) {
-    let mut machine = Machine::new(config, ChaCha8Rng::from_seed([1; 32]));
+fn received_messages_are_not_requested_again(config: Config) {
+    let mut machine = ConsumerMachine::new(config, ChaCha8Rng::from_seed([1; 32]));
     let mut now = Instant::ZERO;
-    named(&mut machine, now, &[candidate(1)]);
-    handle(&mut machine, now, subscribed(0, LIFE, 80));
-    handle(&mut machine, now, lost(0, span(LIFE, 80, 95)));
+    listed(&mut machine, now, &[candidate(1)]);
+    handle(&mut machine, now, subscribed(0, RUN, 80));
+    handle(&mut machine, now, lost(0, span(RUN, 80, 95)));
     assert_eq!(
         wait(&mut machine, &mut now),
-        [subscribe_at(1, 1, Beginning::At(place(95)))]
+        [subscribe_at(1, 1, StartAt::At(place(95)))]
     );
 }
 
@@ -376,17 +379,17 @@ fn what_was_received_is_not_asked_for_again(config: Config) {
 #[test]
 fn deliberate_bugs_are_detected() {
     use smalti_base::Mutant;
-    let noticed_by: [(Mutant, fn(Config)); 2] = [
+    let detected_by: [(Mutant, fn(Config)); 2] = [
         (
             Mutant::ReceivedAskedForAgain,
-            what_was_received_is_not_asked_for_again,
+            received_messages_are_not_requested_again,
         ),
         (
             Mutant::PendingSubscriptionCancelled,
             pending_requests_survive_catalog_removal,
         ),
     ];
-    smalti_base::assert_noticed(&noticed_by, |mutant| Config {
+    smalti_base::assert_noticed(&detected_by, |mutant| Config {
         mutant: Some(mutant),
         ..Config::default()
     });
@@ -394,18 +397,18 @@ fn deliberate_bugs_are_detected() {
 
 #[test]
 fn a_consumer_starts_as_configured_and_resumes_at_its_position() {
-    what_was_received_is_not_asked_for_again(Config::default());
+    received_messages_are_not_requested_again(Config::default());
     let mut stored = Position::default();
     stored.set(peer(1), place(70));
     let started = [
-        (Start::Now, Beginning::Now, Beginning::Now),
-        (Start::Last(5), Beginning::Last(5), Beginning::Last(5)),
-        (Start::Oldest, Beginning::Oldest, Beginning::Oldest),
+        (Start::Now, StartAt::Now, StartAt::Now),
+        (Start::Last(5), StartAt::Last(5), StartAt::Last(5)),
+        (Start::Oldest, StartAt::Oldest, StartAt::Oldest),
         // The stored position does not include the second producer.
         (
             Start::After(stored),
-            Beginning::At(place(70)),
-            Beginning::Oldest,
+            StartAt::At(place(70)),
+            StartAt::Oldest,
         ),
     ];
     for (start, first, second) in started {
@@ -413,17 +416,17 @@ fn a_consumer_starts_as_configured_and_resumes_at_its_position() {
             start,
             ..Config::default()
         };
-        let mut machine = Machine::new(config, ChaCha8Rng::from_seed([1; 32]));
+        let mut machine = ConsumerMachine::new(config, ChaCha8Rng::from_seed([1; 32]));
         let mut now = Instant::ZERO;
         assert_eq!(
-            named(&mut machine, now, &[candidate(1), candidate(2)]),
+            listed(&mut machine, now, &[candidate(1), candidate(2)]),
             [subscribe_at(0, 1, first), subscribe_at(1, 2, second)]
         );
-        handle(&mut machine, now, subscribed(0, LIFE, 80));
-        handle(&mut machine, now, lost(0, span(LIFE, 80, 95)));
+        handle(&mut machine, now, subscribed(0, RUN, 80));
+        handle(&mut machine, now, lost(0, span(RUN, 80, 95)));
         assert_eq!(
             wait(&mut machine, &mut now),
-            [subscribe_at(2, 1, Beginning::At(place(95)))]
+            [subscribe_at(2, 1, StartAt::At(place(95)))]
         );
     }
 }
@@ -432,9 +435,9 @@ fn a_consumer_starts_as_configured_and_resumes_at_its_position() {
 fn subscribed_and_lagged(missing: u64) -> Vec<Output> {
     let peer = peer(1);
     let messages = missing;
-    let mut told = vec![Output::Event(Event::Subscribed { peer })];
-    told.extend((missing > 0).then_some(Output::Event(Event::Lagged { peer, messages })));
-    told
+    let mut reported = vec![Output::Event(Event::Subscribed { peer })];
+    reported.extend((missing > 0).then_some(Output::Event(Event::Lagged { peer, messages })));
+    reported
 }
 
 #[test]
@@ -447,33 +450,33 @@ fn a_subscription_cancelled_before_its_start_is_reported_retains_its_position() 
     };
     // The cancelled attempt is the first subscription, a later subscription, or one that never
     // started.
-    for (attempt, ended, told, next, missing) in [
-        (0, span(LIFE, 5, 10), 0, 12, 2),
-        (2, span(LIFE, 15, 17), 3, 17, 0),
+    for (attempt, ended, reported, next, missing) in [
+        (0, span(RUN, 5, 10), 0, 12, 2),
+        (2, span(RUN, 15, 17), 3, 17, 0),
         (4, None, 0, 20, 3),
     ] {
-        named(&mut machine, now, &[candidate(1)]);
+        listed(&mut machine, now, &[candidate(1)]);
         assert_eq!(
-            named(&mut machine, now, std::slice::from_ref(&rejected)),
+            listed(&mut machine, now, std::slice::from_ref(&rejected)),
             [Output::Unsubscribe(AttemptId(attempt))]
         );
         let lagged = Output::Event(Event::Lagged {
             peer: peer(1),
-            messages: told,
+            messages: reported,
         });
         assert_eq!(
             handle(&mut machine, now, lost(attempt, ended)),
-            Vec::from_iter((told > 0).then_some(lagged))
+            Vec::from_iter((reported > 0).then_some(lagged))
         );
         // The acceptance is reported after the cancellation.
-        assert_eq!(handle(&mut machine, now, subscribed(attempt, LIFE, 0)), []);
-        named(&mut machine, now, &[candidate(1)]);
+        assert_eq!(handle(&mut machine, now, subscribed(attempt, RUN, 0)), []);
+        listed(&mut machine, now, &[candidate(1)]);
         assert_eq!(
-            handle(&mut machine, now, subscribed(attempt + 1, LIFE, next)),
+            handle(&mut machine, now, subscribed(attempt + 1, RUN, next)),
             subscribed_and_lagged(missing)
         );
-        named(&mut machine, now, std::slice::from_ref(&rejected));
-        handle(&mut machine, now, lost(attempt + 1, span(LIFE, next, next)));
+        listed(&mut machine, now, std::slice::from_ref(&rejected));
+        handle(&mut machine, now, lost(attempt + 1, span(RUN, next, next)));
     }
 }
 
@@ -481,7 +484,7 @@ fn a_subscription_cancelled_before_its_start_is_reported_retains_its_position() 
 fn retries_back_off_and_a_lasting_subscription_resets_the_backoff() {
     let mut machine = machine();
     let mut now = Instant::ZERO;
-    named(&mut machine, now, &[candidate(1)]);
+    listed(&mut machine, now, &[candidate(1)]);
     let mut delays = Vec::new();
     for attempt in 0..10 {
         assert_eq!(handle(&mut machine, now, lost(attempt, None)), []);
@@ -491,9 +494,9 @@ fn retries_back_off_and_a_lasting_subscription_resets_the_backoff() {
     }
     assert!(delays[0] <= Duration::from_millis(100));
     assert!(delays[9] >= Duration::from_millis(2_500) && delays[9] <= Duration::from_secs(5));
-    handle(&mut machine, now, subscribed(10, LIFE, 0));
+    handle(&mut machine, now, subscribed(10, RUN, 0));
     now += Duration::from_secs(60);
-    handle(&mut machine, now, lost(10, span(LIFE, 0, 0)));
+    handle(&mut machine, now, lost(10, span(RUN, 0, 0)));
     let before = now;
     wait(&mut machine, &mut now);
     assert!(now.since(before) <= Duration::from_millis(100));
@@ -503,7 +506,7 @@ fn retries_back_off_and_a_lasting_subscription_resets_the_backoff() {
 fn a_refusal_is_reported_and_retried_immediately_after_a_relevant_change() {
     let mut machine = machine();
     let now = Instant::ZERO;
-    named(&mut machine, now, &[candidate(1)]);
+    listed(&mut machine, now, &[candidate(1)]);
     let refused = Input::Refused {
         attempt: AttemptId(0),
         refusal: SubscriptionRefusal::Rejected,
@@ -539,7 +542,7 @@ fn a_refusal_is_reported_and_retried_immediately_after_a_relevant_change() {
         version,
         ..candidate(1)
     };
-    assert_eq!(named(&mut machine, now, &[restarted]), [subscribe(2, 1)]);
+    assert_eq!(listed(&mut machine, now, &[restarted]), [subscribe(2, 1)]);
 }
 
 fn difference() -> Difference {
@@ -552,22 +555,22 @@ fn difference() -> Difference {
 
 #[test]
 fn an_incompatible_producer_is_reported_and_replaced() {
-    let mut machine = choosy(1);
+    let mut machine = with_producer_limit(1);
     let now = Instant::ZERO;
-    let asked = named(&mut machine, now, &[candidate(1), candidate(2)]);
-    let [Output::Subscribe { attempt, peer, .. }] = asked[..] else {
-        panic!("{asked:?}")
+    let requests = listed(&mut machine, now, &[candidate(1), candidate(2)]);
+    let [Output::Subscribe { attempt, peer, .. }] = requests[..] else {
+        panic!("{requests:?}")
     };
-    let unreadable = Input::Unreadable {
+    let unreadable = Input::Incompatible {
         attempt,
         difference: difference(),
     };
     let refusal = SubscriptionRefusal::IncompatibleSchema(difference());
     let outputs = handle(&mut machine, now, unreadable);
-    let [told, Output::Subscribe { .. }] = &outputs[..] else {
+    let [reported, Output::Subscribe { .. }] = &outputs[..] else {
         panic!("{outputs:?}")
     };
-    assert_eq!(*told, Output::Event(Event::Refused { peer, refusal }));
+    assert_eq!(*reported, Output::Event(Event::Refused { peer, refusal }));
     assert_eq!(
         machine.state(&peer),
         Some(State::Incompatible(difference()))
@@ -585,39 +588,43 @@ fn an_incompatible_producer_is_reported_and_replaced() {
 fn a_closed_consumer_unsubscribes_and_ignores_further_input() {
     let mut machine = machine();
     let now = Instant::ZERO;
-    named(&mut machine, now, &[candidate(1), candidate(2)]);
-    handle(&mut machine, now, subscribed(0, LIFE, 0));
+    listed(&mut machine, now, &[candidate(1), candidate(2)]);
+    handle(&mut machine, now, subscribed(0, RUN, 0));
     handle(&mut machine, now, lost(1, None));
     assert_eq!(
         handle(&mut machine, now, Input::Close),
         [Output::Unsubscribe(AttemptId(0)), unsubscribed(1)]
     );
-    assert_eq!(named(&mut machine, now, &[candidate(3)]), []);
+    assert_eq!(listed(&mut machine, now, &[candidate(3)]), []);
     assert_eq!(machine.poll_timeout(), None);
 }
 
 /// Creates a consumer with a limit of `max` producers.
-fn choosy(max: usize) -> Machine {
+fn with_producer_limit(max: usize) -> ConsumerMachine {
     let config = Config {
         max_producers: Some(max),
         ..Config::default()
     };
-    Machine::new(config, ChaCha8Rng::seed_from_u64(7))
+    ConsumerMachine::new(config, ChaCha8Rng::seed_from_u64(7))
 }
 
 fn at_cost(n: u8, cost: u64) -> Candidate {
     Candidate {
-        cost: Cost(vec![Part::Exact(cost)]),
+        cost: Cost(vec![CostComponent::Exact(cost)]),
         ..candidate(n)
     }
 }
 
 fn rtts(rtts: &[(u8, u64)]) -> Input {
-    let cost = |millis| Cost(vec![Part::Rtt(Some(Duration::from_millis(millis)))]);
+    let cost = |millis| {
+        Cost(vec![CostComponent::Rtt(Some(Duration::from_millis(
+            millis,
+        )))])
+    };
     let costs = rtts.iter().map(|&(n, millis)| (peer(n), cost(millis)));
     Input::Reviewed(costs.collect())
 }
 
-fn told_subscribed(n: u8) -> Output {
+fn subscribed_event(n: u8) -> Output {
     Output::Event(Event::Subscribed { peer: peer(n) })
 }

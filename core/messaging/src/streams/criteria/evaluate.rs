@@ -137,7 +137,7 @@ fn holds(comparison: &Comparison, actual: FieldValue<'_>) -> bool {
             }
             _ => false,
         },
-        Comparison::IsThere => true,
+        Comparison::Exists => true,
     }
 }
 

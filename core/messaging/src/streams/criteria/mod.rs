@@ -98,7 +98,7 @@ enum Comparison {
     Below(Value),
     Above(Value),
     StartsWith(Value),
-    IsThere,
+    Exists,
 }
 
 /// A value that a [`Field`] is compared with.
@@ -188,9 +188,9 @@ impl Criteria {
         stack & 1 == 1
     }
 
-    fn connect(mut self, other: Self, connective: Step) -> Self {
+    fn connect(mut self, other: Self, operator: Step) -> Self {
         self.steps.extend(other.steps);
-        self.steps.push(connective);
+        self.steps.push(operator);
         self
     }
 }
@@ -226,14 +226,14 @@ fn check(steps: &[Step]) -> Result<(), CriteriaError> {
     }
     let mut depth = 0usize;
     for step in steps {
-        let (takes, gives) = match step {
+        let (pops, pushes) = match step {
             Step::Compare { .. } => (0, 1),
             Step::And | Step::Or => (2, 1),
             Step::Not => (1, 1),
         };
         depth = depth
-            .checked_sub(takes)
-            .map(|left| left + gives)
+            .checked_sub(pops)
+            .map(|left| left + pushes)
             .ok_or(CriteriaError::Malformed)?;
     }
     if depth == 1 {
@@ -303,7 +303,7 @@ impl Field {
     /// An option must be `Some`, and a list must not be empty. If the path ends with the name of an
     /// enum variant, the enum must have that variant.
     pub fn exists(self) -> Criteria {
-        self.compare(Comparison::IsThere)
+        self.compare(Comparison::Exists)
     }
 
     fn compare(self, comparison: Comparison) -> Criteria {

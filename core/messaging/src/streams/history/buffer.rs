@@ -13,7 +13,7 @@ use smalti_base::wire::FRAME_HEADER_LEN;
 
 use super::History;
 use crate::streams::segment::{Header, SEGMENT_LEN, cut, join};
-use crate::streams::{Beginning, ProducerInstance};
+use crate::streams::{ProducerInstance, StartAt};
 
 /// The size in bytes of the memory blocks into which a producer writes its segments.
 pub const BLOCK_LEN: usize = 4 * SEGMENT_LEN;
@@ -119,7 +119,7 @@ impl RetainedSegment {
     }
 }
 
-impl Beginning {
+impl StartAt {
     /// Adapts the request to an in-memory history, which contains only the run `instance`.
     ///
     /// A position in another run becomes [`Oldest`](Self::Oldest), because the consumer has not
@@ -128,7 +128,7 @@ impl Beginning {
     pub fn within_run(self, instance: ProducerInstance) -> Self {
         match self {
             Self::At(place) if place.instance != instance => Self::Oldest,
-            beginning => beginning,
+            start_at => start_at,
         }
     }
 }
@@ -296,21 +296,21 @@ impl Buffer {
         oldest.map(|segment| segment.first)
     }
 
-    /// Returns the sequence number at which a subscription with `beginning` starts. `next` is the
+    /// Returns the sequence number at which a subscription with `start_at` starts. `next` is the
     /// sequence number of the next message that the producer will send.
     #[must_use]
-    pub fn first(&self, beginning: &Beginning, next: u64, now: WallTime) -> u64 {
+    pub fn first(&self, start_at: &StartAt, next: u64, now: WallTime) -> u64 {
         // The oldest segment may contain more messages than the limit allows.
         let last = |messages: u64| {
             let first = next.saturating_sub(messages.min(self.limits.messages));
             first.max(self.oldest(now).unwrap_or(next))
         };
-        match *beginning {
-            Beginning::Now | Beginning::State(_) => next,
-            Beginning::Last(messages) => last(messages),
-            Beginning::Oldest => last(u64::MAX),
+        match *start_at {
+            StartAt::Now | StartAt::State(_) => next,
+            StartAt::Last(messages) => last(messages),
+            StartAt::Oldest => last(u64::MAX),
             // The limits do not apply to a resuming consumer, so that its gap is minimal.
-            Beginning::At(place) => {
+            StartAt::At(place) => {
                 let oldest = self.segments.front().map_or(next, |front| front.first);
                 place.next.clamp(oldest, next)
             }

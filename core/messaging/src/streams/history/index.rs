@@ -10,7 +10,7 @@ use smalti_base::time::{Duration, WallTime};
 use super::History;
 use super::record::{Content, MessageType, Record, Run, RunTable};
 use crate::streams::segment::{Header, without_messages};
-use crate::streams::{Beginning, Place, ProducerInstance};
+use crate::streams::{Place, ProducerInstance, StartAt};
 
 /// A file is full at a quarter of the history's size limit, but within these bounds in bytes.
 const FILE_LEN_MIN: u64 = 64 << 10;
@@ -138,34 +138,28 @@ impl Index {
         oldest.map_or(self.end, |file| file.first)
     }
 
-    /// Returns the offset at which a subscription with `beginning` starts. `end` is the offset of
+    /// Returns the offset at which a subscription with `start_at` starts. `end` is the offset of
     /// the next message that the producer will send.
     #[must_use]
-    pub fn beginning(
-        &self,
-        beginning: &Beginning,
-        limits: &History,
-        end: u64,
-        now: WallTime,
-    ) -> u64 {
+    pub fn start_at(&self, start_at: &StartAt, limits: &History, end: u64, now: WallTime) -> u64 {
         let oldest = self.first_within(limits.age, now);
         let last = |messages: u64| {
             let first = end.saturating_sub(messages.min(limits.messages));
             first.max(oldest)
         };
-        let offset = match beginning {
-            Beginning::Now | Beginning::State(_) => end,
-            Beginning::Last(messages) => last(*messages),
-            Beginning::Oldest => last(u64::MAX),
-            Beginning::At(place) => self.offset(place).unwrap_or_else(|| last(u64::MAX)),
+        let offset = match start_at {
+            StartAt::Now | StartAt::State(_) => end,
+            StartAt::Last(messages) => last(*messages),
+            StartAt::Oldest => last(u64::MAX),
+            StartAt::At(place) => self.offset(place).unwrap_or_else(|| last(u64::MAX)),
         };
         offset.clamp(self.first().min(end), end)
     }
 
-    /// Describes the start of a subscription that requested `beginning` and starts at `offset`.
+    /// Describes the start of a subscription that requested `start_at` and starts at `offset`.
     /// Returns `None` if no run contains `offset`.
     #[must_use]
-    pub fn origin(&self, beginning: &Beginning, offset: u64) -> Option<Origin> {
+    pub fn origin(&self, start_at: &StartAt, offset: u64) -> Option<Origin> {
         let run = self.run_at(offset)?;
         let place = Place {
             instance: run.instance,
@@ -173,7 +167,7 @@ impl Index {
         };
         // Accepting in the requested run tells the consumer that its position is still valid. The
         // replay then announces the run that contains `offset`.
-        if let Beginning::At(requested) = *beginning
+        if let StartAt::At(requested) = *start_at
             && requested.instance != place.instance
             && let Some(requested_offset) = self.offset(&requested)
         {

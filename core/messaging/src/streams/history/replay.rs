@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use smalti_base::schema::Schema;
 
-use super::{Found, MessageType, Origin, Run};
+use super::{MessageType, Origin, Run, ScanResult};
 use crate::streams::segment::{DatumTooLarge, SegmentWriter, marker, segments};
 use crate::streams::{Criteria, Marker, Place, ProducerInstance};
 
@@ -71,12 +71,12 @@ impl Replay {
     pub fn push_stored(
         &mut self,
         offset: u64,
-        found: Found,
+        found: ScanResult,
         frames: &mut Vec<Bytes>,
     ) -> (u64, u64) {
         let mut batch = match found {
-            Found::Messages(batch) => batch,
-            Found::Nothing(until) => {
+            ScanResult::Messages(batch) => batch,
+            ScanResult::Nothing(until) => {
                 self.skipped += until - offset;
                 return (0, until);
             }
@@ -133,7 +133,7 @@ impl Replay {
         }
         let instance = run.instance;
         self.announced = Some(instance);
-        let entered = Marker::Life {
+        let entered = Marker::Run {
             place: Place { instance, next },
             missing: missing + std::mem::take(&mut self.skipped),
             schema: run.message_type.schema,

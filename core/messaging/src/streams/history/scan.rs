@@ -24,7 +24,7 @@ pub struct Batch {
 
 /// The result of reading a durable history.
 #[derive(Debug)]
-pub enum Found {
+pub enum ScanResult {
     /// The next readable messages.
     Messages(Batch),
     /// No message before this offset is readable.
@@ -33,7 +33,7 @@ pub enum Found {
 
 /// Whether a [`Scan`] needs another record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum ScanStep {
     /// The record was consumed, and the scan continues.
     Continue,
     /// The record was consumed, and the batch is complete.
@@ -81,9 +81,9 @@ impl<'a> Scan<'a> {
     }
 
     /// Processes the file's next intact record.
-    pub fn push(&mut self, record: &Record) -> Step {
+    pub fn push(&mut self, record: &Record) -> ScanStep {
         if (self.batch.as_ref()).is_some_and(|batch| !record.belongs_to(&batch.run)) {
-            return Step::StopBefore;
+            return ScanStep::StopBefore;
         }
         let offsets = record.offsets();
         if record.content == Content::Segment {
@@ -92,8 +92,8 @@ impl<'a> Scan<'a> {
         // The rest of the file is a torn write, or consists of messages whose write failed and was
         // repeated in the next file.
         match offsets.end >= self.until {
-            true => Step::Stop,
-            false => Step::Continue,
+            true => ScanStep::Stop,
+            false => ScanStep::Continue,
         }
     }
 
@@ -128,10 +128,10 @@ impl<'a> Scan<'a> {
 
     /// Returns the batch, or the offset at which to continue if the batch is empty.
     #[must_use]
-    pub fn finish(self) -> Found {
+    pub fn finish(self) -> ScanResult {
         match self.batch {
-            Some(batch) => Found::Messages(batch),
-            None => Found::Nothing(self.index.skip_file(self.offset)),
+            Some(batch) => ScanResult::Messages(batch),
+            None => ScanResult::Nothing(self.index.skip_file(self.offset)),
         }
     }
 }

@@ -75,10 +75,10 @@ fn observe(frames: Vec<Bytes>, next: u64, has_criteria: bool) -> Vec<Observed> {
     while let Some(frame) = buffer.next_frame().unwrap() {
         let (missing, item) = match parse_marker(&frame).unwrap() {
             Some((first, Marker::Until { end, is_live })) => (
-                progress.pass_over(first, end).unwrap(),
+                progress.skip(first, end).unwrap(),
                 is_live.then_some(Observed::Live),
             ),
-            Some((_, Marker::Life { place, missing, .. })) => {
+            Some((_, Marker::Run { place, missing, .. })) => {
                 progress = Progress::new(place.next);
                 (missing, Some(Observed::Run(place)))
             }
@@ -119,19 +119,19 @@ fn the_limits_apply_to_new_consumers_but_not_to_resuming_ones() {
     let limits = History::last(25).within(Duration::from_secs(10));
     let mut buffer = Buffer::new(limits, RETAINED_MIN);
     fill(&mut buffer, 0..10);
-    for (beginning, now, first) in [
-        (Beginning::Now, 9, 100),
-        (Beginning::Last(5), 9, 95),
-        (Beginning::Last(50), 9, 75),
-        (Beginning::Oldest, 9, 75),
-        (Beginning::Oldest, 19, 90),
-        (Beginning::Oldest, 20, 100),
-        (Beginning::At(place(0, 3)), 20, 3),
-        (Beginning::At(place(0, 500)), 9, 100),
-        (Beginning::At(place(1, 3)), 9, 75),
+    for (start_at, now, first) in [
+        (StartAt::Now, 9, 100),
+        (StartAt::Last(5), 9, 95),
+        (StartAt::Last(50), 9, 75),
+        (StartAt::Oldest, 9, 75),
+        (StartAt::Oldest, 19, 90),
+        (StartAt::Oldest, 20, 100),
+        (StartAt::At(place(0, 3)), 20, 3),
+        (StartAt::At(place(0, 500)), 9, 100),
+        (StartAt::At(place(1, 3)), 9, 75),
     ] {
-        let adapted = beginning.within_run(instance(0));
-        assert_eq!(buffer.first(&adapted, 100, at(now)), first, "{beginning:?}");
+        let adapted = start_at.within_run(instance(0));
+        assert_eq!(buffer.first(&adapted, 100, at(now)), first, "{start_at:?}");
     }
 }
 
@@ -181,11 +181,11 @@ fn a_late_consumer_joins_the_live_queue_after_the_last_retained_message() {
 #[test]
 fn deliberate_bugs_are_detected() {
     use smalti_base::Mutant;
-    let noticed_by: [(Mutant, fn(Buffer)); 1] = [(
+    let detected_by: [(Mutant, fn(Buffer)); 1] = [(
         Mutant::PlaceBeforeCaughtUp,
         a_late_consumer_reads_the_whole_history,
     )];
-    smalti_base::assert_noticed(&noticed_by, |mutant| {
+    smalti_base::assert_noticed(&detected_by, |mutant| {
         let mut buffer = Buffer::new(History::last(100), 0);
         buffer.mutant = Some(mutant);
         buffer
@@ -314,17 +314,17 @@ impl Stored {
         stored
     }
 
-    /// Returns the events that a consumer observes if it subscribes with `beginning` and reads to
+    /// Returns the events that a consumer observes if it subscribes with `start_at` and reads to
     /// the end.
-    fn subscribe(&self, beginning: Beginning, current: u8) -> (Place, Vec<Observed>) {
+    fn subscribe(&self, start_at: StartAt, current: u8) -> (Place, Vec<Observed>) {
         let (index, limits) = (&self.index, History::durable("test"));
-        let mut offset = index.beginning(&beginning, &limits, index.end(), at(0));
-        let origin = index.origin(&beginning, offset).unwrap();
+        let mut offset = index.start_at(&start_at, &limits, index.end(), at(0));
+        let origin = index.origin(&start_at, offset).unwrap();
         let (mut replay, mut frames) = (replay(origin, current, false), Vec::new());
         while offset < index.end() {
             let mut scan = Scan::new(index, offset);
             for record in &self.files[index.file_at(offset).unwrap().number as usize] {
-                if scan.push(record) != Step::Continue {
+                if scan.push(record) != ScanStep::Continue {
                     break;
                 }
             }
@@ -336,7 +336,7 @@ impl Stored {
 
 #[test]
 fn a_replay_announces_each_run_once() {
-    let (start, observed) = Stored::with_three_runs().subscribe(Beginning::Last(15), 2);
+    let (start, observed) = Stored::with_three_runs().subscribe(StartAt::Last(15), 2);
     assert_eq!(start, place(0, 7));
     assert_eq!(
         observed,
@@ -356,7 +356,7 @@ fn a_replay_announces_each_run_once() {
 fn a_position_among_messages_lost_in_a_crash_resumes_at_the_next_run() {
     let stored = Stored::with_three_runs();
     assert_eq!(
-        stored.subscribe(Beginning::At(place(1, 20)), 2),
+        stored.subscribe(StartAt::At(place(1, 20)), 2),
         (
             place(1, 20),
             vec![Observed::Run(place(2, 0)), messages(0..4)]
@@ -372,7 +372,7 @@ fn expired_messages_of_earlier_runs_are_reported_as_missing() {
     assert_eq!(stored.index.expired_file(&limits(7), at(0)), Some(0));
     assert_eq!(stored.index.remove_oldest_file(), Some(1));
     assert_eq!(stored.index.expired_file(&limits(1), at(0)), None);
-    let (start, observed) = stored.subscribe(Beginning::At(place(0, 6)), 2);
+    let (start, observed) = stored.subscribe(StartAt::At(place(0, 6)), 2);
     assert_eq!(start, place(0, 6));
     assert_eq!(
         observed[..3],
@@ -393,7 +393,7 @@ fn messages_that_were_written_again_after_a_failure_are_replayed_once() {
     stored.write_segment(5..8);
     stored.begin_file();
     stored.append(5..9);
-    let (_, observed) = stored.subscribe(Beginning::Oldest, 0);
+    let (_, observed) = stored.subscribe(StartAt::Oldest, 0);
     assert_eq!(observed, [messages(0..5), messages(5..9)]);
 }
 
@@ -404,7 +404,7 @@ fn a_run_with_an_unknown_type_is_reported_as_missing() {
     stored.append(0..5);
     stored.begin_run(1, 0);
     stored.append(0..2);
-    let (_, observed) = stored.subscribe(Beginning::Oldest, 1);
+    let (_, observed) = stored.subscribe(StartAt::Oldest, 1);
     assert_eq!(
         observed,
         [
@@ -447,7 +447,7 @@ fn a_run_whose_tables_are_lost_is_reported_as_missing() {
     }
     stored.begin_run(2, 0);
     stored.append(0..1);
-    let (_, observed) = stored.subscribe(Beginning::Oldest, 2);
+    let (_, observed) = stored.subscribe(StartAt::Oldest, 2);
     let next_run = Observed::Run(place(2, 0));
     assert_eq!(
         observed[1..],

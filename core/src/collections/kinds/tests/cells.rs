@@ -8,7 +8,7 @@ struct CellModel(Option<u16>);
 impl Model for CellModel {
     type Collection = Cell<u16>;
 
-    fn apply(&mut self, operation: CellOperation<u16>) -> Result<Reply, Failure> {
+    fn apply(&mut self, operation: CellOperation<u16>) -> Result<Reply, OperationFailure> {
         Ok(match operation {
             CellOperation::Write(new) => reply(std::mem::replace(&mut self.0, new)),
             CellOperation::CompareExchange { expected, new } if self.0 == expected => {
@@ -18,12 +18,12 @@ impl Model for CellModel {
         })
     }
 
-    fn follow(&mut self, change: Option<u16>) {
+    fn apply_change(&mut self, change: Option<u16>) {
         self.0 = change;
     }
 
     fn expected(&self) -> Cell<u16> {
-        holding(self.0).unwrap()
+        from_items(self.0).unwrap()
     }
 }
 
@@ -33,7 +33,10 @@ struct OnceModel(Option<u16>);
 impl Model for OnceModel {
     type Collection = Once<u16>;
 
-    fn apply(&mut self, OnceOperation::Write(value): OnceOperation<u16>) -> Result<Reply, Failure> {
+    fn apply(
+        &mut self,
+        OnceOperation::Write(value): OnceOperation<u16>,
+    ) -> Result<Reply, OperationFailure> {
         Ok(reply(match self.0 {
             Some(winner) => Err(winner),
             None => {
@@ -43,7 +46,7 @@ impl Model for OnceModel {
         }))
     }
 
-    fn follow(&mut self, change: u16) {
+    fn apply_change(&mut self, change: u16) {
         assert_eq!(
             self.0.replace(change),
             None,
@@ -52,11 +55,11 @@ impl Model for OnceModel {
     }
 
     fn expected(&self) -> Once<u16> {
-        holding(self.0).unwrap()
+        from_items(self.0).unwrap()
     }
 }
 
-fn of_cell() -> BoxedStrategy<CellOperation<u16>> {
+fn cell_operations() -> BoxedStrategy<CellOperation<u16>> {
     let value = prop::option::of(0..3_u16);
     prop_oneof![
         value.clone().prop_map(CellOperation::Write),
@@ -68,7 +71,7 @@ fn of_cell() -> BoxedStrategy<CellOperation<u16>> {
 
 proptest! {
     #[test]
-    fn cell_matches_option_model(steps in steps::<CellModel>(of_cell())) {
+    fn cell_matches_option_model(steps in steps::<CellModel>(cell_operations())) {
         check::<CellModel>(steps)?;
     }
 

@@ -16,7 +16,7 @@ type Prices = Map<String, u16>;
 
 #[test]
 fn batch_is_atomic() {
-    let mut machine = Machine::<Items<u8>>::default();
+    let mut machine = MachineUnderTest::<Items<u8>>::default();
     let operations = [
         VecOperation::PushBack(1),
         VecOperation::Clear,
@@ -34,9 +34,9 @@ fn batch_is_atomic() {
 
 #[test]
 fn malformed_operations_change_nothing() {
-    let mut machine = Machine::<Prices>::default();
+    let mut machine = MachineUnderTest::<Prices>::default();
     let good = command::<Prices>(&[MapOperation::Insert("a".to_owned(), 1)]);
-    let cut = Command {
+    let truncated = Command {
         operations: good.operations.slice(..2),
         ..good.clone()
     };
@@ -48,7 +48,7 @@ fn malformed_operations_change_nothing() {
         operations: Bytes::from_static(&[0xff; 9]),
         ..good.clone()
     };
-    for command in [cut, miscounted, garbage] {
+    for command in [truncated, miscounted, garbage] {
         assert_eq!(machine.apply(Index(1), &command), Outcome::Malformed);
         assert!(machine.contents().is_empty());
     }
@@ -60,7 +60,7 @@ fn malformed_operations_change_nothing() {
 
 #[test]
 fn malformed_snapshots_are_rejected() {
-    let mut machine = Machine::<Prices>::default();
+    let mut machine = MachineUnderTest::<Prices>::default();
     let entries = ["a", "b", "c"].map(|key| (key.to_owned(), 1));
     machine.apply(
         Index(1),
@@ -75,8 +75,8 @@ fn malformed_snapshots_are_rejected() {
     };
     let mut twice = good.clone();
     twice.push(good[3].clone());
-    let mut crossed = good.clone();
-    crossed.swap(1, 2);
+    let mut swapped = good.clone();
+    swapped.swap(1, 2);
     let mut empty = good.clone();
     empty.push(Bytes::from_static(&[0]));
     let mut longer = good.clone();
@@ -86,12 +86,13 @@ fn malformed_snapshots_are_rejected() {
     let mut typeless = good.clone();
     typeless[0] = Bytes::from_static(&[0, 0]);
     let mut unnamed = good.clone();
-    unnamed[0] = Frozen::<Prices>::chunks(&Machine::default().freeze(), 1).remove(0);
+    unnamed[0] =
+        TypedSnapshot::<Prices>::chunks(&MachineUnderTest::default().freeze(), 1).remove(0);
     for chunks in [
         Vec::new(),
         without(0),
         twice,
-        crossed,
+        swapped,
         empty,
         longer,
         many,
@@ -99,11 +100,11 @@ fn malformed_snapshots_are_rejected() {
         unnamed,
     ] {
         assert!(
-            Frozen::<Prices>::from_chunks(&chunks).is_err(),
+            TypedSnapshot::<Prices>::from_chunks(&chunks).is_err(),
             "{chunks:?}"
         );
     }
-    assert!(Frozen::<Prices>::from_chunks(&good).is_ok());
+    assert!(TypedSnapshot::<Prices>::from_chunks(&good).is_ok());
 }
 
 #[test]
@@ -118,7 +119,7 @@ fn invalid_queue_snapshots_are_rejected() {
         vec![QueueItem::Capacity(1), entry(1, 1), entry(2, 2)],
     ];
     for items in table {
-        assert!(holding::<Queue>(items).is_err());
+        assert!(from_items::<Queue>(items).is_err());
     }
 }
 
@@ -126,7 +127,7 @@ fn invalid_queue_snapshots_are_rejected() {
 fn no_chunk_is_longer_than_two_commands() {
     type Queue = PriorityQueue<String, u8, String>;
     let long = "x".repeat(COMMAND_LEN_MAX - 100);
-    let mut machine = Machine::<Queue>::default();
+    let mut machine = MachineUnderTest::<Queue>::default();
     let operations = [
         QueueOperation::Insert("w".to_owned(), 0, "y".repeat(60 << 10)),
         QueueOperation::Insert(String::new(), 1, long.clone()),
@@ -143,18 +144,21 @@ fn no_chunk_is_longer_than_two_commands() {
             .iter()
             .all(|chunk| chunk.len() <= 2 * COMMAND_LEN_MAX)
     );
-    assert_eq!(Frozen::from_chunks(&chunks).unwrap(), machine.freeze());
+    assert_eq!(
+        TypedSnapshot::from_chunks(&chunks).unwrap(),
+        machine.freeze()
+    );
 }
 
 #[test]
 fn chunks_are_limited_by_item_count() {
-    let mut machine = Machine::<Items<()>>::default();
+    let mut machine = MachineUnderTest::<Items<()>>::default();
     let items = VecOperation::Extend(vec![(); 70_000]);
     machine.apply(Index(1), &command::<Items<()>>(&[items]));
     let chunks = machine.freeze().chunks(1 << 20);
     assert_eq!(chunks.len(), 3);
     assert_eq!(
-        Frozen::<Items<()>>::from_chunks(&chunks).unwrap(),
+        TypedSnapshot::<Items<()>>::from_chunks(&chunks).unwrap(),
         machine.freeze()
     );
 }
@@ -172,13 +176,13 @@ fn deeply_nested_values_are_rejected() {
     for (branch, byte_max) in [(&[1][..], 4 << 20), (&[2, 1], 2 << 20)] {
         let deep = [branch.repeat(byte_max), vec![0]].concat();
         let write = [&[0, 1][..], &deep].concat();
-        let mut machine = Machine::<Cell<Nested>>::default();
+        let mut machine = MachineUnderTest::<Cell<Nested>>::default();
         let outcome = machine.apply(Index(1), &raw::<Cell<Nested>>(1, &write));
         assert_eq!(outcome, Outcome::Malformed);
         let schemas = machine.freeze().chunks(1).remove(0);
         let item = [&[1, 0][..], &deep].concat();
         let chunks = [schemas, item.into()];
-        assert!(Frozen::<Cell<Nested>>::from_chunks(&chunks).is_err());
+        assert!(TypedSnapshot::<Cell<Nested>>::from_chunks(&chunks).is_err());
     }
 }
 
@@ -187,18 +191,21 @@ fn values_can_nest_to_the_documented_depth() {
     let deep = (0..80).fold(Nested::Leaf, |inside, _| {
         Nested::Branches(vec![Nested::Branch(Box::new(inside))])
     });
-    let mut machine = Machine::<Cell<Nested>>::default();
+    let mut machine = MachineUnderTest::<Cell<Nested>>::default();
     let write = CellOperation::Write(Some(deep));
     let written = machine.apply(Index(1), &command::<Cell<Nested>>(&[write]));
     assert!(matches!(written, Outcome::Applied(_)));
     let chunks = machine.freeze().chunks(1);
-    assert_eq!(Frozen::from_chunks(&chunks).unwrap(), machine.freeze());
+    assert_eq!(
+        TypedSnapshot::from_chunks(&chunks).unwrap(),
+        machine.freeze()
+    );
 }
 
 #[test]
 fn long_sequences_of_zero_sized_items_are_rejected() {
     let endless = wire::encode(&(8_u8, u64::MAX)).unwrap();
-    let mut machine = Machine::<Items<()>>::default();
+    let mut machine = MachineUnderTest::<Items<()>>::default();
     let outcome = machine.apply(Index(1), &raw::<Items<()>>(1, &endless));
     assert_eq!(outcome, Outcome::Malformed);
     // The limit also applies to the total of many long sequences.
@@ -208,12 +215,12 @@ fn long_sequences_of_zero_sized_items_are_rejected() {
 }
 
 /// Applies `first`, and then a batch that repeats `again` the given number of times.
-fn repeat<C: Written<Operation: Clone>>(
+fn repeat<C: HasOperations<Operation: Clone>>(
     first: C::Operation,
     again: C::Operation,
     times: usize,
-) -> (Machine<C>, Outcome) {
-    let mut machine = Machine::<C>::default();
+) -> (MachineUnderTest<C>, Outcome) {
+    let mut machine = MachineUnderTest::<C>::default();
     let applied = machine.apply(Index(1), &command::<C>(&[first]));
     assert!(matches!(applied, Outcome::Applied(_)));
     let outcome = machine.apply(Index(2), &command::<C>(&vec![again; times]));
@@ -265,8 +272,8 @@ fn history_accounts_for_the_size_of_changes() {
     type Queue<K, V> = PriorityQueue<u32, K, V>;
     fn all<K: smalti_collections::Key, V: Value>(
         operations: impl IntoIterator<Item = QueueOperation<u32, K, V>>,
-    ) -> Machine<Queue<K, V>> {
-        let mut machine = Machine::default();
+    ) -> MachineUnderTest<Queue<K, V>> {
+        let mut machine = MachineUnderTest::default();
         for (operation, index) in operations.into_iter().zip(1..) {
             let outcome = machine.apply(Index(index), &command::<Queue<K, V>>(&[operation]));
             assert!(matches!(outcome, Outcome::Applied(_)));
@@ -314,11 +321,11 @@ proptest! {
     ) {
         let mut all: Vec<Bytes> = chunks.into_iter().map(Bytes::from).collect();
         let operations = all.first().cloned().unwrap_or_default();
-        let mut machine = Machine::<Items<u8>>::default();
+        let mut machine = MachineUnderTest::<Items<u8>>::default();
         machine.apply(Index(1), &raw::<Items<u8>>(count, &operations));
         if header {
             all.insert(0, machine.freeze().chunks(1).remove(0));
         }
-        let _ = Frozen::<Items<u8>>::from_chunks(&all);
+        let _ = TypedSnapshot::<Items<u8>>::from_chunks(&all);
     }
 }

@@ -20,8 +20,8 @@ where
 {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let mut model = M::default();
-    let mut machine = Machine::<M::Collection>::default();
-    let mut kept: Vec<(M::Collection, M)> = Vec::new();
+    let mut machine = MachineUnderTest::<M::Collection>::default();
+    let mut snapshots: Vec<(M::Collection, M)> = Vec::new();
     for step in 0..steps {
         let operation = operation(&mut rng);
         let command = command::<M::Collection>(std::slice::from_ref(&operation));
@@ -32,14 +32,14 @@ where
         let outcome = machine.apply(Index(step as u64 + 1), &command);
         assert_eq!(outcome, expected, "{operation:?}");
         if step % (steps / 8) == 0 {
-            kept.push((machine.contents(), model.clone()));
+            snapshots.push((machine.contents(), model.clone()));
         }
     }
-    kept.push((machine.contents(), model));
-    for (contents, model) in kept {
+    snapshots.push((machine.contents(), model));
+    for (contents, model) in snapshots {
         assert!(contents == model.expected());
     }
-    let restored = Frozen::from_chunks(&machine.freeze().chunks(1_000)).unwrap();
+    let restored = TypedSnapshot::from_chunks(&machine.freeze().chunks(1_000)).unwrap();
     assert!(restored == machine.freeze());
 }
 

@@ -12,7 +12,7 @@ pub(super) struct MapModel(BTreeMap<String, u16>);
 impl Model for MapModel {
     type Collection = Map<String, u16>;
 
-    fn apply(&mut self, operation: Operation<String, u16>) -> Result<Reply, Failure> {
+    fn apply(&mut self, operation: Operation<String, u16>) -> Result<Reply, OperationFailure> {
         let before = self.0.len();
         Ok(match operation {
             Operation::Insert(key, value) => reply(self.0.insert(key, value)),
@@ -25,11 +25,11 @@ impl Model for MapModel {
                 if present != expected {
                     return Ok(reply(Err::<Option<u16>, _>(present)));
                 }
-                let former = match new {
+                let previous = match new {
                     Some(new) => self.0.insert(key, new),
                     None => self.0.remove(&key),
                 };
-                reply(Ok::<_, Option<u16>>(former))
+                reply(Ok::<_, Option<u16>>(previous))
             }
             Operation::Remove(key) => reply(self.0.remove(&key)),
             Operation::RemoveMany(keys) => {
@@ -42,14 +42,14 @@ impl Model for MapModel {
             }
             Operation::Require { key, expected } => {
                 if self.0.get(&key).copied() != expected {
-                    return Err(Failure::Unmet);
+                    return Err(OperationFailure::ConditionFailed);
                 }
                 reply(())
             }
         })
     }
 
-    fn follow(&mut self, change: MapChange<String, u16>) {
+    fn apply_change(&mut self, change: MapChange<String, u16>) {
         match change {
             MapChange::Inserted(key, value) => drop(self.0.insert(key, value)),
             MapChange::Removed(key) => assert!(self.0.remove(&key).is_some()),
@@ -59,7 +59,7 @@ impl Model for MapModel {
     }
 
     fn expected(&self) -> Map<String, u16> {
-        holding(&self.0).unwrap()
+        from_items(&self.0).unwrap()
     }
 }
 
@@ -89,7 +89,7 @@ proptest! {
 
     #[test]
     fn ranges_match_btree_map(keys in prop::collection::btree_set(0..50_u8, 0..30), a in 0..50_u8, b in 0..50_u8) {
-        let map: Map<u8, ()> = holding(keys.iter().map(|key| (key, ()))).unwrap();
+        let map: Map<u8, ()> = from_items(keys.iter().map(|key| (key, ()))).unwrap();
         let in_range = |start, end| map.range((start, end)).map(|(key, ())| *key).collect::<Vec<_>>();
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let is_in = |key: &&u8, from: bool, to: bool| from && to && keys.contains(*key);
@@ -105,7 +105,7 @@ proptest! {
 
 #[test]
 fn reads_return_the_written_values() {
-    let map: Map<String, i32> = holding([("a", 1), ("b", 2), ("c", 3)]).unwrap();
+    let map: Map<String, i32> = from_items([("a", 1), ("b", 2), ("c", 3)]).unwrap();
     assert_eq!((map.len(), map.is_empty()), (3, false));
     assert_eq!((map.get("b"), map.get("d")), (Some(&2), None));
     assert!(map.contains_key("a") && !map.contains_key("d"));

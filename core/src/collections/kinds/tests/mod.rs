@@ -22,31 +22,31 @@ use serde::Serialize;
 use smalti_base::id::Digest;
 use smalti_base::wire;
 use smalti_collections::codec::Decoder;
-use smalti_collections::command::Failure;
-use smalti_collections::contents::PutError;
+use smalti_collections::command::OperationFailure;
+use smalti_collections::contents::RestoreItemError;
 use smalti_collections::{
     AnyChange, Collection, Command, History, OutOfBounds, Outcome, Reply, SchemaConflict, Schemas,
 };
 use smalti_consensus::{Index, RestoreError};
 
-use self::operations::Written;
+use self::operations::HasOperations;
 
 /// A state machine with typed access to its contents.
-struct Machine<C> {
-    machine: smalti_collections::Machine,
+struct MachineUnderTest<C> {
+    machine: smalti_collections::CollectionMachine,
     collection: PhantomData<C>,
 }
 
-impl<C: Collection> Default for Machine<C> {
+impl<C: Collection> Default for MachineUnderTest<C> {
     fn default() -> Self {
         Self {
-            machine: smalti_collections::Machine::new::<C>(),
+            machine: smalti_collections::CollectionMachine::new::<C>(),
             collection: PhantomData,
         }
     }
 }
 
-impl<C: Collection> Machine<C> {
+impl<C: Collection> MachineUnderTest<C> {
     fn apply(&mut self, index: Index, command: &Command) -> Outcome {
         self.machine.apply(index, command)
     }
@@ -59,68 +59,70 @@ impl<C: Collection> Machine<C> {
         self.machine.history()
     }
 
-    fn freeze(&self) -> Frozen<C> {
-        Frozen {
+    fn freeze(&self) -> TypedSnapshot<C> {
+        TypedSnapshot {
             frozen: self.machine.freeze(),
             collection: PhantomData,
         }
     }
 
-    fn restore(&mut self, frozen: &Frozen<C>) {
+    fn restore(&mut self, frozen: &TypedSnapshot<C>) {
         self.machine.restore(&frozen.chunks(100)).unwrap();
     }
 }
 
 /// A snapshot with typed access to its contents.
-struct Frozen<C> {
-    frozen: smalti_collections::Frozen,
+struct TypedSnapshot<C> {
+    frozen: smalti_collections::FrozenContents,
     collection: PhantomData<C>,
 }
 
-impl<C: Collection> Frozen<C> {
+impl<C: Collection> TypedSnapshot<C> {
     fn chunks(&self, len: usize) -> Vec<Bytes> {
         self.frozen.chunks(len)
     }
 
     fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
-        let mut machine = Machine::default();
+        let mut machine = MachineUnderTest::default();
         machine.machine.restore(chunks)?;
         Ok(machine.freeze())
     }
 }
 
-impl<C: Collection + PartialEq> PartialEq for Frozen<C> {
+impl<C: Collection + PartialEq> PartialEq for TypedSnapshot<C> {
     fn eq(&self, other: &Self) -> bool {
         let [this, other] = [self, other].map(|it| it.frozen.clone().into_collection::<C>());
         this == other
     }
 }
 
-impl<C: Collection + Debug> Debug for Frozen<C> {
+impl<C: Collection + Debug> Debug for TypedSnapshot<C> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.frozen.clone().into_collection::<C>().fmt(f)
     }
 }
 
 /// Builds a collection from snapshot items.
-fn holding<C: Collection>(
+fn from_items<C: Collection>(
     items: impl IntoIterator<Item = impl Serialize>,
 ) -> Result<C, RestoreError> {
     let (mut contents, schemas) = (C::empty(), schemas_of::<C>());
     for item in items {
         let item = Bytes::from(wire::encode(&item).unwrap());
         let mut from = Decoder::new(&item, &schemas, schemas.values().next());
-        contents.put(&mut from).map_err(|error| match error {
-            PutError::Malformed(error) => error,
-            PutError::Refused(error) => RestoreError(error.to_string()),
-        })?;
+        contents
+            .restore_next(&mut from)
+            .map_err(|error| match error {
+                RestoreItemError::Malformed(error) => error,
+                RestoreItemError::Refused(error) => RestoreError(error.to_string()),
+            })?;
     }
     Ok(C::of(contents.into()))
 }
 
 /// Returns the schemas of a collection that only the types of `C` have written to.
 fn schemas_of<C: Collection>() -> Schemas {
-    let mut machine = Machine::<C>::default();
+    let mut machine = MachineUnderTest::<C>::default();
     assert_eq!(
         machine.apply(Index(1), &raw::<C>(0, &[])),
         Outcome::Applied(Vec::new())
@@ -135,27 +137,27 @@ fn raw<C: Collection>(count: u32, operations: &[u8]) -> Command {
 
 /// A simple reference implementation of a collection.
 trait Model: Clone + Default + Debug + PartialEq {
-    type Collection: Written<Operation: Clone + Debug> + PartialEq + Debug;
+    type Collection: HasOperations<Operation: Clone + Debug> + PartialEq + Debug;
 
     /// Executes an operation.
-    fn apply(&mut self, operation: OperationOf<Self>) -> Result<Reply, Failure>;
+    fn apply(&mut self, operation: OperationOf<Self>) -> Result<Reply, OperationFailure>;
     /// Applies a change from the change stream.
-    fn follow(&mut self, change: ChangeOf<Self>);
+    fn apply_change(&mut self, change: ChangeOf<Self>);
     /// Returns the expected contents of the collection.
     fn expected(&self) -> Self::Collection;
 }
 
-type OperationOf<M> = <<M as Model>::Collection as Written>::Operation;
+type OperationOf<M> = <<M as Model>::Collection as HasOperations>::Operation;
 type ChangeOf<M> = <<M as Model>::Collection as Collection>::Change;
 
 /// Returns the digest of the snapshot that a member would send.
-fn digest<C: Collection>(frozen: &Frozen<C>, len: usize) -> Digest {
+fn digest<C: Collection>(frozen: &TypedSnapshot<C>, len: usize) -> Digest {
     let chunks = frozen.chunks(len);
     let parts: Vec<&[u8]> = chunks.iter().map(|chunk| &chunk[..]).collect();
     Digest::of("state", &parts)
 }
 
-fn command<C: Written>(operations: &[C::Operation]) -> Command {
+fn command<C: HasOperations>(operations: &[C::Operation]) -> Command {
     let encoded = operations.iter().map(|it| {
         let encoded = wire::encode(it).unwrap();
         assert!(
@@ -192,7 +194,7 @@ where
 /// Applies the batches, and checks every outcome and the final contents.
 fn check<M: Model>(steps: Vec<Step<M>>) -> Result<(), TestCaseError> {
     let mut model = M::default();
-    let mut machines: [Machine<M::Collection>; 3] = Default::default();
+    let mut machines: [MachineUnderTest<M::Collection>; 3] = Default::default();
     let mut index = Index::ZERO;
     for (operations, chunk_len) in steps {
         index = index.next();
@@ -214,8 +216,8 @@ fn check<M: Model>(steps: Vec<Step<M>>) -> Result<(), TestCaseError> {
         }
         if let Some(len) = chunk_len {
             let chunks = machines[0].freeze().chunks(len);
-            machines[2] = Machine::default();
-            machines[2].restore(&Frozen::from_chunks(&chunks).unwrap());
+            machines[2] = MachineUnderTest::default();
+            machines[2].restore(&TypedSnapshot::from_chunks(&chunks).unwrap());
         }
     }
     for machine in &machines {
@@ -238,7 +240,7 @@ fn check<M: Model>(steps: Vec<Step<M>>) -> Result<(), TestCaseError> {
         entry
             .changes
             .iter()
-            .for_each(|it| followed.follow(M::Collection::change(it.clone())));
+            .for_each(|it| followed.apply_change(M::Collection::change(it.clone())));
     }
     prop_assert_eq!(followed.expected(), model.expected());
     Ok(())

@@ -6,15 +6,15 @@ use std::ops::Bound;
 
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
-use smalti_collections::codec::{Decoder, Encoder, Purpose};
-use smalti_collections::element::TypeOf;
+use smalti_collections::codec::{Decoder, EncodePurpose, Encoder};
+use smalti_collections::element::ElementDecoder;
 use smalti_collections::{Collection, Decode, Encode, Key, Value, contents as any};
 
 use super::schemas_of;
 use crate::collections::kinds::{Cell, Map, Once, PriorityQueue, Set, Vec as Items};
 
 /// A collection with a typed operation enum.
-pub(super) trait Written: Collection {
+pub(super) trait HasOperations: Collection {
     /// The typed operation.
     type Operation: Serialize;
 
@@ -25,7 +25,7 @@ pub(super) trait Written: Collection {
 fn again<C: Collection, O: Decode + Encode>(operation: &[u8], types: O::Types) -> BytesMut {
     let (schemas, operation) = (schemas_of::<C>(), Bytes::copy_from_slice(operation));
     let mut from = Decoder::new(&operation, &schemas, schemas.values().next());
-    let mut again = Encoder::new(Purpose::Weight);
+    let mut again = Encoder::new(EncodePurpose::Size);
     let read = O::decode(&mut from, types, 0).unwrap();
     read.encode(&mut again).unwrap();
     again.bytes
@@ -33,7 +33,7 @@ fn again<C: Collection, O: Decode + Encode>(operation: &[u8], types: O::Types) -
 
 macro_rules! written {
     ($([$($generics:tt)*] $collection:ty => $operation:ty, $any:ty, $types:expr;)*) => {$(
-        impl<$($generics)*> Written for $collection {
+        impl<$($generics)*> HasOperations for $collection {
             type Operation = $operation;
 
             fn again(operation: &[u8]) -> BytesMut {
@@ -45,13 +45,13 @@ macro_rules! written {
 
 written! {
     [K: Key, V: Value] Map<K, V> => MapOperation<K, V>,
-        any::MapOperation, (TypeOf::key::<K>(0), TypeOf::value::<V>());
-    [T: Key] Set<T> => SetOperation<T>, any::SetOperation, TypeOf::key::<T>(0);
-    [T: Value] Items<T> => VecOperation<T>, any::VecOperation, TypeOf::value::<T>();
+        any::MapOperation, (ElementDecoder::key::<K>(0), ElementDecoder::value::<V>());
+    [T: Key] Set<T> => SetOperation<T>, any::SetOperation, ElementDecoder::key::<T>(0);
+    [T: Value] Items<T> => VecOperation<T>, any::VecOperation, ElementDecoder::value::<T>();
     [P: Key, K: Key, V: Value] PriorityQueue<P, K, V> => QueueOperation<P, K, V>,
-        any::QueueOperation, (TypeOf::key::<P>(0), TypeOf::key::<K>(1), TypeOf::value::<V>());
-    [T: Value] Cell<T> => CellOperation<T>, any::CellOperation, TypeOf::value::<T>();
-    [T: Value] Once<T> => OnceOperation<T>, any::OnceOperation, TypeOf::value::<T>();
+        any::QueueOperation, (ElementDecoder::key::<P>(0), ElementDecoder::key::<K>(1), ElementDecoder::value::<V>());
+    [T: Value] Cell<T> => CellOperation<T>, any::CellOperation, ElementDecoder::value::<T>();
+    [T: Value] Once<T> => OnceOperation<T>, any::OnceOperation, ElementDecoder::value::<T>();
 }
 
 #[derive(Clone, Debug, Serialize)]

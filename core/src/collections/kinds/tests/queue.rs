@@ -36,7 +36,7 @@ impl QueueModel {
     fn evict(&mut self) -> Option<Entry> {
         let is_over = self
             .capacity
-            .is_some_and(|most| self.entries.len() as u64 > most);
+            .is_some_and(|limit| self.entries.len() as u64 > limit);
         if is_over {
             self.remove(self.sorted().first())
         } else {
@@ -48,10 +48,10 @@ impl QueueModel {
         reply(std::iter::from_fn(|| self.evict()).count() as u64)
     }
 
-    fn remove_all(&mut self, goes: impl Fn(&String, u8) -> bool) -> Reply {
+    fn remove_all(&mut self, should_remove: impl Fn(&String, u8) -> bool) -> Reply {
         let before = self.entries.len();
         self.entries
-            .retain(|key, (priority, _)| !goes(key, *priority));
+            .retain(|key, (priority, _)| !should_remove(key, *priority));
         reply((before - self.entries.len()) as u64)
     }
 }
@@ -59,15 +59,12 @@ impl QueueModel {
 impl Model for QueueModel {
     type Collection = Queue;
 
-    fn apply(&mut self, operation: Operation<u8, String, u16>) -> Result<Reply, Failure> {
+    fn apply(&mut self, operation: Operation<u8, String, u16>) -> Result<Reply, OperationFailure> {
         Ok(match operation {
             Operation::Insert(priority, key, value) => {
-                let former = self.entries.insert(key, (priority, value));
+                let previous = self.entries.insert(key, (priority, value));
                 let evicted = self.evict();
-                reply(Inserted {
-                    previous: former,
-                    evicted,
-                })
+                reply(Inserted { previous, evicted })
             }
             Operation::Extend(entries) => {
                 let entries = entries.into_iter().map(|(p, key, v)| (key, (p, v)));
@@ -130,7 +127,7 @@ impl Model for QueueModel {
         })
     }
 
-    fn follow(&mut self, change: QueueChange<u8, String, u16>) {
+    fn apply_change(&mut self, change: QueueChange<u8, String, u16>) {
         match change {
             QueueChange::Inserted(priority, key, value) => {
                 self.entries.insert(key, (priority, value));
@@ -143,7 +140,7 @@ impl Model for QueueModel {
 
     fn expected(&self) -> Queue {
         let entries = self.sorted().into_iter();
-        holding(entries.map(|(priority, key, value)| QueueItem::Entry(priority, key, value)))
+        from_items(entries.map(|(priority, key, value)| QueueItem::Entry(priority, key, value)))
             .unwrap()
     }
 }
@@ -183,14 +180,14 @@ proptest! {
 
 #[test]
 fn full_queue_evicts_the_lowest_priorities() {
-    let mut machine = Machine::<Queue>::default();
+    let mut machine = MachineUnderTest::<Queue>::default();
     let insert = |priority, key: &str| Operation::Insert(priority, key.to_owned(), 0_u16);
-    let capacity = |most| vec![Operation::SetCapacity(most)];
+    let capacity = |limit| vec![Operation::SetCapacity(limit)];
     let evicted = |entry: Option<(u8, &str)>| {
         let evicted = entry.map(|(priority, key)| (priority, key.to_owned(), 0));
-        let former = None;
+        let previous = None;
         Outcome::Applied(vec![reply(Inserted::<u8, String, u16> {
-            previous: former,
+            previous,
             evicted,
         })])
     };
@@ -211,7 +208,7 @@ fn full_queue_evicts_the_lowest_priorities() {
             expected
         );
         let chunks = machine.freeze().chunks(1);
-        let restored = Frozen::<Queue>::from_chunks(&chunks).unwrap();
+        let restored = TypedSnapshot::<Queue>::from_chunks(&chunks).unwrap();
         assert_eq!(restored, machine.freeze());
     }
     assert_eq!(machine.contents().len(), 2);
@@ -239,7 +236,7 @@ impl Ord for Counted {
 #[test]
 fn remove_range_does_not_scan_the_queue() {
     type Queue = PriorityQueue<Counted, u32, ()>;
-    let mut machine = Machine::<Queue>::default();
+    let mut machine = MachineUnderTest::<Queue>::default();
     let entries = (0..10_000).map(|n| (Counted(n), n, ()));
     let fill = Operation::Extend(entries.collect());
     machine.apply(Index(1), &command::<Queue>(&[fill]));

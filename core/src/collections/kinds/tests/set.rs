@@ -12,7 +12,7 @@ pub(super) struct SetModel(BTreeSet<String>);
 impl Model for SetModel {
     type Collection = Set<String>;
 
-    fn apply(&mut self, operation: Operation<String>) -> Result<Reply, Failure> {
+    fn apply(&mut self, operation: Operation<String>) -> Result<Reply, OperationFailure> {
         let before = self.0.len();
         Ok(match operation {
             Operation::Insert(item) => reply(self.0.insert(item)),
@@ -32,7 +32,7 @@ impl Model for SetModel {
         })
     }
 
-    fn follow(&mut self, change: SetChange<String>) {
+    fn apply_change(&mut self, change: SetChange<String>) {
         match change {
             SetChange::Inserted(item) => assert!(self.0.insert(item)),
             SetChange::Removed(item) => assert!(self.0.remove(&item)),
@@ -47,7 +47,7 @@ impl Model for SetModel {
 }
 
 fn of<T: Key>(items: BTreeSet<T>) -> Set<T> {
-    holding(items).unwrap()
+    from_items(items).unwrap()
 }
 
 fn operations() -> BoxedStrategy<Operation<String>> {

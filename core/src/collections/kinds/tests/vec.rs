@@ -21,7 +21,7 @@ impl VecModel {
 impl Model for VecModel {
     type Collection = Items<u16>;
 
-    fn apply(&mut self, operation: Operation<u16>) -> Result<Reply, Failure> {
+    fn apply(&mut self, operation: Operation<u16>) -> Result<Reply, OperationFailure> {
         let len = self.0.len();
         Ok(match operation {
             Operation::PushBack(item) => {
@@ -63,7 +63,7 @@ impl Model for VecModel {
         })
     }
 
-    fn follow(&mut self, change: VecChange<u16>) {
+    fn apply_change(&mut self, change: VecChange<u16>) {
         match change {
             VecChange::Inserted(index, item) => self.0.insert(index, item),
             VecChange::Removed(index) => drop(self.0.remove(index)),
@@ -74,7 +74,7 @@ impl Model for VecModel {
     }
 
     fn expected(&self) -> Items<u16> {
-        holding(&self.0).unwrap()
+        from_items(&self.0).unwrap()
     }
 }
 

@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use smalti_base::schema::ReadError;
-use smalti_collections::{Machine as Any, Value};
+use smalti_collections::{CollectionMachine as Any, Value};
 
 use super::*;
 use crate::collections::kinds::{
@@ -169,8 +169,8 @@ impl Members {
             let writer = &self.all[at];
             match outcome {
                 Outcome::UnknownSchema => {}
-                Outcome::Unjudged(unjudged) => {
-                    request.judge(writer.types(), writer.schemas(), &unjudged);
+                Outcome::PendingComparison(unjudged) => {
+                    request.resolve_comparisons(writer.types(), writer.schemas(), &unjudged);
                 }
                 Outcome::Applied(replies) => {
                     let replies = replies.into_iter();
@@ -184,7 +184,7 @@ impl Members {
     }
 
     /// Asserts that all members produce identical snapshots.
-    fn are_level(&self) {
+    fn assert_identical(&self) {
         for len in [0, 64, 1 << 20] {
             let chunks: Vec<_> = self.all.iter().map(|it| it.freeze().chunks(len)).collect();
             assert!(chunks.iter().all(|it| *it == chunks[0]), "{chunks:?}");
@@ -202,29 +202,34 @@ impl Members {
     }
 }
 
-/// Returns a random number below `most`.
-fn draw(rng: &mut ChaCha8Rng, most: u8) -> u8 {
-    rng.random_range(0..most)
+/// Returns a random number below `bound`.
+fn random_below(rng: &mut ChaCha8Rng, bound: u8) -> u8 {
+    rng.random_range(0..bound)
 }
 
 fn key(rng: &mut ChaCha8Rng) -> String {
-    draw(rng, 12).to_string()
+    random_below(rng, 12).to_string()
 }
 
 /// A function that adds a random operation with values of one version.
-type Ask<C> = fn(&mut Batch<C>, &mut ChaCha8Rng);
+type AddOperation<C> = fn(&mut Batch<C>, &mut ChaCha8Rng);
 
 /// A function that extracts the data that all versions share.
-type See<C, S> = fn(&C) -> S;
+type Projection<C, S> = fn(&C) -> S;
 
-type SeeAll<A, B, C, D, S> = (See<A, S>, See<B, S>, See<C, S>, See<D, S>);
+type Projections<A, B, C, D, S> = (
+    Projection<A, S>,
+    Projection<B, S>,
+    Projection<C, S>,
+    Projection<D, S>,
+);
 
 fn ask_map<V: Version>(batch: &mut Batch<Map<String, V>>, rng: &mut ChaCha8Rng) {
-    let maybe = |rng: &mut ChaCha8Rng| rng.random_bool(0.7).then(|| V::of(draw(rng, 6)));
-    match draw(rng, 14) {
+    let maybe = |rng: &mut ChaCha8Rng| rng.random_bool(0.7).then(|| V::of(random_below(rng, 6)));
+    match random_below(rng, 14) {
         12.. => batch.require(key(rng), maybe(rng)),
         0..5 => {
-            batch.insert(key(rng), V::of(draw(rng, 6)));
+            batch.insert(key(rng), V::of(random_below(rng, 6)));
         }
         5 => {
             batch.extend((0..3).map(|n| (n.to_string(), V::of(n))));
@@ -242,8 +247,8 @@ fn ask_map<V: Version>(batch: &mut Batch<Map<String, V>>, rng: &mut ChaCha8Rng) 
 }
 
 fn ask_queue<V: Version>(batch: &mut Batch<PriorityQueue<u8, String, V>>, rng: &mut ChaCha8Rng) {
-    let (priority, value) = (draw(rng, 4), V::of(draw(rng, 6)));
-    match draw(rng, 14) {
+    let (priority, value) = (random_below(rng, 4), V::of(random_below(rng, 6)));
+    match random_below(rng, 14) {
         0..4 => {
             batch.insert(priority, key(rng), value);
         }
@@ -257,7 +262,7 @@ fn ask_queue<V: Version>(batch: &mut Batch<PriorityQueue<u8, String, V>>, rng: &
             batch.update_value(key(rng), value);
         }
         7..10 => {
-            let new = rng.random_bool(0.7).then(|| V::of(draw(rng, 6)));
+            let new = rng.random_bool(0.7).then(|| V::of(random_below(rng, 6)));
             batch.compare_exchange_value(key(rng), value, new);
         }
         10 => {
@@ -276,8 +281,11 @@ fn ask_queue<V: Version>(batch: &mut Batch<PriorityQueue<u8, String, V>>, rng: &
 }
 
 fn ask_vec<V: Version>(batch: &mut Batch<Items<V>>, rng: &mut ChaCha8Rng) {
-    let (index, item) = (usize::from(draw(rng, 9)), V::of(draw(rng, 6)));
-    match draw(rng, 9) {
+    let (index, item) = (
+        usize::from(random_below(rng, 9)),
+        V::of(random_below(rng, 6)),
+    );
+    match random_below(rng, 9) {
         0..3 => {
             batch.push_back(item);
         }
@@ -303,10 +311,10 @@ fn ask_vec<V: Version>(batch: &mut Batch<Items<V>>, rng: &mut ChaCha8Rng) {
 }
 
 fn ask_cell<V: Version>(batch: &mut Batch<Cell<V>>, rng: &mut ChaCha8Rng) {
-    let maybe = |rng: &mut ChaCha8Rng| rng.random_bool(0.8).then(|| V::of(draw(rng, 3)));
-    match draw(rng, 3) {
+    let maybe = |rng: &mut ChaCha8Rng| rng.random_bool(0.8).then(|| V::of(random_below(rng, 3)));
+    match random_below(rng, 3) {
         0 => {
-            batch.write(V::of(draw(rng, 3)));
+            batch.write(V::of(random_below(rng, 3)));
         }
         _ => {
             batch.compare_exchange(maybe(rng), maybe(rng));
@@ -316,15 +324,15 @@ fn ask_cell<V: Version>(batch: &mut Batch<Cell<V>>, rng: &mut ChaCha8Rng) {
 
 fn ask_once<V: Version>(batch: &mut Batch<Once<V>>, rng: &mut ChaCha8Rng) {
     {
-        batch.write(V::of(draw(rng, 6)));
+        batch.write(V::of(random_below(rng, 6)));
     };
 }
 
 /// Applies random writes of two versions on members of four versions, and compares their `counts`.
 fn check<A: Collection, B: Collection, C: Collection, D: Collection, S: PartialEq + Debug>(
     seed: u64,
-    (ask_a, ask_b): (Ask<A>, Ask<B>),
-    counts: SeeAll<A, B, C, D, S>,
+    (ask_a, ask_b): (AddOperation<A>, AddOperation<B>),
+    counts: Projections<A, B, C, D, S>,
 ) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut members = Members::new([
@@ -337,7 +345,7 @@ fn check<A: Collection, B: Collection, C: Collection, D: Collection, S: PartialE
         let operations = if rng.random_bool(0.7) {
             1
         } else {
-            draw(&mut rng, 5)
+            random_below(&mut rng, 5)
         };
         // `OutOfBounds` is a valid outcome.
         let _ = if rng.random_bool(0.5) {
@@ -350,11 +358,14 @@ fn check<A: Collection, B: Collection, C: Collection, D: Collection, S: PartialE
             members.commit(1, batch)
         };
         if rng.random_bool(0.1) {
-            let (to, from) = (draw(&mut rng, 4).into(), draw(&mut rng, 4).into());
-            members.restore(to, from, draw(&mut rng, 200).into());
+            let (to, from) = (
+                random_below(&mut rng, 4).into(),
+                random_below(&mut rng, 4).into(),
+            );
+            members.restore(to, from, random_below(&mut rng, 200).into());
         }
     }
-    members.are_level();
+    members.assert_identical();
     let seen = (counts.0)(&members.seen(0));
     assert_eq!(seen, (counts.1)(&members.seen(1)));
     assert_eq!(seen, (counts.2)(&members.seen(2)));
@@ -374,7 +385,7 @@ proptest! {
         fn counts<V: Version>(map: &Map<String, V>) -> Vec<(String, u64)> {
             map.iter().map(|(key, value)| (key.clone(), value.count())).collect()
         }
-        let ask = (ask_map::<first::Order> as Ask<_>, ask_map::<second::Order> as Ask<_>);
+        let ask = (ask_map::<first::Order> as AddOperation<_>, ask_map::<second::Order> as AddOperation<_>);
         check(seed, ask, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
@@ -384,7 +395,7 @@ proptest! {
             let entries = queue.iter_asc();
             entries.map(|(priority, key, value)| (*priority, key.clone(), value.count())).collect()
         }
-        let ask = (ask_queue::<first::Order> as Ask<_>, ask_queue::<second::Order> as Ask<_>);
+        let ask = (ask_queue::<first::Order> as AddOperation<_>, ask_queue::<second::Order> as AddOperation<_>);
         check(seed, ask, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
@@ -393,7 +404,7 @@ proptest! {
         fn counts<V: Version>(items: &Items<V>) -> Vec<u64> {
             items.iter().map(V::count).collect()
         }
-        let ask = (ask_vec::<first::Order> as Ask<_>, ask_vec::<second::Order> as Ask<_>);
+        let ask = (ask_vec::<first::Order> as AddOperation<_>, ask_vec::<second::Order> as AddOperation<_>);
         check(seed, ask, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
@@ -402,12 +413,12 @@ proptest! {
         fn of_cell<V: Version>(cell: &Cell<V>) -> Option<u64> {
             cell.read().map(V::count)
         }
-        let ask = (ask_cell::<first::Order> as Ask<_>, ask_cell::<second::Order> as Ask<_>);
+        let ask = (ask_cell::<first::Order> as AddOperation<_>, ask_cell::<second::Order> as AddOperation<_>);
         check(seed, ask, (of_cell, of_cell, of_cell::<third::Order>, of_cell::<fourth::Order>));
         fn of_once<V: Version>(once: &Once<V>) -> Option<u64> {
             once.read().map(V::count)
         }
-        let ask = (ask_once::<first::Order> as Ask<_>, ask_once::<second::Order> as Ask<_>);
+        let ask = (ask_once::<first::Order> as AddOperation<_>, ask_once::<second::Order> as AddOperation<_>);
         check(seed, ask, (of_once, of_once, of_once::<third::Order>, of_once::<fourth::Order>));
     }
 
@@ -432,7 +443,7 @@ proptest! {
         }
         command.operations = operations.into();
         members.apply(&command);
-        members.are_level();
+        members.assert_identical();
     }
 }
 
@@ -448,8 +459,8 @@ fn order(count: u64, note: Option<&str>) -> second::Order {
 
 fn one<C: Collection, R>(ask: impl FnOnce(&mut Batch<C>) -> R) -> (Batch<C>, R) {
     let mut batch = Batch::new();
-    let ticket = ask(&mut batch);
-    (batch, ticket)
+    let index = ask(&mut batch);
+    (batch, index)
 }
 
 #[test]
@@ -469,16 +480,16 @@ fn older_version_exchanges_using_the_fields_it_knows() {
         ..there.clone()
     };
     // The expected value does not match, so the writer receives the current value as its own type.
-    let (lose, ticket) = one::<Orders<_>, _>(|it| it.compare_exchange(1, Some(next.clone()), None));
+    let (lose, index) = one::<Orders<_>, _>(|it| it.compare_exchange(1, Some(next.clone()), None));
     let lost = members.commit::<Orders<first::Order>>(0, lose).unwrap();
-    assert_eq!(lost.get(&ticket), Ok(Err(Some(there.clone()))));
+    assert_eq!(lost.get(&index), Ok(Err(Some(there.clone()))));
     // The stored value has a note that this writer does not know. The known fields match.
-    let (win, ticket) =
+    let (win, index) =
         one::<Orders<_>, _>(|it| it.compare_exchange(1, Some(there.clone()), Some(next.clone())));
     let won = members.commit::<Orders<first::Order>>(0, win).unwrap();
-    assert_eq!(won.get(&ticket), Ok(Ok(Some(there))));
+    assert_eq!(won.get(&index), Ok(Ok(Some(there))));
     assert_eq!(seen(&members), Some(next));
-    members.are_level();
+    members.assert_identical();
 }
 
 #[test]
@@ -505,9 +516,9 @@ fn undecodable_value_stops_only_the_affected_version() {
     let [first, second] = &mut members;
     assert!(first.is_hidden() && first.conflict().is_none());
     first.validate();
-    let says = first.conflict().unwrap().to_string();
+    let message = first.conflict().unwrap().to_string();
     let place = "`Order.kind::Stop`: a variant there, unknown here";
-    assert!(says.contains(place), "{says}");
+    assert!(message.contains(place), "{message}");
     assert_eq!(second.conflict(), None);
     // The value is not visible there, and a snapshot has the same effect.
     let seen: Orders<first::Order> = first.visible().into_collection();
@@ -541,12 +552,12 @@ fn different_key_types_are_rejected_and_described() {
         let [ours, theirs] = [raw::<A>(0, &[]), raw::<B>(0, &[])];
         let mut first = Any::new::<A>();
         assert_eq!(first.apply(Index(1), &ours), Outcome::Applied(Vec::new()));
-        assert_eq!(first.apply(Index(2), &theirs), Outcome::OtherKeys);
+        assert_eq!(first.apply(Index(2), &theirs), Outcome::KeyTypeMismatch);
         assert_eq!(first.conflict(), None);
         let mut second = Any::new::<B>();
         second.apply(Index(1), &ours);
-        let says = second.conflict().unwrap().to_string();
-        assert!(says.contains(place), "{says}");
+        let message = second.conflict().unwrap().to_string();
+        assert!(message.contains(place), "{message}");
         let mut restored = Any::new::<B>();
         restored.restore(&first.freeze().chunks(1)).unwrap();
         assert_eq!(restored.conflict(), second.conflict());
@@ -575,9 +586,9 @@ fn a_value_that_is_not_equal_to_itself_is_exchanged() {
     let mut members = Members::new([Any::new::<Cell<f64>>(), Any::new::<Cell<f32>>()]);
     let (write, _) = one::<Cell<_>, _>(|it| it.write(f64::NAN));
     members.commit::<Cell<f64>>(0, write).unwrap();
-    let (exchange, ticket) = one::<Cell<_>, _>(|it| it.compare_exchange(Some(f64::NAN), Some(1.0)));
+    let (exchange, index) = one::<Cell<_>, _>(|it| it.compare_exchange(Some(f64::NAN), Some(1.0)));
     let exchanged = members.commit::<Cell<f64>>(0, exchange).unwrap();
-    assert!(exchanged.get(&ticket).unwrap().is_ok());
+    assert!(exchanged.get(&index).unwrap().is_ok());
     assert_eq!(members.seen::<Cell<f32>>(1).read(), Some(&1.0));
 }
 
@@ -602,9 +613,9 @@ fn value_at_the_nesting_limit_is_decoded_by_other_versions() {
     let mut members = Members::new([Any::new::<Cell<Tree>>(), Any::new::<Cell<grown::Tree>>()]);
     let (write, _) = one::<Cell<_>, _>(|it| it.write(deep));
     members.commit::<Cell<Tree>>(0, write).unwrap();
-    members.are_level();
+    members.assert_identical();
     members.restore(1, 0, 1);
-    members.are_level();
+    members.assert_identical();
 }
 
 /// A type that has the same schema as `String` but accepts fewer values.
@@ -675,7 +686,7 @@ fn a_rejected_value_of_the_same_schema_does_not_matter_once_it_is_replaced() {
     for text in ["nobody", "a@example.com"] {
         let (write, _) = one::<Cell<String>, _>(|it| it.write(text.to_owned()));
         members.commit(0, write).unwrap();
-        members.are_level();
+        members.assert_identical();
     }
     let strict = &mut members.all[1];
     strict.validate();

@@ -3,7 +3,7 @@ use super::*;
 const BOUND: Duration = Duration::from_secs(10);
 
 /// Returns a valid history of two clients that write and read. Events are one second apart.
-fn sound() -> Vec<(u32, Event)> {
+fn valid_history() -> Vec<(u32, Event)> {
     vec![
         (1, Event::Write(10)),
         (2, Event::Write(20)),
@@ -24,11 +24,11 @@ fn sound() -> Vec<(u32, Event)> {
     ]
 }
 
-fn judge(events: Vec<(u32, Event)>) -> Findings {
-    judge_within(BOUND, events)
+fn check_events(events: Vec<(u32, Event)>) -> CheckReport {
+    check_events_within(BOUND, events)
 }
 
-fn judge_within(bound: Duration, events: Vec<(u32, Event)>) -> Findings {
+fn check_events_within(bound: Duration, events: Vec<(u32, Event)>) -> CheckReport {
     let entries = events.into_iter().zip(0..);
     let history: Vec<Entry> = entries
         .map(|((client, event), second)| Entry {
@@ -43,37 +43,40 @@ fn judge_within(bound: Duration, events: Vec<(u32, Event)>) -> Findings {
 /// Applies `change` to the valid history, and asserts that the checker reports exactly one
 /// violation, which contains `expected`.
 #[track_caller]
-fn finds(expected: &str, change: impl FnOnce(&mut Vec<(u32, Event)>)) -> Findings {
-    let mut events = sound();
+fn assert_violation(expected: &str, change: impl FnOnce(&mut Vec<(u32, Event)>)) -> CheckReport {
+    let mut events = valid_history();
     change(&mut events);
-    let findings = judge(events);
-    let wrong = &findings.wrong;
-    assert!(wrong.len() == 1 && wrong[0].contains(expected), "{wrong:?}");
-    findings
+    let report = check_events(events);
+    let violations = &report.violations;
+    assert!(
+        violations.len() == 1 && violations[0].contains(expected),
+        "{violations:?}"
+    );
+    report
 }
 
 #[test]
 fn valid_history_passes_and_is_counted() {
-    let findings = judge(sound());
-    assert_eq!(findings.wrong, [""; 0]);
-    assert_eq!((findings.operations, findings.acknowledged), (7, 4));
-    assert_eq!(findings.longest_pause, Duration::from_secs(4));
+    let report = check_events(valid_history());
+    assert_eq!(report.violations, [""; 0]);
+    assert_eq!((report.operations, report.acknowledged), (7, 4));
+    assert_eq!(report.longest_pause, Duration::from_secs(4));
 }
 
 #[test]
 fn acknowledged_value_missing_from_a_final_read_is_lost() {
-    let findings = finds(
+    let report = assert_violation(
         "client 2 is missing acknowledged writes: 1 values (11)",
         |events| {
             events[15].1 = Event::Read(3, vec![(10, 10), (20, 21)]);
         },
     );
-    assert_eq!(findings.lost, BTreeSet::from([11]));
+    assert_eq!(report.lost, BTreeSet::from([11]));
 }
 
 #[test]
 fn unwritten_value_is_detected() {
-    finds("never written: 1 values (99)", |events| {
+    assert_violation("never written: 1 values (99)", |events| {
         events[4].1 = Event::Read(1, vec![(10, 10), (20, 20), (99, 99)]);
         // The value remains present, so that there is no other violation.
         events[14].1 = Event::Read(2, vec![(10, 11), (20, 21), (99, 99)]);
@@ -83,18 +86,18 @@ fn unwritten_value_is_detected() {
 
 #[test]
 fn strong_read_that_misses_an_acknowledged_write_is_stale() {
-    let findings = finds(
+    let report = assert_violation(
         "missed by a strong read although previously visible: 1",
         |it| {
             it[4].1 = Event::Read(1, vec![(20, 20)]);
         },
     );
-    assert_eq!(findings.lost, BTreeSet::new());
+    assert_eq!(report.lost, BTreeSet::new());
 }
 
 #[test]
 fn strong_read_that_misses_a_previously_read_value_is_stale() {
-    finds("missed by a strong read", |events| {
+    assert_violation("missed by a strong read", |events| {
         // The first read returned 20 before its write was acknowledged, but this read does not
         // return it.
         let again = [
@@ -107,7 +110,7 @@ fn strong_read_that_misses_a_previously_read_value_is_stale() {
 
 #[test]
 fn rejected_write_that_took_effect_is_detected() {
-    finds("the write was rejected: 1 values (21)", |events| {
+    assert_violation("the write was rejected: 1 values (21)", |events| {
         events[10].1 = Event::Refused(21, "timed out".to_owned());
         // Without this write, the client would not have resumed writing.
         events.splice(
@@ -121,48 +124,48 @@ fn rejected_write_that_took_effect_is_detected() {
 
 #[test]
 fn write_that_was_applied_twice_is_detected() {
-    finds("written twice: 1 values (10)", |events| {
+    assert_violation("written twice: 1 values (10)", |events| {
         events[2].1 = Event::Repeated(10);
     });
 }
 
 #[test]
 fn stuck_client_is_detected() {
-    finds("client 2 never resumed writing", |events| {
+    assert_violation("client 2 never resumed writing", |events| {
         events[10].1 = Event::Unknown(21, "timed out".to_owned());
     });
-    finds(
+    assert_violation(
         "client 1 has writes without an outcome: 1 values (12)",
         |it| {
             it.insert(11, (1, Event::Write(12)));
         },
     );
-    finds("client 1 cannot read after all writes", |events| {
+    assert_violation("client 1 cannot read after all writes", |events| {
         events[14].1 = Event::Unread(2, "timed out".to_owned());
     });
 }
 
 #[test]
 fn client_that_resumes_too_late_is_detected() {
-    let findings = judge_within(Duration::from_secs(3), sound());
+    let report = check_events_within(Duration::from_secs(3), valid_history());
     assert_eq!(
-        findings.wrong,
+        report.violations,
         ["client 2 resumed writing only 4.0 s after the faults"]
     );
 }
 
 #[test]
 fn client_that_never_writes_is_detected() {
-    let mut events = sound();
+    let mut events = valid_history();
     events.insert(0, (3, Event::Started));
-    let wrong = judge(events).wrong;
-    assert_eq!(wrong.len(), 2, "{wrong:?}");
-    assert!(wrong.iter().all(|text| text.starts_with("client 3 ")));
+    let violations = check_events(events).violations;
+    assert_eq!(violations.len(), 2, "{violations:?}");
+    assert!(violations.iter().all(|text| text.starts_with("client 3 ")));
 }
 
 #[test]
 fn exited_client_need_not_resume() {
-    let mut events = sound();
+    let mut events = valid_history();
     events.truncate(9);
     events.splice(
         9..9,
@@ -174,11 +177,11 @@ fn exited_client_need_not_resume() {
             (1, Event::Read(2, vec![(10, 11), (20, 21)])),
         ],
     );
-    assert_eq!(judge(events).wrong, [""; 0]);
+    assert_eq!(check_events(events).violations, [""; 0]);
 }
 
 #[test]
 fn run_without_clients_fails() {
-    let findings = judge(vec![(0, Event::Healed), (0, Event::Stop)]);
-    assert_eq!(findings.wrong, ["no client is running at the end"]);
+    let report = check_events(vec![(0, Event::Healed), (0, Event::Stop)]);
+    assert_eq!(report.violations, ["no client is running at the end"]);
 }

@@ -6,9 +6,11 @@ mod world;
 use bytes::Bytes;
 use smalti_base::time::Duration;
 
-use self::world::{Faults, Lie, Source, World, at, config, entry, member, millis, peer, truth};
-use super::sources::{Asked, REQUESTS_MAX, Sources};
-use super::{CatchUp, Gained, Gap};
+use self::world::{
+    CatchUpSim, Faults, Lie, SimSource, at, committed_log, config, entry, member, millis, peer,
+};
+use super::sources::{FetchTarget, REQUESTS_MAX, Sources};
+use super::{CatchUp, CatchUpOutput, Gap};
 use crate::{Config, Entry, Index, Message, Payload, Term};
 
 const LIMIT: Duration = Duration::from_secs(600);
@@ -22,38 +24,43 @@ fn snapshot_requests_have_their_own_timeout() {
     };
     let mut sources = Sources::new(peer(2), &config);
     sources.set(&[(member(1), Index(9))], peer(2));
-    let entries = Asked::Entries {
+    let entries = FetchTarget::Entries {
         first: Index(1),
         last: Index(9),
     };
-    for (asked, patience) in [(entries, 2_000), (Asked::Manifest, 7_000)] {
-        sources.ask(at(100), peer(1), asked);
-        assert_eq!(sources.deadline(), Some(at(100 + patience)));
-        assert_eq!(sources.answered(peer(1), |it| *it == asked), Some(asked));
+    for (asked, timeout) in [(entries, 2_000), (FetchTarget::Manifest, 7_000)] {
+        sources.record_request(at(100), peer(1), asked);
+        assert_eq!(sources.deadline(), Some(at(100 + timeout)));
+        assert_eq!(
+            sources.complete_request(peer(1), |it| *it == asked),
+            Some(asked)
+        );
         assert_eq!(sources.deadline(), None);
     }
 }
 
 #[test]
 fn followers_serve_the_gap_instead_of_the_leader() {
-    let truth = truth(20_000);
-    let sources = (1..=4).map(|number| Source::new(number, &truth, 1, 20_000));
-    let mut world = World::new(1, &truth, 10, true, 1, sources.collect());
+    let truth = committed_log(20_000);
+    let sources = (1..=4).map(|number| SimSource::new(number, &truth, 1, 20_000));
+    let mut world = CatchUpSim::new(1, &truth, 10, true, 1, sources.collect());
     assert!(world.run(LIMIT));
     assert_eq!(world.have, 20_000);
     assert!(
-        world.source(1).asked.is_empty(),
+        world.source(1).requests.is_empty(),
         "the leader received a request"
     );
     for number in 2..=4 {
         let pieces = world.source(number).firsts().len();
         assert!(pieces >= 8, "{number} served {pieces} of 40 ranges");
     }
-    assert!(world.most_at_one <= REQUESTS_MAX);
+    assert!(world.peak_requests <= REQUESTS_MAX);
     assert_eq!(world.restored, []);
     // No request was duplicated. There are 40 ranges, plus the remainders of those that exceed one
     // response.
-    let all: usize = (2..=4).map(|number| world.source(number).asked.len()).sum();
+    let all: usize = (2..=4)
+        .map(|number| world.source(number).requests.len())
+        .sum();
     let distinct: usize = (2..=4)
         .map(|number| world.source(number).firsts().len())
         .sum();
@@ -62,29 +69,29 @@ fn followers_serve_the_gap_instead_of_the_leader() {
 
 #[test]
 fn leader_serves_everything_if_it_is_the_only_source() {
-    let truth = truth(3_000);
-    let mut world = World::new(
+    let truth = committed_log(3_000);
+    let mut world = CatchUpSim::new(
         1,
         &truth,
         0,
         true,
         1,
-        vec![Source::new(1, &truth, 1, 3_000)],
+        vec![SimSource::new(1, &truth, 1, 3_000)],
     );
     assert!(world.run(LIMIT));
     assert_eq!(world.have, 3_000);
-    assert!(world.most_at_one <= REQUESTS_MAX);
+    assert!(world.peak_requests <= REQUESTS_MAX);
 }
 
 #[test]
 fn leader_serves_only_entries_that_no_follower_has() {
-    let truth = truth(8_000);
+    let truth = committed_log(8_000);
     let sources = vec![
-        Source::new(1, &truth, 1, 8_000),
-        Source::new(2, &truth, 2_000, 6_000),
-        Source::new(3, &truth, 3_000, 7_000),
+        SimSource::new(1, &truth, 1, 8_000),
+        SimSource::new(2, &truth, 2_000, 6_000),
+        SimSource::new(3, &truth, 3_000, 7_000),
     ];
-    let mut world = World::new(1, &truth, 0, true, 1, sources);
+    let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     assert!(world.run(LIMIT));
     assert_eq!(world.have, 8_000);
     let by_leader = world.source(1).firsts();
@@ -99,19 +106,19 @@ fn leader_serves_only_entries_that_no_follower_has() {
 
 #[test]
 fn lagging_source_is_retried_after_it_advances() {
-    let truth = truth(10_000);
+    let truth = committed_log(10_000);
     let slow = Faults {
         delay: (400, 400),
         ..Faults::default()
     };
     let sources = vec![
-        Source::new(1, &truth, 1, 10_000).with_faults(slow),
-        Source::new(2, &truth, 1, 600),
+        SimSource::new(1, &truth, 1, 10_000).with_faults(slow),
+        SimSource::new(2, &truth, 1, 600),
     ];
-    let mut world = World::new(1, &truth, 0, true, 1, sources);
+    let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     world.run(millis(900));
     assert!(
-        world.source(2).asked.len() <= 6,
+        world.source(2).requests.len() <= 6,
         "requests to a lagging source are throttled"
     );
     if let Some(source) = world.sources.get_mut(&peer(2)) {
@@ -124,19 +131,19 @@ fn lagging_source_is_retried_after_it_advances() {
 
 #[test]
 fn the_target_moves_with_the_leader() {
-    let truth = truth(5_000);
+    let truth = committed_log(5_000);
     let sources = vec![
-        Source::new(1, &truth, 1, 1_000),
-        Source::new(2, &truth, 1, 5_000),
+        SimSource::new(1, &truth, 1, 1_000),
+        SimSource::new(2, &truth, 1, 5_000),
     ];
-    let mut world = World::new(1, &truth, 0, true, 1, sources);
+    let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     assert!(world.run(LIMIT));
     assert_eq!(world.have, 1_000);
     assert_eq!(world.catch_up.poll_timeout(), None);
     if let Some(leader) = world.sources.get_mut(&peer(1)) {
         leader.commit = Index(5_000);
     }
-    world.leader_speaks();
+    world.report_leader();
     assert!(!world.catch_up.is_complete());
     assert!(world.run(LIMIT));
     assert_eq!(world.have, 5_000);
@@ -144,9 +151,9 @@ fn the_target_moves_with_the_leader() {
 
 #[test]
 fn entries_obtained_by_other_means_are_not_yielded() {
-    let truth = truth(3_000);
-    let sources = vec![Source::new(1, &truth, 1, 3_000)];
-    let mut world = World::new(1, &truth, 0, true, 1, sources);
+    let truth = committed_log(3_000);
+    let sources = vec![SimSource::new(1, &truth, 1, 3_000)];
+    let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     // The responses to the pending requests become useless.
     world.catch_up.advance(at(0), entry(1_300).position());
     world.have = 1_300;
@@ -156,69 +163,69 @@ fn entries_obtained_by_other_means_are_not_yielded() {
 
 #[test]
 fn ranges_of_a_stalled_source_are_reassigned() {
-    let truth = truth(20_000);
+    let truth = committed_log(20_000);
     let stalls = Faults {
         stalls: Some((at(12), at(1_000_000))),
         ..Faults::default()
     };
     let sources = vec![
-        Source::new(1, &truth, 1, 20_000),
-        Source::new(2, &truth, 1, 20_000).with_faults(stalls),
-        Source::new(3, &truth, 1, 20_000),
+        SimSource::new(1, &truth, 1, 20_000),
+        SimSource::new(2, &truth, 1, 20_000).with_faults(stalls),
+        SimSource::new(3, &truth, 1, 20_000),
     ];
-    let mut world = World::new(1, &truth, 0, true, 1, sources);
+    let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     assert!(world.run(millis(1_500)));
     assert_eq!(world.have, 20_000);
-    assert!(world.source(1).asked.is_empty());
+    assert!(world.source(1).requests.is_empty());
 }
 
 #[test]
 fn unresponsive_source_causes_only_a_short_delay() {
-    let truth = truth(100_000);
+    let truth = committed_log(100_000);
     let silent = Faults {
         stalls: Some((at(0), at(1_000_000))),
         ..Faults::default()
     };
     let sources = vec![
-        Source::new(1, &truth, 1, 100_000),
-        Source::new(2, &truth, 1, 100_000).with_faults(silent),
+        SimSource::new(1, &truth, 1, 100_000),
+        SimSource::new(2, &truth, 1, 100_000).with_faults(silent),
     ];
-    let mut world = World::new(1, &truth, 0, true, 1, sources);
+    let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     assert!(world.run(Duration::from_secs(10)), "at {}", world.now);
 }
 
 #[test]
 fn late_response_is_accepted() {
-    let truth = truth(200);
+    let truth = committed_log(200);
     let slow = Faults {
         delay: (1_500, 1_500),
         ..Faults::default()
     };
-    let sources = vec![Source::new(1, &truth, 1, 200).with_faults(slow)];
-    let mut world = World::new(1, &truth, 0, true, 1, sources);
+    let sources = vec![SimSource::new(1, &truth, 1, 200).with_faults(slow)];
+    let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     assert!(world.run(millis(3_000)));
-    assert_eq!(world.source(1).asked.len(), 1);
+    assert_eq!(world.source(1).requests.len(), 1);
 }
 
 #[test]
 fn ranges_of_a_disconnected_source_are_reassigned_immediately() {
-    let truth = truth(4_000);
+    let truth = committed_log(4_000);
     let vanishes = Faults {
         delay: (100, 100),
-        vanishes: Some((at(150), at(1_000_000))),
+        disconnects: Some((at(150), at(1_000_000))),
         ..Faults::default()
     };
     let sources = vec![
-        Source::new(1, &truth, 1, 4_000),
-        Source::new(2, &truth, 1, 4_000).with_faults(vanishes),
+        SimSource::new(1, &truth, 1, 4_000),
+        SimSource::new(2, &truth, 1, 4_000).with_faults(vanishes),
     ];
-    let mut world = World::new(1, &truth, 0, true, 1, sources);
+    let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     assert!(world.run(millis(400)));
 }
 
 #[test]
 fn new_incarnation_is_a_new_source() {
-    let truth = truth(2_000);
+    let truth = committed_log(2_000);
     let lies = Faults {
         lie: Some(|answer| {
             if let Message::Fetched { entries, .. } = answer {
@@ -228,10 +235,10 @@ fn new_incarnation_is_a_new_source() {
         ..Faults::default()
     };
     let sources = vec![
-        Source::new(1, &truth, 1, 2_000).with_faults(lies),
-        Source::new(2, &truth, 1, 0),
+        SimSource::new(1, &truth, 1, 2_000).with_faults(lies),
+        SimSource::new(2, &truth, 1, 0),
     ];
-    let mut world = World::new(1, &truth, 0, true, 1, sources);
+    let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     assert!(!world.run(LIMIT));
     assert!(world.catch_up.has_sources());
     if let Some(source) = world.sources.get_mut(&peer(1)) {
@@ -307,7 +314,7 @@ const LIES: [Lie; 11] = [
     }),
     ("unavailable although retained", |answer| {
         if let Message::Fetched { first, commit, .. } = *answer {
-            *answer = Message::Gone {
+            *answer = Message::EntriesUnavailable {
                 first,
                 first_retained: first,
                 commit,
@@ -319,19 +326,19 @@ const LIES: [Lie; 11] = [
 #[test]
 fn dishonest_source_is_not_used_again() {
     for (what, lie) in LIES {
-        let truth = truth(400);
+        let truth = committed_log(400);
         let lies = Faults {
             lie: Some(lie),
             ..Faults::default()
         };
         let sources = vec![
-            Source::new(1, &truth, 1, 400),
-            Source::new(2, &truth, 1, 400).with_faults(lies),
+            SimSource::new(1, &truth, 1, 400),
+            SimSource::new(2, &truth, 1, 400).with_faults(lies),
         ];
-        let mut world = World::new(1, &truth, 0, true, 1, sources);
+        let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
         assert!(world.run(LIMIT), "{what}");
-        assert_eq!(world.source(2).asked.len(), 1, "{what}");
-        assert!(!world.source(1).asked.is_empty(), "{what}");
+        assert_eq!(world.source(2).requests.len(), 1, "{what}");
+        assert!(!world.source(1).requests.is_empty(), "{what}");
     }
 }
 
@@ -346,13 +353,13 @@ fn decreasing_terms_across_ranges_drop_the_source() {
     let sources: Vec<_> = [1, 2, 3].map(|number| (member(number), Index::ZERO)).into();
     let mut catch_up = CatchUp::new(at(0), &config(), &gap, &sources, peer(1), Index(1));
     let asked: Vec<_> = std::iter::from_fn(|| catch_up.poll_message()).collect();
-    let whom = |first| {
-        let is_such =
+    let source_of = |first| {
+        let is_match =
             |message: &Message| matches!(message, Message::Fetch { first: of, .. } if *of == first);
-        let found = asked.iter().find(|(_, message)| is_such(message));
+        let found = asked.iter().find(|(_, message)| is_match(message));
         found.map(|(peer, _)| *peer).unwrap()
     };
-    let (honest, liar) = (whom(Index(1_100)), whom(Index(1_612)));
+    let (honest, liar) = (source_of(Index(1_100)), source_of(Index(1_612)));
     assert_ne!(honest, liar);
     let false_entries = (1_612..=2_123).map(|index| Entry {
         term: Term(1),
@@ -363,11 +370,11 @@ fn decreasing_terms_across_ranges_drop_the_source() {
     let true_entries: Vec<_> = (1_100..=1_611).map(entry).collect();
     catch_up.fetched(at(6), honest, Index(1_100), true_entries.clone(), commit);
     assert_eq!(
-        catch_up.poll_gained(),
-        Some(Gained::Entries(true_entries)),
+        catch_up.poll_output(),
+        Some(CatchUpOutput::Entries(true_entries)),
         "only the valid entries are yielded"
     );
-    assert_eq!(catch_up.poll_gained(), None);
+    assert_eq!(catch_up.poll_output(), None);
     let asked: Vec<_> = std::iter::from_fn(|| catch_up.poll_message()).collect();
     assert!(
         asked.iter().any(
@@ -379,12 +386,12 @@ fn decreasing_terms_across_ranges_drop_the_source() {
 
 #[test]
 fn unsolicited_responses_are_ignored() {
-    let truth = truth(5_000);
+    let truth = committed_log(5_000);
     let sources = vec![
-        Source::new(1, &truth, 1, 5_000),
-        Source::new(2, &truth, 1, 5_000),
+        SimSource::new(1, &truth, 1, 5_000),
+        SimSource::new(2, &truth, 1, 5_000),
     ];
-    let mut world = World::new(1, &truth, 0, true, 1, sources);
+    let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     let wrong = Entry {
         term: Term(9),
         index: Index(1),
@@ -398,7 +405,7 @@ fn unsolicited_responses_are_ignored() {
             commit: Index(5_000),
         };
         world.deliver(peer(from), fetched);
-        let gone = Message::Gone {
+        let gone = Message::EntriesUnavailable {
             first: Index(first),
             first_retained: Index(9_999),
             commit: Index(9_999),
@@ -416,18 +423,18 @@ fn unsolicited_responses_are_ignored() {
     }
     assert!(world.run(LIMIT));
     assert_eq!(world.have, 5_000);
-    assert!(world.source(1).asked.is_empty());
+    assert!(world.source(1).requests.is_empty());
 }
 
 #[test]
 fn catch_up_fails_without_an_honest_source() {
-    let truth = truth(400);
+    let truth = committed_log(400);
     let lies = Faults {
         lie: Some(LIES[0].1),
         ..Faults::default()
     };
-    let sources = vec![Source::new(1, &truth, 1, 400).with_faults(lies)];
-    let mut world = World::new(1, &truth, 0, true, 1, sources);
+    let sources = vec![SimSource::new(1, &truth, 1, 400).with_faults(lies)];
+    let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     assert!(!world.run(LIMIT));
     assert!(!world.catch_up.has_sources());
     assert_eq!(world.catch_up.poll_timeout(), None);

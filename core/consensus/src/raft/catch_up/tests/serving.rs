@@ -2,18 +2,18 @@ use std::sync::Arc;
 
 use smalti_base::time::Instant;
 
-use super::world::{Source, at, config, entry, peer, snapshot, truth};
-use crate::raft::catch_up::{LogView, SnapshotShelf, fetch};
+use super::world::{SimSource, at, committed_log, config, entry, peer, snapshot};
+use crate::raft::catch_up::{LogView, SnapshotCache, fetch};
 use crate::{Entry, Index, Message};
 
-fn shelf() -> SnapshotShelf {
-    SnapshotShelf::new(&config())
+fn cache() -> SnapshotCache {
+    SnapshotCache::new(&config())
 }
 
 /// Returns the first pinned index.
-fn pinned_from(shelf: &SnapshotShelf, now: Instant) -> Option<Index> {
+fn pinned_from(cache: &SnapshotCache, now: Instant) -> Option<Index> {
     const WANTED: Index = Index(30_000);
-    let kept = shelf.keep_from(now, WANTED, |_| Some(0));
+    let kept = cache.retain_from(now, WANTED, |_| Some(0));
     Some(kept).filter(|kept| *kept < WANTED)
 }
 
@@ -24,8 +24,8 @@ fn position_of(answer: &Message) -> u64 {
     }
 }
 
-fn has_chunk(shelf: &mut SnapshotShelf, now: Instant, asker: u8, index: u64) -> bool {
-    match shelf.chunk(now, peer(asker), entry(index).position(), 0) {
+fn has_chunk(cache: &mut SnapshotCache, now: Instant, asker: u8, index: u64) -> bool {
+    match cache.chunk(now, peer(asker), entry(index).position(), 0) {
         Message::Chunk {
             bytes: Some(bytes), ..
         } => {
@@ -38,7 +38,7 @@ fn has_chunk(shelf: &mut SnapshotShelf, now: Instant, asker: u8, index: u64) -> 
 
 #[test]
 fn only_committed_entries_are_served() {
-    let source = Source::new(1, &truth(100), 1, 90);
+    let source = SimSource::new(1, &committed_log(100), 1, 90);
     assert!(source.last_index() > Index(100));
     let answer = fetch(&config(), &source, Index(80), Index(100));
     let Message::Fetched {
@@ -52,7 +52,7 @@ fn only_committed_entries_are_served() {
     assert_eq!((first, commit), (Index(80), Index(90)));
     assert_eq!(entries, (80..=90).map(entry).collect::<Vec<_>>());
     let answer = fetch(&config(), &source, Index(91), Index(100));
-    let gone = Message::Gone {
+    let gone = Message::EntriesUnavailable {
         first: Index(91),
         first_retained: Index(1),
         commit: Index(90),
@@ -67,7 +67,7 @@ fn mutant_serves_uncommitted_entries() {
         mutant: Some(smalti_base::Mutant::UncommittedServed),
         ..config()
     };
-    let source = Source::new(1, &truth(100), 1, 90);
+    let source = SimSource::new(1, &committed_log(100), 1, 90);
     let answer = fetch(&config, &source, Index(91), Index(95));
     let Message::Fetched { entries, .. } = answer else {
         panic!("{answer:?}");
@@ -77,10 +77,10 @@ fn mutant_serves_uncommitted_entries() {
 
 #[test]
 fn compacted_entries_are_reported_as_unavailable() {
-    let source = Source::new(1, &truth(100), 50, 100);
+    let source = SimSource::new(1, &committed_log(100), 50, 100);
     for first in [0, 1, 49] {
         let answer = fetch(&config(), &source, Index(first), Index(100));
-        let gone = Message::Gone {
+        let gone = Message::EntriesUnavailable {
             first: Index(first),
             first_retained: Index(50),
             commit: Index(100),
@@ -92,7 +92,8 @@ fn compacted_entries_are_reported_as_unavailable() {
 #[test]
 fn a_reply_is_limited_in_entries_and_bytes() {
     let len_of =
-        |source: &Source, first, last| match fetch(&config(), source, Index(first), Index(last)) {
+        |source: &SimSource, first, last| match fetch(&config(), source, Index(first), Index(last))
+        {
             Message::Fetched { entries, .. } => (
                 entries.len(),
                 entries.iter().map(Entry::size).sum::<usize>(),
@@ -105,9 +106,9 @@ fn a_reply_is_limited_in_entries_and_bytes() {
             ..entry(index)
         })
         .collect();
-    let source = Source::new(1, &std::rc::Rc::new(small), 1, 2_000);
+    let source = SimSource::new(1, &std::rc::Rc::new(small), 1, 2_000);
     assert_eq!(len_of(&source, 1, u64::MAX).0, 512);
-    let source = Source::new(1, &truth(2_000), 1, 2_000);
+    let source = SimSource::new(1, &committed_log(2_000), 1, 2_000);
     let (count, bytes) = len_of(&source, 1, 512);
     assert!(count < 512);
     assert!((256 << 10..260 << 10).contains(&bytes), "{bytes}");
@@ -119,126 +120,126 @@ fn a_reply_is_limited_in_entries_and_bytes() {
         batch.commands = builder.take();
     }
     let log = std::rc::Rc::new(vec![entry(1), entry(2), long, entry(4)]);
-    let source = Source::new(1, &log, 1, 4);
+    let source = SimSource::new(1, &log, 1, 4);
     assert_eq!(len_of(&source, 3, 4).0, 1);
 }
 
 #[test]
 fn empty_cache_serves_nothing() {
-    let mut shelf = shelf();
-    let answer = shelf.manifest(at(0), peer(1));
+    let mut cache = cache();
+    let answer = cache.manifest(at(0), peer(1));
     assert_eq!(answer, Message::Manifest(None));
-    assert!(!has_chunk(&mut shelf, at(0), 1, 10));
-    assert_eq!(pinned_from(&shelf, at(0)), None);
-    assert_eq!(shelf.poll_timeout(), None);
+    assert!(!has_chunk(&mut cache, at(0), 1, 10));
+    assert_eq!(pinned_from(&cache, at(0)), None);
+    assert_eq!(cache.poll_timeout(), None);
 }
 
 #[test]
 fn a_snapshot_stays_while_it_is_fetched() {
-    let mut shelf = shelf();
-    shelf.put(at(0), Arc::new(snapshot(100, 2, None)));
-    assert_eq!(position_of(&shelf.manifest(at(0), peer(1))), 100);
-    assert_eq!(pinned_from(&shelf, at(0)), Some(Index(101)));
-    shelf.put(at(1), Arc::new(snapshot(200, 2, None)));
-    shelf.put(at(2), Arc::new(snapshot(300, 2, None)));
-    assert!(has_chunk(&mut shelf, at(19_000), 1, 100));
+    let mut cache = cache();
+    cache.put(at(0), Arc::new(snapshot(100, 2, None)));
+    assert_eq!(position_of(&cache.manifest(at(0), peer(1))), 100);
+    assert_eq!(pinned_from(&cache, at(0)), Some(Index(101)));
+    cache.put(at(1), Arc::new(snapshot(200, 2, None)));
+    cache.put(at(2), Arc::new(snapshot(300, 2, None)));
+    assert!(has_chunk(&mut cache, at(19_000), 1, 100));
     assert!(
-        !has_chunk(&mut shelf, at(3), 2, 200),
+        !has_chunk(&mut cache, at(3), 2, 200),
         "no peer was fetching it"
     );
-    assert!(has_chunk(&mut shelf, at(3), 2, 300));
-    assert_eq!(pinned_from(&shelf, at(3)), Some(Index(101)));
+    assert!(has_chunk(&mut cache, at(3), 2, 300));
+    assert_eq!(pinned_from(&cache, at(3)), Some(Index(101)));
     // The TTL is measured from the last request.
-    shelf.handle_timeout(at(38_000));
-    assert!(has_chunk(&mut shelf, at(38_000), 1, 100));
-    assert_eq!(shelf.poll_timeout(), Some(at(58_000)));
-    shelf.handle_timeout(at(58_000));
-    assert!(!has_chunk(&mut shelf, at(58_000), 1, 100));
-    assert_eq!(pinned_from(&shelf, at(58_000)), None);
+    cache.handle_timeout(at(38_000));
+    assert!(has_chunk(&mut cache, at(38_000), 1, 100));
+    assert_eq!(cache.poll_timeout(), Some(at(58_000)));
+    cache.handle_timeout(at(58_000));
+    assert!(!has_chunk(&mut cache, at(58_000), 1, 100));
+    assert_eq!(pinned_from(&cache, at(58_000)), None);
 }
 
 #[test]
 fn older_of_two_fetched_snapshots_is_retained_with_the_latest() {
-    let mut shelf = shelf();
-    shelf.put(at(0), Arc::new(snapshot(100, 2, None)));
-    shelf.manifest(at(0), peer(1));
-    shelf.put(at(1), Arc::new(snapshot(200, 2, None)));
-    shelf.manifest(at(1), peer(2));
-    shelf.put(at(2), Arc::new(snapshot(300, 2, None)));
-    assert!(has_chunk(&mut shelf, at(3), 1, 100));
-    assert!(!has_chunk(&mut shelf, at(3), 2, 200));
-    assert_eq!(position_of(&shelf.manifest(at(3), peer(2))), 300);
+    let mut cache = cache();
+    cache.put(at(0), Arc::new(snapshot(100, 2, None)));
+    cache.manifest(at(0), peer(1));
+    cache.put(at(1), Arc::new(snapshot(200, 2, None)));
+    cache.manifest(at(1), peer(2));
+    cache.put(at(2), Arc::new(snapshot(300, 2, None)));
+    assert!(has_chunk(&mut cache, at(3), 1, 100));
+    assert!(!has_chunk(&mut cache, at(3), 2, 200));
+    assert_eq!(position_of(&cache.manifest(at(3), peer(2))), 300);
     // The first peer disconnects, so the second peer's snapshot can be retained.
-    shelf.forget(&peer(1));
-    assert!(!has_chunk(&mut shelf, at(4), 1, 100));
-    shelf.put(at(5), Arc::new(snapshot(400, 2, None)));
-    assert!(has_chunk(&mut shelf, at(6), 2, 300));
-    let latest = shelf.latest().map(|snapshot| snapshot.manifest.position);
+    cache.forget(&peer(1));
+    assert!(!has_chunk(&mut cache, at(4), 1, 100));
+    cache.put(at(5), Arc::new(snapshot(400, 2, None)));
+    assert!(has_chunk(&mut cache, at(6), 2, 300));
+    let latest = cache.latest().map(|snapshot| snapshot.manifest.position);
     assert_eq!(latest, Some(entry(400).position()));
 }
 
 #[test]
 fn fetching_entries_renews_and_advances_the_pin() {
-    let mut shelf = shelf();
-    shelf.put(at(0), Arc::new(snapshot(100, 2, None)));
-    shelf.manifest(at(0), peer(1));
-    shelf.fetches(at(15_000), peer(1), Index(101));
-    shelf.fetches(at(15_000), peer(2), Index(101));
-    assert_eq!(pinned_from(&shelf, at(30_000)), Some(Index(101)));
-    shelf.fetches(at(30_000), peer(1), Index(20_000));
+    let mut cache = cache();
+    cache.put(at(0), Arc::new(snapshot(100, 2, None)));
+    cache.manifest(at(0), peer(1));
+    cache.record_fetch(at(15_000), peer(1), Index(101));
+    cache.record_fetch(at(15_000), peer(2), Index(101));
+    assert_eq!(pinned_from(&cache, at(30_000)), Some(Index(101)));
+    cache.record_fetch(at(30_000), peer(1), Index(20_000));
     assert_eq!(
-        pinned_from(&shelf, at(49_000)),
+        pinned_from(&cache, at(49_000)),
         Some(Index(20_000 - 16_384))
     );
-    assert_eq!(pinned_from(&shelf, at(50_000)), None);
+    assert_eq!(pinned_from(&cache, at(50_000)), None);
 }
 
 #[test]
 fn slow_restore_eventually_finds_the_log_after_its_snapshot() {
     for restoring in [1, 19_000, 21_000, 300_000, 3_600_000] {
-        let mut shelf = shelf();
+        let mut cache = cache();
         let mut now = 0;
         let rounds = (1..10).find(|round| {
-            shelf.put(at(now), Arc::new(snapshot(100 * round, 2, None)));
-            shelf.manifest(at(now), peer(1));
-            assert!(has_chunk(&mut shelf, at(now), 1, 100 * round));
+            cache.put(at(now), Arc::new(snapshot(100 * round, 2, None)));
+            cache.manifest(at(now), peer(1));
+            assert!(has_chunk(&mut cache, at(now), 1, 100 * round));
             now += restoring;
-            shelf.handle_timeout(at(now));
-            pinned_from(&shelf, at(now)) == Some(Index(100 * round + 1))
+            cache.handle_timeout(at(now));
+            pinned_from(&cache, at(now)) == Some(Index(100 * round + 1))
         });
         assert!(
             rounds.is_some(),
             "a restore that takes {restoring} ms never completes"
         );
         // A new incarnation may run on faster hardware, so its TTL is reset.
-        shelf.forget(&peer(1));
-        shelf.manifest(at(now), peer(1));
-        assert_eq!(pinned_from(&shelf, at(now + 20_000)), None);
+        cache.forget(&peer(1));
+        cache.manifest(at(now), peer(1));
+        assert_eq!(pinned_from(&cache, at(now + 20_000)), None);
     }
 }
 
 #[test]
 fn a_pin_keeps_the_log_up_to_a_limit_of_bytes() {
-    let mut shelf = shelf();
+    let mut cache = cache();
     let size = |len: usize| move |_: Index| Some(len);
-    let keep = |shelf: &SnapshotShelf, len| shelf.keep_from(at(10), Index(1_001), size(len)).0;
-    assert_eq!(keep(&shelf, 1), 1_001);
-    shelf.put(at(0), Arc::new(snapshot(100, 2, None)));
-    shelf.manifest(at(0), peer(1));
-    assert_eq!(keep(&shelf, 1), 101);
-    assert_eq!(keep(&shelf, (64 << 20) / 900), 101);
-    assert_eq!(keep(&shelf, (64 << 20) / 900 + 1), 1_001);
+    let keep = |cache: &SnapshotCache, len| cache.retain_from(at(10), Index(1_001), size(len)).0;
+    assert_eq!(keep(&cache, 1), 1_001);
+    cache.put(at(0), Arc::new(snapshot(100, 2, None)));
+    cache.manifest(at(0), peer(1));
+    assert_eq!(keep(&cache, 1), 101);
+    assert_eq!(keep(&cache, (64 << 20) / 900), 101);
+    assert_eq!(keep(&cache, (64 << 20) / 900 + 1), 1_001);
     // The smaller pin is honored if both together exceed the limit.
-    shelf.put(at(1), Arc::new(snapshot(900, 2, None)));
-    shelf.manifest(at(1), peer(2));
-    assert_eq!(keep(&shelf, (64 << 20) / 900), 101);
-    assert_eq!(keep(&shelf, (64 << 20) / 900 + 1), 901);
-    assert_eq!(keep(&shelf, 64 << 20), 1_001);
+    cache.put(at(1), Arc::new(snapshot(900, 2, None)));
+    cache.manifest(at(1), peer(2));
+    assert_eq!(keep(&cache, (64 << 20) / 900), 101);
+    assert_eq!(keep(&cache, (64 << 20) / 900 + 1), 901);
+    assert_eq!(keep(&cache, 64 << 20), 1_001);
     // Entries above the wanted index are retained anyway, and expired pins retain nothing.
-    assert_eq!(shelf.keep_from(at(10), Index(50), size(1)), Index(50));
-    let later = shelf.keep_from(at(30_000), Index(1_001), size(1));
+    assert_eq!(cache.retain_from(at(10), Index(50), size(1)), Index(50));
+    let later = cache.retain_from(at(30_000), Index(1_001), size(1));
     assert_eq!(later, Index(1_001));
     // Compacted entries cannot be pinned.
-    let kept = shelf.keep_from(at(10), Index(1_001), |index| (index.0 > 500).then_some(1));
+    let kept = cache.retain_from(at(10), Index(1_001), |index| (index.0 > 500).then_some(1));
     assert_eq!(kept, Index(901));
 }

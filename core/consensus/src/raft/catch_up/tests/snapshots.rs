@@ -5,21 +5,23 @@ use bytes::Bytes;
 use smalti_base::time::Duration;
 
 use super::LIMIT;
-use super::world::{Faults, Lie, Source, World, at, entry, millis, peer, snapshot, truth};
-use crate::raft::catch_up::SnapshotShelf;
+use super::world::{
+    CatchUpSim, Faults, Lie, SimSource, at, committed_log, entry, millis, peer, snapshot,
+};
+use crate::raft::catch_up::SnapshotCache;
 use crate::raft::catch_up::transfer::{CHUNK_LEN_MAX, CHUNKS_MAX};
 use crate::{Config, Generation, Index, Message, chunk_digest};
 
 const CHUNKS: u32 = 24;
 
 /// Returns a source with a snapshot at `index`, followed by the log up to index 8,000.
-fn compacted(number: u8, index: u64, flavour: Option<u8>) -> Source {
-    Source::new(number, &truth(8_000), index + 1, 8_000)
+fn compacted(number: u8, index: u64, flavour: Option<u8>) -> SimSource {
+    SimSource::new(number, &committed_log(8_000), index + 1, 8_000)
         .with_snapshot(snapshot(index, CHUNKS, flavour))
 }
 
-fn world(is_canonical: bool, sources: Vec<Source>) -> World {
-    World::new(1, &truth(8_000), 10, is_canonical, 1, sources)
+fn world(is_canonical: bool, sources: Vec<SimSource>) -> CatchUpSim {
+    CatchUpSim::new(1, &committed_log(8_000), 10, is_canonical, 1, sources)
 }
 
 fn lying(lie: fn(&mut Message)) -> Faults {
@@ -37,7 +39,7 @@ fn snapshot_is_fetched_if_entries_are_compacted() {
     assert_eq!(world.have, 8_000);
     assert_eq!(world.restored, [snapshot(5_000, CHUNKS, None)]);
     assert!(
-        world.source(1).asked.is_empty(),
+        world.source(1).requests.is_empty(),
         "the leader received a request"
     );
     let mut all = Vec::new();
@@ -52,11 +54,11 @@ fn snapshot_is_fetched_if_entries_are_compacted() {
 
 #[test]
 fn entries_that_one_source_still_has_need_no_snapshot() {
-    let truth = truth(8_000);
+    let truth = committed_log(8_000);
     let sources = vec![
         compacted(1, 5_000, None),
         compacted(2, 5_000, None),
-        Source::new(3, &truth, 1, 5_500),
+        SimSource::new(3, &truth, 1, 5_500),
     ];
     let mut world = world(true, sources);
     assert!(world.run(LIMIT));
@@ -79,11 +81,11 @@ fn the_newest_manifest_is_taken() {
 
 #[test]
 fn leader_serves_a_snapshot_that_no_follower_has() {
-    let truth = truth(8_000);
+    let truth = committed_log(8_000);
     let sources = vec![
         compacted(1, 6_000, None),
-        Source::new(2, &truth, 8_001, 8_000),
-        Source::new(3, &truth, 1, 5),
+        SimSource::new(2, &truth, 8_001, 8_000),
+        SimSource::new(3, &truth, 1, 5),
     ];
     let mut world = world(false, sources);
     assert!(world.run(LIMIT));
@@ -131,7 +133,7 @@ fn chunk_with_a_wrong_digest_drops_its_source() {
     };
     assert_eq!(*restored, snapshot(5_000, CHUNKS, None));
     assert!((1..=8).contains(&world.source(2).chunks().len()));
-    let last = world.source(2).asked.last();
+    let last = world.source(2).requests.last();
     assert!(matches!(last, Some(Message::FetchChunk { .. })), "{last:?}");
 }
 
@@ -196,7 +198,7 @@ fn invalid_manifest_drops_its_source() {
         let mut world = world(true, sources);
         assert!(world.run(LIMIT), "{what}");
         assert_eq!(world.restored, [snapshot(5_000, CHUNKS, None)], "{what}");
-        let after = world.source(2).asked.iter().rev();
+        let after = world.source(2).requests.iter().rev();
         let after = after.take_while(|message| **message != Message::FetchManifest);
         assert_eq!(after.count(), 0, "{what}");
     }
@@ -211,20 +213,20 @@ fn lost_snapshot_is_replaced_and_equal_chunks_are_reused() {
     }
     let before: BTreeSet<_> = world.source(1).chunks().into_iter().collect();
     if let Some(source) = world.sources.get_mut(&peer(1)) {
-        source.shelf = SnapshotShelf::new(&Config::default());
+        source.cache = SnapshotCache::new(&Config::default());
         let newer = snapshot(5_000, CHUNKS, None);
         source.compact(world.now, 8_000, newer, 5_001, false);
-        source.asked.clear();
+        source.requests.clear();
     }
-    world.leader_speaks();
+    world.report_leader();
     assert!(world.run(LIMIT));
     assert_eq!(world.restored, [snapshot(5_000, CHUNKS, None)]);
     let started = world
         .source(1)
-        .asked
+        .requests
         .iter()
         .position(|message| *message == Message::FetchManifest);
-    let again = &world.source(1).asked[started.unwrap()..];
+    let again = &world.source(1).requests[started.unwrap()..];
     let fetched_again = |number: u32| {
         again.iter().any(
             |message| matches!(message, Message::FetchChunk { number: of, .. } if *of == number),
@@ -238,7 +240,7 @@ fn lost_snapshot_is_replaced_and_equal_chunks_are_reused() {
 #[test]
 fn another_snapshot_is_fetched_if_the_only_holder_disconnects() {
     let vanishes = Faults {
-        vanishes: Some((at(35), at(1_000_000))),
+        disconnects: Some((at(35), at(1_000_000))),
         ..Faults::default()
     };
     let sources = vec![
@@ -268,14 +270,14 @@ fn another_snapshot_is_fetched_if_the_only_holder_stalls() {
 
 #[test]
 fn manifest_request_is_retried_until_a_snapshot_exists() {
-    let truth = truth(8_000);
-    let mut world = world(true, vec![Source::new(1, &truth, 5_001, 8_000)]);
+    let truth = committed_log(8_000);
+    let mut world = world(true, vec![SimSource::new(1, &truth, 5_001, 8_000)]);
     assert!(!world.run(Duration::from_secs(10)));
-    let asked = world.source(1).asked.len();
+    let asked = world.source(1).requests.len();
     assert!((5..=15).contains(&asked), "{asked} in ten seconds");
     if let Some(source) = world.sources.get_mut(&peer(1)) {
         let snapshot = snapshot(5_000, CHUNKS, None);
-        source.shelf.put(world.now, Arc::new(snapshot));
+        source.cache.put(world.now, Arc::new(snapshot));
     }
     assert!(world.run(LIMIT));
 }
@@ -288,13 +290,13 @@ fn source_that_lacked_a_snapshot_is_retried() {
     );
     // The follower loses the snapshot after sending its manifest. The leader loses it too, and both
     // regain it later.
-    let empty = || SnapshotShelf::new(&Config::default());
+    let empty = || SnapshotCache::new(&Config::default());
     while world.source(2).chunks().is_empty() {
         assert!(world.step());
     }
     for number in [1, 2] {
         if let Some(source) = world.sources.get_mut(&peer(number)) {
-            source.shelf = empty();
+            source.cache = empty();
         }
     }
     while world.source(1).chunks().is_empty() {
@@ -304,7 +306,7 @@ fn source_that_lacked_a_snapshot_is_retried() {
     for number in [1, 2] {
         if let Some(source) = world.sources.get_mut(&peer(number)) {
             let snapshot = snapshot(5_000, CHUNKS, None);
-            source.shelf.put(world.now, Arc::new(snapshot));
+            source.cache.put(world.now, Arc::new(snapshot));
         }
     }
     assert!(world.run(LIMIT));
@@ -325,17 +327,17 @@ fn obsolete_snapshot_is_abandoned() {
 
 /// Fetches from a leader that takes a snapshot every second and retains one second of log, while a
 /// transfer takes many seconds. Returns whether the catch-up completes within two minutes.
-fn gets_through(is_pinning: bool) -> (bool, World) {
+fn catches_up(is_pinning: bool) -> (bool, CatchUpSim) {
     const PACE: u64 = 200;
-    let truth = truth(PACE * 140);
+    let truth = committed_log(PACE * 140);
     let slow = Faults {
         delay: (200, 200),
         ..Faults::default()
     };
-    let leader = Source::new(1, &truth, PACE * 9 + 1, PACE * 10)
+    let leader = SimSource::new(1, &truth, PACE * 9 + 1, PACE * 10)
         .with_snapshot(snapshot(PACE * 10, 160, None))
         .with_faults(slow);
-    let mut world = World::new(1, &truth, 0, true, 1, vec![leader]);
+    let mut world = CatchUpSim::new(1, &truth, 0, true, 1, vec![leader]);
     for second in 1..=120 {
         while world.now < at(1_000 * second) && world.step() {}
         if world.catch_up.is_complete() {
@@ -344,22 +346,22 @@ fn gets_through(is_pinning: bool) -> (bool, World) {
         if let Some(leader) = world.sources.get_mut(&peer(1)) {
             let commit = PACE * (10 + second);
             if !is_pinning {
-                leader.shelf.forget(&super::world::FETCHER);
+                leader.cache.forget(&super::world::FETCHER);
             }
             let snapshot = snapshot(commit, 160, None);
             leader.compact(world.now, commit, snapshot, commit - PACE + 1, is_pinning);
         }
-        world.leader_speaks();
+        world.report_leader();
     }
     (false, world)
 }
 
 #[test]
 fn member_slower_than_compaction_catches_up() {
-    let (is_through, world) = gets_through(true);
-    assert!(is_through, "at {} with {}", world.now, world.have);
+    let (is_complete, world) = catches_up(true);
+    assert!(is_complete, "at {} with {}", world.now, world.have);
     assert_eq!(world.restored.len(), 1);
     // Without the pin, the catch-up never completes.
-    let (is_through, _) = gets_through(false);
-    assert!(!is_through, "the schedule does not require the pin");
+    let (is_complete, _) = catches_up(false);
+    assert!(!is_complete, "the schedule does not require the pin");
 }

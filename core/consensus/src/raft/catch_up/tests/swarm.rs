@@ -4,7 +4,7 @@
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::world::{Faults, Source, World, at, snapshot, truth};
+use super::world::{CatchUpSim, Faults, SimSource, at, committed_log, snapshot};
 use super::{LIES, LIMIT};
 use crate::Message;
 
@@ -29,18 +29,18 @@ fn random_faults(rng: &mut ChaCha8Rng, is_leader: bool) -> Faults {
     };
     Faults {
         lost: [0, 0, 2, 20][rng.random_range(0..4_usize)],
-        twice: [0, 0, 30][rng.random_range(0..3_usize)],
+        duplicated: [0, 0, 30][rng.random_range(0..3_usize)],
         delay: (rng.random_range(1..=slowest), slowest),
         stalls: interval.filter(|_| rng.random_range(0..4_u32) == 0),
-        vanishes: interval.filter(|_| rng.random_range(0..4_u32) == 0),
+        disconnects: interval.filter(|_| rng.random_range(0..4_u32) == 0),
         lie,
     }
 }
 
-fn random_world(seed: u64) -> World {
+fn random_world(seed: u64) -> CatchUpSim {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let len = rng.random_range(1..6_000_u64);
-    let truth = truth(len);
+    let truth = committed_log(len);
     let have = rng.random_range(0..len);
     let is_canonical = rng.random_range(0..2_u32) == 0;
     let leader = rng.random_range(1..=5_u8);
@@ -59,14 +59,14 @@ fn random_world(seed: u64) -> World {
         } else {
             rng.random_range(1..=at + 1)
         };
-        let mut source = Source::new(number, &truth, first_retained, commit);
+        let mut source = SimSource::new(number, &truth, first_retained, commit);
         if at > 0 {
             let flavour = Some(number).filter(|_| !is_canonical);
             source = source.with_snapshot(snapshot(at, 1 + len as u32 % 40, flavour));
         }
         sources.push(source.with_faults(random_faults(&mut rng, number == leader)));
     }
-    World::new(seed, &truth, have, is_canonical, leader, sources)
+    CatchUpSim::new(seed, &truth, have, is_canonical, leader, sources)
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn catch_up_completes_under_random_faults() {
     for seed in 0..SEEDS {
         let mut world = random_world(seed);
         assert!(world.run(LIMIT), "seed {seed} is at {}", world.have);
-        assert_eq!(world.have, world.truth.len() as u64, "seed {seed}");
+        assert_eq!(world.have, world.committed_log.len() as u64, "seed {seed}");
         for restored in &world.restored {
             let index = restored.manifest.position.index.0;
             let chunks = restored.chunks.len() as u32;
@@ -87,7 +87,7 @@ fn catch_up_completes_under_random_faults() {
             assert!(is_whole, "seed {seed}: mixed at {index}");
         }
         restored += u32::from(!world.restored.is_empty());
-        without_leader += u32::from(world.sources[&world.leader].asked.is_empty());
+        without_leader += u32::from(world.sources[&world.leader].requests.is_empty());
     }
     // The seeds cover runs with and without snapshots and leader requests.
     assert!((50..350).contains(&restored), "{restored}");

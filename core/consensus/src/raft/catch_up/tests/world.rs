@@ -10,8 +10,8 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
 
-use super::super::pieces::PIECES_MAX;
-use super::super::{CatchUp, Gained, Gap, LogView, SnapshotShelf, fetch};
+use super::super::ranges::RANGES_MAX;
+use super::super::{CatchUp, CatchUpOutput, Gap, LogView, SnapshotCache, fetch};
 use crate::{
     Batch, CommandsBuilder, Config, Configuration, Entry, Generation, Genesis, Index, Manifest,
     Member, Message, Payload, Rules, Sequence, SessionId, Snapshot, Term, chunk_digest,
@@ -92,7 +92,7 @@ pub(crate) fn entry(index: u64) -> Entry {
     }
 }
 
-pub(crate) fn truth(len: u64) -> Rc<Vec<Entry>> {
+pub(crate) fn committed_log(len: u64) -> Rc<Vec<Entry>> {
     Rc::new((1..=len).map(entry).collect())
 }
 
@@ -129,13 +129,13 @@ pub(crate) struct Faults {
     /// The percentage of messages that are lost.
     pub(crate) lost: u32,
     /// The percentage of messages that are duplicated.
-    pub(crate) twice: u32,
+    pub(crate) duplicated: u32,
     /// The minimum and maximum message delay in milliseconds.
     pub(crate) delay: (u64, u64),
     /// The interval in which the source does not respond.
     pub(crate) stalls: Option<(Instant, Instant)>,
     /// The interval in which the source is disconnected. It returns with a new incarnation.
-    pub(crate) vanishes: Option<(Instant, Instant)>,
+    pub(crate) disconnects: Option<(Instant, Instant)>,
     /// A function that corrupts the source's responses.
     pub(crate) lie: Option<fn(&mut Message)>,
 }
@@ -144,36 +144,36 @@ impl Default for Faults {
     fn default() -> Self {
         Self {
             lost: 0,
-            twice: 0,
+            duplicated: 0,
             delay: (5, 5),
             stalls: None,
-            vanishes: None,
+            disconnects: None,
             lie: None,
         }
     }
 }
 
-pub(crate) struct Source {
+pub(crate) struct SimSource {
     pub(crate) member: Member,
-    truth: Rc<Vec<Entry>>,
+    committed_log: Rc<Vec<Entry>>,
     first_retained: Index,
     pub(crate) commit: Index,
     /// The entries above the commit index, which are never committed.
     tail: Vec<Entry>,
-    pub(crate) shelf: SnapshotShelf,
+    pub(crate) cache: SnapshotCache,
     pub(crate) faults: Faults,
     /// All requests that the source has received, in order.
-    pub(crate) asked: Vec<Message>,
-    is_here: bool,
+    pub(crate) requests: Vec<Message>,
+    is_connected: bool,
 }
 
-impl LogView for Source {
+impl LogView for SimSource {
     fn entry(&self, index: Index) -> Option<&Entry> {
         if index < self.first_retained || index == Index::ZERO {
             return None;
         }
         match index.0.checked_sub(self.commit.0 + 1) {
-            None => self.truth.get(index.0 as usize - 1),
+            None => self.committed_log.get(index.0 as usize - 1),
             Some(at) => self.tail.get(at as usize),
         }
     }
@@ -191,12 +191,12 @@ impl LogView for Source {
     }
 }
 
-impl Source {
-    /// Creates member `number`, whose log has the entries of `truth` from `first_retained` to
+impl SimSource {
+    /// Creates member `number`, whose log has the entries of `committed_log` from `first_retained` to
     /// `commit`, followed by entries that no other member has.
     pub(crate) fn new(
         number: u8,
-        truth: &Rc<Vec<Entry>>,
+        committed_log: &Rc<Vec<Entry>>,
         first_retained: u64,
         commit: u64,
     ) -> Self {
@@ -207,19 +207,19 @@ impl Source {
         });
         Self {
             member: member(number),
-            truth: truth.clone(),
+            committed_log: committed_log.clone(),
             first_retained: Index(first_retained),
             commit: Index(commit),
             tail: tail.collect(),
-            shelf: SnapshotShelf::new(&config()),
+            cache: SnapshotCache::new(&config()),
             faults: Faults::default(),
-            asked: Vec::new(),
-            is_here: true,
+            requests: Vec::new(),
+            is_connected: true,
         }
     }
 
     pub(crate) fn with_snapshot(mut self, snapshot: Snapshot) -> Self {
-        self.shelf.put(Instant::ZERO, Arc::new(snapshot));
+        self.cache.put(Instant::ZERO, Arc::new(snapshot));
         self
     }
 
@@ -240,10 +240,10 @@ impl Source {
     ) {
         self.commit = Index(commit);
         self.tail.clear();
-        self.shelf.put(now, Arc::new(snapshot));
+        self.cache.put(now, Arc::new(snapshot));
         let cut = if is_pinning {
             let size = |index| self.entry(index).map(Entry::size);
-            self.shelf.keep_from(now, Index(wanted), size)
+            self.cache.retain_from(now, Index(wanted), size)
         } else {
             Index(wanted)
         };
@@ -251,16 +251,16 @@ impl Source {
     }
 
     fn answer(&mut self, now: Instant, message: &Message) -> Message {
-        self.shelf.handle_timeout(now);
-        self.asked.push(message.clone());
+        self.cache.handle_timeout(now);
+        self.requests.push(message.clone());
         let mut answer = match *message {
             Message::Fetch { first, last } => {
-                self.shelf.fetches(now, FETCHER, first);
+                self.cache.record_fetch(now, FETCHER, first);
                 fetch(&config(), self, first, last)
             }
-            Message::FetchManifest => self.shelf.manifest(now, FETCHER),
+            Message::FetchManifest => self.cache.manifest(now, FETCHER),
             Message::FetchChunk { position, number } => {
-                self.shelf.chunk(now, FETCHER, position, number)
+                self.cache.chunk(now, FETCHER, position, number)
             }
             ref other => panic!("{other:?} is not a request"),
         };
@@ -272,7 +272,7 @@ impl Source {
 
     /// Returns the first index of each requested range.
     pub(crate) fn firsts(&self) -> BTreeSet<u64> {
-        let firsts = self.asked.iter().filter_map(|message| match message {
+        let firsts = self.requests.iter().filter_map(|message| match message {
             Message::Fetch { first, .. } => Some(first.0),
             _ => None,
         });
@@ -281,7 +281,7 @@ impl Source {
 
     /// Returns the numbers of the requested chunks.
     pub(crate) fn chunks(&self) -> Vec<u32> {
-        let numbers = self.asked.iter().filter_map(|message| match message {
+        let numbers = self.requests.iter().filter_map(|message| match message {
             Message::FetchChunk { number, .. } => Some(*number),
             _ => None,
         });
@@ -289,21 +289,21 @@ impl Source {
     }
 }
 
-enum Happening {
+enum SimEvent {
     /// A request arrives at a source, unless its incarnation has changed.
-    Asked(Member, Message),
+    Request(Member, Message),
     /// A response arrives from a source.
-    Answered(Member, Message),
+    Response(Member, Message),
     /// The bonds have changed.
     Bonds,
 }
 
-pub(crate) struct World {
+pub(crate) struct CatchUpSim {
     pub(crate) now: Instant,
     pub(crate) catch_up: CatchUp,
-    pub(crate) sources: BTreeMap<PeerId, Source>,
+    pub(crate) sources: BTreeMap<PeerId, SimSource>,
     pub(crate) leader: PeerId,
-    pub(crate) truth: Rc<Vec<Entry>>,
+    pub(crate) committed_log: Rc<Vec<Entry>>,
     /// The last yielded index.
     pub(crate) have: u64,
     /// The yielded snapshots.
@@ -311,23 +311,23 @@ pub(crate) struct World {
     /// The time, addressee and contents of each request, for comparing runs.
     pub(crate) trace: Vec<(Instant, PeerId, Message)>,
     /// The peak number of outstanding requests at one source.
-    pub(crate) most_at_one: usize,
+    pub(crate) peak_requests: usize,
     at_source: BTreeMap<PeerId, usize>,
-    wire: BTreeMap<(Instant, u64), Happening>,
+    wire: BTreeMap<(Instant, u64), SimEvent>,
     sent: u64,
     rng: ChaCha8Rng,
 }
 
-impl World {
+impl CatchUpSim {
     /// Creates a simulation in which the member has the entries up to `have` and lacks the rest of
     /// the leader's committed log. `leader` must be one of `sources`.
     pub(crate) fn new(
         seed: u64,
-        truth: &Rc<Vec<Entry>>,
+        committed_log: &Rc<Vec<Entry>>,
         have: u64,
         is_canonical: bool,
         leader: u8,
-        sources: Vec<Source>,
+        sources: Vec<SimSource>,
     ) -> Self {
         let sources: BTreeMap<_, _> = sources
             .into_iter()
@@ -357,11 +357,11 @@ impl World {
             catch_up,
             sources,
             leader: peer(leader),
-            truth: truth.clone(),
+            committed_log: committed_log.clone(),
             have,
             restored: Vec::new(),
             trace: Vec::new(),
-            most_at_one: 0,
+            peak_requests: 0,
             at_source: BTreeMap::new(),
             wire: BTreeMap::new(),
             sent: 0,
@@ -370,26 +370,26 @@ impl World {
         let changes: Vec<_> = world
             .sources
             .values()
-            .filter_map(|source| source.faults.vanishes)
+            .filter_map(|source| source.faults.disconnects)
             .flat_map(|(from, to)| [from, to])
             .collect();
         for change in changes {
-            world.put(change, Happening::Bonds);
+            world.put(change, SimEvent::Bonds);
         }
         world.drain();
         world
     }
 
-    fn put(&mut self, at: Instant, happening: Happening) {
-        self.wire.insert((at, self.sent), happening);
+    fn put(&mut self, at: Instant, event: SimEvent) {
+        self.wire.insert((at, self.sent), event);
         self.sent += 1;
     }
 
-    fn send(&mut self, faults: &Faults, make: impl Fn() -> Happening) {
+    fn send(&mut self, faults: &Faults, make: impl Fn() -> SimEvent) {
         if self.rng.random_range(0..100_u32) < faults.lost {
             return;
         }
-        let copies = 1 + u32::from(self.rng.random_range(0..100_u32) < faults.twice);
+        let copies = 1 + u32::from(self.rng.random_range(0..100_u32) < faults.duplicated);
         for _ in 0..copies {
             let delay = self.rng.random_range(faults.delay.0..=faults.delay.1);
             self.put(self.now + millis(delay), make());
@@ -398,21 +398,21 @@ impl World {
 
     /// Drains and checks the outputs of the catch-up.
     fn drain(&mut self) {
-        while let Some(gained) = self.catch_up.poll_gained() {
+        while let Some(gained) = self.catch_up.poll_output() {
             match gained {
-                Gained::Entries(entries) => {
+                CatchUpOutput::Entries(entries) => {
                     assert!(!entries.is_empty());
                     for entry in entries {
                         assert_eq!(
                             Some(&entry),
-                            self.truth.get(self.have as usize),
+                            self.committed_log.get(self.have as usize),
                             "after {}",
                             self.have
                         );
                         self.have += 1;
                     }
                 }
-                Gained::Snapshot(snapshot) => {
+                CatchUpOutput::Snapshot(snapshot) => {
                     let position = snapshot.manifest.position;
                     assert!(position.index.0 > self.have, "{position} <= {}", self.have);
                     self.have = position.index.0;
@@ -420,23 +420,23 @@ impl World {
                 }
             }
         }
-        assert_eq!(self.catch_up.pieces.have().0, self.have);
+        assert_eq!(self.catch_up.ranges.have().0, self.have);
         while let Some((peer, message)) = self.catch_up.poll_message() {
             self.trace.push((self.now, peer, message.clone()));
             if let Message::Fetch { first, last } = message {
                 assert!(first.0 > self.have && first <= last, "{first} to {last}");
                 assert!(last.0 - first.0 < BATCH);
-                assert!(last.0 <= self.have + PIECES_MAX as u64 * BATCH);
+                assert!(last.0 <= self.have + RANGES_MAX as u64 * BATCH);
             }
             let Some(source) = self.sources.get(&peer) else {
                 panic!("{peer:?} is not a source");
             };
-            assert!(source.is_here, "requests only go to bonded sources");
+            assert!(source.is_connected, "requests only go to bonded sources");
             let (to, faults) = (source.member, source.faults.clone());
             let at_source = self.at_source.entry(peer).or_default();
             *at_source += 1;
-            self.most_at_one = self.most_at_one.max(*at_source);
-            self.send(&faults, || Happening::Asked(to, message.clone()));
+            self.peak_requests = self.peak_requests.max(*at_source);
+            self.send(&faults, || SimEvent::Request(to, message.clone()));
         }
     }
 
@@ -453,8 +453,8 @@ impl World {
         );
         self.now = now.max(self.now);
         if next.is_some_and(|next| next <= now) {
-            if let Some((_, happening)) = self.wire.pop_first() {
-                self.happen(happening);
+            if let Some((_, event)) = self.wire.pop_first() {
+                self.handle(event);
             }
         } else {
             self.catch_up.handle_timeout(self.now);
@@ -468,10 +468,10 @@ impl World {
         true
     }
 
-    fn happen(&mut self, happening: Happening) {
+    fn handle(&mut self, event: SimEvent) {
         let now = self.now;
-        match happening {
-            Happening::Asked(to, message) => {
+        match event {
+            SimEvent::Request(to, message) => {
                 let Some(source) = self.sources.get_mut(&to.peer) else {
                     return;
                 };
@@ -479,28 +479,28 @@ impl World {
                     .faults
                     .stalls
                     .is_some_and(|(from, to)| (from..to).contains(&now));
-                if source.member != to || !source.is_here || is_silent {
+                if source.member != to || !source.is_connected || is_silent {
                     return;
                 }
                 let faults = source.faults.clone();
                 let answer = source.answer(now, &message);
-                self.send(&faults, || Happening::Answered(to, answer.clone()));
+                self.send(&faults, || SimEvent::Response(to, answer.clone()));
             }
-            Happening::Answered(from, message) => {
+            SimEvent::Response(from, message) => {
                 let source = &self.sources[&from.peer];
-                if source.member != from || !source.is_here {
+                if source.member != from || !source.is_connected {
                     return;
                 }
                 self.deliver(from.peer, message);
             }
-            Happening::Bonds => {
+            SimEvent::Bonds => {
                 for source in self.sources.values_mut() {
-                    let gone = source.faults.vanishes;
-                    let is_here = gone.is_none_or(|(from, to)| !(from..to).contains(&now));
-                    if is_here && !source.is_here {
+                    let gone = source.faults.disconnects;
+                    let is_connected = gone.is_none_or(|(from, to)| !(from..to).contains(&now));
+                    if is_connected && !source.is_connected {
                         source.member.incarnation = Incarnation::from_bytes([200; 16]);
                     }
-                    source.is_here = is_here;
+                    source.is_connected = is_connected;
                 }
                 self.bonds_changed();
             }
@@ -519,11 +519,13 @@ impl World {
                 entries,
                 commit,
             } => self.catch_up.fetched(now, from, first, entries, commit),
-            Message::Gone {
+            Message::EntriesUnavailable {
                 first,
                 first_retained,
                 commit,
-            } => self.catch_up.gone(now, from, first, first_retained, commit),
+            } => self
+                .catch_up
+                .entries_unavailable(now, from, first, first_retained, commit),
             Message::Manifest(manifest) => {
                 self.catch_up
                     .manifest(now, from, manifest.map(|manifest| *manifest));
@@ -541,7 +543,7 @@ impl World {
         let present: Vec<_> = self
             .sources
             .values()
-            .filter(|source| source.is_here)
+            .filter(|source| source.is_connected)
             .map(|source| (source.member, Index::ZERO))
             .collect();
         self.catch_up
@@ -549,10 +551,11 @@ impl World {
     }
 
     /// Reports the leader's current log bounds to the catch-up.
-    pub(crate) fn leader_speaks(&mut self) {
+    pub(crate) fn report_leader(&mut self) {
         let leader = &self.sources[&self.leader];
         let (commit, first_retained) = (leader.commit, leader.first_retained);
-        self.catch_up.leader_at(self.now, commit, first_retained);
+        self.catch_up
+            .update_leader(self.now, commit, first_retained);
         self.drain();
     }
 
@@ -563,7 +566,7 @@ impl World {
         self.catch_up.is_complete()
     }
 
-    pub(crate) fn source(&self, number: u8) -> &Source {
+    pub(crate) fn source(&self, number: u8) -> &SimSource {
         &self.sources[&peer(number)]
     }
 }

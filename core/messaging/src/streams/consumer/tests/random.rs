@@ -6,13 +6,13 @@ use super::*;
 
 #[derive(Clone, Debug)]
 enum Step {
-    Named(Vec<(u8, bool, u64)>),
+    Listed(Vec<(u8, bool, u64)>),
     Costs(Vec<u64>),
-    LetWait(usize),
+    Waitlist(usize),
     Local,
     Accept(usize, u64),
     Refuse(usize, bool),
-    Misread(usize, bool),
+    SchemaMismatch(usize, bool),
     Lose(usize),
     Wait(u64),
     Close,
@@ -22,14 +22,14 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let producers = prop::collection::btree_map(0..5u8, (prop::bool::weighted(0.8), 1..3u64), 0..5);
     let step = prop_oneof![
         4 => producers.prop_map(|producers| {
-            Step::Named(producers.into_iter().map(|(n, (a, t))| (n, a, t)).collect())
+            Step::Listed(producers.into_iter().map(|(n, (a, t))| (n, a, t)).collect())
         }),
         1 => Just(Step::Local),
         1 => prop::collection::vec(0..9u64, 5).prop_map(Step::Costs),
-        1 => any::<usize>().prop_map(Step::LetWait),
+        1 => any::<usize>().prop_map(Step::Waitlist),
         6 => (any::<usize>(), 0..100u64).prop_map(|(n, first)| Step::Accept(n, first)),
         2 => (any::<usize>(), any::<bool>()).prop_map(|(n, capacity)| Step::Refuse(n, capacity)),
-        2 => (any::<usize>(), any::<bool>()).prop_map(|(n, some)| Step::Misread(n, some)),
+        2 => (any::<usize>(), any::<bool>()).prop_map(|(n, some)| Step::SchemaMismatch(n, some)),
         4 => any::<usize>().prop_map(Step::Lose),
         4 => (0..6_000u64).prop_map(Step::Wait),
     ];
@@ -48,19 +48,19 @@ proptest! {
         max_producers in prop::option::of(1..4usize),
     ) {
         let config = Config { max_producers, ..Config::default() };
-        let mut machine = Machine::new(config, ChaCha8Rng::seed_from_u64(7));
+        let mut machine = ConsumerMachine::new(config, ChaCha8Rng::seed_from_u64(7));
         let mut now = Instant::ZERO;
         let mut open: BTreeMap<AttemptId, PeerId> = BTreeMap::new();
         let mut wanted: BTreeSet<PeerId> = BTreeSet::new();
         let mut unwanted: BTreeSet<PeerId> = BTreeSet::new();
-        let mut told: BTreeSet<PeerId> = BTreeSet::new();
+        let mut reported: BTreeSet<PeerId> = BTreeSet::new();
         let mut unreadable: BTreeSet<AttemptId> = BTreeSet::new();
         for step in steps {
-            let is_catalog_change = matches!(step, Step::Named(_));
+            let is_catalog_change = matches!(step, Step::Listed(_));
             let pick = |n: usize| open.keys().nth(n % open.len().max(1)).copied();
             let mut ended = None;
             match step {
-                Step::Named(producers) => {
+                Step::Listed(producers) => {
                     let candidates: Vec<Candidate> = producers
                         .iter()
                         .map(|&(n, accepted, started)| Candidate {
@@ -82,29 +82,29 @@ proptest! {
                 }
                 Step::Local => machine.handle(now, Input::LocalChanged),
                 Step::Costs(costs) => {
-                    let cost = |cost| Cost(vec![Part::Exact(cost)]);
+                    let cost = |cost| Cost(vec![CostComponent::Exact(cost)]);
                     let costs = costs.into_iter().enumerate();
                     let costs = costs.map(|(n, value)| (peer(n as u8), cost(value)));
                     machine.handle(now, Input::Reviewed(costs.collect()));
                 }
-                Step::LetWait(n) => {
+                Step::Waitlist(n) => {
                     if let Some(attempt) = pick(n)
-                        && !told.contains(&open[&attempt])
+                        && !reported.contains(&open[&attempt])
                     {
                         machine.handle(now, Input::Waiting { attempt, max: 1 });
                     }
                 }
                 Step::Accept(n, first) => {
-                    let accepted = Place { instance: LIFE, next: first };
+                    let accepted = Place { instance: RUN, next: first };
                     if let Some(attempt) = pick(n)
-                        && !told.contains(&open[&attempt])
+                        && !reported.contains(&open[&attempt])
                     {
                         machine.handle(now, Input::Subscribed { attempt, accepted });
                     }
                 }
                 Step::Refuse(n, capacity) => {
                     if let Some(attempt) = pick(n)
-                        && !told.contains(&open[&attempt])
+                        && !reported.contains(&open[&attempt])
                     {
                         ended = Some(attempt);
                         let refusal = if capacity {
@@ -115,16 +115,16 @@ proptest! {
                         machine.handle(now, Input::Refused { attempt, refusal });
                     }
                 }
-                Step::Misread(n, is_readable) => {
+                Step::SchemaMismatch(n, is_readable) => {
                     if let Some(attempt) = pick(n)
-                        && !told.contains(&open[&attempt])
+                        && !reported.contains(&open[&attempt])
                     {
                         let difference = difference();
                         machine.handle(now, if is_readable {
-                            Input::Differs { attempt, difference }
+                            Input::SchemaDiffers { attempt, difference }
                         } else {
                             unreadable.insert(attempt);
-                            Input::Unreadable { attempt, difference }
+                            Input::Incompatible { attempt, difference }
                         });
                     }
                 }
@@ -163,13 +163,13 @@ proptest! {
                             || peer.is_some_and(|peer| unwanted.contains(&peer)));
                     }
                     Output::Event(Event::Subscribed { peer }) => {
-                        prop_assert!(told.insert(peer));
+                        prop_assert!(reported.insert(peer));
                     }
                     Output::Event(Event::Unsubscribed { peer, .. }) => {
-                        prop_assert!(told.remove(&peer));
+                        prop_assert!(reported.remove(&peer));
                     }
                     Output::Leave(attempt) => {
-                        prop_assert!(told.contains(&open[&attempt]));
+                        prop_assert!(reported.contains(&open[&attempt]));
                     }
                     Output::Review | Output::Changed(_) => {}
                     Output::Event(
@@ -183,7 +183,7 @@ proptest! {
                 }
             }
             prop_assert!(open.values().all(|peer| !unwanted.contains(peer)));
-            prop_assert!(told.iter().all(|peer| open.values().any(|of| of == peer)));
+            prop_assert!(reported.iter().all(|peer| open.values().any(|of| of == peer)));
             // The state machine tracks every listed and accepted producer.
             prop_assert_eq!(
                 machine.producers().filter(|(peer, _)| wanted.contains(peer)).count(),

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn the_best_producers_are_selected_and_a_failed_one_is_replaced() {
-    let mut machine = choosy(2);
+    let mut machine = with_producer_limit(2);
     let mut now = Instant::ZERO;
     let all = [
         at_cost(1, 40),
@@ -13,23 +13,23 @@ fn the_best_producers_are_selected_and_a_failed_one_is_replaced() {
         at_cost(4, 20),
     ];
     assert_eq!(
-        named(&mut machine, now, &all),
+        listed(&mut machine, now, &all),
         [subscribe(0, 2), subscribe(1, 4)]
     );
     assert_eq!(machine.state(&peer(1)), Some(State::Standby));
-    handle(&mut machine, now, subscribed(0, LIFE, 0));
+    handle(&mut machine, now, subscribed(0, RUN, 0));
     let refused = Input::Refused {
         attempt: AttemptId(1),
         refusal: SubscriptionRefusal::Rejected,
     };
     let outputs = handle(&mut machine, now, refused);
     assert_eq!(outputs[1..], [subscribe(2, 3)]);
-    handle(&mut machine, now, subscribed(2, LIFE, 0));
+    handle(&mut machine, now, subscribed(2, RUN, 0));
     assert_eq!(
-        handle(&mut machine, now, lost(0, span(LIFE, 0, 5))),
+        handle(&mut machine, now, lost(0, span(RUN, 0, 5))),
         [unsubscribed(2), subscribe(3, 1)]
     );
-    handle(&mut machine, now, subscribed(3, LIFE, 0));
+    handle(&mut machine, now, subscribed(3, RUN, 0));
     // Failed producers return to standby after their backoff.
     while machine
         .producers()
@@ -46,29 +46,29 @@ fn the_best_producers_are_selected_and_a_failed_one_is_replaced() {
 
 #[test]
 fn a_full_producer_is_replaced_and_later_displaces_the_worst_one() {
-    let mut machine = choosy(1);
+    let mut machine = with_producer_limit(1);
     let now = Instant::ZERO;
-    named(&mut machine, now, &[at_cost(1, 10), at_cost(2, 20)]);
+    listed(&mut machine, now, &[at_cost(1, 10), at_cost(2, 20)]);
     let waiting = Input::Waiting {
         attempt: AttemptId(0),
         max: 3,
     };
-    let told = Event::Waiting {
+    let event = Event::Waiting {
         peer: peer(1),
         max: 3,
     };
     assert_eq!(
         handle(&mut machine, now, waiting),
-        [Output::Event(told), subscribe(1, 2)]
+        [Output::Event(event), subscribe(1, 2)]
     );
-    handle(&mut machine, now, subscribed(1, LIFE, 0));
+    handle(&mut machine, now, subscribed(1, RUN, 0));
     assert_eq!(
-        handle(&mut machine, now, subscribed(0, LIFE, 7)),
-        [told_subscribed(1), Output::Leave(AttemptId(1))]
+        handle(&mut machine, now, subscribed(0, RUN, 7)),
+        [subscribed_event(1), Output::Leave(AttemptId(1))]
     );
     assert_eq!(machine.state(&peer(2)), Some(State::Leaving));
     assert_eq!(
-        handle(&mut machine, now, lost(1, span(LIFE, 0, 4))),
+        handle(&mut machine, now, lost(1, span(RUN, 0, 4))),
         [unsubscribed(2)]
     );
     assert_eq!(machine.state(&peer(2)), Some(State::Standby));
@@ -76,16 +76,16 @@ fn a_full_producer_is_replaced_and_later_displaces_the_worst_one() {
 
 #[test]
 fn a_switch_requires_a_better_producer_in_two_consecutive_reviews() {
-    let mut machine = choosy(1);
+    let mut machine = with_producer_limit(1);
     let mut now = Instant::ZERO;
-    named(&mut machine, now, &[candidate(1)]);
-    handle(&mut machine, now, subscribed(0, LIFE, 0));
-    let mut review = |machine: &mut Machine, answer: &[(u8, u64)]| {
+    listed(&mut machine, now, &[candidate(1)]);
+    handle(&mut machine, now, subscribed(0, RUN, 0));
+    let mut review = |machine: &mut ConsumerMachine, answer: &[(u8, u64)]| {
         assert_eq!(wait(machine, &mut now), [Output::Review]);
         (now, handle(machine, now, rtts(answer)))
     };
     let both = [candidate(1), at_cost(2, 0)];
-    named(&mut machine, Instant::ZERO, &both);
+    listed(&mut machine, Instant::ZERO, &both);
     // The second producer is better within the margin, or in only one review. Then it is better
     // twice in a row.
     for answer in [[(1, 100), (2, 90)], [(1, 100), (2, 50)], [(1, 60), (2, 50)]] {
@@ -97,8 +97,8 @@ fn a_switch_requires_a_better_producer_in_two_consecutive_reviews() {
     // The old subscription continues until the new one is accepted.
     assert_eq!(machine.state(&peer(1)), Some(State::Subscribed));
     assert_eq!(
-        handle(&mut machine, now, subscribed(1, LIFE, 0)),
-        [told_subscribed(2), Output::Leave(AttemptId(0))]
+        handle(&mut machine, now, subscribed(1, RUN, 0)),
+        [subscribed_event(2), Output::Leave(AttemptId(0))]
     );
     // The old subscription is cancelled if it does not end in time.
     let left = machine.poll_timeout().unwrap().0;
@@ -120,11 +120,11 @@ fn a_switch_requires_a_better_producer_in_two_consecutive_reviews() {
 
 #[test]
 fn a_failed_switch_retains_the_current_subscription() {
-    let mut machine = choosy(1);
+    let mut machine = with_producer_limit(1);
     let mut now = Instant::ZERO;
-    named(&mut machine, now, &[at_cost(1, 10)]);
-    handle(&mut machine, now, subscribed(0, LIFE, 0));
-    named(&mut machine, now, &[at_cost(1, 10), at_cost(2, 5)]);
+    listed(&mut machine, now, &[at_cost(1, 10)]);
+    handle(&mut machine, now, subscribed(0, RUN, 0));
+    listed(&mut machine, now, &[at_cost(1, 10), at_cost(2, 5)]);
     for _ in 0..2 {
         assert_eq!(wait(&mut machine, &mut now), [Output::Review]);
         let same = Input::Reviewed(BTreeMap::new());
@@ -144,12 +144,12 @@ fn a_failed_switch_retains_the_current_subscription() {
 fn an_out_of_range_producer_is_left_but_a_closing_one_is_not() {
     let mut machine = machine();
     let now = Instant::ZERO;
-    named(&mut machine, now, &[candidate(1), candidate(2)]);
-    handle(&mut machine, now, subscribed(0, LIFE, 0));
-    handle(&mut machine, now, subscribed(1, LIFE, 0));
+    listed(&mut machine, now, &[candidate(1), candidate(2)]);
+    handle(&mut machine, now, subscribed(0, RUN, 0));
+    handle(&mut machine, now, subscribed(1, RUN, 0));
     let changed = Input::CatalogChanged {
-        named: Vec::new(),
-        gone: vec![peer(1)],
+        listed: Vec::new(),
+        unlisted: vec![peer(1)],
         far: vec![peer(2)],
     };
     assert_eq!(
@@ -158,11 +158,11 @@ fn an_out_of_range_producer_is_left_but_a_closing_one_is_not() {
     );
     assert_eq!(machine.state(&peer(1)), Some(State::Subscribed));
     assert_eq!(machine.state(&peer(2)), None);
-    handle(&mut machine, now, lost(1, span(LIFE, 0, 4)));
+    handle(&mut machine, now, lost(1, span(RUN, 0, 4)));
     // The producer is in range again.
     assert_eq!(
-        named(&mut machine, now, &[candidate(2)]),
-        [subscribe_at(2, 2, Beginning::At(place(4)))]
+        listed(&mut machine, now, &[candidate(2)]),
+        [subscribe_at(2, 2, StartAt::At(place(4)))]
     );
 }
 
@@ -174,8 +174,8 @@ fn ties_between_producers_are_broken_randomly() {
                 max_producers: Some(1),
                 ..Config::default()
             };
-            let mut machine = Machine::new(config, ChaCha8Rng::seed_from_u64(seed));
-            let outputs = named(&mut machine, Instant::ZERO, &[candidate(1), candidate(2)]);
+            let mut machine = ConsumerMachine::new(config, ChaCha8Rng::seed_from_u64(seed));
+            let outputs = listed(&mut machine, Instant::ZERO, &[candidate(1), candidate(2)]);
             match outputs[..] {
                 [Output::Subscribe { peer, .. }] => peer,
                 _ => panic!("{outputs:?}"),

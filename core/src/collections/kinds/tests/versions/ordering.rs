@@ -69,7 +69,10 @@ fn unordered_key_is_not_sent() {
     ];
     for batch in unordered {
         let error = batch.operations.error();
-        assert_eq!(error, Some(&smalti_collections::Unwritable::Unordered));
+        assert_eq!(
+            error,
+            Some(&smalti_collections::ElementEncodeError::Unordered)
+        );
     }
     let (batch, _) = one::<Queue, _>(|it| it.insert(Price(1.0), 1, 1));
     assert_eq!(batch.operations.error(), None);
@@ -78,7 +81,7 @@ fn unordered_key_is_not_sent() {
 #[test]
 fn member_that_cannot_order_a_valid_key_stops_alone() {
     /// A version of `Price` with a total order.
-    mod mended {
+    mod fixed {
         use super::{Deserialize, Ordering, Serialize};
         #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
         pub(super) struct Price(pub(super) f64);
@@ -95,14 +98,17 @@ fn member_that_cannot_order_a_valid_key_stops_alone() {
         }
     }
     let mut old = Any::new::<Set<Price>>();
-    let mut new = Any::new::<Set<mended::Price>>();
-    let (batch, _) = one::<Set<_>, _>(|it| it.insert(mended::Price(f64::NAN)));
+    let mut new = Any::new::<Set<fixed::Price>>();
+    let (batch, _) = one::<Set<_>, _>(|it| it.insert(fixed::Price(f64::NAN)));
     let request = batch.operations.into_request();
     let command = request.command(new.types(), new.schemas());
     assert!(matches!(new.apply(Index(1), &command), Outcome::Applied(_)));
     old.apply(Index(1), &command);
-    let says = old.conflict().unwrap().to_string();
-    assert!(says.contains("cannot be compared with itself"), "{says}");
+    let message = old.conflict().unwrap().to_string();
+    assert!(
+        message.contains("cannot be compared with itself"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -132,7 +138,7 @@ fn incomparable_keys_are_rejected_by_all_members() {
             "no part of the rejected batches should be applied"
         );
         assert_eq!(commit(&mut members, &[Fruit::Apple(221)]), None);
-        members.are_level();
+        members.assert_identical();
     }
     mixed::<Set<Fruit>>(
         |it, fruit| {

@@ -1,0 +1,88 @@
+//! Caches of cryptographic results, for threads on which many simulated nodes run.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use super::{NetworkId, PeerId, Signature};
+
+/// The maximum number of cached signatures. The cache is cleared when it is full.
+const CACHED_MAX: usize = 4_096;
+
+/// The signer and the message of each verified signature.
+type SignatureCache = BTreeMap<[u8; 64], (PeerId, Box<[u8]>)>;
+
+/// A network secret, its network and the derived key.
+type CachedSecret = (String, NetworkId, [u8; 32]);
+
+thread_local! {
+    /// Retained across simulations, because the next seed usually has the same secret.
+    static LATEST_SECRET: RefCell<Option<CachedSecret>> = const { RefCell::new(None) };
+    static VERIFIED: RefCell<Option<SignatureCache>> = const { RefCell::new(None) };
+}
+
+/// Enables or disables the cache of verified signatures on this thread.
+///
+/// In a simulation, many nodes verify the same signatures, which would take a tenth of the run
+/// time.
+pub fn cache_signatures(is_enabled: bool) {
+    VERIFIED.set(is_enabled.then(BTreeMap::new));
+}
+
+/// Returns the key that `derive` computes from a network secret.
+///
+/// A simulation starts many nodes with the same secret, so a thread that caches signatures also
+/// caches the latest key. No other thread stores the secret.
+pub(crate) fn derive_once(
+    text: &str,
+    network: NetworkId,
+    derive: impl FnOnce() -> [u8; 32],
+) -> [u8; 32] {
+    if VERIFIED.with_borrow(Option::is_none) {
+        return derive();
+    }
+    LATEST_SECRET.with_borrow_mut(|latest| match latest {
+        Some((known, of, key)) if known == text && *of == network => *key,
+        _ => latest.insert((text.to_owned(), network, derive())).2,
+    })
+}
+
+/// Returns whether `signature` has already been verified for this peer and message.
+pub(super) fn is_cached(peer: &PeerId, message: &[u8], signature: &Signature) -> bool {
+    VERIFIED.with_borrow(|signed| {
+        let known = signed.as_ref().and_then(|it| it.get(&signature.to_bytes()));
+        known.is_some_and(|(by, signed)| by == peer && **signed == *message)
+    })
+}
+
+/// Caches a valid signature, if the cache is enabled.
+pub(super) fn add_to_cache(peer: &PeerId, message: &[u8], signature: &Signature) {
+    VERIFIED.with_borrow_mut(|signed| {
+        if let Some(signed) = signed {
+            if signed.len() >= CACHED_MAX {
+                signed.clear();
+            }
+            signed.insert(signature.to_bytes(), (*peer, message.into()));
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::SecretKey;
+
+    #[test]
+    fn signature_cache_accepts_only_verified_signatures() {
+        let [key, other] = [1, 2].map(|byte| SecretKey::from_bytes([byte; 32]));
+        let (peer, signature) = (key.peer_id(), key.sign(b"this"));
+        for is_enabled in [true, false] {
+            cache_signatures(is_enabled);
+            for _ in 0..2 {
+                assert!(peer.verify(b"this", &signature).is_ok());
+                assert!(peer.verify(b"that", &signature).is_err());
+                assert!(other.peer_id().verify(b"this", &signature).is_err());
+            }
+            assert_eq!(is_cached(&peer, b"this", &signature), is_enabled);
+        }
+    }
+}

@@ -1,0 +1,669 @@
+//! A simulated network of reliable, ordered links with latency, partitions, stalls and crashes. The
+//! network checks every frame and event, and panics if a guarantee is violated.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use smalti_base::Machine;
+use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::{CloseCode, Side};
+
+use super::super::*;
+use crate::keys::{GroupKey, WriteAccess};
+use crate::testing::BondsNode;
+
+pub(super) const SECOND: Duration = Duration::from_secs(1);
+/// The group that requires tickets.
+pub(super) const BY_TICKET: u8 = 4;
+
+pub(super) struct Node {
+    pub(super) machine: BondsNode,
+    /// Distinguishes the runs of a node.
+    run: u32,
+    incarnation: Incarnation,
+    /// The node's groups, each with the number of the node's key.
+    pub(super) groups: BTreeMap<GroupId, u8>,
+    pub(super) events: Vec<Event>,
+    pub(super) received: Vec<(GroupId, usize, Bytes)>,
+    /// The time until which the node is paused.
+    paused_until: Instant,
+    timer: Instant,
+}
+
+/// A simulated link. In each array, index 0 is the dialer and index 1 is the acceptor.
+struct Wire {
+    ends: [usize; 2],
+    runs: [u32; 2],
+    incarnations: [Incarnation; 2],
+    /// Whether each end still considers the link open.
+    open: [bool; 2],
+    /// The arrival time of the last frame that each end has sent.
+    arrives: [Instant; 2],
+    /// The frames that each end's transport does not accept while the pair is stalled.
+    held: [Vec<Bytes>; 2],
+}
+
+pub(super) struct BondNetwork {
+    pub(super) now: Instant,
+    pub(super) ids: Vec<PeerId>,
+    pub(super) nodes: Vec<Option<Node>>,
+    /// The configuration of the nodes that are started from now on.
+    pub(super) config: Config,
+    /// The pending events, ordered by time and then by the order of scheduling.
+    queue: BTreeMap<(Instant, u64), NetworkEvent>,
+    next: u64,
+    pub(super) rng: ChaCha8Rng,
+    wires: BTreeMap<u64, Wire>,
+    /// The pairs of nodes that cannot dial each other.
+    partitioned: BTreeSet<(usize, usize)>,
+    /// The pairs of nodes whose links stay open but deliver nothing.
+    stalled: BTreeSet<(usize, usize)>,
+    /// The pairs in which the first node rejects the tickets of the second.
+    rejected: BTreeSet<(usize, usize)>,
+    runs: u32,
+    pub(super) frames: u64,
+    pub(super) dials: u64,
+    pub(super) latency: Duration,
+    next_payload: u64,
+    /// The last payload that arrived, by receiver, sender and group.
+    arrived: BTreeMap<(usize, usize, GroupId), u64>,
+}
+
+enum NetworkEvent {
+    Timer(usize, u32),
+    Dial(usize, u32, usize),
+    /// The dialer learns that its link is open.
+    Opened {
+        wire: u64,
+    },
+    Arrive {
+        wire: u64,
+        to: usize,
+        frame: Bytes,
+    },
+    Sent {
+        wire: u64,
+        end: usize,
+    },
+    Closed {
+        wire: u64,
+        end: usize,
+        code: Option<CloseCode>,
+    },
+    Named {
+        at: usize,
+        run: u32,
+        peer: usize,
+        groups: BTreeSet<GroupId>,
+    },
+    /// The node has validated the peer's tickets.
+    Validated {
+        at: usize,
+        run: u32,
+        group: GroupId,
+        peer: usize,
+    },
+}
+
+pub(super) fn group(number: u8) -> GroupId {
+    GroupId::from_bytes([number; 32])
+}
+
+pub(super) fn key(number: u8) -> GroupKey {
+    GroupKey::from_bytes([number; 32])
+}
+
+fn pair(a: usize, b: usize) -> (usize, usize) {
+    (a.min(b), a.max(b))
+}
+
+impl BondNetwork {
+    pub(super) fn new(seed: u64, size: usize) -> Self {
+        Self {
+            now: Instant::ZERO,
+            ids: (0..size)
+                .map(|i| PeerId::from_bytes([i as u8 + 1; 32]))
+                .collect(),
+            nodes: (0..size).map(|_| None).collect(),
+            config: Config::default(),
+            queue: BTreeMap::new(),
+            next: 0,
+            rng: ChaCha8Rng::seed_from_u64(seed),
+            wires: BTreeMap::new(),
+            partitioned: BTreeSet::new(),
+            stalled: BTreeSet::new(),
+            rejected: BTreeSet::new(),
+            runs: 0,
+            frames: 0,
+            dials: 0,
+            latency: Duration::from_millis(10),
+            next_payload: 0,
+            arrived: BTreeMap::new(),
+        }
+    }
+
+    /// Creates a network whose nodes are all running and in `groups`, with equal keys.
+    pub(super) fn with_groups(seed: u64, size: usize, groups: &[u8]) -> Self {
+        let mut net = Self::new(seed, size);
+        for index in 0..size {
+            net.start(index);
+            for &number in groups {
+                net.join(index, number, number);
+            }
+        }
+        net
+    }
+
+    pub(super) fn start(&mut self, index: usize) {
+        self.runs += 1;
+        let mut rng = ChaCha8Rng::seed_from_u64(self.rng.random_range(0..=u64::MAX));
+        let incarnation = Incarnation::from_rng(&mut rng);
+        self.nodes[index] = Some(Node {
+            machine: BondsNode::new(self.ids[index], self.config.clone(), rng),
+            run: self.runs,
+            incarnation,
+            groups: BTreeMap::new(),
+            events: Vec::new(),
+            received: Vec::new(),
+            paused_until: self.now,
+            timer: Instant::FAR_FUTURE,
+        });
+        for peer in 0..self.ids.len() {
+            if let Some(node) = &self.nodes[peer]
+                && peer != index
+            {
+                let groups = node.groups.keys().copied().collect();
+                self.name_later(index, peer, groups);
+            }
+        }
+    }
+
+    /// Crashes the node. Its peers see their links break, unless the links are stalled.
+    pub(super) fn crash(&mut self, index: usize) {
+        self.nodes[index] = None;
+        self.break_wires(|ends| ends.contains(&index));
+    }
+
+    pub(super) fn join(&mut self, index: usize, number: u8, with_key: u8) {
+        let group = group(number);
+        let node = self.nodes[index].as_mut().unwrap();
+        if node.groups.insert(group, with_key).is_none() {
+            let joined = Input::Joined {
+                group,
+                key: key(with_key),
+                access: WriteAccess::Open,
+                requires_ticket: number == BY_TICKET,
+            };
+            self.input(index, joined);
+            self.announce(index);
+        }
+    }
+
+    /// Joins a group with the correct key and the given write access.
+    pub(super) fn join_as(&mut self, index: usize, number: u8, access: WriteAccess) {
+        let (group, key) = (group(number), key(number));
+        let node = self.nodes[index].as_mut().unwrap();
+        node.groups.insert(group, number);
+        let joined = Input::Joined {
+            group,
+            key,
+            access,
+            requires_ticket: false,
+        };
+        self.input(index, joined);
+        self.announce(index);
+    }
+
+    pub(super) fn leave(&mut self, index: usize, number: u8) {
+        let group = group(number);
+        let node = self.nodes[index].as_mut().unwrap();
+        if node.groups.remove(&group).is_some() {
+            self.input(index, Input::Left(group));
+            self.announce(index);
+        }
+    }
+
+    /// Lets a node that has left the group answer as a departed member. No catalog lists the node
+    /// in the group.
+    pub(super) fn answer_as_departed(&mut self, index: usize, number: u8) {
+        let (group, key) = (group(number), key(number));
+        let node = self.nodes[index].as_mut().unwrap();
+        assert_eq!(node.groups.insert(group, number), None);
+        let access = WriteAccess::Open;
+        self.input(index, Input::Departed { group, key, access });
+    }
+
+    /// Announces the node's current groups to the catalogs of all other nodes.
+    pub(super) fn announce(&mut self, index: usize) {
+        let node = self.nodes[index].as_ref().unwrap();
+        let groups: BTreeSet<_> = node.groups.keys().copied().collect();
+        for at in 0..self.ids.len() {
+            if at != index && self.nodes[at].is_some() {
+                self.name_later(at, index, groups.clone());
+            }
+        }
+    }
+
+    fn name_later(&mut self, at: usize, peer: usize, groups: BTreeSet<GroupId>) {
+        let run = self.nodes[at].as_ref().unwrap().run;
+        let named = NetworkEvent::Named {
+            at,
+            run,
+            peer,
+            groups,
+        };
+        // All announcements have the same delay, so they stay in order.
+        self.schedule(self.now + self.latency * 3, named);
+    }
+
+    pub(super) fn set_partitioned(&mut self, a: usize, b: usize, is_partitioned: bool) {
+        if is_partitioned {
+            self.partitioned.insert(pair(a, b));
+            self.break_wires(|ends| ends.contains(&a) && ends.contains(&b));
+        } else {
+            self.partitioned.remove(&pair(a, b));
+        }
+    }
+
+    /// Breaks all links of the pair.
+    pub(super) fn break_links(&mut self, a: usize, b: usize) {
+        self.break_wires(|ends| ends.contains(&a) && ends.contains(&b));
+    }
+
+    /// Stalls or resumes the links between two nodes.
+    pub(super) fn set_stalled(&mut self, a: usize, b: usize, is_stalled: bool) {
+        if is_stalled {
+            self.stalled.insert(pair(a, b));
+            return;
+        }
+        self.stalled.remove(&pair(a, b));
+        let mut released = Vec::new();
+        for (&number, wire) in &mut self.wires {
+            if pair(wire.ends[0], wire.ends[1]) == pair(a, b) {
+                for end in 0..2 {
+                    let held = std::mem::take(&mut wire.held[end]);
+                    released.extend(held.into_iter().map(|frame| (number, end, frame)));
+                }
+            }
+        }
+        for (number, end, frame) in released {
+            self.transmit(number, end, frame);
+        }
+    }
+
+    pub(super) fn pause(&mut self, index: usize, time: Duration) {
+        let until = self.now + time;
+        // A nested pause must not shorten the current one, or later events would overtake the
+        // deferred ones.
+        let node = self.nodes[index].as_mut().unwrap();
+        node.paused_until = node.paused_until.max(until);
+    }
+
+    /// Sets whether node `index` accepts the tickets of node `other`.
+    pub(super) fn admit(&mut self, index: usize, other: usize, is_admitted: bool) {
+        if is_admitted {
+            self.rejected.remove(&(index, other));
+        } else {
+            self.rejected.insert((index, other));
+        }
+        let admitted = Input::Admitted {
+            group: group(BY_TICKET),
+            peer: self.ids[other],
+            is_admitted: Some(is_admitted),
+        };
+        self.input(index, admitted);
+    }
+
+    /// Makes node `index` validate the tickets of node `other` again.
+    pub(super) fn revalidate(&mut self, index: usize, other: usize) {
+        let admitted = Input::Admitted {
+            group: group(BY_TICKET),
+            peer: self.ids[other],
+            is_admitted: None,
+        };
+        self.input(index, admitted);
+    }
+
+    pub(super) fn admits(&self, index: usize, other: usize) -> bool {
+        !self.rejected.contains(&(index, other))
+    }
+
+    fn break_wires(&mut self, which: impl Fn(&[usize; 2]) -> bool) {
+        let broken: Vec<u64> = self
+            .wires
+            .iter()
+            .filter(|(_, wire)| which(&wire.ends))
+            .map(|(number, _)| *number)
+            .collect();
+        for number in broken {
+            let is_stalled = {
+                let [a, b] = self.wires[&number].ends;
+                self.stalled.contains(&pair(a, b))
+            };
+            for end in 0..2 {
+                if is_stalled {
+                    continue;
+                }
+                let code = None;
+                let wire = number;
+                self.schedule(
+                    self.now + self.latency,
+                    NetworkEvent::Closed { wire, end, code },
+                );
+            }
+        }
+    }
+
+    /// Sends a unique message. Returns `false` if there was no bond.
+    pub(super) fn send(&mut self, from: usize, number: u8, to: usize, can_wait: bool) -> bool {
+        self.next_payload += 1;
+        let mut payload = self.next_payload.to_le_bytes().to_vec();
+        payload.resize(self.rng.random_range(8..4_000), 0);
+        let (group, peer) = (group(number), self.ids[to]);
+        let is_bonded = self.is_bonded(from, number, to);
+        self.input(
+            from,
+            Input::Send {
+                group,
+                peer,
+                payload: payload.into(),
+                can_wait,
+            },
+        );
+        is_bonded
+    }
+
+    pub(super) fn node(&self, index: usize) -> &Node {
+        self.nodes[index].as_ref().unwrap()
+    }
+
+    pub(super) fn is_bonded(&self, at: usize, number: u8, with: usize) -> bool {
+        let node = self.nodes[at].as_ref();
+        node.is_some_and(|node| node.machine.has_bond(group(number), self.ids[with]))
+    }
+
+    pub(super) fn are_bonded(&self, number: u8, a: usize, b: usize) -> bool {
+        self.is_bonded(a, number, b) && self.is_bonded(b, number, a)
+    }
+
+    pub(super) fn input(&mut self, index: usize, input: Input) {
+        let now = self.now;
+        if let Some(node) = &mut self.nodes[index] {
+            node.machine.handle(now, input);
+            self.drain(index);
+        }
+    }
+
+    fn schedule(&mut self, at: Instant, scheduled: NetworkEvent) {
+        self.next += 1;
+        self.queue.insert((at, self.next), scheduled);
+    }
+
+    pub(super) fn run(&mut self, time: Duration) {
+        let end = self.now + time;
+        while let Some(next) = self.queue.first_entry().filter(|next| next.key().0 <= end) {
+            let ((at, order), scheduled) = next.remove_entry();
+            self.now = self.now.max(at);
+            self.step(order, scheduled);
+        }
+        self.now = end;
+    }
+
+    fn step(&mut self, order: u64, scheduled: NetworkEvent) {
+        let index = match &scheduled {
+            NetworkEvent::Timer(index, _) => *index,
+            NetworkEvent::Dial(_, _, to) => *to,
+            NetworkEvent::Arrive { wire, to, .. } => self.wires[wire].ends[*to],
+            NetworkEvent::Sent { wire, end } | NetworkEvent::Closed { wire, end, .. } => {
+                self.wires[wire].ends[*end]
+            }
+            NetworkEvent::Opened { wire } => self.wires[wire].ends[0],
+            NetworkEvent::Named { at, .. } | NetworkEvent::Validated { at, .. } => *at,
+        };
+        if let Some(node) = &self.nodes[index]
+            && node.paused_until > self.now
+        {
+            // Retain the event's order, so that no later event overtakes it if the pause is
+            // extended.
+            self.queue.insert((node.paused_until, order), scheduled);
+            return;
+        }
+        self.dispatch(scheduled);
+    }
+
+    fn dispatch(&mut self, scheduled: NetworkEvent) {
+        let now = self.now;
+        match scheduled {
+            NetworkEvent::Timer(index, run) => {
+                if let Some(node) = &mut self.nodes[index]
+                    && node.run == run
+                    && node.timer <= now
+                {
+                    node.timer = Instant::FAR_FUTURE;
+                    node.machine.handle_timeout(now);
+                    self.drain(index);
+                }
+            }
+            NetworkEvent::Dial(from, run, to) => self.dialled(from, run, to),
+            NetworkEvent::Opened { wire } => self.open(wire, 0),
+            NetworkEvent::Arrive { wire, to, frame } => {
+                if self.is_live(wire, to) {
+                    let link = LinkId(wire);
+                    self.input(self.wires[&wire].ends[to], Input::Frame { link, frame });
+                }
+            }
+            NetworkEvent::Sent { wire, end } => {
+                if self.is_live(wire, end) {
+                    let index = self.wires[&wire].ends[end];
+                    self.input(index, Input::Sent(LinkId(wire)));
+                }
+            }
+            NetworkEvent::Closed { wire, end, code } => {
+                if self.is_live(wire, end) {
+                    self.wires.get_mut(&wire).unwrap().open[end] = false;
+                    let index = self.wires[&wire].ends[end];
+                    let link = LinkId(wire);
+                    self.input(index, Input::LinkClosed { link, code });
+                }
+            }
+            NetworkEvent::Named {
+                at,
+                run,
+                peer,
+                groups,
+            } => {
+                if self.nodes[at].as_ref().is_some_and(|node| node.run == run) {
+                    let peer = self.ids[peer];
+                    self.input(at, Input::Peer { peer, groups });
+                }
+            }
+            NetworkEvent::Validated {
+                at,
+                run,
+                group,
+                peer,
+            } => {
+                if self.nodes[at].as_ref().is_some_and(|node| node.run == run) {
+                    let is_admitted = Some(self.admits(at, peer));
+                    let peer = self.ids[peer];
+                    let admitted = Input::Admitted {
+                        group,
+                        peer,
+                        is_admitted,
+                    };
+                    self.input(at, admitted);
+                }
+            }
+        }
+    }
+
+    /// Returns whether the end still has the link open, and has not restarted since opening it.
+    fn is_live(&self, wire: u64, end: usize) -> bool {
+        let wire = &self.wires[&wire];
+        let node = self.nodes[wire.ends[end]].as_ref();
+        wire.open[end] && node.is_some_and(|node| node.run == wire.runs[end])
+    }
+
+    fn dialled(&mut self, from: usize, run: u32, to: usize) {
+        let is_same = |node: &Node| node.run == run;
+        if !self.nodes[from].as_ref().is_some_and(is_same) {
+            return;
+        }
+        let is_partitioned =
+            self.partitioned.contains(&pair(from, to)) || self.stalled.contains(&pair(from, to));
+        if is_partitioned || self.nodes[to].is_none() {
+            self.input(from, Input::DialFailed(self.ids[to]));
+            return;
+        }
+        self.next += 1;
+        let number = self.next;
+        let wire = Wire {
+            ends: [from, to],
+            runs: [from, to].map(|index| self.node(index).run),
+            incarnations: [from, to].map(|index| self.node(index).incarnation),
+            open: [true; 2],
+            arrives: [self.now + self.latency; 2],
+            held: Default::default(),
+        };
+        self.wires.insert(number, wire);
+        // The dialer learns of the link after the acceptor, so that the two ends see simultaneous
+        // dials in different orders.
+        let opened = NetworkEvent::Opened { wire: number };
+        self.schedule(self.now + self.latency, opened);
+        self.open(number, 1);
+    }
+
+    fn open(&mut self, number: u64, end: usize) {
+        if !self.is_live(number, end) {
+            return;
+        }
+        let wire = &self.wires[&number];
+        let mut exporter = [0; 32];
+        exporter[..8].copy_from_slice(&number.to_le_bytes());
+        let opened = Input::LinkOpened {
+            link: LinkId(number),
+            peer: self.ids[wire.ends[1 - end]],
+            incarnation: wire.incarnations[1 - end],
+            side: [Side::Dialer, Side::Acceptor][end],
+            exporter,
+        };
+        let index = wire.ends[end];
+        self.input(index, opened);
+    }
+
+    fn transmit(&mut self, number: u64, end: usize, frame: Bytes) {
+        let [a, b] = self.wires[&number].ends;
+        let wire = self.wires.get_mut(&number).unwrap();
+        if self.stalled.contains(&pair(a, b)) {
+            wire.held[end].push(frame);
+            return;
+        }
+        let jitter = Duration::from_micros(self.rng.random_range(0..5_000));
+        let at = (self.now + self.latency + jitter).max(wire.arrives[end]);
+        wire.arrives[end] = at;
+        let (wire, to) = (number, 1 - end);
+        self.schedule(self.now + jitter, NetworkEvent::Sent { wire, end });
+        self.schedule(at, NetworkEvent::Arrive { wire, to, frame });
+    }
+
+    fn drain(&mut self, index: usize) {
+        while let Some(output) = {
+            let node = self.nodes[index].as_mut();
+            node.and_then(|node| node.machine.poll_output())
+        } {
+            self.output(index, output);
+        }
+        let Some(node) = &mut self.nodes[index] else {
+            return;
+        };
+        node.machine.check_invariants();
+        let timer = node.machine.poll_timeout().map(|(at, _)| at);
+        if let Some(at) = timer
+            && at < node.timer
+        {
+            node.timer = at;
+            let run = node.run;
+            let at = at.max(self.now);
+            self.schedule(at, NetworkEvent::Timer(index, run));
+        }
+    }
+
+    fn output(&mut self, index: usize, output: Output) {
+        match output {
+            Output::Dial(peer) => {
+                self.dials += 1;
+                let to = self.index(peer);
+                let run = self.node(index).run;
+                self.schedule(
+                    self.now + self.latency * 2,
+                    NetworkEvent::Dial(index, run, to),
+                );
+            }
+            Output::ValidateTickets { group, peer } => {
+                let (at, peer) = (index, self.index(peer));
+                let run = self.node(index).run;
+                let validated = NetworkEvent::Validated {
+                    at,
+                    run,
+                    group,
+                    peer,
+                };
+                self.schedule(self.now + self.latency * 2, validated);
+            }
+            Output::Send { link, frame } => {
+                self.frames += 1;
+                self.transmit(link.0, self.end(link.0, index), frame.body());
+            }
+            Output::Close { link, code, .. } => {
+                let end = self.end(link.0, index);
+                let wire = self.wires.get_mut(&link.0).unwrap();
+                wire.open[end] = false;
+                let [a, b] = wire.ends;
+                // The close does not overtake earlier frames, and is not delivered on a stalled
+                // link.
+                let at = (self.now + self.latency).max(wire.arrives[end]);
+                if !self.stalled.contains(&pair(a, b)) {
+                    let (wire, end, code) = (link.0, 1 - end, Some(code));
+                    self.schedule(at, NetworkEvent::Closed { wire, end, code });
+                }
+            }
+            Output::Message {
+                group,
+                peer,
+                payload,
+                ..
+            } => {
+                let from = self.index(peer);
+                let node = self.nodes[index].as_mut().unwrap();
+                let number = u64::from_le_bytes(payload[..8].try_into().unwrap());
+                let last = self.arrived.insert((index, from, group), number);
+                assert!(last < Some(number), "a message was duplicated or reordered");
+                node.received.push((group, from, payload));
+            }
+            Output::Event(event) => self.event(index, event),
+        }
+    }
+
+    fn event(&mut self, index: usize, event: Event) {
+        // The peer may have left the group since, but it cannot have had another key.
+        if let Event::Bonded { group, peer, .. } = &event
+            && let Some(peer) = &self.nodes[self.index(*peer)]
+            && let Some(theirs) = peer.groups.get(group)
+        {
+            let ours = &self.node(index).groups[group];
+            assert_eq!(ours, theirs, "nodes with different keys have bonded");
+        }
+        self.nodes[index].as_mut().unwrap().events.push(event);
+    }
+
+    fn index(&self, peer: PeerId) -> usize {
+        self.ids.iter().position(|id| *id == peer).unwrap()
+    }
+
+    fn end(&self, wire: u64, index: usize) -> usize {
+        usize::from(self.wires[&wire].ends[0] != index)
+    }
+}

@@ -1,0 +1,245 @@
+//! The transmit path of one link: batching, backpressure, heartbeats and RTT measurement.
+
+use std::collections::VecDeque;
+
+use smalti_base::id::GroupId;
+use smalti_base::rtt::Estimate;
+use smalti_base::time::{Duration, Instant};
+
+use super::config::Config;
+use super::io::{LinkId, Output, UnbondReason};
+use super::link::LinkClosure;
+use super::outbox::{Outbox, QueuedItem};
+use super::peer::BondsContext;
+
+/// The maximum number of frames that the transport has not accepted yet. The transport writes one
+/// frame while the next one is ready.
+pub(super) const FRAMES_IN_FLIGHT_MAX: usize = 2;
+
+/// The maximum number of unanswered pings that are tracked.
+const PINGS_MAX: usize = 16;
+
+/// The interval at which pings are answered, so that the peer can measure the RTT.
+const PONG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A ping is also answered if nothing was sent for this long. A peer that pings more often than
+/// this node may have a shorter timeout.
+const QUIET_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(super) struct Transmitter {
+    link: LinkId,
+    outbox: Outbox,
+    /// Whether a queued item must be sent as soon as the transport can accept it.
+    is_urgent: bool,
+    /// The deadline for sending the non-urgent items.
+    batch_until: Instant,
+    /// The submission time of each frame that the transport has not accepted yet.
+    in_flight: VecDeque<Instant>,
+    /// The time at which the last frame was passed to the transport.
+    sent_at: Instant,
+    heard_at: Instant,
+    next_ping_at: Instant,
+    /// The time at which a ping was last answered.
+    answered_at: Option<Instant>,
+    next_ping: u64,
+    /// The number and send time of each unanswered ping.
+    pings: VecDeque<(u64, Instant)>,
+    rtt: Option<Estimate>,
+}
+
+impl Transmitter {
+    pub(super) fn new(now: Instant, link: LinkId, shared: &mut BondsContext) -> Self {
+        let first = shared.random_up_to(shared.config.heartbeat_interval);
+        Self {
+            link,
+            outbox: Outbox::default(),
+            is_urgent: false,
+            batch_until: Instant::FAR_FUTURE,
+            in_flight: VecDeque::new(),
+            sent_at: now,
+            heard_at: now,
+            next_ping_at: now + first,
+            answered_at: None,
+            next_ping: 0,
+            pings: VecDeque::new(),
+            rtt: None,
+        }
+    }
+
+    pub(super) fn rtt(&self) -> Option<Duration> {
+        self.rtt.map(Estimate::smoothed)
+    }
+
+    /// Returns the number of bytes that are queued for `group`.
+    pub(super) fn queued_bytes(&self, group: GroupId) -> usize {
+        self.outbox.queued_bytes(group)
+    }
+
+    pub(super) fn deadline(&self) -> Instant {
+        self.next_ping_at.min(self.batch_until)
+    }
+
+    /// Queues an item for immediate sending. Returns the number of messages that were dropped to
+    /// make room.
+    pub(super) fn enqueue(&mut self, group: GroupId, item: QueuedItem) -> u64 {
+        self.is_urgent = true;
+        self.outbox.push(group, item)
+    }
+
+    /// Queues an item to be sent by `until`. Returns the number of messages that were dropped to
+    /// make room.
+    pub(super) fn enqueue_by(&mut self, until: Instant, group: GroupId, item: QueuedItem) -> u64 {
+        self.batch_until = self.batch_until.min(until);
+        self.outbox.push(group, item)
+    }
+
+    /// Discards the queued messages of `group`, and returns their number.
+    pub(super) fn drop_messages(&mut self, group: GroupId) -> u64 {
+        self.outbox.drop_messages(group)
+    }
+
+    /// Sends the frames that are due, up to the limit of frames in flight.
+    pub(super) fn flush(&mut self, now: Instant, shared: &mut BondsContext) {
+        while self.is_urgent && self.in_flight.len() < FRAMES_IN_FLIGHT_MAX {
+            self.send_frame(now, shared);
+        }
+    }
+
+    /// Sends all queued items, ignoring the limit of frames in flight.
+    pub(super) fn flush_all(&mut self, now: Instant, shared: &mut BondsContext) {
+        self.is_urgent = true;
+        while self.is_urgent {
+            self.send_frame(now, shared);
+        }
+    }
+
+    /// Passes one frame of queued items to the transport.
+    fn send_frame(&mut self, now: Instant, shared: &mut BondsContext) {
+        if let Some((frame, ping)) = self.outbox.next_frame() {
+            if let Some(number) = ping {
+                if self.pings.len() == PINGS_MAX {
+                    self.pings.pop_front();
+                }
+                self.pings.push_back((number, now));
+            }
+            self.in_flight.push_back(now);
+            self.sent_at = now;
+            let link = self.link;
+            shared.outputs.push_back(Output::Send { link, frame });
+        }
+        if self.outbox.is_empty() {
+            self.is_urgent = false;
+            self.batch_until = Instant::FAR_FUTURE;
+        }
+    }
+
+    /// Records that the transport has accepted the oldest frame.
+    pub(super) fn sent(&mut self) {
+        self.in_flight.pop_front();
+    }
+
+    /// Records that a frame of the peer has arrived.
+    pub(super) fn record_received(&mut self, now: Instant, config: &Config) {
+        self.detect_pause(now, config);
+        self.heard_at = now;
+    }
+
+    /// Handles a ping from the peer, and queues a pong if one is due.
+    pub(super) fn on_ping(&mut self, now: Instant, number: u64) {
+        let is_due = |at| now.since(at) >= PONG_INTERVAL;
+        if self.answered_at.is_none_or(is_due) || now.since(self.sent_at) >= QUIET_MAX {
+            self.answered_at = Some(now);
+            self.outbox.pong(number);
+            self.is_urgent = true;
+        }
+    }
+
+    pub(super) fn on_pong(&mut self, now: Instant, number: u64) {
+        while let Some((asked, sent_at)) = self.pings.front().copied() {
+            if asked > number {
+                return;
+            }
+            self.pings.pop_front();
+            if asked == number {
+                let sample = now.since(sent_at);
+                match &mut self.rtt {
+                    Some(estimate) => estimate.update(sample),
+                    none => *none = Some(Estimate::new(sample)),
+                }
+            }
+        }
+    }
+
+    /// Returns whether the next heartbeat and its timeout checks are due.
+    pub(super) fn is_heartbeat_due(&self, now: Instant) -> bool {
+        self.next_ping_at <= now
+    }
+
+    /// Restarts the timeouts if this node was paused, because it cannot know whether the peer was
+    /// unresponsive during the pause.
+    fn detect_pause(&mut self, now: Instant, config: &Config) {
+        if now.since(self.deadline()) > config.heartbeat_interval {
+            self.heard_at = now;
+            self.in_flight.iter_mut().for_each(|at| *at = now);
+        }
+    }
+
+    /// Sends the frames and pings that are due.
+    pub(super) fn handle_timeout(
+        &mut self,
+        now: Instant,
+        shared: &mut BondsContext,
+    ) -> Result<(), LinkClosure> {
+        self.detect_pause(now, &shared.config);
+        if self.batch_until <= now {
+            self.is_urgent = true;
+            self.batch_until = Instant::FAR_FUTURE;
+        }
+        if self.is_heartbeat_due(now) {
+            self.heartbeat(now, shared)?;
+        }
+        Ok(())
+    }
+
+    /// Sends the next ping now if it is due by `due_by`. Returns how early the ping was sent.
+    pub(super) fn ping_early(
+        &mut self,
+        now: Instant,
+        due_by: Instant,
+        shared: &mut BondsContext,
+    ) -> Option<Duration> {
+        // An overdue ping may indicate a pause of this node or a failed link, which the timeout
+        // handler detects.
+        let is_early = now < self.next_ping_at && self.next_ping_at <= due_by;
+        let early = self.next_ping_at.since(now);
+        (is_early && self.heartbeat(now, shared).is_ok()).then_some(early)
+    }
+
+    /// Queues a ping. Returns an error and changes nothing if the link has timed out.
+    fn heartbeat(&mut self, now: Instant, shared: &mut BondsContext) -> Result<(), LinkClosure> {
+        let timeout = shared.config.link_timeout();
+        if now.since(self.heard_at) >= timeout {
+            return Err(LinkClosure::timed_out(UnbondReason::Silent));
+        }
+        let oldest = self.in_flight.front();
+        if oldest.is_some_and(|at| now.since(*at) >= timeout) {
+            return Err(LinkClosure::timed_out(UnbondReason::Stalled));
+        }
+        self.next_ping += 1;
+        self.outbox.ping(self.next_ping);
+        self.is_urgent = true;
+        let jitter = shared.random_up_to(shared.config.heartbeat_jitter);
+        self.next_ping_at = now + shared.config.heartbeat_interval + jitter;
+        Ok(())
+    }
+
+    pub(super) fn check_invariants(&self) {
+        self.outbox.check_invariants();
+        let is_batching = !self.is_urgent && self.batch_until < Instant::FAR_FUTURE;
+        assert!(
+            self.outbox.is_empty() || is_batching || self.in_flight.len() >= FRAMES_IN_FLIGHT_MAX,
+            "items are queued although the transport has capacity"
+        );
+    }
+}

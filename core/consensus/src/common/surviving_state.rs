@@ -1,0 +1,75 @@
+//! The surviving state of a generation that has lost its quorum.
+
+use serde::{Deserialize, Serialize};
+
+use super::configuration::VoterChange;
+use super::conflict::Seal;
+use super::types::{Generation, Member, Position};
+
+/// The reason why a member's group has lost its quorum.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QuorumLoss {
+    /// The member's generation.
+    pub generation: Generation,
+    /// The unresponsive incarnations that are not proved to have ended, and so could still continue
+    /// the generation. The list is empty if no surviving member has a log that names them.
+    pub missing: Vec<Member>,
+}
+
+/// The maximum number of incarnations in one probe response. A group with more can only be
+/// recovered by an operator.
+pub(crate) const NAMED_MAX: usize = 512;
+
+/// A peer's knowledge of a generation.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SurvivingState {
+    /// Whether the peer leads or has a live leader.
+    pub has_leader: bool,
+    /// Whether the peer belongs to a generation that was recovered from this one.
+    pub has_switched: bool,
+    /// The seal, if the peer knows that the generation was discarded in favor of another one.
+    pub sealed: Option<Seal>,
+    /// The peer's log, if it is a member of the generation.
+    pub log: Option<SurvivingLog>,
+    /// The members with which the peer has a bond.
+    pub bonded: Vec<Member>,
+    /// The members that have sent a [leave message](crate::Message::Leave).
+    pub departed: Vec<Member>,
+    /// The voters whose store the peer knows to be rolled back. It neither votes for them nor
+    /// counts their votes.
+    pub rolled_back: Vec<Member>,
+}
+
+/// A summary of a surviving member's log.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SurvivingLog {
+    /// The position of the last entry.
+    pub last: Position,
+    /// The last entry that the member knows to be committed.
+    pub commit: Position,
+    /// Whether the requested entry is in the member's log or in its committed prefix.
+    pub has_floor: bool,
+    /// The voters of the last configuration in the log.
+    pub voters: Vec<Member>,
+    /// The change in progress, if that configuration is joint.
+    pub change: VoterChange,
+    /// The voters of the last known committed configuration and of all later configurations.
+    pub named: Vec<Member>,
+    /// Whether the member leads only as a last resort, or is about to leave.
+    pub is_observer: bool,
+}
+
+impl SurvivingState {
+    /// Returns whether the lists are within the size limit. Every response from another member must
+    /// pass this check.
+    pub(crate) fn is_valid(&self) -> bool {
+        let log = self.log.as_ref();
+        let named = log.map_or(0, |log| {
+            let voters = log.voters.len().max(log.change.largest_set());
+            log.named.len().max(voters)
+        });
+        let listed = [&self.bonded, &self.rolled_back, &self.departed];
+        let listed = listed.map(Vec::len).into_iter().max().unwrap_or(0);
+        listed <= NAMED_MAX && named <= NAMED_MAX
+    }
+}

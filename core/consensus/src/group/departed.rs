@@ -1,0 +1,149 @@
+//! Answers members that still wait for a node that has permanently left its group.
+//!
+//! A voter that was partitioned while the other members left has missed their leave messages, and
+//! would wait for them forever. The voter therefore [requests a bond](crate::bonds::Input::Seek)
+//! with them. Each departed node answers like a new member with an empty log, which proves that its
+//! earlier incarnations have ended.
+//!
+//! The answer also lists the voters at the time of the departure. Members that joined during the
+//! partition may store newer writes, so the voter must not recover without them.
+
+use std::collections::BTreeSet;
+
+use smalti_base::id::Incarnation;
+use smalti_base::mutant;
+use smalti_base::time::Duration;
+
+use super::state::Group;
+use crate::{
+    Envelope, Generation, Hello, Index, Intent, LeadershipPreference, Message, ProbeMessage, Run,
+    Runs, SharedOptions, StorageClass, SurvivingState,
+};
+
+/// A node that has left its group and stores none of the group's state.
+#[derive(Debug)]
+pub struct DepartedMember {
+    /// A fresh incarnation, which the node never used as a member.
+    me: Incarnation,
+    options: SharedOptions,
+    leader_timeout: Duration,
+    /// The node's commit index when it left.
+    commit: Index,
+    /// The node's answer to a recovery probe for any generation.
+    surviving_state: SurvivingState,
+}
+
+/// A departed member's response to a message.
+#[derive(Debug, PartialEq, Eq)]
+pub enum DepartedReply {
+    /// Send this message to the peer.
+    Send(Box<Envelope>),
+    /// Do not reply.
+    Ignore,
+    /// End the bond. The sender needs no answers, because it has a leader or belongs to no
+    /// generation.
+    Unbond,
+}
+
+impl Group {
+    /// Returns this node as a departed member, or `None` if no member could wait for it.
+    /// `incarnation` must never have been used.
+    pub(super) fn departed_member(&self, incarnation: Incarnation) -> Option<DepartedMember> {
+        self.raft.generation()?;
+        // No member waits for a read-only member.
+        if !self.raft.may_write() {
+            return None;
+        }
+        let me = self.raft.me();
+        let mut voters = self.raft.log().voters_since(self.raft.commit());
+        voters.retain(|it| it.peer != me.peer);
+        // A member that joined while the requester was away may store writes that were acknowledged
+        // in the meantime.
+        voters.extend(self.writers().map(|(member, _)| member));
+        if mutant!(self.config, FormerNamesNobody) {
+            voters.clear();
+        }
+        let mut departed = BTreeSet::from([me]);
+        if self.config.storage == StorageClass::Volatile {
+            // A member deletes its store only after it has sent its leave message. A durable member
+            // therefore reports its own departure, once the store is deleted.
+            departed.extend(&self.ctx.departed);
+        }
+        Some(DepartedMember {
+            me: incarnation,
+            options: self.shared_options(),
+            leader_timeout: self.config.min_leader_timeout(),
+            commit: self.raft.commit(),
+            surviving_state: SurvivingState {
+                has_leader: false,
+                has_switched: false,
+                sealed: None,
+                log: None,
+                bonded: voters.into_iter().collect(),
+                departed: departed.into_iter().collect(),
+                rolled_back: Vec::new(),
+            },
+        })
+    }
+}
+
+impl DepartedMember {
+    /// Handles a message from a peer that still considers this node a member.
+    #[must_use]
+    pub fn handle(&self, envelope: &Envelope) -> DepartedReply {
+        match &envelope.message {
+            Message::Hello(hello) if hello.leader.is_some() || envelope.generation.is_none() => {
+                DepartedReply::Unbond
+            }
+            Message::Hello(hello) if hello.awaits_ack => self.reply(envelope, self.hello(hello)),
+            Message::Recovery(inquiry) => match **inquiry {
+                ProbeMessage::Request { of, round, .. } => {
+                    self.reply(envelope, self.answer(of, round))
+                }
+                ProbeMessage::Response { .. } => DepartedReply::Ignore,
+            },
+            _ => DepartedReply::Ignore,
+        }
+    }
+
+    fn hello(&self, received: &Hello) -> Message {
+        Message::Hello(Box::new(Hello {
+            options: self.options,
+            leader_timeout: self.leader_timeout,
+            // The leader must not promote this node to a voter.
+            preference: LeadershipPreference::Observer,
+            intent: Intent::Leaving,
+            ping: 1,
+            pong: received.ping,
+            awaits_ack: false,
+            runs: Runs::NONE,
+            recovered: Index::ZERO,
+            leader: None,
+            commit: self.commit,
+            sealed: None,
+            succeeds: None,
+            winner: None,
+            name: None,
+        }))
+    }
+
+    fn answer(&self, of: Generation, round: u64) -> Message {
+        let surviving_state = self.surviving_state.clone();
+        Message::Recovery(Box::new(ProbeMessage::Response {
+            of,
+            round,
+            surviving: surviving_state,
+        }))
+    }
+
+    fn reply(&self, to: &Envelope, message: Message) -> DepartedReply {
+        DepartedReply::Send(Box::new(Envelope {
+            from: self.me,
+            run: Run::default(),
+            to: Some(to.from),
+            generation: None,
+            relay: None,
+            message,
+        }))
+    }
+}

@@ -1,0 +1,296 @@
+//! Switches a member to another generation.
+//!
+//! A member leaves its generation only after it has downloaded a snapshot of the other one. Until
+//! then, its own state may be the best surviving copy. With the snapshot, the member does not
+//! depend on the survival of the other generation's members.
+
+use std::sync::Arc;
+
+use smalti_base::id::Incarnation;
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
+use super::GroupMachine;
+use crate::group::creating::CreationState;
+use crate::group::merging::{SwitchReason, SwitchTarget};
+use crate::raft::{CatchUp, CatchUpOutput, Gap};
+use crate::replica::SnapshotOrigin;
+use crate::{
+    Ancestor, ConflictDecision, Discarded, Envelope, Event, Generation, Index, Member, Message,
+    ReadError, Recovery, Seal, SessionOwner, Snapshot, StateMachine, StopReason, Version,
+};
+
+/// A pending generation switch, which is downloading the target's snapshot.
+pub(crate) struct GenerationSwitch {
+    target: SwitchTarget,
+    catch_up: CatchUp,
+}
+
+impl GenerationSwitch {
+    pub(crate) fn handle_timeout(&mut self, now: Instant) {
+        self.catch_up.handle_timeout(now);
+    }
+
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.catch_up.poll_timeout()
+    }
+}
+
+impl<S: StateMachine> GroupMachine<S> {
+    /// Returns whether a message comes from the source of the pending generation switch.
+    pub(crate) fn is_from_switch_source(&self, envelope: &Envelope, from: Member) -> bool {
+        self.switch.as_ref().is_some_and(|switch| {
+            let SwitchTarget {
+                source, generation, ..
+            } = switch.target;
+            source == from && envelope.generation == Some(generation)
+        })
+    }
+
+    /// Handles a part of the target's snapshot, or the response that no suitable snapshot exists.
+    pub(crate) fn on_switch_message(&mut self, now: Instant, from: Member, message: Message) {
+        let Some(switch) = &mut self.switch else {
+            return;
+        };
+        let is_recovery = switch.target.reason == SwitchReason::Recovered;
+        match message {
+            Message::Manifest(None) if !is_recovery => self.try_next_source(now),
+            Message::Manifest(manifest) => {
+                self.group.merging.record_progress(now);
+                let manifest = manifest.map(|manifest| *manifest);
+                switch.catch_up.manifest(now, from.peer, manifest);
+            }
+            Message::Chunk {
+                position,
+                number,
+                bytes,
+            } => {
+                self.group.merging.record_progress(now);
+                let catch_up = &mut switch.catch_up;
+                catch_up.chunk(now, from.peer, position, number, bytes);
+            }
+            _ => {}
+        }
+    }
+
+    fn try_next_source(&mut self, now: Instant) {
+        self.switch = None;
+        let next = now + self.group.config.heartbeat_interval;
+        self.group.merging.record_failure(next);
+    }
+
+    /// Selects a target generation, downloads its snapshot, and switches once the download is
+    /// complete.
+    pub(crate) fn advance_generation_switch(&mut self, now: Instant) {
+        let group = &self.group;
+        let is_wanted = |switch: &GenerationSwitch| {
+            switch.catch_up.has_sources()
+                && !switch.catch_up.is_complete()
+                && group.is_valid_switch_target(now, &switch.target)
+        };
+        if !self.switch.as_ref().is_some_and(is_wanted) {
+            let target = self.group.successor_generation(now);
+            let target = target.or_else(|| self.group.generation_with_writers());
+            let target = target.or_else(|| self.group.next_switch_target(now));
+            self.switch = target.map(|to| self.start_switch(now, to));
+        }
+        let Some(switch) = &mut self.switch else {
+            return;
+        };
+        let above = match switch.target.reason {
+            SwitchReason::Sealed(seal) => Some(seal.summary),
+            SwitchReason::Recovered | SwitchReason::NoWriters => None,
+        };
+        while let Some((peer, message)) = switch.catch_up.poll_message() {
+            let message = match message {
+                Message::FetchManifest => Message::FetchState {
+                    above: above.map(Box::new),
+                },
+                message => message,
+            };
+            self.group.send(peer, message);
+        }
+        if let Some(CatchUpOutput::Snapshot(snapshot)) = switch.catch_up.poll_output() {
+            let target = switch.target;
+            self.switch_generation(now, &target, snapshot);
+        }
+    }
+
+    fn start_switch(&self, now: Instant, target: SwitchTarget) -> GenerationSwitch {
+        let SwitchTarget {
+            source, generation, ..
+        } = target;
+        let gap = Gap {
+            generation,
+            have: Index::ZERO,
+            target: Index(1),
+            is_canonical: self.replica.state().is_canonical(),
+        };
+        // Pretend that the source has compacted its log, so that the catch-up requests a snapshot
+        // and no entries.
+        let first_retained = Index(2);
+        let sources = [(source, gap.target)];
+        let config = &self.group.config;
+        let catch_up = CatchUp::new(now, config, &gap, &sources, source.peer, first_retained);
+        GenerationSwitch { target, catch_up }
+    }
+
+    /// Leaves the current generation for the generation of the downloaded `snapshot`.
+    fn switch_generation(&mut self, now: Instant, target: &SwitchTarget, snapshot: Snapshot) {
+        let Some(parent) = self.group.raft.generation() else {
+            return;
+        };
+        let snapshot = Arc::new(snapshot);
+        let origin = match SnapshotOrigin::of(&snapshot) {
+            Ok(origin) => origin,
+            Err(error) => return self.group.stop(StopReason::Snapshot(error.0)),
+        };
+        match target.reason {
+            SwitchReason::Recovered => match origin.ancestor(&parent) {
+                Some(ancestor) => self.join_recovered(now, parent, &ancestor, &snapshot),
+                // The snapshot does not descend from this generation, although its source claimed
+                // so.
+                None => self.switch = None,
+            },
+            // A source that lags may lack the writes or the rank to which this generation has
+            // yielded, and the member's own state may be the last copy.
+            SwitchReason::Sealed(seal)
+                if seal.summary.decision(&origin.summary, &self.group.config)
+                    != ConflictDecision::Switch
+                    && !mutant!(self.group.config, LeavesWithLosingState) =>
+            {
+                self.try_next_source(now);
+            }
+            SwitchReason::Sealed(seal) => self.discard(now, parent, Some(seal), &snapshot),
+            SwitchReason::NoWriters => self.discard(now, parent, None, &snapshot),
+        }
+    }
+
+    /// Switches to a generation that was recovered from the current one.
+    fn join_recovered(
+        &mut self,
+        now: Instant,
+        parent: Generation,
+        ancestor: &Ancestor,
+        snapshot: &Arc<Snapshot>,
+    ) {
+        let applied = self.replica.applied().index;
+        // A generation that was created under this member's promise contains every entry that the
+        // member knows to be committed. However, the promise may belong to another attempt that
+        // failed. A generation that was created later, with or without proof, may lack those
+        // entries.
+        let promise_digest = self.group.recovering.promise_digest();
+        let is_ours =
+            promise_digest == ancestor.promise_digest || mutant!(self.group.config, WordOfOthers);
+        let is_included = applied == Index::ZERO || (promise_digest.is_some() && is_ours);
+        let state = (!is_included).then(|| self.replica.chunks());
+        let Some(owner) = self.enter_with(now, snapshot) else {
+            return;
+        };
+        self.client.reset_as(owner);
+        self.complete_calls();
+        self.reads.generation_left();
+        self.report_recovery(parent, applied, ancestor, state);
+        self.group.report_voting_change();
+    }
+
+    /// Discards the current generation and joins the generation of `snapshot`.
+    fn discard(
+        &mut self,
+        now: Instant,
+        parent: Generation,
+        seal: Option<Seal>,
+        snapshot: &Arc<Snapshot>,
+    ) {
+        let (index, commands) = (self.replica.applied().index, self.replica.commands());
+        let state = self.replica.chunks();
+        if let Some(seal) = seal {
+            self.group.raft.record_left(seal);
+        }
+        let Some(owner) = self.enter_with(now, snapshot) else {
+            return;
+        };
+        let into = snapshot.manifest.generation;
+        self.client.discard(owner, parent, into);
+        self.complete_calls();
+        let outputs = &mut self.group.ctx.outputs;
+        self.reads.fail_all(ReadError::Discarded, outputs);
+        self.group.event(Event::Discarded(Box::new(Discarded {
+            version: Version {
+                generation: parent,
+                index,
+            },
+            into,
+            commands,
+            total_commands: seal.map_or(commands, |seal| seal.commands.max(commands)),
+            state,
+        })));
+        self.group.event(Event::Joined(into));
+        self.group.report_voting_change();
+    }
+
+    /// Joins the generation of `snapshot` as a learner in a new incarnation, which stores only the
+    /// snapshot. Stops the member and returns `None` if the backup or the restore fails.
+    fn enter_with(&mut self, now: Instant, snapshot: &Arc<Snapshot>) -> Option<SessionOwner> {
+        if let Err(reason) = self.back_up_log() {
+            self.group.stop(reason);
+            return None;
+        }
+        let incarnation = self.group.next_incarnation();
+        let owner = SessionOwner {
+            member: Member {
+                peer: self.group.raft.me().peer,
+                incarnation,
+            },
+            run: self.group.raft.run(),
+        };
+        if let Err(error) = self.replica.switch_generation(owner, snapshot) {
+            self.group.stop(StopReason::Snapshot(error.0));
+            return None;
+        }
+        self.enter(now, snapshot, incarnation);
+        Some(owner)
+    }
+
+    /// Starts a new incarnation in the generation of `snapshot`.
+    pub(crate) fn enter(
+        &mut self,
+        now: Instant,
+        snapshot: &Arc<Snapshot>,
+        incarnation: Incarnation,
+    ) {
+        let (standing, commands) = (self.replica.conflict_state(), self.replica.commands());
+        self.group
+            .enter(now, incarnation, &snapshot.manifest, (standing, commands));
+        self.reset_transfers();
+        self.snapshot_cache.put(now, Arc::clone(snapshot));
+        self.saving.installed(snapshot, true, &mut self.group.ctx);
+        // The hard state is persisted in the same write that discards the log.
+        self.group.raft.persist_hard_state(&mut self.group.ctx);
+        self.group.creating = CreationState::new(self.group.ctx.disk.latest());
+    }
+
+    /// Reports that the group continues in a generation that was recovered from `parent`.
+    pub(crate) fn report_recovery(
+        &mut self,
+        parent: Generation,
+        applied: Index,
+        ancestor: &Ancestor,
+        state: Option<Vec<bytes::Bytes>>,
+    ) {
+        let Some(generation) = self.group.raft.generation() else {
+            return;
+        };
+        self.group.event(Event::Recovered(Box::new(Recovery {
+            parent: Version {
+                generation: parent,
+                index: applied,
+            },
+            generation,
+            at: ancestor.at,
+            is_proved: ancestor.promise_digest.is_some(),
+            state,
+        })));
+        self.group.event(Event::Joined(generation));
+    }
+}

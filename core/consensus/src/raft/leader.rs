@@ -1,0 +1,227 @@
+//! The volatile state of a leader.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use smalti_base::time::Instant;
+
+use super::progress::Progress;
+use crate::{Index, Intent, Member, Run, Runs, Term};
+
+/// A leadership transfer in progress.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LeadershipTransfer {
+    pub(crate) target: Member,
+    /// The deadline at which the leader aborts the transfer.
+    pub(crate) until: Instant,
+    /// Whether `TimeoutNow` has been sent to the target.
+    pub(crate) is_timeout_now_sent: bool,
+}
+
+/// The sizes of the leader's entries that are not yet both committed and locally durable.
+#[derive(Debug, Default)]
+pub(crate) struct Backlog {
+    entries: VecDeque<(Index, usize)>,
+    bytes: usize,
+}
+
+impl Backlog {
+    pub(crate) fn appended(&mut self, index: Index, bytes: usize) {
+        self.entries.push_back((index, bytes));
+        self.bytes += bytes;
+    }
+
+    pub(crate) fn settled(&mut self, through: Index) {
+        while let Some((index, bytes)) = self.entries.front()
+            && *index <= through
+        {
+            self.bytes -= bytes;
+            self.entries.pop_front();
+        }
+    }
+
+    /// Returns the approximate total size in bytes.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+/// The origin of a read index request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadIndexOrigin {
+    /// This node.
+    Local(u64),
+    /// Another member, with its request id.
+    Remote(Member, u64),
+    /// A read-only member, with its request id.
+    ReadOnly(Member, u64),
+}
+
+/// The read index requests that a leader has not answered yet.
+#[derive(Debug, Default)]
+pub(crate) struct ReadIndexQueue {
+    /// The reads that arrived before an entry of the leader's term was committed.
+    pub(super) early: Vec<ReadIndexOrigin>,
+    /// The other reads, each with the round that confirms it and the commit index at its arrival.
+    pub(super) waiting: VecDeque<(u64, Index, ReadIndexOrigin)>,
+    /// The number of pending reads from read-only members.
+    pub(super) read_only_count: usize,
+}
+
+impl ReadIndexQueue {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.early.is_empty() && self.waiting.is_empty()
+    }
+}
+
+/// The state of a leader, which is dropped at the end of its term.
+pub(crate) struct LeaderState {
+    /// The replication progress of all other voters and known members.
+    pub(crate) progress: BTreeMap<Member, Progress>,
+    pub(crate) heartbeat_at: Instant,
+    /// Whether the group is idle and the leader has suspended its regular heartbeats.
+    pub(crate) is_quiescent: bool,
+    /// The round in which the last quiescence ended.
+    pub(crate) resumed_in: u64,
+    /// The time of the last activity.
+    pub(crate) active_at: Instant,
+    /// Whether a heartbeat must be broadcast in this turn.
+    pub(crate) is_heartbeat_due: bool,
+    /// The number of the latest round of appends. A reply that echoes it was sent after the round
+    /// began.
+    pub(crate) round: u64,
+    /// Whether a new round must start in this turn, for reads that arrived after the last one
+    /// began.
+    pub(crate) is_round_due: bool,
+    pub(crate) reads: ReadIndexQueue,
+    pub(crate) transfer: Option<LeadershipTransfer>,
+    /// The index of the last rules entry that this leader has appended.
+    pub(crate) rules_index: Index,
+    /// The earliest time at which the next transfer may start.
+    pub(crate) no_transfer_before: Instant,
+    /// The durable index at the last check, and the time since which it has not advanced.
+    pub(crate) durable: (Index, Instant),
+    /// The index whose commit waits for learners, and its deadline. Only used with fewer than three
+    /// voters.
+    pub(crate) held: Option<(Index, Instant)>,
+    pub(crate) since: Instant,
+    pub(crate) backlog: Backlog,
+    /// Whether the voters must be reviewed in this turn.
+    pub(crate) is_review_due: bool,
+    /// The target voters that the leader is about to propose, and the round that confirms them.
+    pub(crate) proposal: Option<(BTreeSet<Member>, u64)>,
+    /// The members that were cleared since the last heartbeat.
+    pub(crate) notified: BTreeSet<(Member, Intent)>,
+    /// The failed voters that an operator wants to remove.
+    pub(crate) removed: BTreeSet<Member>,
+    pub(crate) term: Term,
+}
+
+impl LeaderState {
+    pub(crate) fn new(now: Instant, term: Term) -> Self {
+        Self {
+            progress: BTreeMap::new(),
+            heartbeat_at: now,
+            is_quiescent: false,
+            resumed_in: 0,
+            active_at: now,
+            is_heartbeat_due: true,
+            round: 0,
+            is_round_due: false,
+            reads: ReadIndexQueue::default(),
+            transfer: None,
+            rules_index: Index::ZERO,
+            no_transfer_before: now,
+            durable: (Index::ZERO, now),
+            held: None,
+            since: now,
+            backlog: Backlog::default(),
+            is_review_due: true,
+            proposal: None,
+            notified: BTreeSet::new(),
+            removed: BTreeSet::new(),
+            term,
+        }
+    }
+
+    /// Starts a round of appends in this turn, and returns its number.
+    pub(crate) const fn next_round(&mut self) -> u64 {
+        self.is_round_due = true;
+        self.round + 1
+    }
+
+    /// Handles a hello from a member of this generation. Returns whether its store was certainly
+    /// rolled back, which also holds under later leaders.
+    ///
+    /// `last` is the leader's last index, and `recovered` is the member's last index at the start
+    /// of `run`.
+    pub(crate) fn joined(
+        &mut self,
+        now: Instant,
+        member: Member,
+        last: Index,
+        is_new: bool,
+        (run, runs): (Run, &Runs),
+        (recovered, commit): (Index, Index),
+    ) -> bool {
+        let progress = self
+            .progress
+            .entry(member)
+            .or_insert_with(|| Progress::new(now, last));
+        // A member was rolled back if it restarts without its previous run or with fewer entries
+        // than it has acknowledged. Entries that counted towards a quorum may then be lost.
+        let mut is_certain = false;
+        if progress.run != Some(run) {
+            let is_rolled_back = progress
+                .run
+                .is_some_and(|before| runs.lack(run.boot, before));
+            // Missing uncommitted entries are no proof, because an unknown leader of a later term
+            // may have truncated them.
+            is_certain = is_rolled_back || recovered < progress.matched.min(commit);
+            if is_rolled_back || recovered < progress.matched {
+                progress.rolled_back();
+            }
+            progress.run = Some(run);
+        }
+        if is_new {
+            progress.reconnected(last);
+        }
+        progress.heard_at = now;
+        self.is_review_due = true;
+        is_certain
+    }
+
+    /// Handles the end of a member's bond or incarnation.
+    pub(crate) fn lost(&mut self, member: Member, last: Index) {
+        if let Some(progress) = self.progress.get_mut(&member) {
+            progress.reconnected(last);
+            progress.caught_up_since = None;
+        }
+        self.is_review_due = true;
+    }
+
+    /// Records that the store of `member` was rolled back.
+    pub(crate) fn suspect(&mut self, member: Member) {
+        if let Some(progress) = self.progress.get_mut(&member) {
+            progress.rolled_back();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settled_entries_leave_the_backlog() {
+        let mut backlog = Backlog::default();
+        backlog.appended(Index(4), 10);
+        backlog.appended(Index(5), 20);
+        assert_eq!(backlog.bytes(), 30);
+        backlog.settled(Index(3));
+        assert_eq!(backlog.bytes(), 30);
+        backlog.settled(Index(4));
+        assert_eq!(backlog.bytes(), 20);
+        backlog.settled(Index(9));
+        assert_eq!(backlog.bytes(), 0);
+    }
+}

@@ -1,0 +1,284 @@
+//! Quiescence: the leader of an idle group suspends its heartbeats, and its followers do not time
+//! out.
+//!
+//! Each node monitors all nodes with which it shares a group, and [is
+//! notified](crate::Input::Unreachable) when one becomes unreachable. One heartbeat per pair of nodes
+//! therefore serves all their groups. A follower learns of its leader's failure from this detector
+//! long before the group's own timeout expires, whether or not the group is quiescent.
+//!
+//! Safety does not depend on quiescence. A quiescent leader relies only on acknowledgements, like
+//! any other leader, and a follower that wrongly suspects its leader starts with a pre-vote.
+
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
+use super::context::{Context, Liveness};
+use super::leader::LeaderState;
+use super::state::{Raft, RoleState};
+use crate::{Intent, LeadershipPreference, Member, Message, Term};
+
+/// The number of idle heartbeat intervals after which a leader quiesces.
+const IDLE_INTERVALS: u32 = 4;
+/// The factor by which a quiescent leader extends its heartbeat interval. The remaining heartbeats
+/// compensate for lost messages.
+const QUIESCENT_INTERVAL_FACTOR: u32 = 40;
+/// The number of extended intervals for which followers wait.
+const MISSED_HEARTBEATS_MAX: u32 = 3;
+/// The maximum time for which a follower waits, regardless of the leader's request.
+const LEADER_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+
+/// Rounds `at` up to a multiple of `step`. This aligns the groups that a node leads, so that their
+/// heartbeats share packets.
+fn next_multiple(at: Instant, step: Duration) -> Instant {
+    let step = u64::try_from(step.as_nanos()).unwrap_or(u64::MAX);
+    let multiple = at.as_nanos().checked_next_multiple_of(step);
+    multiple.map_or(at, Instant::from_nanos)
+}
+
+impl LeaderState {
+    /// Treats members as responsive while their nodes are reachable, because a quiescent leader
+    /// receives no messages from them.
+    ///
+    /// A member that has missed the last heartbeat gets a quarter of `timeout` to reply to the next
+    /// one, because its group may hang although its node is alive.
+    fn refresh_from_liveness(&mut self, ctx: &Context, now: Instant, timeout: Duration) {
+        for (member, progress) in &mut self.progress {
+            let peer = ctx.peers.get(&member.peer);
+            if peer.is_some_and(|peer| peer.liveness == Liveness::Reachable) {
+                let has_answered = progress.round >= self.round;
+                let heard_at = if has_answered {
+                    now
+                } else {
+                    now - timeout * 3 / 4
+                };
+                progress.heard_at = progress.heard_at.max(heard_at);
+            }
+        }
+        self.durable.1 = now;
+    }
+}
+
+impl Raft {
+    // ---- The leader ----
+
+    /// Records an input. `wakes` is set unless the input is a timer or a heartbeat reply.
+    pub(crate) fn record_input(&mut self, ctx: &Context, now: Instant, wakes: bool) {
+        let timeout = self.config.election_timeout;
+        let RoleState::Leader(leading) = &mut self.state else {
+            return;
+        };
+        if leading.is_quiescent {
+            leading.refresh_from_liveness(ctx, now, timeout);
+            if wakes {
+                // This heartbeat wakes the followers. The leader counts as quiescent until it is
+                // sent, so that it notifies them if it steps down first.
+                leading.heartbeat_at = now;
+            }
+        }
+        if wakes {
+            leading.active_at = now;
+        }
+    }
+
+    /// Enters, continues or ends quiescence after a heartbeat. `may_quiesce` is set if nothing
+    /// outside Raft prevents quiescence.
+    pub(super) fn quiesce_if_idle(&mut self, ctx: &mut Context, now: Instant, may_quiesce: bool) {
+        let is_idle = may_quiesce && self.is_idle(ctx, now);
+        let usual = self.config.heartbeat_interval;
+        let interval = usual.saturating_mul(QUIESCENT_INTERVAL_FACTOR);
+        let interval = interval
+            .min(LEADER_TIMEOUT_MAX / MISSED_HEARTBEATS_MAX)
+            .max(usual);
+        let RoleState::Leader(leading) = &mut self.state else {
+            return;
+        };
+        if std::mem::replace(&mut leading.is_quiescent, is_idle) && !is_idle {
+            leading.resumed_in = leading.round;
+        }
+        if !is_idle {
+            return;
+        }
+        leading.heartbeat_at = next_multiple(now + interval, interval / 8);
+        let members: Vec<Member> = leading.progress.keys().copied().collect();
+        let message = Message::Quiesce {
+            term: self.term,
+            round: leading.round,
+            leader_timeout: interval.saturating_mul(MISSED_HEARTBEATS_MAX),
+        };
+        for member in members {
+            self.send_to(ctx, member, message.clone());
+        }
+    }
+
+    /// Returns whether this member leads, has received no request recently, and has no request that
+    /// waits for a follower.
+    pub(super) fn is_quiet(&self, now: Instant) -> bool {
+        let quiet_period = self
+            .config
+            .heartbeat_interval
+            .saturating_mul(IDLE_INTERVALS);
+        self.leader_state().is_some_and(|leading| {
+            now.since(leading.active_at) >= quiet_period
+                && self.commit == self.log.last().index
+                && leading.reads.is_empty()
+                && !leading.is_review_due
+                && leading.transfer.is_none()
+        })
+    }
+
+    /// Returns whether the leader has no work, and will have none until the next input.
+    fn is_idle(&self, ctx: &Context, now: Instant) -> bool {
+        let Some(leading) = self.leader_state() else {
+            return false;
+        };
+        let last = self.log.last().index;
+        if !(self.is_quiet(now) && ctx.disk.durable_last() == last && self.accepts_commands()) {
+            return false;
+        }
+        // Every peer must be caught up, monitored and directly connected. Otherwise, nothing would
+        // report its failure or notify a relayed member of missing entries.
+        let is_caught_up = |(id, peer): (&PeerId, &super::RaftPeer)| {
+            let member = peer.incarnation.map(|incarnation| Member {
+                peer: *id,
+                incarnation,
+            });
+            let progress = member.and_then(|member| leading.progress.get(&member));
+            peer.liveness == Liveness::Reachable
+                && peer.intent == Intent::Running
+                && peer.generation == self.generation
+                && progress.is_some_and(|it| {
+                    it.matched == last
+                        && it.round + u64::from(IDLE_INTERVALS) > leading.round
+                        && !it.is_suspect
+                })
+        };
+        let mut voters = self.configuration().voters.iter();
+        ctx.relayed.is_empty()
+            && ctx.peers.iter().all(is_caught_up)
+            && voters.all(|voter| *voter == self.me || ctx.is_connected(voter))
+            && !self.is_change_ahead(ctx, now)
+    }
+
+    // ---- The followers ----
+
+    /// Handles the leader's announcement that the group is quiescent.
+    pub(crate) fn on_quiesce(
+        &mut self,
+        ctx: &mut Context,
+        now: Instant,
+        from: Member,
+        (term, round, timeout): (Term, u64, Duration),
+    ) {
+        let peer = ctx.peers.get(&from.peer);
+        let is_reachable = peer.is_some_and(|peer| peer.liveness == Liveness::Reachable);
+        let is_current = self.leader_quiesced_in.is_none_or(|before| before <= round);
+        if term == self.term && self.leader == Some(from) && is_reachable && is_current {
+            self.leader_quiesced_in = Some(round);
+            self.leader_timeout = timeout.min(LEADER_TIMEOUT_MAX).max(self.leader_timeout);
+            self.leader_heard_at = Some(now);
+            self.reset_election_timer(ctx, now);
+        }
+    }
+
+    /// Restores the normal leader timeout, because a request is waiting for the leader's response.
+    pub(crate) fn expect_response(&mut self, ctx: &mut Context, now: Instant) {
+        if self.leader_quiesced_in.is_some() {
+            // Timeouts that wait for a leader start now.
+            self.record_leader();
+            self.leader_heard_at = Some(now);
+            self.expect_heartbeats(ctx);
+            self.is_awaited = true;
+            self.reset_election_timer(ctx, now);
+        }
+    }
+
+    /// Handles an append from `round`. It ends the quiescence, unless the leader has quiesced since
+    /// sending it.
+    pub(super) fn on_leader_round(&mut self, ctx: &Context, round: u64) {
+        if self
+            .leader_quiesced_in
+            .is_none_or(|quiesced_in| quiesced_in < round)
+        {
+            self.expect_heartbeats(ctx);
+        }
+    }
+
+    /// Ends the quiescence on a follower.
+    fn expect_heartbeats(&mut self, ctx: &Context) {
+        if self.leader_quiesced_in.take().is_some() {
+            self.leader_timeout = self.active_leader_timeout(ctx);
+        }
+        self.is_awaited = false;
+        self.election_attempts = None;
+    }
+
+    /// Returns whether this member follows a quiescent leader.
+    pub(crate) const fn follows_quiescent_leader(&self) -> bool {
+        self.leader_quiesced_in.is_some()
+    }
+
+    /// Records that a quiescent leader has timed out or has not woken for a request. The other
+    /// members have not started waiting for it yet.
+    pub(super) fn suspect_quiescent_leader(&mut self, ctx: &Context) {
+        if self.follows_quiescent_leader() || self.is_awaited {
+            self.record_leader();
+            self.expect_heartbeats(ctx);
+            self.election_attempts = Some(0);
+        }
+    }
+
+    /// Returns whether the leader was lost through the failure detector or during quiescence. It
+    /// may then be alive and unaware that it is suspected.
+    pub(crate) const fn leader_may_be_alive(&self) -> bool {
+        self.election_attempts.is_some()
+    }
+
+    // ---- Failure detection ----
+
+    /// Handles a report that the node of a peer is reachable.
+    pub(crate) fn on_reachable(&mut self, ctx: &mut Context, now: Instant, id: PeerId) {
+        if let Some(peer) = ctx.peers.get_mut(&id) {
+            peer.liveness = Liveness::Reachable;
+        }
+        if self.follows(id) && self.leader_heard_at.is_none() {
+            // The peer may still lead, in which case its heartbeat arrives soon.
+            let (interval, jitter) = (self.config.heartbeat_interval, self.config.heartbeat_jitter);
+            self.election_at = now + ctx.jittered(interval, jitter);
+        }
+    }
+
+    /// Handles a report that the node of a peer is unreachable or disconnected.
+    ///
+    /// If the peer is the leader, this member starts a pre-vote without waiting for the election
+    /// timeout.
+    pub(crate) fn on_unreachable(&mut self, ctx: &mut Context, now: Instant, id: PeerId) {
+        if let Some(peer) = ctx.peers.get_mut(&id) {
+            peer.heard_at = peer.alive_at(now);
+            peer.liveness = Liveness::Unreachable;
+        }
+        self.review_soon();
+        if !self.follows(id) || mutant!(self.config, SilentLeaderNotMissed) {
+            return;
+        }
+        // Timeouts that wait for a leader start now.
+        self.record_leader();
+        self.expect_heartbeats(ctx);
+        self.leader_heard_at = None;
+        self.election_attempts = Some(0);
+        // All followers detect the failure simultaneously, so jitter is needed to avoid a split
+        // vote.
+        let spread = self.config.heartbeat_interval / 8;
+        let mut soon = ctx.jittered(spread / 4, spread);
+        if self.preference != LeadershipPreference::Normal {
+            soon += self.config.heartbeat_interval;
+        }
+        self.election_at = self.election_at.min(now + soon);
+    }
+
+    /// Returns whether the peer is the leader that this member follows.
+    fn follows(&self, id: PeerId) -> bool {
+        let leads = self.leader.is_some_and(|leader| leader.peer == id);
+        leads && self.leader_state().is_none()
+    }
+}

@@ -1,0 +1,334 @@
+//! Global peer discovery using `BitTorrent`'s Mainline DHT (BEP 5) and its signed mutable items
+//! (BEP 44).
+//!
+//! The nodes of a network share 16 DHT items, called slots. Each slot lists the nodes that wrote to
+//! it most recently. A node reads all slots and writes to one. A listing is only a hint about an
+//! address to dial. The peer must still prove its key and the network secret.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::{Instant, SystemTime};
+
+use futures_util::future::join_all;
+use mainline::async_dht::AsyncDht;
+use mainline::{Dht, MutableItem, SigningKey};
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
+use smalti_base::wire;
+use smalti_core::discovery::PeerAddr;
+use smalti_core::runtime::{BoxFuture, DhtKeys, LocalDiscovery, Presence};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
+
+use crate::quic_runtime::random_bytes;
+
+/// The number of DHT items that the nodes of a network share.
+const SLOTS: u8 = 16;
+
+/// The maximum number of nodes in one slot.
+const LISTINGS_MAX: usize = 8;
+
+/// The maximum number of addresses listed for one node.
+const ADDRESSES_MAX: usize = 4;
+
+/// The maximum size of a DHT item, in bytes (BEP 44).
+const ENTRY_LEN_MAX: usize = 1_000;
+
+/// The age, in seconds, after which a listing is ignored. DHT items expire after two hours.
+const LISTING_TTL_SECS: u64 = 2 * 60 * 60;
+
+/// The interval at which a node republishes its listing.
+const WRITE_INTERVAL: Duration = Duration::from_secs(30 * 60);
+/// The delay before a failed bootstrap or write is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// The read interval during the first minute after startup. `READ_INTERVAL` applies afterwards.
+const STARTUP_READ_INTERVAL: Duration = Duration::from_secs(2);
+const READ_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const STARTUP_PERIOD: Duration = Duration::from_secs(60);
+
+/// The time within which two nodes that start together discover each other. One node has published
+/// after 3 s, and the other performs a 2 s read every 4 s.
+const DISCOVERY_DELAY: Duration = Duration::from_secs(8);
+
+/// A node's record in a slot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Listing {
+    peer: PeerId,
+    addresses: Vec<SocketAddr>,
+    /// The time of publication, in seconds since the Unix epoch.
+    at: u64,
+}
+
+/// A handle to the DHT discovery task of one node.
+pub(crate) struct DhtDiscovery {
+    found: mpsc::UnboundedReceiver<PeerAddr>,
+    task: AbortHandle,
+}
+
+impl DhtDiscovery {
+    /// Starts discovery, joining the DHT through the nodes in `bootstrap_nodes`, or through the default
+    /// bootstrap nodes if `bootstrap_nodes` is `None`.
+    pub(crate) fn start(
+        tokio: &Handle,
+        bootstrap_nodes: Option<Vec<String>>,
+        presence: Presence,
+        keys: &DhtKeys,
+    ) -> Self {
+        let writer = SlotClient::new(keys);
+        let (sender, found) = mpsc::unbounded_channel();
+        let task = tokio.spawn(async move {
+            match join(bootstrap_nodes).await {
+                Ok(dht) => search(&dht, &writer, &presence, &sender).await,
+                Err(error) => {
+                    tracing::warn!(%error, "DHT discovery is unavailable");
+                }
+            }
+        });
+        let task = task.abort_handle();
+        Self { found, task }
+    }
+}
+
+/// Joins the DHT, retrying until one of its nodes responds.
+async fn join(bootstrap_nodes: Option<Vec<String>>) -> io::Result<AsyncDht> {
+    let mut has_warned = false;
+    loop {
+        let bootstrap_nodes = bootstrap_nodes.clone();
+        // `start` blocks while it resolves host names, which it does only once.
+        let started = tokio::task::spawn_blocking(move || start(bootstrap_nodes.as_deref())).await;
+        let dht = started.map_err(io::Error::other).flatten()?.as_async();
+        if dht.bootstrapped().await {
+            return Ok(dht);
+        }
+        if !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!("DHT is not responding; retrying");
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+fn start(bootstrap_nodes: Option<&[String]>) -> io::Result<Dht> {
+    let mut builder = Dht::builder();
+    if let Some(bootstrap_nodes) = bootstrap_nodes {
+        // Tests must not send traffic beyond the loopback interface.
+        if bootstrap_nodes.iter().all(|node| node.starts_with("127.")) {
+            builder.bind_address(Ipv4Addr::LOCALHOST);
+        }
+        builder.bootstrap(bootstrap_nodes);
+    }
+    builder.build()
+}
+
+impl LocalDiscovery for DhtDiscovery {
+    fn next(&mut self) -> BoxFuture<'_, PeerAddr> {
+        Box::pin(async {
+            match self.found.recv().await {
+                Some(found) => found,
+                None => std::future::pending().await,
+            }
+        })
+    }
+
+    fn discovery_delay(&self) -> Duration {
+        DISCOVERY_DELAY
+    }
+}
+
+impl Drop for DhtDiscovery {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Reads and republishes the slots until the receiver of `found` is dropped.
+async fn search(
+    dht: &AsyncDht,
+    writer: &SlotClient,
+    presence: &Presence,
+    found: &mpsc::UnboundedSender<PeerAddr>,
+) {
+    let started = Instant::now();
+    let mut next_write = started;
+    let mut written_at = None;
+    let mut seen = BTreeMap::new();
+    loop {
+        let is_due = Instant::now() >= next_write;
+        let write = async {
+            match is_due {
+                true => Some(publish(dht, writer, presence).await),
+                false => None,
+            }
+        };
+        let read = join_all((0..SLOTS).map(|slot| writer.read(dht, slot)));
+        let (written, read) = futures_util::future::join(write, read).await;
+        match written {
+            Some(Ok(())) => {
+                next_write = Instant::now() + WRITE_INTERVAL;
+                written_at = Some(Instant::now());
+            }
+            Some(Err(error)) => {
+                tracing::debug!(error, "failed to publish this node in the DHT");
+                next_write = Instant::now() + RETRY_DELAY;
+            }
+            None => {}
+        }
+        let listed: Vec<Listing> = read.into_iter().flat_map(|(listed, _)| listed).collect();
+        // A concurrent write by another node may have overwritten this node's listing without an
+        // error.
+        let is_listed = listed.iter().any(|it| it.peer == presence.peer);
+        if !is_listed && written_at.is_some_and(|at| at.elapsed() > RETRY_DELAY) {
+            next_write = Instant::now();
+        }
+        for listed in listed {
+            // A republished listing also counts as new, because the peer may have been down when it
+            // was last dialled.
+            let is_new = seen.get(&listed.peer) != Some(&listed);
+            if listed.peer == presence.peer || !is_new {
+                continue;
+            }
+            seen.insert(listed.peer, listed.clone());
+            if found
+                .send(PeerAddr::new(listed.peer, listed.addresses))
+                .is_err()
+            {
+                return;
+            }
+        }
+        let pause = match started.elapsed() < STARTUP_PERIOD {
+            true => STARTUP_READ_INTERVAL,
+            false => READ_INTERVAL,
+        };
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Adds this node's listing to its slot, preserving the other listings.
+async fn publish(dht: &AsyncDht, writer: &SlotClient, presence: &Presence) -> Result<(), String> {
+    let seen = dht.info().await.public_address();
+    let port = presence.addresses.first().map_or(0, SocketAddr::port);
+    // The public address is reachable if the NAT or cloud firewall forwards the port.
+    let mut addresses: Vec<SocketAddr> = seen
+        .iter()
+        .map(|seen| SocketAddr::new(IpAddr::V4(*seen.ip()), port))
+        .collect();
+    addresses.extend(&presence.addresses);
+    addresses.dedup();
+    addresses.truncate(ADDRESSES_MAX);
+    let me = Listing {
+        peer: presence.peer,
+        addresses,
+        at: now(),
+    };
+    let slot = presence.peer.as_bytes()[0] % SLOTS;
+    let (mut listed, before) = writer.read(dht, slot).await;
+    listed.retain(|other| other.peer != me.peer);
+    listed.insert(0, me);
+    writer.write(dht, slot, listed, before).await
+}
+
+fn now() -> u64 {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    since.unwrap_or_default().as_secs()
+}
+
+/// Reads and writes the encrypted slots of one network.
+struct SlotClient {
+    signing: SigningKey,
+    sealing: LessSafeKey,
+}
+
+impl SlotClient {
+    fn new(keys: &DhtKeys) -> Self {
+        let sealing = UnboundKey::new(&CHACHA20_POLY1305, &keys.sealing);
+        Self {
+            signing: SigningKey::from_bytes(&keys.signing),
+            sealing: LessSafeKey::new(sealing.expect("the key has 32 bytes")),
+        }
+    }
+
+    /// Returns the unexpired listings of a slot, newest first, and the item's sequence number.
+    /// Returns no listings and `None` if the item does not exist.
+    async fn read(&self, dht: &AsyncDht, slot: u8) -> (Vec<Listing>, Option<i64>) {
+        let key = self.signing.verifying_key().to_bytes();
+        let Some(item) = dht.get_mutable_most_recent(&key, Some(&[slot])).await else {
+            return (Vec::new(), None);
+        };
+        let mut listed = self.open(item.value()).unwrap_or_default();
+        let oldest = now().saturating_sub(LISTING_TTL_SECS);
+        listed.retain(|node| node.at >= oldest);
+        (listed, Some(item.seq()))
+    }
+
+    /// Writes a slot using compare-and-swap on the sequence number `before`.
+    async fn write(
+        &self,
+        dht: &AsyncDht,
+        slot: u8,
+        mut listed: Vec<Listing>,
+        before: Option<i64>,
+    ) -> Result<(), String> {
+        listed.truncate(LISTINGS_MAX);
+        let value = loop {
+            let value = self.seal(&listed)?;
+            if value.len() <= ENTRY_LEN_MAX {
+                break value;
+            }
+            listed.pop();
+        };
+        let number = before.map_or(1, |before| before.saturating_add(1));
+        let item = MutableItem::new(self.signing.clone(), &value, number, Some(&[slot]));
+        let written = dht.put_mutable(item, before).await;
+        written.map(|_| ()).map_err(|error| error.to_string())
+    }
+
+    fn seal(&self, listed: &[Listing]) -> Result<Vec<u8>, String> {
+        let mut sealed = wire::encode(listed).map_err(|error| error.to_string())?;
+        let mut nonce = [0; NONCE_LEN];
+        nonce.copy_from_slice(&random_bytes()[..NONCE_LEN]);
+        let sealing = self.sealing.seal_in_place_append_tag(
+            Nonce::assume_unique_for_key(nonce),
+            Aad::empty(),
+            &mut sealed,
+        );
+        sealing.map_err(|error| error.to_string())?;
+        Ok([&nonce[..], &sealed].concat())
+    }
+
+    /// Decrypts a slot. Returns `None` if the value does not belong to this network.
+    fn open(&self, value: &[u8]) -> Option<Vec<Listing>> {
+        let (nonce, sealed) = value.split_at_checked(NONCE_LEN)?;
+        let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
+        let mut sealed = sealed.to_vec();
+        let opened = self.sealing.open_in_place(nonce, Aad::empty(), &mut sealed);
+        wire::decode(opened.ok()?).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_slot_fits_in_one_dht_item() {
+        let writer = SlotClient::new(&DhtKeys {
+            signing: [3; 32],
+            sealing: [3; 32],
+        });
+        let address: SocketAddr = "192.0.2.1:65535".parse().unwrap();
+        let listed = |byte| Listing {
+            peer: PeerId::from_bytes([byte; 32]),
+            addresses: vec![address; ADDRESSES_MAX],
+            at: u64::from(u32::MAX),
+        };
+        let all: Vec<Listing> = (0..LISTINGS_MAX as u8).map(listed).collect();
+        let sealed = writer.seal(&all).unwrap();
+        assert!(sealed.len() <= ENTRY_LEN_MAX, "{}", sealed.len());
+        assert_eq!(writer.open(&sealed), Some(all));
+        assert_eq!(writer.open(&sealed[1..]), None);
+    }
+}

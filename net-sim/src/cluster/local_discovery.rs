@@ -1,0 +1,132 @@
+//! Simulated local discovery, which stands in for mDNS.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use smalti_core::discovery::PeerAddr;
+use smalti_core::runtime::{BoxFuture, LocalDiscovery, Presence};
+
+use super::state::{BootId, Run};
+use super::waiting::sleep;
+use crate::NodeIndex;
+use crate::rng::between;
+use crate::time::SimTime;
+
+/// The maximum delay until two searching hosts discover each other. The actual delay varies with
+/// the pair of hosts and their boots.
+const DISCOVERY_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// The interval at which a host polls for new peers.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The announcement of a host.
+pub(super) struct Announcement {
+    boot: BootId,
+    since: SimTime,
+    presence: Presence,
+}
+
+/// The local discovery of one boot of a host.
+pub(super) struct SimLocalDiscovery {
+    run: Run,
+    boot: BootId,
+    since: SimTime,
+    /// The boot in which each host was last discovered.
+    seen: BTreeMap<NodeIndex, u32>,
+}
+
+impl SimLocalDiscovery {
+    /// Announces `presence` and starts searching for peers.
+    pub(super) fn new(run: Run, boot: BootId, presence: Presence) -> Self {
+        let mut state = run.lock();
+        let since = state.sim_time(boot);
+        let announcement = Announcement {
+            boot,
+            since,
+            presence,
+        };
+        state.announcements.insert(boot.node, announcement);
+        drop(state);
+        Self {
+            run,
+            boot,
+            since,
+            seen: BTreeMap::new(),
+        }
+    }
+
+    /// Returns a newly discovered host. A host is not discovered while a partition blocks its
+    /// packets to this host.
+    fn discover(&mut self) -> Option<PeerAddr> {
+        let state = self.run.lock();
+        let now = state.sim_time(self.boot);
+        let network = state.announcements.get(&self.boot.node)?.presence.network;
+        let (node, announcement) = state.announcements.iter().find(|(node, announcement)| {
+            let is_new = **node != self.boot.node
+                && self.seen.get(node) != Some(&announcement.boot.boot)
+                && announcement.presence.network == network
+                && state.is_live(announcement.boot)
+                && !state.faults.is_partitioned(**node, self.boot.node);
+            is_new && {
+                let boots = (self.boot.boot, announcement.boot.boot);
+                let pair = format!("host {} sees {} {boots:?}", self.boot.node.0, node.0);
+                let delay = between(
+                    &mut state.streams.stream(&pair),
+                    Duration::ZERO,
+                    DISCOVERY_DELAY_MAX,
+                );
+                now >= announcement.since.max(self.since) + delay
+            }
+        })?;
+        let found = PeerAddr::new(
+            announcement.presence.peer,
+            announcement.presence.addresses.clone(),
+        );
+        let (node, boot) = (*node, announcement.boot.boot);
+        drop(state);
+        self.seen.insert(node, boot);
+        Some(found)
+    }
+}
+
+impl LocalDiscovery for SimLocalDiscovery {
+    fn next(&mut self) -> BoxFuture<'_, PeerAddr> {
+        Box::pin(async {
+            loop {
+                if let Some(found) = self.discover() {
+                    return found;
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        })
+    }
+
+    fn discovery_delay(&self) -> Duration {
+        DISCOVERY_DELAY_MAX
+    }
+}
+
+/// A local discovery that never finds a peer.
+pub(super) struct NoDiscovery;
+
+impl LocalDiscovery for NoDiscovery {
+    fn next(&mut self) -> BoxFuture<'_, PeerAddr> {
+        Box::pin(std::future::pending())
+    }
+
+    fn discovery_delay(&self) -> Duration {
+        Duration::ZERO
+    }
+}
+
+impl Drop for SimLocalDiscovery {
+    fn drop(&mut self) {
+        // Withdraw the announcement, which also happens when the host crashes.
+        if let Some(mut state) = self.run.try_lock() {
+            let boot = self.boot;
+            state
+                .announcements
+                .retain(|_, announcement| announcement.boot != boot);
+        }
+    }
+}

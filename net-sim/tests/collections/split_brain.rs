@@ -1,0 +1,194 @@
+//! Tests the resolution of a split brain between two generations of a collection.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use smalti_base::id::StoreId;
+use smalti_base::unique_id;
+use smalti_core::Network;
+use smalti_core::collections::{Conflict, GenerationChangeCause, Map, MapChange, Version};
+use smalti_core::groups::GroupEvent;
+use smalti_sim::{AppResult, Control, Simulation};
+use tokio::time::{sleep, timeout};
+
+use crate::keep_open;
+
+const ID: StoreId = unique_id!("map that is founded twice");
+/// The start of the key range for the writes that follow the initial keys.
+const AFTER: u32 = 100;
+
+type Numbers = Map<u32, u32>;
+
+/// Partitions "a" from the other hosts, and lets "a" create the older generation. `done` counts
+/// the writers that have finished.
+async fn split(control: &Control, others: &[&'static str], done: &Cell<u32>) {
+    control.partition("a", others.to_vec());
+    control.pause(others.to_vec());
+    control.wait_until(|| done.get() == 1).await;
+    control.resume(others.to_vec());
+    control.wait_until(|| done.get() == 2).await;
+}
+
+/// Writes `keys` keys with `value`, and then increments `done`.
+async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> AppResult {
+    let map = Numbers::builder(&network, ID).online_writer().await?;
+    for key in 0..keys {
+        map.insert(key, value).await?;
+    }
+    done.set(done.get() + 1);
+    let mut events = map.events();
+    loop {
+        if keys > 2 {
+            // Keep writing, so that the change feed has new entries.
+            map.insert(AFTER + map.len() as u32, value).await?;
+            sleep(Duration::from_millis(200)).await;
+        } else if let Some(Ok(GroupEvent::Discarded(discarded))) = events.recv().await {
+            let given_up = map.discarded_contents(&discarded)?;
+            assert!(given_up.iter().eq([(&0, &value), (&1, &value)]));
+            return keep_open(map).await;
+        }
+    }
+}
+
+/// Follows the change feed from the start of the discarded generation into the surviving one.
+async fn follow(network: Network) -> AppResult {
+    let map = Numbers::builder(&network, ID).online_reader().await?;
+    let mut changes = map.changes(None);
+    let (mut at, mut received) = (None::<Version>, Vec::new());
+    let lagged = loop {
+        match changes.next().await.ok_or("the map has stopped")? {
+            Ok(changed) => {
+                let version = changed.version;
+                assert!(at.is_none_or(|at| {
+                    at.generation == version.generation && at.index < version.index
+                }));
+                at = Some(version);
+                received.push(changed.change);
+            }
+            Err(lagged) => break lagged,
+        }
+    };
+    assert_eq!(received, [0, 1].map(|key| MapChange::Inserted(key, 2)));
+    let given_up = at.ok_or("no change was received")?;
+    let mut at = lagged.view.version().ok_or("the view has no version")?;
+    assert_ne!(at.generation, given_up.generation);
+    let mut followed: BTreeMap<u32, u32> = lagged.view.contents().into_iter().collect();
+    assert!(followed.values().all(|value| *value == 1), "{followed:?}");
+    let has_enough = |followed: &BTreeMap<u32, u32>| followed.range(AFTER..).count() >= 5;
+    while !has_enough(&followed) || map.version() != Some(at) {
+        let changed = changes.next().await.ok_or("the map has stopped")??;
+        assert_eq!(changed.version.generation, at.generation);
+        assert!(changed.version.index > at.index);
+        at = changed.version;
+        let MapChange::Inserted(key, value) = changed.change else {
+            return Err("expected only insertions".into());
+        };
+        followed.insert(key, value);
+    }
+    assert!(map.iter().eq(followed));
+    // A version of the discarded generation has no meaning in the surviving one.
+    let mut again = map.changes(given_up);
+    let lagged = again.next().await.ok_or("the map has stopped")?;
+    let lagged = lagged.expect_err("the feed should lag across a generation change");
+    assert_eq!(
+        lagged.view.version().map(|it| it.generation),
+        Some(at.generation)
+    );
+    let reached = timeout(Duration::from_secs(5), map.when().reaches(given_up)).await;
+    assert!(
+        reached.is_err(),
+        "a discarded version must never be reached"
+    );
+    Ok(())
+}
+
+#[test]
+fn change_feed_lags_and_continues_in_surviving_generation() {
+    let done: Rc<Cell<u32>> = Rc::default();
+    let writer = |keys, value| {
+        let done = done.clone();
+        move |network| write(network, keys, value, done.clone())
+    };
+    let simulation = Simulation::new(151)
+        .without_bootstrap()
+        .service("a", writer(5, 1))
+        .service("c", writer(2, 2))
+        .host("d", follow);
+    let simulation = simulation.script(move |control| {
+        let done = done.clone();
+        async move {
+            split(&control, &["c", "d"], &done).await;
+            // Let the reader catch up with the writes on its side of the partition.
+            control.sleep(Duration::from_secs(10)).await;
+            control.repair_all();
+        }
+    });
+    simulation.run().unwrap();
+}
+
+/// Writes entries on the side that will be discarded, and reapplies them after the partition heals.
+async fn reapply(network: Network, done: Rc<Cell<u32>>) -> AppResult {
+    let map = Numbers::builder(&network, ID).online_writer().await?;
+    map.extend([(0, 1), (1, 2), (AFTER, 2)]).await?;
+    let changed = map.when().generation_changed();
+    done.set(done.get() + 1);
+    changed.await?;
+    let changes = map.take_generation_changes();
+    let [change] = &changes[..] else {
+        return Err(format!("{changes:?}").into());
+    };
+    assert_eq!(change.cause, GenerationChangeCause::SplitBrain);
+    let discarded = change.discarded()?.ok_or("nothing was discarded")?;
+    let reapplied = map.reapply(discarded).await?;
+    assert_eq!(reapplied.written, 1);
+    let conflict = Conflict {
+        key: 1,
+        discarded: 2,
+        present: 1,
+    };
+    assert_eq!(reapplied.conflicts, [conflict]);
+    keep_open(map).await
+}
+
+#[test]
+fn reapply_writes_discarded_entries_unless_they_conflict() {
+    let done: Rc<Cell<u32>> = Rc::default();
+    let has_all: Rc<Cell<bool>> = Rc::default();
+    let (written, seen) = (done.clone(), has_all.clone());
+    let simulation = Simulation::new(152)
+        .without_bootstrap()
+        .service("a", move |network| {
+            let (done, has_all) = (written.clone(), seen.clone());
+            async move {
+                let map = Numbers::builder(&network, ID).online_writer().await?;
+                for key in 0..5 {
+                    map.insert(key, 1).await?;
+                }
+                done.set(done.get() + 1);
+                while map.get(&AFTER).is_none() {
+                    sleep(Duration::from_millis(100)).await;
+                }
+                assert!(
+                    map.iter()
+                        .eq((0..5).map(|key| (key, 1)).chain([(AFTER, 2)]))
+                );
+                has_all.set(true);
+                keep_open(map).await
+            }
+        })
+        .service("c", {
+            let done = done.clone();
+            move |network| reapply(network, done.clone())
+        });
+    let simulation = simulation.script(move |control| {
+        let (done, has_all) = (done.clone(), has_all.clone());
+        async move {
+            split(&control, &["c"], &done).await;
+            control.repair_all();
+            control.wait_until(|| has_all.get()).await;
+        }
+    });
+    simulation.run().unwrap();
+}

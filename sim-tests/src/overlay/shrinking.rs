@@ -1,0 +1,93 @@
+//! Support for shrinking a failure by running the overlay with fewer faults and operations.
+
+use std::collections::BTreeSet;
+
+use smalti_sim::faults::{Fault, FaultEvent, FaultSchedule};
+use smalti_sim::time::SimTime;
+use smalti_sim::{NodeIndex, OperationId};
+
+use crate::Options;
+
+/// Removes the steps that `options` does not allow, and returns the ids of the remaining optional
+/// steps. `subject` returns the node of a step if the step is optional.
+pub(super) fn retain_allowed<T>(
+    steps: &mut Vec<T>,
+    options: &Options,
+    subject: impl Fn(&T) -> Option<NodeIndex>,
+) -> Vec<OperationId> {
+    let (mut kept, mut number) = (Vec::new(), 0);
+    steps.retain(|step| {
+        let Some(host) = subject(step) else {
+            return true;
+        };
+        let id = OperationId {
+            host,
+            boot: 0,
+            number,
+        };
+        number += 1;
+        let stays = options
+            .operations
+            .as_ref()
+            .is_none_or(|allowed| allowed.contains(&id));
+        kept.extend(stays.then_some(id));
+        stays
+    });
+    kept
+}
+
+/// Converts a schedule into the fault list of an outcome, starting with the link configuration.
+pub(super) fn as_recorded(schedule: &FaultSchedule) -> Vec<FaultEvent> {
+    let links = FaultEvent {
+        at: SimTime::ZERO,
+        fault: Fault::Links(schedule.links),
+    };
+    std::iter::once(links)
+        .chain(schedule.events.iter().cloned())
+        .collect()
+}
+
+/// Returns the nodes whose resume event was removed by shrinking. A node that stays paused would
+/// fail any run.
+pub(super) fn still_paused(schedule: &FaultSchedule) -> BTreeSet<NodeIndex> {
+    let mut paused = BTreeSet::new();
+    for event in &schedule.events {
+        match event.fault {
+            Fault::Pause(node) => paused.insert(node),
+            Fault::Resume(node) => paused.remove(&node),
+            _ => continue,
+        };
+    }
+    paused
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{OverlayChurn, Steady};
+    use super::*;
+    use crate::Scenario;
+
+    #[test]
+    fn recorded_run_replays_identically_and_reduced_run_differs() {
+        for scenario in [&OverlayChurn as &dyn Scenario, &Steady] {
+            let mut options = Options {
+                nodes: Some(4),
+                ..Options::default()
+            };
+            let mut runs = (0..20).map(|seed| (seed, scenario.run(seed, &options)));
+            let (seed, drawn) = runs.find(|(_, run)| !run.operations.is_empty()).unwrap();
+            options.faults = Some(FaultSchedule::from_recorded(&drawn.faults));
+            options.operations = Some(drawn.operations.iter().copied().collect());
+            assert_eq!(
+                scenario.run(seed, &options).trace.hash(),
+                drawn.trace.hash()
+            );
+
+            options.faults = Some(FaultSchedule::from_recorded(&drawn.faults[..1]));
+            options.operations = Some(BTreeSet::new());
+            let calm = scenario.run(seed, &options);
+            assert_ne!(calm.trace.hash(), drawn.trace.hash());
+            assert_eq!((calm.operations, calm.failure), (vec![], None));
+        }
+    }
+}
