@@ -7,7 +7,7 @@
 //! This is an internal crate. Applications depend on `smalti`, which runs it over QUIC, and test
 //! with `smalti-sim`, which runs it in a deterministic simulation.
 
-// Each module imports only from the rows below it. `tests/evict_unpinned.rs` checks this.
+// Each module imports only from the rows below it. `tests/tidy.rs` checks this.
 //
 //   error
 //   network

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::str::FromStr;
 
-/// A non-empty range of seeds, which is parsed from `INITIAL_HOSTS..END`, `INITIAL_HOSTS..=LAST` or a single
+/// A non-empty range of seeds, which is parsed from `FIRST..END`, `FIRST..=LAST` or a single
 /// number.
 ///
 /// # Examples
@@ -55,7 +55,7 @@ impl FromStr for Seeds {
     }
 }
 
-/// Parses `INITIAL_HOSTS..END` or `INITIAL_HOSTS..=LAST`.
+/// Parses `FIRST..END` or `FIRST..=LAST`.
 pub(crate) fn parse_range(text: &str) -> Result<Range<u64>, ParseSeedsError> {
     let Some((first, end)) = text.split_once("..") else {
         return Err(ParseSeedsError::NoRange(text.to_owned()));

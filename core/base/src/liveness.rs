@@ -176,7 +176,7 @@ impl Detector {
             state.gap = state.gap.saturating_add(1);
             let mut threshold = state.longest[0].max(state.longest[1]).max(GAP_MIN) * 5 / 2;
             if state.watches[Traffic::Heartbeats as usize] == 0
-                || mutant!(self, ProbesBesideHeartbeats)
+                || mutant!(self, ProbesDespiteHeartbeats)
             {
                 let round_trip = u32::try_from(rtt.as_nanos() / self.period.as_nanos());
                 threshold = threshold.saturating_add(round_trip.unwrap_or(u32::MAX));
@@ -298,7 +298,7 @@ mod tests {
         #[cfg(feature = "testing")]
         crate::assert_noticed(
             &[(
-                Mutant::ProbesBesideHeartbeats,
+                Mutant::ProbesDespiteHeartbeats,
                 probes_only_without_other_traffic,
             )],
             |mutant| Detector {

@@ -50,9 +50,9 @@ pub enum Mutant {
     PromotedLearnerRefusesVote,
     ThreeDemotedToTwo,
     AbstainWhenBehind,
-    LearnerNeverStands,
+    LearnerNeverStartsElection,
     FailedSyncRetried,
-    RunsByNumberAlone,
+    RunsComparedByNumberOnly,
     VoteForRolledBack,
     SuspicionEndsWithTerm,
     NoPreviousTermCheck,
@@ -64,14 +64,14 @@ pub enum Mutant {
     JointElectionByNewVoters,
     JointReadByNewVoters,
     TargetUnconfirmed,
-    VoteKeptAtShutdown,
+    VoteNotTransferredAtShutdown,
     ReadyBeforeVoting,
     LastCopyDeleted,
     LeaversNotReplaced,
     PreferenceNotAnnounced,
     TransferIgnoresPreference,
     CommandRetriedInLaterTerm,
-    SilentLeaderNotMissed,
+    SuspectedLeaderIgnored,
     RecoveryUnconfirmed,
     CreationUnconfirmed,
     FirstSyncSkipped,
@@ -80,16 +80,16 @@ pub enum Mutant {
     VersionSurvivesSync,
     ReplyBeforeSave,
     MajorityOfAddresses,
-    ListNotFollowed,
+    PeerListQuorumSkipped,
     DurableRegistrationExpires,
-    NameProvesTooMuch,
+    SuccessorUptimeNotChecked,
     ClaimNotVerified,
-    AppliedBehindSeal,
+    AppliedAfterSeal,
     ReadWhileSealed,
     SealNotRevalidated,
-    SealedForEver,
+    SealNeverReopened,
     LeavesBeforeCommit,
-    LeavesThoughReopened,
+    LeavesAfterReopening,
     LeavesWithLosingState,
     LateWritesIgnored,
     DurableLoserDiscarded,
@@ -104,33 +104,33 @@ pub enum Mutant {
     DurableSuccessorByName,
     RecoveryWithoutProof,
     PromiseBroken,
-    WordOfOthers,
+    PromiseDigestNotChecked,
     RecoveryFromAnyLog,
     ReadBeforeApplied,
-    WriteTakenForDurable,
+    WriteAssumedDurable,
     UnknownRejected,
     DifferencesIgnored,
-    RulesOfMember,
+    RulesFromLocalConfig,
     TimedOutUndecided,
     OutcomeBeforeEffect,
-    TornStateTold,
+    TornStateReported,
     VersionsIgnored,
     QueryWithinTurn,
-    GenerationToldBeforeDurable,
-    StoreKeptByWhoLeft,
-    FormerNamesNobody,
-    FormerBesideForgetful,
-    OnlineBeforeLevel,
+    GenerationReportedBeforeDurable,
+    StoreRetainedAfterLeave,
+    DepartedOmitsVoters,
+    DepartedTrustedDespiteStateLoss,
+    OnlineBeforeCaughtUp,
     ProofOfEitherEnd,
     ProofOfAnyLink,
-    ReaderHeard,
+    ReaderMessagesUnrestricted,
     ReaderRelays,
-    ReaderBelieved,
-    TicketNotAsked,
-    LostCallTriedElsewhere,
-    CallOfFormerRunBegun,
-    ProbesBesideHeartbeats,
-    QueuedBesideIdleHandler,
+    ReaderStateNotVerified,
+    TicketNotRequired,
+    LostCallRetried,
+    CallRerunAfterRestart,
+    ProbesDespiteHeartbeats,
+    QueuedDespiteIdleHandler,
     OutlierNotEjected,
     SharedFailureEjects,
     KeyNotPinned,
@@ -149,9 +149,9 @@ pub enum Mutant {
     ReleasedWhileHeld,
     FailedReleaseForgotten,
     LeaseCommandUnbounded,
-    ReceivedAskedForAgain,
+    ReceivedMessagesRequestedAgain,
     PendingSubscriptionCancelled,
-    PlaceBeforeCaughtUp,
+    JoinsQueueBeforeCaughtUp,
     BackupLostInSnapshot,
 }
 
@@ -255,7 +255,7 @@ impl Mutant {
             "a voter behind the leader's log still grants its vote",
         ),
         (
-            Self::LearnerNeverStands,
+            Self::LearnerNeverStartsElection,
             "a learner whose log blocks all other candidates starts an election",
         ),
         (
@@ -291,7 +291,7 @@ impl Mutant {
             "the target voters reply before the leader proposes them",
         ),
         (
-            Self::VoteKeptAtShutdown,
+            Self::VoteNotTransferredAtShutdown,
             "a durable voter that shuts down transfers its vote to a learner",
         ),
         (
@@ -319,7 +319,7 @@ impl Mutant {
             "a command that is bound to a term is never submitted in another term",
         ),
         (
-            Self::SilentLeaderNotMissed,
+            Self::SuspectedLeaderIgnored,
             "a follower reacts immediately if its leader is suspected, even in a quiescent group",
         ),
         (
@@ -355,7 +355,7 @@ impl Mutant {
             "a DNS name requires all of its addresses",
         ),
         (
-            Self::ListNotFollowed,
+            Self::PeerListQuorumSkipped,
             "the list of a bootstrap peer needs a quorum too",
         ),
         (
@@ -363,7 +363,7 @@ impl Mutant {
             "a durable registration never expires",
         ),
         (
-            Self::NameProvesTooMuch,
+            Self::SuccessorUptimeNotChecked,
             "a successor has started after its predecessor was last heard",
         ),
         (
@@ -371,7 +371,7 @@ impl Mutant {
             "only a node that proves the write key can register a group",
         ),
         (
-            Self::AppliedBehindSeal,
+            Self::AppliedAfterSeal,
             "no command is applied after the entry that seals its generation",
         ),
         (
@@ -383,7 +383,7 @@ impl Mutant {
             "a seal takes effect only if the generation loses at the position of the entry",
         ),
         (
-            Self::SealedForEver,
+            Self::SealNeverReopened,
             "a sealed generation is reopened if no other generation admits its members",
         ),
         (
@@ -391,7 +391,7 @@ impl Mutant {
             "a member leaves its generation only after the seal is committed",
         ),
         (
-            Self::LeavesThoughReopened,
+            Self::LeavesAfterReopening,
             "a member that has acknowledged the reopening of its generation stays in it",
         ),
         (
@@ -452,7 +452,7 @@ impl Mutant {
             "a participant in a recovery no longer acts for the previous generation",
         ),
         (
-            Self::WordOfOthers,
+            Self::PromiseDigestNotChecked,
             "a member switches generation without returning its state only if it made its \
              promise with the creators of that generation",
         ),
@@ -461,7 +461,7 @@ impl Mutant {
             "a group is recovered from the most up-to-date surviving log",
         ),
         (
-            Self::RunsByNumberAlone,
+            Self::RunsComparedByNumberOnly,
             "a restarted member must list its last known run among the recent runs of its store",
         ),
         (
@@ -485,7 +485,7 @@ impl Mutant {
             "a strong read is served only after its read index has been applied",
         ),
         (
-            Self::WriteTakenForDurable,
+            Self::WriteAssumedDurable,
             "a write is durable only after the store has acknowledged it",
         ),
         (
@@ -505,7 +505,7 @@ impl Mutant {
             "a command is encoded so that every voter's version can decode it",
         ),
         (
-            Self::TornStateTold,
+            Self::TornStateReported,
             "no result of a partially updated state is reported",
         ),
         (
@@ -513,23 +513,23 @@ impl Mutant {
             "a query sees the effects of all inputs that precede it",
         ),
         (
-            Self::GenerationToldBeforeDurable,
+            Self::GenerationReportedBeforeDurable,
             "a generation change is reported only after it is durable",
         ),
         (
-            Self::FormerBesideForgetful,
+            Self::DepartedTrustedDespiteStateLoss,
             "a departed member proves nothing if another voter has lost the group's state",
         ),
         (
-            Self::FormerNamesNobody,
+            Self::DepartedOmitsVoters,
             "a departed member reports the voters at the time of its departure",
         ),
         (
-            Self::StoreKeptByWhoLeft,
+            Self::StoreRetainedAfterLeave,
             "a node that has left a group rejoins as a new member without its old state",
         ),
         (
-            Self::OnlineBeforeLevel,
+            Self::OnlineBeforeCaughtUp,
             "a member is online only after it has all writes that were acknowledged before it \
              reached its leader",
         ),
@@ -546,11 +546,11 @@ impl Mutant {
             "nodes with different state machines or storage classes cannot join the same group",
         ),
         (
-            Self::RulesOfMember,
+            Self::RulesFromLocalConfig,
             "the effect of an entry depends only on the log, not on the member's settings",
         ),
         (
-            Self::ReaderHeard,
+            Self::ReaderMessagesUnrestricted,
             "a read-only member may send only messages that concern itself",
         ),
         (
@@ -558,27 +558,27 @@ impl Mutant {
             "only members with write access relay messages",
         ),
         (
-            Self::ReaderBelieved,
+            Self::ReaderStateNotVerified,
             "state from a read-only member is accepted only with a valid certificate",
         ),
         (
-            Self::TicketNotAsked,
+            Self::TicketNotRequired,
             "a group that requires a ticket admits no member without one",
         ),
         (
-            Self::LostCallTriedElsewhere,
+            Self::LostCallRetried,
             "a non-idempotent call is not retried if it may have run",
         ),
         (
-            Self::CallOfFormerRunBegun,
+            Self::CallRerunAfterRestart,
             "a handler does not start a call that its node may have started before a restart",
         ),
         (
-            Self::ProbesBesideHeartbeats,
+            Self::ProbesDespiteHeartbeats,
             "the failure detector does not probe a peer that sends heartbeats",
         ),
         (
-            Self::QueuedBesideIdleHandler,
+            Self::QueuedDespiteIdleHandler,
             "a call queues only if every handler is full",
         ),
         (
@@ -654,7 +654,7 @@ impl Mutant {
             "the size of a lease command is bounded",
         ),
         (
-            Self::ReceivedAskedForAgain,
+            Self::ReceivedMessagesRequestedAgain,
             "a consumer resumes after the last message that it has received",
         ),
         (
@@ -662,7 +662,7 @@ impl Mutant {
             "a consumer waits for the reply of a producer that the catalog no longer lists",
         ),
         (
-            Self::PlaceBeforeCaughtUp,
+            Self::JoinsQueueBeforeCaughtUp,
             "a late consumer joins the send queue only after it has replayed the whole history",
         ),
         (

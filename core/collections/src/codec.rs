@@ -269,10 +269,10 @@ macro_rules! plain {
 plain!(() bool u32 u64);
 
 macro_rules! tuples {
-    ($(($($name:ident $place:tt)*))*) => {$(
+    ($(($($name:ident $index:tt)*))*) => {$(
         impl<$($name: Encode),*> Encode for ($($name),*) {
             fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
-                $(self.$place.encode(to)?;)*
+                $(self.$index.encode(to)?;)*
                 Ok(())
             }
         }
@@ -285,7 +285,7 @@ macro_rules! tuples {
                 types: Self::Types,
                 depth: u32,
             ) -> Result<Self, ElementDecodeError> {
-                Ok(($($name::decode(from, types.$place, depth + 1)?),*))
+                Ok(($($name::decode(from, types.$index, depth + 1)?),*))
             }
         }
     )*};

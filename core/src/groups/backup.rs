@@ -153,7 +153,7 @@ impl fmt::Debug for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let len: usize = self.state.iter().map(Bytes::len).sum();
         f.debug_struct("Backup")
-            .field("about", &self.header)
+            .field("header", &self.header)
             .field("len", &len)
             .finish_non_exhaustive()
     }

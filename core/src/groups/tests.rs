@@ -429,18 +429,18 @@ fn deliberate_bugs_are_detected() {
     use smalti_base::{Mutant, assert_noticed};
     let detected_by: [(Mutant, fn(Config)); 6] = [
         (Mutant::QueryWithinTurn, query_sees_earlier_commands),
-        (Mutant::TornStateTold, torn_state_is_not_reported),
+        (Mutant::TornStateReported, torn_state_is_not_reported),
         (
             Mutant::OutcomeBeforeEffect,
             outcome_is_reported_after_publish,
         ),
         (
-            Mutant::GenerationToldBeforeDurable,
+            Mutant::GenerationReportedBeforeDurable,
             generation_is_reported_once_durable,
         ),
         (Mutant::LastCopyDeleted, last_durable_copy_cannot_leave),
         (
-            Mutant::OnlineBeforeLevel,
+            Mutant::OnlineBeforeCaughtUp,
             restarted_member_is_online_with_all_that_was_acknowledged,
         ),
     ];

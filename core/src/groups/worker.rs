@@ -415,7 +415,7 @@ impl GroupWorker {
         let state = self.parts.machine.state();
         if let Some(why) = state.failed() {
             self.stopped.get_or_insert_with(|| why.clone());
-            if !mutant!(self.config(), TornStateTold) {
+            if !mutant!(self.config(), TornStateReported) {
                 self.outgoing.clear();
                 return;
             }
@@ -469,7 +469,7 @@ impl GroupWorker {
             // Outputs derived from an inconsistent state must reach neither the disk nor another
             // member.
             let state = self.parts.machine.state();
-            if state.failed().is_some() && !mutant!(self.config(), TornStateTold) {
+            if state.failed().is_some() && !mutant!(self.config(), TornStateReported) {
                 break;
             }
             // Both outputs prove that this node has caught up.
@@ -548,7 +548,7 @@ impl GroupWorker {
         self.written = id;
         store.write(id, write);
         // A crash loses the writes that the store has not made durable yet.
-        if mutant!(self.config(), WriteTakenForDurable) {
+        if mutant!(self.config(), WriteAssumedDurable) {
             let now = self.now();
             self.parts.machine.handle(now, Input::Persisted(id));
         }

@@ -373,8 +373,8 @@ impl Network {
     ///
     /// # Errors
     /// - [`OperationError::Refused`] if a credential is missing or the operation does not apply.
-    /// - [`OperationError::Unproved`] if the peer does not prove that it is a writer of the group.
-    ///   [`Operation::Skip`] affects only the peer, and requires no such proof.
+    /// - [`OperationError::Unauthenticated`] if the peer does not prove that it is a writer of
+    ///   the group. [`Operation::Skip`] affects only the peer, and requires no such proof.
     /// - [`OperationError::Link`] if the connection fails. The operation may have taken effect.
     ///
     /// # Cancel safety
@@ -396,7 +396,7 @@ impl Network {
     ///
     /// # Errors
     /// Returns [`OperationError::Refused`] if a [credential](GroupCredentials) is missing or the
-    /// peer is a reader, [`OperationError::Unproved`] if the peer's proof is invalid, and
+    /// peer is a reader, [`OperationError::Unauthenticated`] if the peer's proof is invalid, and
     /// [`OperationError::Link`] if the connection fails.
     ///
     /// # Cancel safety
@@ -467,8 +467,9 @@ impl Network {
     ///
     /// # Errors
     /// [`OperationError::Refused`] if a credential is missing, the group is not a collection or the
-    /// peer lacks the write key. [`OperationError::Unproved`] if the peer's proof is invalid, and
-    /// [`OperationError::Link`] if the connection fails or the peer does not answer within 10 s.
+    /// peer lacks the write key. [`OperationError::Unauthenticated`] if the peer's proof is
+    /// invalid, and [`OperationError::Link`] if the connection fails or the peer does not answer
+    /// within 10 s.
     ///
     /// # Cancel safety
     /// This method is cancel safe.

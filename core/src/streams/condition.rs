@@ -65,7 +65,7 @@ impl MatchCache {
 
 impl fmt::Debug for MatchCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Counted")
+        f.debug_tuple("MatchCache")
             .field(&self.matching.len())
             .finish()
     }

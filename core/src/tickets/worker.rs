@@ -86,7 +86,7 @@ pub(crate) fn start(
         waiters: Vec::new(),
     };
     let driver = tasks.clone();
-    tasks.spawn("judge tickets", async move {
+    tasks.spawn("validate tickets", async move {
         drive(&driver, Machine::new(rng), worker, queue).await;
     });
     let (mut catalog, changed) = (discovery.catalog_watch(), events.clone());

@@ -27,7 +27,7 @@ const PAYLOAD_LEN_MAX: usize = 1_472;
 const REMOTE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
 /// A loopback socket that appears to be bound to all interfaces. All packets appear to be sent from
-/// another host to `ours`. Packets that exceed the Ethernet MTU are dropped.
+/// another host to `local_ip`. Packets that exceed the Ethernet MTU are dropped.
 struct Ethernet {
     inner: Arc<dyn AsyncUdpSocket>,
     local_ip: IpAddr,

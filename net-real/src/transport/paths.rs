@@ -263,7 +263,7 @@ impl Drop for PathSocket {
 
 impl fmt::Debug for PathSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "WaySocket({:?})", self.inner)
+        write!(f, "PathSocket({:?})", self.inner)
     }
 }
 

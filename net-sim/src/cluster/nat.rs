@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 /// The mapping and filtering behaviour of a NAT.
 ///
 /// The names follow RFC 3489, section 5. A "cone" NAT uses an endpoint-independent mapping (RFC
-/// 4787, section 4.1). See [`Simulation::mappings`](super::Simulation::mappings) for an example.
+/// 4787, section 4.1). See [`Simulation::behind`](super::Simulation::behind) for an example.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Nat {

@@ -39,7 +39,7 @@ pub(super) struct SimRuntime {
 }
 
 impl SimRuntime {
-    /// Creates the runtime for `life`. Must be called on the executor of that host.
+    /// Creates the runtime for `boot`. Must be called on the executor of that host.
     pub(super) fn new(run: Run, boot: BootId) -> Self {
         let variation = run.lock().variation;
         Self {

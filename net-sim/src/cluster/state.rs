@@ -202,13 +202,13 @@ impl RunState {
         BootId { node, boot }
     }
 
-    /// Returns whether `life` is the current boot of its host and has not crashed.
+    /// Returns whether `boot` is the current boot of its host and has not crashed.
     pub(super) fn is_live(&self, boot: BootId) -> bool {
         let host = self.host(boot.node);
         host.boot == boot.boot && !host.fenced
     }
 
-    /// Returns the simulated time for `life`, at the timer resolution of the running host.
+    /// Returns the simulated time for `boot`, at the timer resolution of the running host.
     pub(super) fn sim_time(&self, boot: BootId) -> SimTime {
         // A crashed host has no executor clock while its tasks are being dropped.
         if !self.is_live(boot) {

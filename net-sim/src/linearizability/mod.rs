@@ -58,7 +58,7 @@
 //! - They are tried only after all other choices have failed.
 //! - A configuration is skipped if it was already reached using a subset of the same operations.
 //! - Equal operations are indistinguishable, so they are used in call order.
-//! - An operation is tried only if it [can affect](Model::can_matter) a possible next operation.
+//! - An operation is tried only if it [can affect](Model::can_affect) a possible next operation.
 
 mod calls;
 mod checker;

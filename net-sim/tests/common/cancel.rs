@@ -10,7 +10,7 @@ use smalti_sim::AppResult;
 /// A future that is still pending after this many polls fails the test.
 const POLLS_MAX: usize = 100;
 
-/// A point in the life of a future.
+/// A point in the lifetime of a future.
 pub(crate) struct DropPoint {
     polls: usize,
     /// Whether the drop waits for the next wakeup, when the awaited event has already happened.

@@ -13,7 +13,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 type Runs = Arc<Mutex<Vec<&'static str>>>;
 
-/// Replies with `name` after the number of milliseconds in the request. Host `stalled_host` always fails.
+/// Replies with `name` after the number of milliseconds in the request. Host `sick` always fails.
 async fn serve(network: Network, name: &'static str, slots: usize, runs: Runs) -> AppResult {
     let handler = network.functions().handler::<u64, String, String>("name");
     let _handler = handler.with_max_concurrent(slots).serve(move |millis, _| {

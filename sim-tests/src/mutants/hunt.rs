@@ -57,33 +57,33 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         Mutant::ReadBeforeApplied
         | Mutant::UnknownRejected
         | Mutant::TimedOutUndecided => Some(NODES),
-        Mutant::WriteTakenForDurable => Some(POWER_CUT),
+        Mutant::WriteAssumedDurable => Some(POWER_CUT),
         Mutant::VersionsIgnored => Some(VERSIONS),
-        Mutant::RunsByNumberAlone => Some(ROLLED_BACK),
+        Mutant::RunsComparedByNumberOnly => Some(ROLLED_BACK),
         Mutant::SnapshotOverNewerLog
         | Mutant::SealNotRevalidated
-        | Mutant::WordOfOthers
+        | Mutant::PromiseDigestNotChecked
         | Mutant::VoteForRolledBack => Some(SMALL),
-        Mutant::AppliedBehindSeal
+        Mutant::AppliedAfterSeal
         | Mutant::ReadWhileSealed
         | Mutant::DurableLoserDiscarded
         | Mutant::ReplacedWithoutBackup
         | Mutant::LeavesBeforeCommit => Some(MERGES),
         Mutant::OutcomeBeforeEffect
-        | Mutant::TornStateTold
+        | Mutant::TornStateReported
         | Mutant::QueryWithinTurn
-        | Mutant::GenerationToldBeforeDurable
-        | Mutant::StoreKeptByWhoLeft
-        | Mutant::FormerNamesNobody
-        | Mutant::FormerBesideForgetful
-        | Mutant::OnlineBeforeLevel
+        | Mutant::GenerationReportedBeforeDurable
+        | Mutant::StoreRetainedAfterLeave
+        | Mutant::DepartedOmitsVoters
+        | Mutant::DepartedTrustedDespiteStateLoss
+        | Mutant::OnlineBeforeCaughtUp
         | Mutant::ProofOfEitherEnd
         | Mutant::ProofOfAnyLink
-        | Mutant::TicketNotAsked
-        | Mutant::LostCallTriedElsewhere
-        | Mutant::CallOfFormerRunBegun
-        | Mutant::ProbesBesideHeartbeats
-        | Mutant::QueuedBesideIdleHandler
+        | Mutant::TicketNotRequired
+        | Mutant::LostCallRetried
+        | Mutant::CallRerunAfterRestart
+        | Mutant::ProbesDespiteHeartbeats
+        | Mutant::QueuedDespiteIdleHandler
         | Mutant::OutlierNotEjected
         | Mutant::SharedFailureEjects
         | Mutant::KeyNotPinned
@@ -102,11 +102,11 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ReleasedWhileHeld
         | Mutant::FailedReleaseForgotten
         | Mutant::LeaseCommandUnbounded
-        | Mutant::ReceivedAskedForAgain
+        | Mutant::ReceivedMessagesRequestedAgain
         | Mutant::PendingSubscriptionCancelled
-        | Mutant::PlaceBeforeCaughtUp
+        | Mutant::JoinsQueueBeforeCaughtUp
         | Mutant::BackupLostInSnapshot
-        | Mutant::ReaderHeard
+        | Mutant::ReaderMessagesUnrestricted
         // The sans-IO campaigns have no bootstrap peers, readers or members with other options.
         | Mutant::DifferencesIgnored
         | Mutant::LeaversNotReplaced
@@ -114,7 +114,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::JointElectionByNewVoters
         | Mutant::JointReadByNewVoters
         | Mutant::TargetUnconfirmed
-        | Mutant::VoteKeptAtShutdown
+        | Mutant::VoteNotTransferredAtShutdown
         | Mutant::ReadyBeforeVoting
         | Mutant::LastCopyDeleted
         // No campaign checks which voter leads, or in which term a command is applied.
@@ -122,8 +122,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::TransferIgnoresPreference
         | Mutant::CommandRetriedInLaterTerm
         // A member that submits a request detects the failed leader soon anyway.
-        | Mutant::SilentLeaderNotMissed
-        | Mutant::ReaderBelieved
+        | Mutant::SuspectedLeaderIgnored
+        | Mutant::ReaderStateNotVerified
         | Mutant::ReaderRelays
         | Mutant::RecoveryUnconfirmed
         | Mutant::CreationUnconfirmed
@@ -133,14 +133,14 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::VersionSurvivesSync
         | Mutant::ReplyBeforeSave
         | Mutant::MajorityOfAddresses
-        | Mutant::ListNotFollowed
+        | Mutant::PeerListQuorumSkipped
         | Mutant::DurableRegistrationExpires
-        | Mutant::NameProvesTooMuch
+        | Mutant::SuccessorUptimeNotChecked
         | Mutant::ClaimNotVerified
         // A member of the other generation must fail or lag while one message is in flight. This
         // did not happen in 1,500 runs.
-        | Mutant::SealedForEver
-        | Mutant::LeavesThoughReopened
+        | Mutant::SealNeverReopened
+        | Mutant::LeavesAfterReopening
         | Mutant::LeavesWithLosingState
         // These need an operator, a failing disk or node names at a particular moment.
         | Mutant::ConflictEndsWithRecovery
@@ -153,7 +153,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DurableSuccessorByName
         | Mutant::BackupNotAwaited
         // Only two in 20,000 runs reach this case.
-        | Mutant::LearnerNeverStands
+        | Mutant::LearnerNeverStartsElection
         // This rule matters if only the leader can detect a rollback, from the short log of the
         // member. If that leader fails, the other members misbehave even with the rule, so no
         // scenario may cause this.

@@ -3,10 +3,10 @@
 /// The error returned if an id, digest or key is parsed from a string that is not 64 hexadecimal
 /// digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid {what}: expected 64 hexadecimal digits, found {chars} characters{}",
+#[error("invalid {type_name}: expected 64 hexadecimal digits, found {chars} characters{}",
     if *chars == 64 { ", some of which are not hexadecimal" } else { "" })]
 pub struct ParseIdError {
-    pub(crate) what: &'static str,
+    pub(crate) type_name: &'static str,
     pub(crate) chars: usize,
 }
 
@@ -49,12 +49,12 @@ pub fn encode(bytes: &[u8]) -> String {
 }
 
 impl ParseIdError {
-    /// Creates the error for `text`, which is not a valid value of the kind that `what` names.
+    /// Creates the error for `text`, which is not a valid value of the kind that `type_name` names.
     #[doc(hidden)]
     #[must_use]
-    pub fn new(what: &'static str, text: &str) -> Self {
+    pub fn new(type_name: &'static str, text: &str) -> Self {
         let chars = text.chars().count();
-        Self { what, chars }
+        Self { type_name, chars }
     }
 }
 
@@ -62,7 +62,7 @@ impl ParseIdError {
 /// `from_bytes`. Text formats use hexadecimal digits, and binary formats use raw bytes.
 #[macro_export]
 macro_rules! text_and_serde {
-    (impl [$($generic:ident)?] for $type:ty, $what:literal $(, $(#[$doc:meta])* label = $label:path)?) => {
+    (impl [$($generic:ident)?] for $type:ty, $type_name:literal $(, $(#[$doc:meta])* label = $label:path)?) => {
         impl $(<$generic>)? $type {
             /// Returns the first ten hexadecimal digits, for display. The result is not unique.
             $($(#[$doc])*)?
@@ -92,7 +92,7 @@ macro_rules! text_and_serde {
 
             fn from_str(text: &str) -> Result<Self, Self::Err> {
                 $crate::id::hex::decode(text.as_bytes()).map(Self::from_bytes).ok_or(
-                    $crate::id::ParseIdError::new($what, text),
+                    $crate::id::ParseIdError::new($type_name, text),
                 )
             }
         }

@@ -192,7 +192,7 @@ impl std::str::FromStr for SecretKey {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let bytes = hex::decode(text.as_bytes()).ok_or_else(|| hex::ParseIdError {
-            what: "secret key",
+            type_name: "secret key",
             chars: text.chars().count(),
         })?;
         Ok(Self::from_bytes(bytes))

@@ -376,7 +376,7 @@ impl BondLink {
         }
         // If the group requires tickets, a peer without one is not a member, even if it knows the
         // keys.
-        let is_unchecked = mutant!(shared.config, TicketNotAsked);
+        let is_unchecked = mutant!(shared.config, TicketNotRequired);
         match interest.is_admitted(&group, shared) {
             Some(true) => {}
             _ if is_unchecked => {}

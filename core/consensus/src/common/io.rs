@@ -79,7 +79,7 @@ pub enum Input {
     RequestStop,
     /// The node is exiting and will never return as the same member. This is the last input.
     Depart,
-    /// An operator forces the recovery of a group that [has lost its quorum](Event::Stalled),
+    /// An operator forces the recovery of a group that [has lost its quorum](Event::QuorumLost),
     /// without proof that the missing voters have failed. Ignored if the group is available or
     /// recovers automatically, and by a read-only member.
     Recover,

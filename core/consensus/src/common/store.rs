@@ -82,7 +82,7 @@ pub struct StagedChunk {
 /// An atomic update of the durable state.
 ///
 /// The fields are applied in declaration order.
-/// [`LogMetadata::carry_out`](crate::raft::LogMetadata::carry_out) checks that a write is valid.
+/// [`LogMetadata::apply`](crate::raft::LogMetadata::apply) checks that a write is valid.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Write {
     /// Whether to delete the log and all snapshots, including staged chunks, because the node has
@@ -244,8 +244,9 @@ pub enum StorageError {
     },
     /// A file that existed earlier is missing.
     #[error(
-        "{subject} is missing beside {existing}; if it was moved, move it back, but never restore it \
-         from a copy; otherwise remove the whole data directory, and the node starts with a new id"
+        "{subject} is missing although {existing} exists; if it was moved, move it back, but never \
+         restore it from a copy; otherwise remove the whole data directory, and the node starts \
+         with a new id"
     )]
     Missing {
         /// The missing file.

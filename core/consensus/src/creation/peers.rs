@@ -147,7 +147,7 @@ impl Peers {
             (allows_fallback || !list.is_fallback) && list.has_quorum(agreeing, is_overdue)
         };
         agreeing.retain(|peer| self.listed.contains(peer));
-        while !mutant!(self.config, ListNotFollowed) {
+        while !mutant!(self.config, PeerListQuorumSkipped) {
             let lacks_quorum = |peer: &&PeerId| {
                 let status = self.status(peer);
                 !status.is_some_and(|status| has_quorum(&status.list, &agreeing))

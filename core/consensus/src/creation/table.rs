@@ -118,7 +118,7 @@ impl GroupRows {
             };
             // Two processes that have held a name at the same time are different nodes, for example
             // on two machines with the same host name.
-            if longest_uptime >= silence && !mutant!(config, NameProvesTooMuch) {
+            if longest_uptime >= silence && !mutant!(config, SuccessorUptimeNotChecked) {
                 slot.row.name = None;
                 return silence < FAILURE_TIMEOUT;
             }

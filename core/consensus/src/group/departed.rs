@@ -60,7 +60,7 @@ impl Group {
         // A member that joined while the requester was away may store writes that were acknowledged
         // in the meantime.
         voters.extend(self.writers().map(|(member, _)| member));
-        if mutant!(self.config, FormerNamesNobody) {
+        if mutant!(self.config, DepartedOmitsVoters) {
             voters.clear();
         }
         let mut departed = BTreeSet::from([me]);

@@ -77,7 +77,7 @@ impl Group {
         }
         if let Some(seal) = self.generation_status.seal() {
             // The winner has failed or was sealed too, so the members might wait forever.
-            if now >= self.abandoned_at() && !mutant!(self.config, SealedForEver) {
+            if now >= self.abandoned_at() && !mutant!(self.config, SealNeverReopened) {
                 self.propose(now, Payload::Reopened { seal: seal.at });
             }
             return;
@@ -232,7 +232,7 @@ impl Group {
             self.generation_status.seal().is_none() && self.applied > seal.at.index;
         let mut later_indexes = seal.at.index.0 + 1..=self.raft.last().index.0;
         let is_reopened = is_applied_open || later_indexes.any(reopens);
-        if !is_reopened || mutant!(self.config, LeavesThoughReopened) {
+        if !is_reopened || mutant!(self.config, LeavesAfterReopening) {
             return true;
         }
         let configuration = self.raft.configuration();

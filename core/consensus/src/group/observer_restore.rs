@@ -280,7 +280,7 @@ impl Group {
         }
         // Without this check, a reader could forge a state that all members would then accept.
         let is_proved =
-            download.stretch == download.expected || mutant!(self.config, ReaderBelieved);
+            download.stretch == download.expected || mutant!(self.config, ReaderStateNotVerified);
         if is_proved {
             let fetched = self.observer_restore.download.take();
             self.observer_restore.verified = fetched.map(|fetched| fetched.into_verified());

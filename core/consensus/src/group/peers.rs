@@ -326,7 +326,7 @@ impl Group {
         // Boot numbers alone are not enough. A store that was rolled back and then opened
         // repeatedly reaches a higher number than a run that it never recorded.
         let lacks = |before: &Run| {
-            if mutant!(self.config, RunsByNumberAlone) {
+            if mutant!(self.config, RunsComparedByNumberOnly) {
                 received.run.is_rolled_back_from(*before)
             } else {
                 received.hello.runs.lack(received.run.boot, *before)

@@ -117,7 +117,7 @@ impl RecoveryProbe<'_> {
         // state has forgotten them, and may have known members that joined later. In that case, the
         // answers of members that departed earlier prove nothing.
         let trusts_departed = !absent.iter().any(|it| self.has_forgotten(it))
-            || mutant!(self.config, FormerBesideForgetful);
+            || mutant!(self.config, DepartedTrustedDespiteStateLoss);
         let (gone, missing) = absent
             .into_iter()
             .partition(|incarnation| self.has_ended(incarnation, trusts_departed));
@@ -420,7 +420,7 @@ mod tests {
     #[test]
     fn deliberate_bugs_are_detected() {
         let config = Config {
-            mutant: Some(smalti_base::Mutant::FormerBesideForgetful),
+            mutant: Some(smalti_base::Mutant::DepartedTrustedDespiteStateLoss),
             ..Config::default()
         };
         assert!(is_proved_with_departed_and_amnesiac_members(&config));

@@ -179,7 +179,7 @@ impl Raft {
         // for a majority. If no other voter has a better log than the candidate, only this learner
         // can be elected.
         let blocks_candidate = request.last < self.last() && !self.has_live_leader(now);
-        if blocks_candidate && !mutant!(self.config, LearnerNeverStands) {
+        if blocks_candidate && !mutant!(self.config, LearnerNeverStartsElection) {
             self.is_needed = true;
         }
         if is_granted && !pre {

@@ -267,7 +267,7 @@ impl Raft {
         // If a sole voter transferred its vote, a restart would depend on another node's disk.
         let transfers_vote = intent == Intent::Stopping
             && self.log.configuration().voters.len() > 1
-            && !mutant!(self.config, VoteKeptAtShutdown);
+            && !mutant!(self.config, VoteNotTransferredAtShutdown);
         let healthy = if transfers_vote {
             Rank::Stopping
         } else {

@@ -7,14 +7,14 @@
 //!
 //! | Section | Topic | Functions | Script |
 //! | --- | --- | --- | --- |
-//! | 5.1 | Terms and role changes | `follow` | `election/split_vote` |
+//! | 5.1 | Terms and role changes | `become_follower` | `election/split_vote` |
 //! | 5.2 | Leader election | `tick_election`, `start_election`, `count_votes` | `election/a_crashed_leader_is_replaced` |
 //! | 5.3 | Log replication (leader) | `replicate`, `on_append_reply` | `replication/flow_control` |
-//! | 5.3 | Log replication (follower) | `on_append`, `take`, `put` | `replication/conflict` |
+//! | 5.3 | Log replication (follower) | `on_append`, `accept_append`, `append_entries` | `replication/conflict` |
 //! | 5.4.1 | Election restriction | `would_vote` | `election/a_candidate_with_a_stale_log_is_refused` |
 //! | 5.4.2 | Committing entries from previous terms | `advance_commit`, `is_from_current_term` | `replication/only_entries_of_its_own_term_are_committed_by_counting` |
 //! | 7 | Log compaction | `install`, `compact_through` | `storage/the_log_is_dropped_only_below_a_durable_snapshot` |
-//! | 8 | No-op entry of a new leader | `lead`, `has_committed_in_term` | `reads/a_new_leader_serves_no_read_before_its_first_commit` |
+//! | 8 | No-op entry of a new leader | `become_leader`, `has_committed_in_term` | `reads/a_new_leader_serves_no_read_before_its_first_commit` |
 //! | T 3.10 | Leadership transfer | `transfer`, `on_timeout_now` | `election/leadership_transfer` |
 //! | T 4.2.1 | Catching up learners before promotion | `contenders`, `target` | `membership/three_become_five` |
 //! | T 4.3 | Joint consensus | `change_voters` | `membership/a_joint_configuration_needs_both_majorities` |

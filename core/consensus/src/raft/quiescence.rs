@@ -258,7 +258,7 @@ impl Raft {
             peer.liveness = Liveness::Unreachable;
         }
         self.review_soon();
-        if !self.follows(id) || mutant!(self.config, SilentLeaderNotMissed) {
+        if !self.follows(id) || mutant!(self.config, SuspectedLeaderIgnored) {
             return;
         }
         // Timeouts that wait for a leader start now.

@@ -270,7 +270,7 @@ impl<S: StateMachine> Replica<S> {
 
     /// Returns the rules under which the next entry is applied.
     pub(crate) fn rules(&self) -> Rules {
-        if mutant!(self.config, RulesOfMember) {
+        if mutant!(self.config, RulesFromLocalConfig) {
             return Rules::new(self.rules.release, self.rules.machine, &self.config);
         }
         self.rules
@@ -316,7 +316,7 @@ impl<S: StateMachine> Replica<S> {
             // Members that have switched generations never see the entries after the seal. Callers
             // retry their commands if the generation is reopened.
             Payload::Open(_) | Payload::Commands(_)
-                if !self.conflict_state.is_open() && !mutant!(self.config, AppliedBehindSeal) => {}
+                if !self.conflict_state.is_open() && !mutant!(self.config, AppliedAfterSeal) => {}
             Payload::Open(owner) => self.open(SessionId(entry.index), *owner, report),
             Payload::Commands(batch) => {
                 let context = ApplyContext {

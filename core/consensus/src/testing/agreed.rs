@@ -175,7 +175,7 @@ impl GenerationHistory {
             let held = entry(index).map(|entry| entry.term);
             assert!(
                 held == Some(committed.entry.term),
-                "leader completeness: {leader} leads term {term} and has {held:?} at {index}, where {} was committed in term {}",
+                "leader completeness: {leader} leads term {term} and has {held:?} at {index}, but an entry of term {} was committed there in term {}",
                 committed.entry.term,
                 committed.reported_in
             );

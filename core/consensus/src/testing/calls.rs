@@ -38,7 +38,7 @@ impl Ledger {
 
     /// Checks a command that a member is about to acknowledge.
     ///
-    /// If the generation [has ended](Self::is_over), the acknowledgement is late. It is valid only
+    /// If the generation has ended, the acknowledgement is late. It is valid only
     /// if all successors contain the command, which `is_inherited` reports.
     pub fn check_late_acknowledgement(
         &self,

@@ -84,7 +84,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "election/a_promoted_learner_votes_before_learning_of_its_promotion",
     ),
     (
-        Mutant::LearnerNeverStands,
+        Mutant::LearnerNeverStartsElection,
         "election/a_learner_that_blocks_an_election_campaigns",
     ),
     (
@@ -100,7 +100,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "storage/a_failed_write_stops_the_member",
     ),
     (
-        Mutant::RunsByNumberAlone,
+        Mutant::RunsComparedByNumberOnly,
         "storage/a_rollback_is_detected_despite_a_higher_run_number",
     ),
     (
@@ -121,7 +121,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "sessions/a_snapshot_holds_the_sessions",
     ),
     (
-        Mutant::AppliedBehindSeal,
+        Mutant::AppliedAfterSeal,
         "merging/commands_after_a_seal_are_not_applied",
     ),
     (
@@ -173,7 +173,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "recovery/a_name_proves_nothing_in_a_durable_group",
     ),
     (
-        Mutant::SealedForEver,
+        Mutant::SealNeverReopened,
         "merging/a_sealed_generation_reopens_if_the_winner_fails",
     ),
     (
@@ -181,7 +181,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "merging/a_member_leaves_once_the_seal_is_committed",
     ),
     (
-        Mutant::LeavesThoughReopened,
+        Mutant::LeavesAfterReopening,
         "merging/a_member_that_knows_of_the_reopening_stays",
     ),
     (
@@ -197,7 +197,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "recovery/a_promise_fences_the_old_generation",
     ),
     (
-        Mutant::WordOfOthers,
+        Mutant::PromiseDigestNotChecked,
         "recovery/a_promise_unknown_to_the_creator",
     ),
     (
@@ -209,11 +209,11 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "settings/a_node_with_a_different_storage_mode_is_refused",
     ),
     (
-        Mutant::RulesOfMember,
+        Mutant::RulesFromLocalConfig,
         "settings/members_with_different_settings_apply_identically",
     ),
     (
-        Mutant::ReaderHeard,
+        Mutant::ReaderMessagesUnrestricted,
         "access/a_reader_that_poses_as_a_writer_is_rejected",
     ),
     (Mutant::ReaderRelays, "relaying/a_reader_does_not_relay"),
@@ -222,11 +222,11 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "recovery/two_members_recover_simultaneously",
     ),
     (
-        Mutant::FormerNamesNobody,
+        Mutant::DepartedOmitsVoters,
         "recovery/a_returning_member_waits_for_voters_added_in_its_absence",
     ),
     (
-        Mutant::ReaderBelieved,
+        Mutant::ReaderStateNotVerified,
         "access/forged_state_from_a_reader_is_rejected",
     ),
     (
@@ -250,7 +250,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "membership/the_target_voters_reply_before_they_are_proposed",
     ),
     (
-        Mutant::VoteKeptAtShutdown,
+        Mutant::VoteNotTransferredAtShutdown,
         "membership/a_durable_voter_transfers_its_vote_at_shutdown",
     ),
     (
@@ -278,7 +278,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "sessions/a_command_is_not_retried_after_its_term",
     ),
     (
-        Mutant::SilentLeaderNotMissed,
+        Mutant::SuspectedLeaderIgnored,
         "election/failure_of_a_quiescent_leader_is_detected_immediately",
     ),
     (

@@ -69,8 +69,8 @@ struct OverlayLink {
 enum OverlayLinkState {
     /// The link is being dialled. A neighbour request with this priority follows.
     Dialing { priority: Priority, until: Instant },
-    /// The link is up. This node has sent a neighbour request with the priority `asked`, or waits
-    /// for the peer's request.
+    /// The link is up. This node has sent a neighbour request with the priority `requested`, or
+    /// waits for the peer's request.
     Handshaking {
         requested: Option<Priority>,
         until: Instant,

@@ -302,7 +302,7 @@ impl Router {
             return (!self.overflowing.contains(&peer)).then_some((peer, true));
         }
         // Liveness: a call that queues at a full handler could time out while another is idle.
-        if peers.len() > 1 && !mutant!(pool, QueuedBesideIdleHandler) {
+        if peers.len() > 1 && !mutant!(pool, QueuedDespiteIdleHandler) {
             let may_be_free =
                 |peer: &&PeerId| !self.full.contains(peer) && !pool.is_full(now, peer);
             let free: Vec<PeerId> = peers.iter().filter(may_be_free).copied().collect();
@@ -367,8 +367,7 @@ impl Router {
                 (self.attempts, self.loss) = (self.attempts + 1, Some(failure));
                 // Safety: a function that is not idempotent must not run twice. Only the same
                 // handler can recognize the call, and only by its key.
-                let may_run_again =
-                    self.options.is_idempotent || mutant!(pool, LostCallTriedElsewhere);
+                let may_run_again = self.options.is_idempotent || mutant!(pool, LostCallRetried);
                 if self.options.key.is_some() {
                     self.first.get_or_insert((peer, first));
                     self.must_pause = true;

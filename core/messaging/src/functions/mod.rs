@@ -17,9 +17,9 @@
 //!
 //! | Module | Decides |
 //! | --- | --- |
-//! | [`pool`] | which handler is best, for all callers of a function on one node |
-//! | [`call`] | where a call is sent next, and when it fails |
-//! | [`scheduler`] | when a job starts on which worker, and when it fails |
+//! | [`pool`] | handler selection, for all callers of a function on one node |
+//! | [`call`] | the routing, retries and failure of a call |
+//! | [`scheduler`] | the assignment of jobs to workers, and their failure |
 //! | [`outcomes`] | whether a call with an idempotency key has already run |
 //!
 //! A function that is not idempotent never runs twice for one call. Such a call is sent again only

@@ -109,7 +109,7 @@ impl<T: Clone> Outcomes<T> {
             // `arrived` instead of `now`, because the retry may have been queued for a long time.
             let first = arrived - ago - DELAY_MAX;
             let may_be_evicted = self.evicted_at.is_some_and(|at| at >= first);
-            let is_earlier_run = run != self.run && !mutant!(self, CallOfFormerRunBegun);
+            let is_earlier_run = run != self.run && !mutant!(self, CallRerunAfterRestart);
             if is_earlier_run || may_be_evicted {
                 return CallLookup::Forgotten;
             }
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn deliberate_bugs_are_detected() {
         let noticed_by: [smalti_base::MutantTest<Outcomes<&'static str>>; 2] = [
-            (Mutant::CallOfFormerRunBegun, no_call_starts_twice),
+            (Mutant::CallRerunAfterRestart, no_call_starts_twice),
             (Mutant::KeyNotBoundToRequest, no_call_starts_twice),
         ];
         smalti_base::assert_noticed(&noticed_by, |mutant| Outcomes {

@@ -265,7 +265,10 @@ fn cancelling_fails_waiting_jobs(mut pool: Pool) {
 }
 
 const RULES: [MutantTest<Pool>; 10] = [
-    (Mutant::QueuedBesideIdleHandler, queues_only_if_all_are_full),
+    (
+        Mutant::QueuedDespiteIdleHandler,
+        queues_only_if_all_are_full,
+    ),
     (Mutant::OutlierNotEjected, ejects_an_outlier),
     (
         Mutant::SharedFailureEjects,
@@ -276,10 +279,7 @@ const RULES: [MutantTest<Pool>; 10] = [
         Mutant::SuspicionCancelsCall,
         a_suspicion_moves_only_safe_work,
     ),
-    (
-        Mutant::LostCallTriedElsewhere,
-        a_lost_call_is_retried_only_if_safe,
-    ),
+    (Mutant::LostCallRetried, a_lost_call_is_retried_only_if_safe),
     (Mutant::JobSentToFullWorker, jobs_wait_at_the_dispatcher),
     (Mutant::JobRetriedWithoutLimit, |pool| {
         assert_eq!(starts_of_a_poison_job(pool, true), 3);

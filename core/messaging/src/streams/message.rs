@@ -132,6 +132,7 @@ pub enum SchemaCheck {
 
 /// A position in a producer's sequence, immediately before a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Place")]
 pub struct Place {
     /// The run of the producer that the sequence number belongs to.
     pub instance: ProducerInstance,

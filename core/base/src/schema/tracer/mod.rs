@@ -10,15 +10,15 @@
 //! position, or the attempt count of that variant), and the next pass makes different choices.
 //! Tracing ends when passes no longer update the state.
 
+mod deserializer;
 mod error;
-mod place;
 mod samples;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use deserializer::TracingDeserializer;
 use error::Error;
-use place::TracingDeserializer;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -158,7 +158,7 @@ fn peer_with_the_key_but_no_ticket_is_rejected() {
 fn deliberate_bugs_are_detected() {
     use smalti_base::{Mutant, assert_noticed};
     let noticed_by: [smalti_base::MutantTest<Config>; 1] =
-        [(Mutant::TicketNotAsked, assert_ticket_is_required)];
+        [(Mutant::TicketNotRequired, assert_ticket_is_required)];
     assert_noticed(&noticed_by, |mutant| Config {
         mutant: Some(mutant),
         ..Config::default()

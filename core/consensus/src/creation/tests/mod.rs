@@ -187,14 +187,17 @@ const RULES: &[MutantTest<Option<Mutant>>] = &[
         a_dns_name_requires_all_addresses,
     ),
     (
-        Mutant::ListNotFollowed,
+        Mutant::PeerListQuorumSkipped,
         the_list_of_a_peer_needs_a_quorum_too,
     ),
     (
         Mutant::DurableRegistrationExpires,
         a_durable_registration_ends_only_by_command,
     ),
-    (Mutant::NameProvesTooMuch, a_duplicate_name_proves_nothing),
+    (
+        Mutant::SuccessorUptimeNotChecked,
+        a_duplicate_name_proves_nothing,
+    ),
     (Mutant::ClaimNotVerified, a_reader_cannot_register_a_group),
 ];
 

@@ -22,7 +22,8 @@ impl<S: StateMachine> GroupMachine<S> {
 
     pub(super) fn is_ready(&self) -> bool {
         // The wait for a vote would otherwise hide this deliberate bug.
-        let has_started = !self.group.is_starting || mutant!(self.group.config, OnlineBeforeLevel);
+        let has_started =
+            !self.group.is_starting || mutant!(self.group.config, OnlineBeforeCaughtUp);
         self.is_caught_up() && has_started
     }
 
@@ -34,7 +35,7 @@ impl<S: StateMachine> GroupMachine<S> {
         };
         // A new leader may not know yet which writes its predecessors have acknowledged.
         let is_confirmed =
-            readiness.is_confirmed(leadership) || mutant!(self.group.config, OnlineBeforeLevel);
+            readiness.is_confirmed(leadership) || mutant!(self.group.config, OnlineBeforeCaughtUp);
         is_confirmed && self.replica.conflict_state().is_confirmed()
     }
 
@@ -89,7 +90,7 @@ impl<S: StateMachine> GroupMachine<S> {
             return self.group.next_output();
         };
         loop {
-            let is_early = mutant!(group.config, GenerationToldBeforeDurable);
+            let is_early = mutant!(group.config, GenerationReportedBeforeDurable);
             if let Some(event) = held.pop(|write| is_early || group.ctx.disk.is_durable(write)) {
                 return Some(Output::Event(event));
             }
@@ -145,6 +146,6 @@ impl<S: StateMachine> GroupMachine<S> {
     pub fn must_delete_store(&self) -> bool {
         // The other members may treat the departure as proof that this member never votes again.
         let has_left = self.group.departure.is_complete;
-        self.is_deleted || (has_left && !mutant!(self.group.config, StoreKeptByWhoLeft))
+        self.is_deleted || (has_left && !mutant!(self.group.config, StoreRetainedAfterLeave))
     }
 }

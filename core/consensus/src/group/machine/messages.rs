@@ -43,7 +43,7 @@ impl<S: StateMachine> GroupMachine<S> {
         let Some(peer) = group.ctx.peers.get(&id).filter(|_| !is_term_invalid) else {
             return;
         };
-        if !peer.may_write && !mutant!(group.config, ReaderHeard) {
+        if !peer.may_write && !mutant!(group.config, ReaderMessagesUnrestricted) {
             let Some(message) = access::sanitize(envelope.message) else {
                 group.ctx.outputs.push_back(Output::AccessViolation(id));
                 return;

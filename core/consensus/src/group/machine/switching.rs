@@ -180,8 +180,8 @@ impl<S: StateMachine> GroupMachine<S> {
         // failed. A generation that was created later, with or without proof, may lack those
         // entries.
         let promise_digest = self.group.recovering.promise_digest();
-        let is_ours =
-            promise_digest == ancestor.promise_digest || mutant!(self.group.config, WordOfOthers);
+        let is_ours = promise_digest == ancestor.promise_digest
+            || mutant!(self.group.config, PromiseDigestNotChecked);
         let is_included = applied == Index::ZERO || (promise_digest.is_some() && is_ours);
         let state = (!is_included).then(|| self.replica.chunks());
         let Some(owner) = self.enter_with(now, snapshot) else {

@@ -256,7 +256,7 @@ fn a_durable_member_keeps_its_store_unless_it_leaves() {
 fn deliberate_bugs_are_detected() {
     let mut subject = start_with(Config {
         storage: StorageClass::Durable,
-        mutant: Some(smalti_base::Mutant::StoreKeptByWhoLeft),
+        mutant: Some(smalti_base::Mutant::StoreRetainedAfterLeave),
         ..Config::default()
     });
     subject.input(Input::Leave);

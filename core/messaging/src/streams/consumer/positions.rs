@@ -60,7 +60,7 @@ impl ConsumerMachine {
         self.missing(peer, missing);
         // Safety: resuming at `next` neither repeats nor skips a message.
         if let Some(seen) = self.positions.get_mut(&peer)
-            && !mutant!(self.config, ReceivedAskedForAgain)
+            && !mutant!(self.config, ReceivedMessagesRequestedAgain)
         {
             seen.0.next = next;
         }

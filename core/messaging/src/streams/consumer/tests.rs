@@ -381,7 +381,7 @@ fn deliberate_bugs_are_detected() {
     use smalti_base::Mutant;
     let detected_by: [(Mutant, fn(Config)); 2] = [
         (
-            Mutant::ReceivedAskedForAgain,
+            Mutant::ReceivedMessagesRequestedAgain,
             received_messages_are_not_requested_again,
         ),
         (

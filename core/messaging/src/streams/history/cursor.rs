@@ -82,7 +82,7 @@ impl Cursor {
             Some(_) => CatchUp::Behind,
             // Safety: the live queue delivers only later messages, so joining it early would skip
             // the rest of the history.
-            None if has_more && !mutant!(buffer, PlaceBeforeCaughtUp) => CatchUp::Behind,
+            None if has_more && !mutant!(buffer, JoinsQueueBeforeCaughtUp) => CatchUp::Behind,
             None => CatchUp::Live,
         }
     }

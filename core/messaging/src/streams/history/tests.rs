@@ -182,7 +182,7 @@ fn a_late_consumer_joins_the_live_queue_after_the_last_retained_message() {
 fn deliberate_bugs_are_detected() {
     use smalti_base::Mutant;
     let detected_by: [(Mutant, fn(Buffer)); 1] = [(
-        Mutant::PlaceBeforeCaughtUp,
+        Mutant::JoinsQueueBeforeCaughtUp,
         a_late_consumer_reads_the_whole_history,
     )];
     smalti_base::assert_noticed(&detected_by, |mutant| {
