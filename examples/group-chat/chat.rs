@@ -40,7 +40,7 @@ impl Chat {
         room: &str,
         user: User,
     ) -> Result<Self, Box<dyn Error + Send + Sync>> {
-        let id = |what: &str| StoreId::from(format!("group chat {what} of {room}").as_str());
+        let id = |kind: &str| StoreId::from(format!("group chat {kind} of {room}").as_str());
         // Participants may be killed and never return, so the others must not wait for a quorum.
         let config = CollectionConfig::default().with_recover_after(Duration::from_secs(2));
         let leases = LeaseConfig::default().with_collection_config(config.clone());

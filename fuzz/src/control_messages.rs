@@ -123,8 +123,8 @@ fn relay_packets(mut script: Script<'_>) {
                     secret: [1; 32],
                     candidates: vec![address(&mut script)],
                 };
-                let made_up = table.open(now, path);
-                assert!(table.send(now, &made_up).is_some());
+                let forged = table.open(now, path);
+                assert!(table.send(now, &forged).is_some());
                 continue;
             }
             1 => {

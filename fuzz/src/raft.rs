@@ -154,9 +154,9 @@ fn act(group: &mut Group, script: &mut Script<'_>) {
         }
         acts::COMPLETE => group.cluster.sync(node, 1 + script.below(4)),
         acts::FAIL => {
-            let kept = script.below(4);
+            let surviving_writes = script.below(4);
             if group.is_writing(node) {
-                group.cluster.fail_disk(node, kept);
+                group.cluster.fail_disk(node, surviving_writes);
             }
         }
         acts::CRASH => group.crash(node, script.below(4)),

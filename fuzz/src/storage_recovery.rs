@@ -55,15 +55,15 @@ pub fn run(input: &[u8]) {
     panic_filter::once();
     let mut script = Script::new(input);
     let intact = &SOUND[script.below(SOUND.len())];
-    let kept = match script.below(5) {
+    let retained_len = match script.below(5) {
         0 => 0,
         1 => DATABASE_AT,
         2 => DATABASE_AT + DATABASE_HEADER_LEN,
         4 => JOURNAL_AT,
         _ => intact.file.len(),
     };
-    let mut file = intact.file[..kept].to_vec();
-    if kept == intact.file.len() {
+    let mut file = intact.file[..retained_len].to_vec();
+    if retained_len == intact.file.len() {
         alter(&mut file, &mut script);
     } else {
         file.extend_from_slice(script.rest());

@@ -32,7 +32,7 @@ use smalti_messaging::streams::segment::{
     DatumTooLarge, Progress, Segment, SegmentWriter, marker, parse_marker,
 };
 use smalti_messaging::streams::{
-    ConsumerNumber, Criteria, Marker, Place, Reply, StartAt, Subscribe, SubscribeFrom,
+    ConsumerNumber, Criteria, Marker, ProducerPosition, Reply, StartAt, Subscribe, SubscribeFrom,
     SubscriptionRefusal,
 };
 
@@ -360,13 +360,13 @@ pub fn seeds() -> Vec<Seed> {
         "subscribe-criteria",
         &encode(&selective).expect("the message can be encoded"),
     );
-    let place = Place {
+    let position = ProducerPosition {
         instance: UniqueId::from("life"),
         next: 7,
     };
     let from = SubscribeFrom {
         subscribe: selective,
-        start_at: StartAt::At(place),
+        start_at: StartAt::At(position),
         tickets: None,
     };
     add(
@@ -503,7 +503,7 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
 }
 
 fn replies() -> Vec<(&'static str, Reply)> {
-    let accepted = Place {
+    let accepted = ProducerPosition {
         instance: UniqueId::from("life"),
         next: 7,
     };

@@ -25,9 +25,9 @@ const COMMAND: [u8; 64] = [7; 64];
 
 fn main() {
     // Cargo adds `--bench`.
-    let given = std::env::args().skip(1).find(|arg| !arg.starts_with('-'));
+    let argument = std::env::args().skip(1).find(|arg| !arg.starts_with('-'));
     let tmp = || Path::new(env!("CARGO_TARGET_TMPDIR")).join("bench-storage");
-    let directory = given.map_or_else(tmp, PathBuf::from);
+    let directory = argument.map_or_else(tmp, PathBuf::from);
     let scratch = directory.join(format!("smalti-{}", std::process::id()));
     fs::create_dir_all(&scratch).expect("failed to create the directory");
     println!("in {}: median and 99th percentile", scratch.display());

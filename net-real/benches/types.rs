@@ -97,7 +97,7 @@ fn main() {
         .enable_all()
         .build()
         .expect("failed to start tokio");
-    for what in WORKLOADS
+    for workload in WORKLOADS
         .into_iter()
         .filter(|it| is_selected(&arguments, it, &WORKLOADS))
     {
@@ -106,24 +106,24 @@ fn main() {
             .filter(|it| is_selected(&arguments, it, &TYPES))
         {
             let cost = runtime.block_on(async {
-                match (what, types) {
+                match (workload, types) {
                     ("command", "equal") => commands(old_member, 2_000_000, 1_000).await,
                     ("command", _) => commands(new_member, 2_000_000, 1_000).await,
                     ("execute", "equal") => commands(old_member, 40_000, 1).await,
                     ("execute", _) => commands(new_member, 40_000, 1).await,
-                    (_, "equal") => messages::<old::Order>(what).await,
-                    _ => messages::<new::Order>(what).await,
+                    (_, "equal") => messages::<old::Order>(workload).await,
+                    _ => messages::<new::Order>(workload).await,
                 }
             });
-            println!("{what:<7} {types:<9} {:>6} ns each", cost.as_nanos());
+            println!("{workload:<7} {types:<9} {:>6} ns each", cost.as_nanos());
         }
     }
 }
 
-/// Returns whether the arguments name `what`, or name none of the choices in `of`.
-fn is_selected(arguments: &[String], what: &str, of: &[&str]) -> bool {
+/// Returns whether the arguments name `workload`, or name none of the choices in `of`.
+fn is_selected(arguments: &[String], workload: &str, of: &[&str]) -> bool {
     let names_any = arguments.iter().any(|it| of.contains(&it.as_str()));
-    !names_any || arguments.iter().any(|it| it == what)
+    !names_any || arguments.iter().any(|it| it == workload)
 }
 
 async fn node(bootstrap: Option<&Network>) -> Network {
@@ -137,8 +137,8 @@ async fn node(bootstrap: Option<&Network>) -> Network {
 }
 
 /// Returns the CPU time per message that is sent as the old type and decoded as `Received`.
-async fn messages<Received: Datum>(what: &str) -> Duration {
-    let (len, count) = match what {
+async fn messages<Received: Datum>(workload: &str) -> Duration {
+    let (len, count) = match workload {
         "short" => (SHORT, 1_500_000),
         _ => (LONG, 400_000),
     };

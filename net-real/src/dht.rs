@@ -71,8 +71,8 @@ pub(crate) struct DhtDiscovery {
 }
 
 impl DhtDiscovery {
-    /// Starts discovery, joining the DHT through the nodes in `bootstrap_nodes`, or through the default
-    /// bootstrap nodes if `bootstrap_nodes` is `None`.
+    /// Starts discovery, joining the DHT through the nodes in `bootstrap_nodes`, or through the
+    /// default bootstrap nodes if `bootstrap_nodes` is `None`.
     pub(crate) fn start(
         tokio: &Handle,
         bootstrap_nodes: Option<Vec<String>>,

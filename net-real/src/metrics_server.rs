@@ -27,7 +27,7 @@ fn answer(path: &str, metrics: &Metrics) -> Answer {
         "/livez" => Answer::plain(StatusCode::OK, "ok"),
         "/readyz" => match metrics.read().not_ready() {
             None => Answer::plain(StatusCode::OK, "ok"),
-            Some(why) => Answer::plain(StatusCode::SERVICE_UNAVAILABLE, &why),
+            Some(reason) => Answer::plain(StatusCode::SERVICE_UNAVAILABLE, &reason),
         },
         _ => Answer::plain(
             StatusCode::NOT_FOUND,

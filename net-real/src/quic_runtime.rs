@@ -340,10 +340,10 @@ impl Stores for QuicRuntime {
         &self,
         directory: PathBuf,
         network: NetworkId,
-        given: Option<SecretKey>,
+        provided: Option<SecretKey>,
     ) -> BoxFuture<'_, Result<OpenStore, StorageError>> {
         let opening = run_blocking(self, "open the store", move || {
-            open_store(directory, &network, given.as_ref())
+            open_store(directory, &network, provided.as_ref())
         });
         Box::pin(async move {
             opening.await.unwrap_or_else(|| {
@@ -365,9 +365,9 @@ type BlockingJob = Box<dyn FnOnce() + Send>;
 fn try_spawn(run: BlockingJob, spawn: impl FnOnce(BlockingJob)) -> bool {
     let slot = Arc::new(Mutex::new(Some(run)));
     let take = |slot: &Mutex<Option<BlockingJob>>| slot.lock().ignore_poison().take();
-    let given = slot.clone();
+    let provided = slot.clone();
     let run = Box::new(move || {
-        if let Some(run) = take(&given) {
+        if let Some(run) = take(&provided) {
             run();
         }
     });
@@ -381,11 +381,11 @@ fn try_spawn(run: BlockingJob, spawn: impl FnOnce(BlockingJob)) -> bool {
 fn open_store(
     directory: PathBuf,
     network: &NetworkId,
-    given: Option<&SecretKey>,
+    provided: Option<&SecretKey>,
 ) -> Result<OpenStore, StorageError> {
     let disk: Arc<dyn Disk> = Arc::new(OsDisk::open(directory)?);
     let fresh = || SecretKey::from_bytes(random_bytes());
-    open_directory(&disk, network, given, fresh)
+    open_directory(&disk, network, provided, fresh)
 }
 
 /// Returns 32 bytes from the operating system's random number generator.
@@ -448,15 +448,15 @@ mod tests {
 
     #[test]
     fn work_is_dropped_and_never_runs_if_no_thread_can_be_spawned() {
-        let (held, mut kept) = (Arc::new(()), None);
+        let (held, mut stored) = (Arc::new(()), None);
         let work = held.clone();
         let run = Box::new(move || panic!("{work:?} ran although spawning failed"));
         let is_spawned = try_spawn(run, |run| {
-            kept = Some(run);
+            stored = Some(run);
             panic!("no thread");
         });
         assert!(!is_spawned);
         assert_eq!(Arc::strong_count(&held), 1);
-        kept.unwrap()();
+        stored.unwrap()();
     }
 }

@@ -4,7 +4,7 @@
 //! cargo run --release -p smalti-sim --example speed --features full -- [BENCHMARK]
 //! ```
 //!
-//! `BENCHMARK` is `bare`, `discovery`, `group` or `warm-start`. By default, all of them run.
+//! `BENCHMARK` is `sans_io`, `discovery`, `group` or `warm-start`. By default, all of them run.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -112,9 +112,9 @@ type Configure = fn(Simulation) -> Simulation;
 
 fn main() {
     let selected = std::env::args().nth(1);
-    let is_selected = |what| selected.as_deref().is_none_or(|selected| selected == what);
+    let is_selected = |label| selected.as_deref().is_none_or(|selected| selected == label);
     if is_selected("bare") {
-        bare();
+        sans_io();
     }
     if is_selected("discovery") {
         cluster("", |simulation| simulation);
@@ -225,12 +225,12 @@ fn cluster(how: &str, configure: Configure) {
     }
 }
 
-fn measure(what: &str, simulation: &Simulation) {
+fn measure(label: &str, simulation: &Simulation) {
     let begin = real_time();
     let report = simulation.run().expect("the simulation should succeed");
     let elapsed = (real_time() - begin).as_nanos().max(1);
     println!(
-        "{what}: {} simulated seconds per real second, {} events, hash {:016x}",
+        "{label}: {} simulated seconds per real second, {} events, hash {:016x}",
         u128::from(report.time.as_nanos()) / elapsed,
         report.events,
         report.trace_hash
@@ -238,7 +238,7 @@ fn measure(what: &str, simulation: &Simulation) {
 }
 
 /// Benchmarks the sans-IO event loop with trivial state machines.
-fn bare() {
+fn sans_io() {
     for nodes in [3, 5, 100, 1_000] {
         let mut event_loop = EventLoop::new(
             1,

@@ -37,9 +37,9 @@ impl Reduced {
     }
 
     pub(crate) fn load(file: &Path) -> Result<Self, String> {
-        let told = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
-        let text = std::fs::read_to_string(file).map_err(|error| told(&error))?;
-        serde_json::from_str(&text).map_err(|error| told(&error))
+        let describe = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
+        let text = std::fs::read_to_string(file).map_err(|error| describe(&error))?;
+        serde_json::from_str(&text).map_err(|error| describe(&error))
     }
 
     pub(crate) fn save(&self, file: &Path) -> std::io::Result<()> {
@@ -105,7 +105,7 @@ fn failed(report: &Report) -> FailedRun {
 }
 
 /// Returns the time of each operation and a description that includes its host.
-pub(crate) fn told<'a>(
+pub(crate) fn describe<'a>(
     operations: &'a [Operation],
     hosts: &'a [String],
 ) -> impl Iterator<Item = (SimTime, String)> + 'a {

@@ -109,11 +109,11 @@ pub(crate) fn log_uniform(rng: &mut impl Rng, range: RangeInclusive<u64>) -> u64
 /// The probability halves with each half-life and is uniform within a half-life. The mean is 1.5
 /// half-lives.
 pub fn exponential(rng: &mut impl Rng, half_life_nanos: u64) -> u64 {
-    let draw = rng.next_u64();
+    let sample = rng.next_u64();
     // The low 32 bits select the number of whole half-lives, and the high 32 bits select the
     // fraction of the last one.
-    let whole = u64::from((draw as u32).trailing_zeros());
-    let part = (u128::from(draw >> 32) * u128::from(half_life_nanos)) >> 32;
+    let whole = u64::from((sample as u32).trailing_zeros());
+    let part = (u128::from(sample >> 32) * u128::from(half_life_nanos)) >> 32;
     whole
         .saturating_mul(half_life_nanos)
         .saturating_add(part as u64)
@@ -126,14 +126,14 @@ mod tests {
     #[test]
     fn streams_differ_by_seed_label_and_branch() {
         let streams = Streams::new(1);
-        let draws = [
+        let samples = [
             streams.stream("a").next_u64(),
             streams.stream("b").next_u64(),
             streams.branch("a").stream("a").next_u64(),
             Streams::new(2).stream("a").next_u64(),
         ];
-        for (index, draw) in draws.iter().enumerate() {
-            assert!(!draws[..index].contains(draw));
+        for (index, sample) in samples.iter().enumerate() {
+            assert!(!samples[..index].contains(sample));
         }
     }
 
@@ -149,10 +149,10 @@ mod tests {
     #[test]
     fn exponential_has_the_documented_mean_and_tail() {
         let mut rng = Streams::new(4).stream("exponential");
-        let draws: Vec<u64> = (0..100_000).map(|_| exponential(&mut rng, 1_000)).collect();
-        let mean = draws.iter().sum::<u64>() / 100_000;
+        let samples: Vec<u64> = (0..100_000).map(|_| exponential(&mut rng, 1_000)).collect();
+        let mean = samples.iter().sum::<u64>() / 100_000;
         assert!((1_470..1_530).contains(&mean), "{mean}");
-        let beyond_three = draws.iter().filter(|draw| **draw >= 3_000).count();
+        let beyond_three = samples.iter().filter(|sample| **sample >= 3_000).count();
         assert!((11_900..13_100).contains(&beyond_three), "{beyond_three}");
     }
 
@@ -162,8 +162,8 @@ mod tests {
         let (low, high) = (Duration::from_nanos(3), Duration::from_nanos(5));
         let mut seen = [false; 3];
         for _ in 0..200 {
-            let draw = between(&mut rng, low, high);
-            seen[usize::try_from(draw.as_nanos() - 3).unwrap()] = true;
+            let sample = between(&mut rng, low, high);
+            seen[usize::try_from(sample.as_nanos() - 3).unwrap()] = true;
         }
         assert_eq!(seen, [true; 3]);
     }

@@ -162,10 +162,10 @@ async fn write_map(network: &Network, number: usize, milestones: &Milestones) ->
 /// Prints each result as soon as it is available. `memory` is the resident memory of the process
 /// before any node started, in KiB.
 async fn measure(control: Control, nodes: usize, milestones: Rc<Milestones>, memory: f64) {
-    let reached = async |what: &str, count: &Cell<usize>, all: usize| {
+    let reached = async |description: &str, count: &Cell<usize>, all: usize| {
         let begun = control.elapsed();
         control.wait_until(|| count.get() == all).await;
-        println!("  {what} after {:.2?}", control.elapsed() - begun);
+        println!("  {description} after {:.2?}", control.elapsed() - begun);
     };
     let sent = || -> Vec<u64> {
         (0..nodes)

@@ -123,8 +123,8 @@ fn hosts_behind_all_nat_types_connect_and_most_get_a_direct_path() {
     });
 }
 
-/// Asserts that hosts behind `nats` exchange heartbeats again after `inject_fault` has been applied to
-/// each of them.
+/// Asserts that hosts behind `nats` exchange heartbeats again after `inject_fault` has been applied
+/// to each of them.
 fn assert_reconnects(nats: [Option<Nat>; 3], inject_fault: fn(&Control, &'static str)) {
     check_both_transports(|seed| {
         let delivered = Delivered::default();
@@ -214,8 +214,10 @@ fn hosts_that_start_together_connect_at_the_first_attempt() {
         let relay = simulation.peer_id("relay");
         for name in ["a", "b"] {
             let answers = answers.clone();
-            let ask = move |network| inspect_immediately(network, relay, answers.clone());
-            simulation = simulation.service(name, ask).behind(name, Nat::Symmetric);
+            let inspector = move |network| inspect_immediately(network, relay, answers.clone());
+            simulation = simulation
+                .service(name, inspector)
+                .behind(name, Nat::Symmetric);
         }
         simulation.script(move |control| {
             let answers = answers.clone();

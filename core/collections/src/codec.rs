@@ -225,7 +225,7 @@ impl<'a> Decoder<'a> {
             Err(_) => return rejection_error(schema, error),
         };
         match schema.map(|schema| read_as(&copied, schema)) {
-            Some(Err(why)) => ElementDecodeError::Refused(why),
+            Some(Err(reason)) => ElementDecodeError::Refused(reason),
             _ => rejection_error(schema, error),
         }
     }

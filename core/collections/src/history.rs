@@ -231,12 +231,12 @@ mod tests {
 
     #[test]
     fn changes_beyond_the_limit_are_not_constructed() {
-        let mut made = 0;
+        let mut created = 0;
         let mut collector = ChangeCollector::new(|_| 1 << 20);
         for _ in 0..100 {
-            collector.push(|| made += 1);
+            collector.push(|| created += 1);
         }
-        assert_eq!(made, (BYTES_MAX >> 20) + 1);
+        assert_eq!(created, (BYTES_MAX >> 20) + 1);
         let mut few = ChangeCollector::new(|_| 0);
         few.push(|| ());
         let mut history = History::new();

@@ -235,7 +235,8 @@ impl CollectionMachine {
         }
     }
 
-    /// Checks whether the local types can decode the contents of a [snapshot](FrozenContents::chunks).
+    /// Checks whether the local types can decode the contents of a
+    /// [snapshot](FrozenContents::chunks).
     ///
     /// # Errors
     /// Fails if the chunks are malformed or incompatible with the local types.

@@ -37,9 +37,9 @@ impl<'a> KeyOrderCheck<'a> {
     /// Compares a key with itself and with the reference key of its type.
     ///
     /// # Errors
-    /// Returns [`ElementDecodeError::Unordered`] if the key is not comparable with the reference key.
-    /// Returns [`ElementDecodeError::Refused`] if the key does not equal itself, although it did on the
-    /// writer.
+    /// Returns [`ElementDecodeError::Unordered`] if the key is not comparable with the reference
+    /// key. Returns [`ElementDecodeError::Refused`] if the key does not equal itself, although it
+    /// did on the writer.
     pub(super) fn check(&mut self, key_type: u8, key: &AnyKey) -> Result<(), ElementDecodeError> {
         if key.is_plain() {
             return Ok(());

@@ -158,7 +158,8 @@ impl Schemas {
         latest_first.find(|it| it.fingerprint == fingerprint)
     }
 
-    /// Like [`by_fingerprint`](Self::by_fingerprint), but also searches the most recently evicted schemas.
+    /// Like [`by_fingerprint`](Self::by_fingerprint), but also searches the most recently evicted
+    /// schemas.
     pub(super) fn by_fingerprint_or_evicted(
         &self,
         fingerprint: Fingerprint,
@@ -178,8 +179,8 @@ impl Schemas {
 
     /// Returns a copy that includes the schemas that a command registers.
     ///
-    /// All members reach the same result regardless of their local types. `used_numbers` returns the
-    /// numbers of the schemas that stored values use.
+    /// All members reach the same result regardless of their local types. `used_numbers` returns
+    /// the numbers of the schemas that stored values use.
     ///
     /// # Errors
     /// Returns the outcome of the command if the schemas cannot be registered.
@@ -226,8 +227,8 @@ impl Schemas {
         Ok(schemas)
     }
 
-    /// Evicts unused schemas, oldest first, until fewer than `EVICTION_THRESHOLD` remain or all are in
-    /// use.
+    /// Evicts unused schemas, oldest first, until fewer than `EVICTION_THRESHOLD` remain or all are
+    /// in use.
     fn evict_unused(&mut self, used_numbers: &BTreeSet<u8>) {
         self.evicted.clear();
         let mut excess = self.values.len() + 1 - EVICTION_THRESHOLD;

@@ -150,6 +150,6 @@ fn finish_chunk(count: u32, items: &[u8]) -> Bytes {
 }
 
 /// Returns the error for a malformed snapshot.
-pub(super) fn malformed(why: &(impl ToString + ?Sized)) -> RestoreError {
-    RestoreError(why.to_string())
+pub(super) fn malformed(reason: &(impl ToString + ?Sized)) -> RestoreError {
+    RestoreError(reason.to_string())
 }

@@ -80,10 +80,10 @@ impl ElementTypes {
     /// Describes how the key schemas `theirs` differ from the local key types.
     pub(super) fn key_conflict(&self, theirs: &[Option<Schema>]) -> SchemaConflict {
         let mut pairs = self.keys.iter().zip(theirs);
-        let difference = pairs.find_map(|((what, ours), theirs)| match theirs {
+        let difference = pairs.find_map(|((fallback_name, ours), theirs)| match theirs {
             Some(theirs) if theirs.digest() == ours.digest() => None,
-            Some(theirs) => Some(schema::difference(theirs, ours, what)),
-            None => Some(missing_schema_difference(what, ours)),
+            Some(theirs) => Some(schema::difference(theirs, ours, fallback_name)),
+            None => Some(missing_schema_difference(fallback_name, ours)),
         });
         SchemaConflict::Keys(difference.unwrap_or_else(|| Difference {
             path: "key".to_owned(),
@@ -141,9 +141,9 @@ fn encode_schema(schema: &Schema) -> Bytes {
     schema.to_bytes().unwrap_or_default().into()
 }
 
-fn missing_schema_difference(what: &str, ours: &Schema) -> Difference {
+fn missing_schema_difference(fallback_name: &str, ours: &Schema) -> Difference {
     Difference {
-        path: ours.name().unwrap_or(what).to_owned(),
+        path: ours.name().unwrap_or(fallback_name).to_owned(),
         remote: "a type that cannot be described".to_owned(),
         local: "a different type".to_owned(),
     }

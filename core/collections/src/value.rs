@@ -5,8 +5,8 @@
 //! represents both. Otherwise the bytes, the schema and the decoded value are all retained.
 //!
 //! A value that the local type cannot decode is stored with the decoding error. Such a value never
-//! reaches the application, because the [state machine](super::CollectionMachine) hides contents that may
-//! include one.
+//! reaches the application, because the [state machine](super::CollectionMachine) hides contents
+//! that may include one.
 
 use std::fmt;
 use std::sync::Arc;

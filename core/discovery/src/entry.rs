@@ -344,7 +344,7 @@ impl PeerEntry {
             return Err(EntryError::InvalidName);
         }
         let content = &self.content;
-        for (what, count, max) in [
+        for (field, count, max) in [
             ("addresses", content.addresses.len(), ADDRESSES_MAX),
             ("tags", content.tags.len(), TAGS_MAX),
             ("streams", content.streams.len(), STREAMS_MAX),
@@ -352,7 +352,7 @@ impl PeerEntry {
             ("extensions", content.extensions.len(), EXTENSIONS_MAX),
         ] {
             if count > max {
-                return Err(EntryError::TooMany { what, count, max });
+                return Err(EntryError::TooMany { field, count, max });
             }
         }
         Ok(())
@@ -553,10 +553,10 @@ pub enum EntryError {
     #[error("the peer entry has {0} bytes, which exceeds the maximum of {ENTRY_BYTES_MAX}")]
     TooLarge(usize),
     /// The entry has too many addresses, tags, streams, groups or extensions.
-    #[error("the peer entry has {count} {what}, which exceeds the maximum of {max}")]
+    #[error("the peer entry has {count} {field}, which exceeds the maximum of {max}")]
     TooMany {
         /// The kind of item.
-        what: &'static str,
+        field: &'static str,
         /// The number of items.
         count: usize,
         /// The maximum number of items.
@@ -685,7 +685,10 @@ mod tests {
             .insert(one_more, GroupInfo { generation });
         assert!(matches!(
             VerifiedEntry::sign(full, &key),
-            Err(EntryError::TooMany { what: "groups", .. })
+            Err(EntryError::TooMany {
+                field: "groups",
+                ..
+            })
         ));
     }
 

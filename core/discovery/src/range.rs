@@ -81,15 +81,15 @@ impl Range {
         })
     }
 
-    fn from_parts(nibbles: u8, given: &[u8]) -> Option<Self> {
-        if nibbles > NIBBLES || given.len() != usize::from(nibbles.div_ceil(2)) {
+    fn from_parts(nibbles: u8, prefix_bytes: &[u8]) -> Option<Self> {
+        if nibbles > NIBBLES || prefix_bytes.len() != usize::from(nibbles.div_ceil(2)) {
             return None;
         }
-        if nibbles % 2 == 1 && given.last().is_some_and(|byte| byte & 0x0f != 0) {
+        if nibbles % 2 == 1 && prefix_bytes.last().is_some_and(|byte| byte & 0x0f != 0) {
             return None;
         }
         let mut prefix = [0; 32];
-        prefix[..given.len()].copy_from_slice(given);
+        prefix[..prefix_bytes.len()].copy_from_slice(prefix_bytes);
         Some(Self { nibbles, prefix })
     }
 }

@@ -159,11 +159,11 @@ fn encode_streams(metrics: &mut MetricsWriter<'_, '_>, streams: &[StreamMetrics]
     let missed = consumed().map(|it| ([("stream", &*it.name)], it.missed));
     let help = "Messages that consumers of this node have missed.";
     metrics.counter("stream_missed_messages", help, None, missed)?;
-    let kept = || streams.iter().filter_map(|it| Some((it, it.retained?)));
-    let messages = kept().map(|(it, kept)| ([("stream", &*it.name)], kept.messages));
+    let retained = || streams.iter().filter_map(|it| Some((it, it.retained?)));
+    let messages = retained().map(|(it, retained)| ([("stream", &*it.name)], retained.messages));
     let help = "Messages that this node's producers retain for late consumers.";
     metrics.gauge("stream_kept_messages", help, messages)?;
-    let bytes = kept().map(|(it, kept)| ([("stream", &*it.name)], kept.bytes));
+    let bytes = retained().map(|(it, retained)| ([("stream", &*it.name)], retained.bytes));
     let help = "Size of the retained messages, in memory or on disk.";
     metrics.gauge("stream_kept_bytes", help, bytes)?;
     let delays = consumed().map(|it| ([("stream", &*it.name)], &it.delays));

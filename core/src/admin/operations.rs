@@ -193,8 +193,8 @@ async fn run_request(
         // These are a normal part of every `smalti group` command.
         Ok(_) | Err(OperationRefused::ReadOnly) if command == Command::Verify => {}
         Ok(_) => tracing::info!(%operator, group = %name, ?command, "admin command accepted"),
-        Err(why) => {
-            warn_limited!(tasks, %operator, group = %name, ?command, %why, "admin command refused");
+        Err(reason) => {
+            warn_limited!(tasks, %operator, group = %name, ?command, %reason, "admin command refused");
         }
     }
     let is_accepted = answer.is_ok();
@@ -213,16 +213,16 @@ async fn run_request(
         Command::Restore if is_accepted => {
             let received = recv_parts(groups.tasks(), link, &mut |_| {}).await;
             // The operator controls how long the upload takes, and its ticket may have expired.
-            if let Err(why) = authorized().await {
+            if let Err(reason) = authorized().await {
                 warn_limited!(
                     tasks,
                     %operator,
                     group = %name,
                     ?command,
-                    %why,
+                    %reason,
                     "admin command refused"
                 );
-                return link.send(&AdminMessage::Answer(Err(why))).await;
+                return link.send(&AdminMessage::Answer(Err(reason))).await;
             }
             let end = match received {
                 // If the link closes, abort: the operator cannot learn the result and may retry on
@@ -394,7 +394,7 @@ impl<'a> AdminClient<'a> {
         link.send(&AdminMessage::End(Ok(()))).await?;
         match link.recv().await? {
             Some(AdminMessage::End(done)) => Ok(done?),
-            Some(AdminMessage::Answer(Err(why))) => Err(why.into()),
+            Some(AdminMessage::Answer(Err(reason))) => Err(reason.into()),
             _ => Err(LinkError::NoResponse { peer: self.peer }.into()),
         }
     }

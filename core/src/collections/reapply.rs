@@ -79,8 +79,8 @@ impl<C: Collection> Writer<C> {
 
     /// Writes entries in order, in batches of bounded size, and passes each result to `on_result`.
     ///
-    /// `schema_of` returns the schema of an entry's value if it is not the local schema. All values in a
-    /// batch have the same schema.
+    /// `schema_of` returns the schema of an entry's value if it is not the local schema. All values
+    /// in a batch have the same schema.
     async fn write_each<E: Send, R: DeserializeOwned>(
         &self,
         entries: List<E>,

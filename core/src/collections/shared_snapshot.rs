@@ -4,9 +4,9 @@
 //! which costs several times as much as the write. Views are therefore created only on demand.
 //!
 //! Between commands, the member's state machine is stored here. The first reader creates the
-//! [view](ErasedView) that all readers share until the next command. While commands are being applied,
-//! the member holds the state machine. A reader then receives the existing view if there is one,
-//! and otherwise blocks until the state machine is returned.
+//! [view](ErasedView) that all readers share until the next command. While commands are being
+//! applied, the member holds the state machine. A reader then receives the existing view if there
+//! is one, and otherwise blocks until the state machine is returned.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
@@ -153,8 +153,8 @@ impl SharedSnapshot {
         self.lock().schemas.clone()
     }
 
-    /// Calls `with_machine` with the state machine and its version. Returns `None` while commands are being
-    /// applied, and after a failure.
+    /// Calls `with_machine` with the state machine and its version. Returns `None` while commands
+    /// are being applied, and after a failure.
     pub(super) fn with_machine<R>(
         &self,
         with_machine: impl FnOnce(&CollectionMachine, Option<Version>) -> R,

@@ -313,7 +313,7 @@ impl Groups {
                 return Err(BackupError::StateMachineMismatch);
             }
             let readable = ours.can_restore_backup(&state);
-            readable.map_err(|RestoreError(why)| BackupError::Undecodable(text::escape(&why)))
+            readable.map_err(|RestoreError(reason)| BackupError::Undecodable(text::escape(&reason)))
         })
         .await?;
         // If the group exists, the steps wait until the node has joined it.
@@ -415,7 +415,7 @@ fn outcome(outcomes: Outcomes) -> Result<Version, BackupError> {
             Some(Ok((version, output))) => match wire::decode(output) {
                 Ok(RestoreOutcome::Done) => Ok(version),
                 Ok(RestoreOutcome::Interrupted) => Err(BackupError::Interrupted),
-                Ok(RestoreOutcome::Refused(why)) => Err(BackupError::Undecodable(why)),
+                Ok(RestoreOutcome::Refused(reason)) => Err(BackupError::Undecodable(reason)),
                 Err(_) => Err(BackupError::Unknown),
             },
             Some(Err(Outcome::Cancelled)) => {

@@ -73,7 +73,8 @@ impl ErasedMachine {
         self
     }
 
-    /// Checks that the state of a backup can be [restored](consensus::StateMachine::restore_backup) here.
+    /// Checks that the state of a backup can be [restored](consensus::StateMachine::restore_backup)
+    /// here.
     ///
     /// # Errors
     /// Fails if the state cannot be decoded or is rejected, or if the state machine has failed.
@@ -122,9 +123,9 @@ impl ErasedMachine {
     /// Marks the state as changed, and records a failure if the state machine refuses the state.
     fn check_refusal(&self) {
         self.changed.set(true);
-        if let Some(Some(why)) = guard(&self.failed, || self.machine.refusal()) {
+        if let Some(Some(reason)) = guard(&self.failed, || self.machine.refusal()) {
             // This cannot fail, because the guard does not run after an earlier failure.
-            let _ = self.failed.set(why);
+            let _ = self.failed.set(reason);
         }
     }
 
@@ -221,7 +222,7 @@ impl consensus::StateMachine for ErasedMachine {
             return;
         }
         let machine = &mut self.machine;
-        let poisoned = |why| Stopped::Poisoned { entry, reason: why };
+        let poisoned = |reason| Stopped::Poisoned { entry, reason };
         // The outputs are ignored after a panic.
         guard_with(&self.failed, poisoned, || {
             machine.apply(context, commands, outputs);
@@ -242,7 +243,7 @@ impl consensus::StateMachine for ErasedMachine {
         let restored = guard(&self.failed, || machine.restore(chunks));
         self.check_refusal();
         match self.failed() {
-            Some(why) => Err(RestoreError(why.to_string())),
+            Some(reason) => Err(RestoreError(reason.to_string())),
             None => restored.unwrap_or(Ok(())),
         }
     }
@@ -259,7 +260,7 @@ impl consensus::StateMachine for ErasedMachine {
             ));
         }
         let machine = &mut self.machine;
-        let poisoned = |why| Stopped::Poisoned { entry, reason: why };
+        let poisoned = |reason| Stopped::Poisoned { entry, reason };
         if let Some(Err(error)) =
             guard_with(&self.failed, poisoned, || machine.restore_backup(chunks))
         {

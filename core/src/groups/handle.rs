@@ -204,8 +204,8 @@ impl<M: StateMachine> Group<M> {
     /// Returns the current bonds with the other members.
     #[must_use]
     pub fn bonds(&self) -> Bonds {
-        let switchboard = &self.membership.multiplexer;
-        Bonds(switchboard.topology(self.id()))
+        let multiplexer = &self.membership.multiplexer;
+        Bonds(multiplexer.topology(self.id()))
     }
 
     /// Executes a command, and returns the state machine's output.

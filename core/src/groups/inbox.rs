@@ -149,12 +149,12 @@ impl BondInbox for Mailbox {
         self.push(Event::Unbonded(peer));
     }
 
-    fn reachable(&self, peer: PeerId, is_heard: bool) {
-        self.push(Event::Reachable(peer, is_heard));
+    fn reachable(&self, peer: PeerId, is_reachable: bool) {
+        self.push(Event::Reachable(peer, is_reachable));
     }
 
-    fn refused(&self, peer: PeerId, why: BondRefusal) {
-        self.push(Event::Refused(peer, why));
+    fn refused(&self, peer: PeerId, reason: BondRefusal) {
+        self.push(Event::Refused(peer, reason));
     }
 
     fn message(&self, peer: PeerId, may_write: bool, payload: Bytes) {

@@ -248,7 +248,7 @@ impl JoinOptions {
         let (now, config) = (node.tasks.runtime().now(), self.config.clone());
         let machine = GroupMachine::new(now, identity, config, recovered, state, self.groups.rng());
         let machine = machine
-            .map_err(|RestoreError(why)| JoinError::Restore { group, reason: why })?
+            .map_err(|RestoreError(reason)| JoinError::Restore { group, reason })?
             .with_readiness_check()
             .with_durable_events();
         Ok(match access {

@@ -139,7 +139,9 @@ impl GroupLog {
                 forced = !recovered.is_proved,
                 "group recovered from the surviving members; recent writes may be lost"
             ),
-            Event::LeaveRefused(why) => warn_limited!(tasks, %group, ?why, "failed to leave group"),
+            Event::LeaveRefused(reason) => {
+                warn_limited!(tasks, %group, ?reason, "failed to leave group");
+            }
             Event::TransferEnded(Ok(leader)) => {
                 tracing::info!(%group, leader = %leader.short(), "leadership transferred");
             }
@@ -162,13 +164,13 @@ impl GroupLog {
         }
     }
 
-    pub(super) fn stopped(&self, why: &Stopped) {
+    pub(super) fn stopped(&self, reason: &Stopped) {
         let group = &self.group;
-        match why {
+        match reason {
             Stopped::Left => tracing::info!(%group, "left group"),
             Stopped::ShutDown => tracing::info!(%group, "group shut down"),
             Stopped::Deleted => tracing::info!(%group, "group deleted"),
-            _ => tracing::error!(%group, %why, "group stopped on this node"),
+            _ => tracing::error!(%group, %reason, "group stopped on this node"),
         }
     }
 }

@@ -151,7 +151,7 @@ impl Membership {
         match self.stop_reason() {
             Stopped::Left | Stopped::Deleted => Ok(()),
             _ if self.config.storage == StorageClass::Volatile => Ok(()),
-            why => Err(LeaveError::Stopped(why)),
+            reason => Err(LeaveError::Stopped(reason)),
         }
     }
 

@@ -119,7 +119,7 @@ pub use registry::Groups;
 pub(crate) use registry::{GroupsSetup, start};
 pub(crate) use skipped::SkippedEntries;
 pub use smalti_consensus::bonds::{
-    BondInfo, BondRefusal, BondState, Config as BondsConfig, ConfigError as BondsConfigError,
+    BondInfo, BondRefusal, BondState, BondsConfigError, Config as BondsConfig,
 };
 pub use smalti_consensus::creation::Waiting;
 pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch, WriteVerifier};

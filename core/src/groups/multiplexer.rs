@@ -46,11 +46,11 @@ const DEPARTED_MESSAGE_LEN_MAX: usize = 64 << 10;
 
 /// The receiver of a group's bond events and messages.
 ///
-/// The methods are called in event order, at the latest from the return of [`BondMultiplexer::join`]
-/// and until the return of [`BondMultiplexer::leave`]. They run under the multiplexer's lock, so they
-/// must not block, call the multiplexer, or take a lock that a caller of the multiplexer holds. An
-/// implementation should only enqueue the event and wake a task. A full queue may drop messages, as
-/// links do, but must not drop other events.
+/// The methods are called in event order, at the latest from the return of
+/// [`BondMultiplexer::join`] and until the return of [`BondMultiplexer::leave`]. They run under the
+/// multiplexer's lock, so they must not block, call the multiplexer, or take a lock that a caller
+/// of the multiplexer holds. An implementation should only enqueue the event and wake a task. A
+/// full queue may drop messages, as links do, but must not drop other events.
 pub(super) trait BondInbox: Send + Sync + 'static {
     /// Called when a bond with `peer` is established.
     fn bonded(&self, peer: PeerId, may_write: bool);
@@ -61,7 +61,7 @@ pub(super) trait BondInbox: Send + Sync + 'static {
     /// Called with a message from a bonded peer.
     fn message(&self, peer: PeerId, may_write: bool, payload: Bytes);
     /// Called when a bond with `peer` is refused, possibly only temporarily.
-    fn refused(&self, peer: PeerId, why: BondRefusal);
+    fn refused(&self, peer: PeerId, reason: BondRefusal);
 }
 
 /// A message from a group to one of its members.
@@ -571,8 +571,12 @@ impl Turn<'_> {
                     inbox.reachable(peer, !self.state.suspects.contains(&peer));
                 }
             }
-            Event::Unbonded { group, peer, why } => {
-                tracing::debug!(group = %group.short(), peer = %peer.short(), %why, "bond ended");
+            Event::Unbonded {
+                group,
+                peer,
+                reason,
+            } => {
+                tracing::debug!(group = %group.short(), peer = %peer.short(), %reason, "bond ended");
                 if let Some((_, groups)) = self.state.bonded.get_mut(&peer) {
                     groups.remove(&group);
                     if groups.is_empty() {
@@ -583,10 +587,14 @@ impl Turn<'_> {
                     inbox.unbonded(peer);
                 }
             }
-            Event::Refused { group, peer, why } => {
-                tracing::debug!(group = %group.short(), peer = %peer.short(), %why, "bond refused");
+            Event::Refused {
+                group,
+                peer,
+                reason,
+            } => {
+                tracing::debug!(group = %group.short(), peer = %peer.short(), %reason, "bond refused");
                 if let Some(inbox) = self.state.inboxes.get(&group) {
-                    inbox.refused(peer, why);
+                    inbox.refused(peer, reason);
                 }
             }
         }

@@ -207,12 +207,9 @@ impl<M: StateMachine> Pending<M> {
                 span,
             }),
             None => {
-                let why = group.stop_reason();
-                span.end(observer::Outcome::Failed(&why));
-                Err(CommandError::Stopped {
-                    command,
-                    reason: why,
-                })
+                let reason = group.stop_reason();
+                span.end(observer::Outcome::Failed(&reason));
+                Err(CommandError::Stopped { command, reason })
             }
         }
     }

@@ -45,12 +45,12 @@ fn pending_operations_complete_if_the_worker_is_dropped() {
     let Poll::Ready(Err(error)) = poll(late) else {
         panic!("the command is still pending");
     };
-    let why = Stopped::ShutDown;
+    let reason = Stopped::ShutDown;
     assert_eq!(
         error,
         CommandError::Stopped {
             command: (),
-            reason: why.clone()
+            reason: reason.clone()
         }
     );
     let is_rejected = |result: &Result<_, CommandError<()>>| {
@@ -60,12 +60,12 @@ fn pending_operations_complete_if_the_worker_is_dropped() {
     assert!(matches!(poll(many), Poll::Ready(results) if results.iter().all(is_rejected)));
     assert_eq!(
         poll(strong),
-        Poll::Ready(Err(QueryError::Stopped(why.clone())))
+        Poll::Ready(Err(QueryError::Stopped(reason.clone())))
     );
     assert!(poll(offline).is_ready());
-    assert_eq!(group.status().stopped, Some(why.clone()));
+    assert_eq!(group.status().stopped, Some(reason.clone()));
     let event = runtime.run(events.recv());
-    assert_eq!(event, Some(Ok(GroupEvent::Stopped(why))));
+    assert_eq!(event, Some(Ok(GroupEvent::Stopped(reason))));
     runtime.run(group.ended());
     let again = runtime.run(join(&network)).unwrap();
     runtime.run(again.when().online()).unwrap();
@@ -282,10 +282,10 @@ fn torn_state_is_not_reported(config: Config) {
     let error = runtime.run(group.execute(13)).unwrap_err();
     assert_eq!(error, CommandError::Unknown);
     let stopped = group.status().stopped.unwrap();
-    let Stopped::Poisoned { reason: why, .. } = &stopped else {
+    let Stopped::Poisoned { reason, .. } = &stopped else {
         panic!("{stopped}")
     };
-    assert_eq!(why, "unlucky");
+    assert_eq!(reason, "unlucky");
     let event = runtime.run(events.recv());
     assert_eq!(event, Some(Ok(GroupEvent::Stopped(stopped))));
 }

@@ -136,7 +136,7 @@ impl GroupStatus {
     }
 
     /// Returns the final status of a group that has stopped.
-    pub(super) fn after_stop(&self, why: Stopped) -> Self {
+    pub(super) fn after_stop(&self, reason: Stopped) -> Self {
         Self {
             role: Role::Stopped,
             leader: None,
@@ -146,7 +146,7 @@ impl GroupStatus {
             conflict: None,
             may_stop: false,
             waiting: None,
-            stopped: Some(why),
+            stopped: Some(reason),
             ..self.clone()
         }
     }

@@ -163,8 +163,8 @@ impl GroupWorker {
         let mut is_closing = false;
         loop {
             self.end_turn();
-            if let Some(why) = self.stopped.clone() {
-                return self.end(why);
+            if let Some(reason) = self.stopped.clone() {
+                return self.end(reason);
             }
             let deadline = self.deadline();
             let parts = &mut self.parts;
@@ -289,8 +289,8 @@ impl GroupWorker {
             }
             Event::Reachable(peer, true) => Input::Reachable(peer),
             Event::Reachable(peer, false) => Input::Unreachable(peer),
-            Event::Refused(peer, why) => {
-                self.notice(GroupEvent::Refused(peer, why));
+            Event::Refused(peer, reason) => {
+                self.notice(GroupEvent::Refused(peer, reason));
                 return;
             }
             Event::Stored(Ok(write)) => Input::Persisted(write),
@@ -413,8 +413,8 @@ impl GroupWorker {
             self.read(query, self.version());
         }
         let state = self.parts.machine.state();
-        if let Some(why) = state.failed() {
-            self.stopped.get_or_insert_with(|| why.clone());
+        if let Some(reason) = state.failed() {
+            self.stopped.get_or_insert_with(|| reason.clone());
             if !mutant!(self.config(), TornStateReported) {
                 self.outgoing.clear();
                 return;
@@ -508,8 +508,8 @@ impl GroupWorker {
             }
             Output::ReadFailed(id, error) => {
                 if let Some((_, query)) = self.reads.remove(&id) {
-                    let why = || self.stopped.clone().unwrap_or(Stopped::ShutDown);
-                    query(Err(QueryError::of(error, why)));
+                    let reason = || self.stopped.clone().unwrap_or(Stopped::ShutDown);
+                    query(Err(QueryError::of(error, reason)));
                 }
             }
             Output::Claim(claim) => self.claim(claim),
@@ -605,10 +605,10 @@ impl GroupWorker {
         if let consensus::Event::TransferEnded(result) = event {
             self.transfers.end(result);
         }
-        if let consensus::Event::LeaveRefused(why) = event {
+        if let consensus::Event::LeaveRefused(reason) = event {
             for caller in self.leavers.drain(..) {
                 // The caller may have dropped its future.
-                let _ = caller.refusal.send(why);
+                let _ = caller.refusal.send(reason);
             }
         }
         if let consensus::Event::Differs(peer, difference) = &event {
@@ -650,17 +650,17 @@ impl GroupWorker {
 
     // ---- Shutdown ----
 
-    fn end(&mut self, why: Stopped) -> WorkerExit {
+    fn end(&mut self, reason: Stopped) -> WorkerExit {
         self.has_ended = true;
         // A node leaves its in-memory groups when it shuts down, but the cause is the shutdown.
         let is_volatile = self.config().storage == consensus::StorageClass::Volatile;
-        let why = match why {
+        let reason = match reason {
             Stopped::Left if is_volatile && self.parts.shutdown.is_cancelled() => Stopped::ShutDown,
-            why => why,
+            reason => reason,
         };
-        self.log.stopped(&why);
+        self.log.stopped(&reason);
         self.leadership.end(observer::Outcome::Ok);
-        if !matches!(why, Stopped::Storage(_)) {
+        if !matches!(reason, Stopped::Storage(_)) {
             // The store completes the submitted writes before it closes.
             for event in self.parts.machine.take_held_events(self.written) {
                 self.event(event);
@@ -672,8 +672,8 @@ impl GroupWorker {
         // reason.
         self.parts
             .status
-            .set(self.published.after_stop(why.clone()));
-        self.parts.status.end(why.clone());
+            .set(self.published.after_stop(reason.clone()));
+        self.parts.status.end(reason.clone());
         self.parts.budget.close();
         self.parts.events.close();
         while let Ok(event) = self.parts.events.try_recv() {
@@ -686,15 +686,15 @@ impl GroupWorker {
                     let count = commands.count() as usize;
                     let _ = reply.send(Outcomes::all(count, &rejected));
                 }
-                Event::Query { query, .. } => query(Err(QueryError::Stopped(why.clone()))),
+                Event::Query { query, .. } => query(Err(QueryError::Stopped(reason.clone()))),
                 _ => {}
             }
         }
         self.calls.end_all();
         for (_, (_, query)) in std::mem::take(&mut self.reads) {
-            query(Err(QueryError::Stopped(why.clone())));
+            query(Err(QueryError::Stopped(reason.clone())));
         }
-        self.notice(GroupEvent::Stopped(why));
+        self.notice(GroupEvent::Stopped(reason));
         let is_permanent = self.parts.machine.ends_permanently();
         let must_delete = self.parts.machine.must_delete_store();
         let departed = || self.parts.machine.departed_member(self.parts.after_leaving);

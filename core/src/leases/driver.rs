@@ -172,10 +172,10 @@ fn now(runtime: &dyn Runtime) -> Moment {
     }
 }
 
-fn stopped(why: Stopped) -> LeaseError {
+fn stopped(reason: Stopped) -> LeaseError {
     LeaseError::Command(Box::new(CommandError::Stopped {
         command: (),
-        reason: why,
+        reason,
     }))
 }
 
@@ -230,7 +230,7 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
                 .poll_timeout(moment.monotonic)
                 .map(|at| (at, "leases"));
             let is_open = closed.is_none();
-            let why = crate::select! {
+            let reason = crate::select! {
                 result = optional(command.as_mut()) => {
                     command = None;
                     let reply = result.map_err(|error| self.failed(error)).ok();
@@ -251,21 +251,21 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
                 update = optional(is_open.then_some(&mut updated)) => update.err(),
                 _ = timer.until(timeout) => None,
             };
-            if let Some(why) = why {
-                self.error = stopped(why.clone());
-                closed = Some(why);
+            if let Some(reason) = reason {
+                self.error = stopped(reason.clone());
+                closed = Some(reason);
                 self.client.close();
             }
         }
         // A group that has stopped while the node is running still has an error to report.
-        let is_reportable = |why: &Stopped| !matches!(why, Stopped::ShutDown);
-        if let Some(why) = closed.filter(is_reportable) {
+        let is_reportable = |reason: &Stopped| !matches!(reason, Stopped::ShutDown);
+        if let Some(reason) = closed.filter(is_reportable) {
             let tasks = self.tasks.clone();
             drop(self);
             tasks.spawn("stopped leases", async move {
                 while let Some(Some(input)) = stopping.run_until_cancelled(inputs.recv()).await {
                     if let Input::Acquire(_, _, reply) = input {
-                        let _ = reply.send(Err(stopped(why.clone())));
+                        let _ = reply.send(Err(stopped(reason.clone())));
                     }
                 }
             });

@@ -108,7 +108,7 @@ pub enum Error {
     BootstrapWithoutId(smalti_discovery::BootstrapPeer),
     /// The bond settings are invalid.
     #[error("invalid bond settings: {0}")]
-    Bonds(#[from] smalti_consensus::bonds::ConfigError),
+    Bonds(#[from] smalti_consensus::bonds::BondsConfigError),
     /// The [default consensus settings](super::Config::consensus) are invalid.
     #[error("invalid consensus settings: {0}")]
     Consensus(#[from] smalti_consensus::ConfigError),

@@ -138,11 +138,11 @@ impl Stores for IsolatedRuntime {
         &self,
         _directory: PathBuf,
         _network: NetworkId,
-        given: Option<SecretKey>,
+        configured_key: Option<SecretKey>,
     ) -> BoxFuture<'_, Result<OpenStore, StorageError>> {
         let store = OpenStore {
             storage: Box::new(InMemoryStorage::new()),
-            secret_key: given.unwrap_or_else(|| SecretKey::from("alone")),
+            secret_key: configured_key.unwrap_or_else(|| SecretKey::from("alone")),
             disk: Arc::new(Sink),
             is_new: true,
         };

@@ -15,13 +15,13 @@ pub trait Stores: Send + Sync + 'static {
     /// Opens the store in the data directory `directory`, and creates it if it does not exist.
     ///
     /// A directory belongs to the network and the secret key with which it was created. That key is
-    /// `given`, or a random key if `given` is `None`. Reopening the directory returns the same key.
-    /// The directory is locked until the result is dropped.
+    /// `configured_key`, or a random key if `configured_key` is `None`. Reopening the directory
+    /// returns the same key. The directory is locked until the result is dropped.
     ///
     /// # Errors
     /// - [`StorageError::InUse`] if the directory is already open.
     /// - [`StorageError::Foreign`] if the directory belongs to another network or to a key other
-    ///   than `given`, or if its contents are not a store.
+    ///   than `configured_key`, or if its contents are not a store.
     /// - [`StorageError::Corrupt`] if the store is corrupt.
     /// - Another variant if the disk returns an error.
     ///
@@ -32,7 +32,7 @@ pub trait Stores: Send + Sync + 'static {
         &self,
         directory: PathBuf,
         network: NetworkId,
-        given: Option<SecretKey>,
+        configured_key: Option<SecretKey>,
     ) -> BoxFuture<'_, Result<OpenStore, StorageError>>;
 }
 

@@ -61,8 +61,8 @@ impl Store {
 
     /// Opens `group` and returns its stored state.
     ///
-    /// `on_durable` is called for the group's writes until the handle is dropped, and possibly once more
-    /// for writes that are in flight at that time.
+    /// `on_durable` is called for the group's writes until the handle is dropped, and possibly once
+    /// more for writes that are in flight at that time.
     ///
     /// # Errors
     /// Fails if the state cannot be read, which closes the store, or if the group is already open,

@@ -77,7 +77,7 @@ impl Stores for ManualRuntime {
         &self,
         _directory: PathBuf,
         _network: NetworkId,
-        _given: Option<SecretKey>,
+        _configured_key: Option<SecretKey>,
     ) -> BoxFuture<'_, Result<OpenStore, StorageError>> {
         Box::pin(std::future::ready(Err(StorageError::Closed)))
     }

@@ -52,7 +52,8 @@ impl Capacity {
         messages.map_or(self, Self::of)
     }
 
-    /// Returns whether there is room for [`SMALL_BATCH_COUNT`] more messages of up to [`SMALL_MESSAGE_LEN`] bytes.
+    /// Returns whether there is room for [`SMALL_BATCH_COUNT`] more messages of up to
+    /// [`SMALL_MESSAGE_LEN`] bytes.
     pub(super) const fn has_room_for_small_batch(self, messages: u64, bytes: usize) -> bool {
         !self.is_reached(
             messages + SMALL_BATCH_COUNT,

@@ -214,8 +214,8 @@ impl<D: Datum> Consumer<D> {
             };
             let timestamp = delivery.segment.at();
             let Some((sequence, bytes)) = delivery.segment.take() else {
-                if let Some((producer, place)) = delivery.position() {
-                    self.position.set(producer, place);
+                if let Some((producer, producer_position)) = delivery.position() {
+                    self.position.set(producer, producer_position);
                 }
                 self.current = None;
                 continue;
@@ -267,8 +267,10 @@ impl<D> Consumer<D> {
     #[must_use]
     pub fn position(&self) -> Position {
         let mut position = self.position.clone();
-        if let Some((producer, place)) = self.current.as_ref().and_then(Delivery::position) {
-            position.set(producer, place);
+        if let Some((producer, producer_position)) =
+            self.current.as_ref().and_then(Delivery::position)
+        {
+            position.set(producer, producer_position);
         }
         position
     }

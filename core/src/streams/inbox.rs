@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Waker};
 
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
-use smalti_messaging::streams::Place;
+use smalti_messaging::streams::ProducerPosition;
 use smalti_messaging::streams::consumer::{AttemptId, Span};
 use smalti_messaging::streams::segment::Segment;
 
@@ -32,10 +32,10 @@ impl Delivery {
     }
 
     /// Returns the producer and the position of the next message.
-    pub(super) fn position(&self) -> Option<(PeerId, Place)> {
+    pub(super) fn position(&self) -> Option<(PeerId, ProducerPosition)> {
         let instance = *self.from.instance.get()?;
         let next = self.segment.next_sequence();
-        Some((self.from.peer, Place { instance, next }))
+        Some((self.from.peer, ProducerPosition { instance, next }))
     }
 }
 
@@ -111,7 +111,7 @@ impl ConsumerInbox {
     }
 
     /// Registers a subscription, so that it can push segments.
-    pub(super) fn begin(&self, attempt: AttemptId, accepted: Place) {
+    pub(super) fn begin(&self, attempt: AttemptId, accepted: ProducerPosition) {
         let next = accepted.next;
         let span = Span {
             first_run: accepted.instance,
@@ -122,7 +122,7 @@ impl ConsumerInbox {
     }
 
     /// Records that a subscription continues in another run of the producer.
-    pub(super) fn enter(&self, attempt: AttemptId, accepted: Place) {
+    pub(super) fn enter(&self, attempt: AttemptId, accepted: ProducerPosition) {
         if let Some(span) = self.lock().spans.get_mut(&attempt) {
             (span.accepted, span.next) = (accepted, accepted.next);
         }
@@ -221,9 +221,9 @@ mod tests {
 
     const ATTEMPT: AttemptId = AttemptId(0);
 
-    fn accepted(first: u64) -> Place {
+    fn accepted(first: u64) -> ProducerPosition {
         let instance = ProducerInstance::from_bytes([0; 32]);
-        Place {
+        ProducerPosition {
             instance,
             next: first,
         }

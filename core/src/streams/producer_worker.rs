@@ -12,7 +12,8 @@ use smalti_discovery::Catalog;
 use smalti_messaging::streams::history::Origin;
 use smalti_messaging::streams::producer::{Input, Output, ProducerMachine, SubscriptionId};
 use smalti_messaging::streams::{
-    Criteria, Place, SchemaCheck, StartAt, Subscribe, SubscriptionRefusal, producer as machine,
+    Criteria, ProducerPosition, SchemaCheck, StartAt, Subscribe, SubscriptionRefusal,
+    producer as machine,
 };
 use tokio::sync::{broadcast, mpsc, oneshot};
 
@@ -394,7 +395,8 @@ impl ProducerWorker {
         bytes_sent
     }
 
-    /// Evaluates the predicates and tickets of the consumers whose node satisfies `should_evaluate`.
+    /// Evaluates the predicates and tickets of the consumers whose node satisfies
+    /// `should_evaluate`.
     fn evaluate_consumers(&self, should_evaluate: impl Fn(&PeerId) -> bool) -> Input {
         let waiting = self.waiting.values().map(|waiting| waiting.peer);
         let peers = self.live.values().map(|live| live.peer).chain(waiting);
@@ -430,7 +432,7 @@ impl ProducerWorker {
             HistoryStart::From(origin) => origin,
             HistoryStart::NotRequested | HistoryStart::Unavailable => {
                 let next = self.core.fanout.subscribe(id, criteria.clone());
-                Place { instance, next }.into()
+                ProducerPosition { instance, next }.into()
             }
         };
         let row = SubscriptionRow {
@@ -488,7 +490,7 @@ impl ProducerWorker {
             let now = WallTime::default();
             let next = core.fanout.subscribe_from(id, None, &start_at, now);
             return next.map_or(HistoryStart::Unavailable, |next| {
-                HistoryStart::From(Place { instance, next }.into())
+                HistoryStart::From(ProducerPosition { instance, next }.into())
             });
         }
         if let Some(archive) = &core.archive {
@@ -510,7 +512,7 @@ impl ProducerWorker {
         let now = Clock::wall(&*core.runtime);
         let first = core.fanout.subscribe_from(id, criteria, &start_at, now);
         first.map_or(HistoryStart::Unavailable, |next| {
-            HistoryStart::From(Place { instance, next }.into())
+            HistoryStart::From(ProducerPosition { instance, next }.into())
         })
     }
 

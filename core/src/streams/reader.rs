@@ -14,8 +14,8 @@ use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, Segment, has_messages, parse_marker,
 };
 use smalti_messaging::streams::{
-    HANDSHAKE_LEN_MAX, Marker, Place, Reply, STREAMS_ALPN, SchemaCheck, StartAt, Subscribe,
-    SubscribeFrom, SubscriptionRefusal,
+    HANDSHAKE_LEN_MAX, Marker, ProducerPosition, Reply, STREAMS_ALPN, SchemaCheck, StartAt,
+    Subscribe, SubscribeFrom, SubscriptionRefusal,
 };
 use tokio::sync::mpsc;
 
@@ -213,7 +213,7 @@ impl SubscriptionReader {
         let (end, is_live) = match marker {
             Marker::Until { end, is_live } => (end, is_live),
             Marker::Run {
-                place,
+                position,
                 missing,
                 schema,
                 description,
@@ -228,8 +228,8 @@ impl SubscriptionReader {
                     Some(writer.map_err(|error| violation(guard, &error))?)
                 };
                 self.report_missing(missing).await?;
-                *progress = Progress::new(place.next);
-                self.switch_run(place, writer, schema_bytes).await;
+                *progress = Progress::new(position.next);
+                self.switch_run(position, writer, schema_bytes).await;
                 return Ok(());
             }
             Marker::State {
@@ -260,15 +260,20 @@ impl SubscriptionReader {
 
     /// Switches to another run of the producer. `writer` is the run's schema if that differs from
     /// the consumer's.
-    async fn switch_run(&mut self, place: Place, writer: Option<Schema>, schema_bytes: usize) {
+    async fn switch_run(
+        &mut self,
+        position: ProducerPosition,
+        writer: Option<Schema>,
+        schema_bytes: usize,
+    ) {
         let attempt = self.subscription.attempt;
         let in_new_run = self
             .subscription
-            .for_run(place.instance, writer, schema_bytes);
+            .for_run(position.instance, writer, schema_bytes);
         self.subscription = Arc::new(in_new_run);
-        self.inbox.enter(attempt, place);
-        self.put(Segment::empty(place.next)).await;
-        self.emit(Event::RunChanged { attempt, place }).await;
+        self.inbox.enter(attempt, position);
+        self.put(Segment::empty(position.next)).await;
+        self.emit(Event::RunChanged { attempt, position }).await;
     }
 
     /// Reports missing messages. A gap invalidates the state of a view, so its subscription ends
@@ -299,7 +304,7 @@ impl SubscriptionReader {
     async fn handshake(
         &self,
         guard: &ConnectionGuard,
-    ) -> Result<(SubscriptionStream, Place), SubscriptionEnd> {
+    ) -> Result<(SubscriptionStream, ProducerPosition), SubscriptionEnd> {
         let request =
             self.tasks
                 .timeout(REPLY_TIMEOUT, "reply to a subscription", self.open(guard));

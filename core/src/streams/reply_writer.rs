@@ -40,7 +40,7 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     use smalti_base::wire::{CloseCode, FrameBuffer, decode};
-    use smalti_messaging::streams::{Place, ProducerInstance};
+    use smalti_messaging::streams::{ProducerInstance, ProducerPosition};
 
     use super::*;
 
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn a_cancelled_reply_is_completed_before_the_next_one() {
         let waiting = Reply::Waiting { max: 300 };
-        let accepted = Reply::Accepted(Place {
+        let accepted = Reply::Accepted(ProducerPosition {
             instance: ProducerInstance::from_bytes([7; 32]),
             next: 9,
         });

@@ -11,7 +11,7 @@ use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
 use smalti_messaging::datum::DecodeError;
 use smalti_messaging::streams::consumer::AttemptId;
-use smalti_messaging::streams::{Place, ProducerInstance, SubscriptionRefusal};
+use smalti_messaging::streams::{ProducerInstance, ProducerPosition, SubscriptionRefusal};
 use tokio_util::sync::CancellationToken;
 
 use super::subscription_table::SubscriptionCounters;
@@ -123,12 +123,12 @@ pub(super) enum Event {
     },
     Accepted {
         attempt: AttemptId,
-        accepted: Place,
+        accepted: ProducerPosition,
     },
     Live(AttemptId),
     RunChanged {
         attempt: AttemptId,
-        place: Place,
+        position: ProducerPosition,
     },
     Refused {
         attempt: AttemptId,

@@ -212,7 +212,7 @@ async fn write(
     reply_writer: &mut ReplyWriter,
 ) -> Result<bool, StreamError> {
     let core = &subscription.core;
-    let mut accepted = subscription.origin.place;
+    let mut accepted = subscription.origin.position;
     let mut snapshot = None;
     if let Some(folding) = &subscription.folding {
         let (folding, fanout) = (folding.clone(), core.fanout.clone());

@@ -372,8 +372,8 @@ impl TicketWorker {
         // admission.
         let admitted = result.collect::<Result<Vec<Expiration>, InvalidTicket>>();
         let admitted = admitted.map(|all| all.into_iter().min().unwrap_or(Expiration::Never));
-        if let Err(why) = &admitted {
-            self.report_rejection(gate, peer, why);
+        if let Err(reason) = &admitted {
+            self.report_rejection(gate, peer, reason);
         }
         self.follow_ups.push_back(Input::Validated {
             gate,
@@ -383,18 +383,18 @@ impl TicketWorker {
     }
 
     /// Logs and reports why a peer is rejected, unless the reason is unchanged.
-    fn report_rejection(&mut self, gate: GateId, peer: PeerId, why: &InvalidTicket) {
+    fn report_rejection(&mut self, gate: GateId, peer: PeerId, reason: &InvalidTicket) {
         let Some(gate) = self.gates.get_mut(&gate) else {
             return;
         };
-        if gate.reported.insert(peer, why.clone()).as_ref() == Some(why) {
+        if gate.reported.insert(peer, reason.clone()).as_ref() == Some(reason) {
             return;
         }
         if peer == self.discovery.local_id() {
             warn_limited!(
                 self.tasks,
                 resource = %gate.name,
-                %why,
+                %reason,
                 "this node has no valid ticket; add one"
             );
         } else {
@@ -402,14 +402,14 @@ impl TicketWorker {
                 self.tasks,
                 peer = %peer.short(),
                 resource = %gate.name,
-                %why,
+                %reason,
                 "peer has no valid ticket"
             );
         }
         self.discovery.notify(Notice::TicketRejected {
             peer,
             to: gate.name.clone(),
-            reason: why.to_string().into(),
+            reason: reason.to_string().into(),
         });
     }
 }

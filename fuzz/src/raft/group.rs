@@ -126,12 +126,12 @@ impl Group {
         started.expect("a node can start from its own disk");
     }
 
-    /// Crashes a node. The oldest `kept` unsynced writes survive.
-    pub(super) fn crash(&mut self, node: usize, kept: usize) {
+    /// Crashes a node. The oldest `surviving_writes` unsynced writes survive.
+    pub(super) fn crash(&mut self, node: usize, surviving_writes: usize) {
         if self.cluster.node(node).has_left() {
             self.departed.insert(node);
         }
-        self.cluster.crash(node, kept);
+        self.cluster.crash(node, surviving_writes);
         self.cluster.hooks.bonds.retain(|(at, _)| *at != node);
     }
 

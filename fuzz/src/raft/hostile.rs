@@ -179,8 +179,8 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             return self.status.last;
         }
         let index = self.index();
-        let kept = self.group.cluster.machine(self.from);
-        let entry = kept.and_then(|machine| machine.entry(index));
+        let certified = self.group.cluster.machine(self.from);
+        let entry = certified.and_then(|machine| machine.entry(index));
         match entry {
             Some(entry) if self.chance(2) => entry.position(),
             _ => Position {
@@ -629,7 +629,9 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 }
                 ProbeMessage::Response { .. } => return None,
             },
-            Message::Certified(kept) => Message::Certified(Box::new(self.kept(kept)?)),
+            Message::Certified(certified) => {
+                Message::Certified(Box::new(self.certified(certified)?))
+            }
         };
         Some(answer)
     }
@@ -643,7 +645,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
     }
 
     /// Returns a response to a writer that restores the group from read-only members.
-    fn kept(&mut self, incoming: &CertifiedMessage) -> Option<CertifiedMessage> {
+    fn certified(&mut self, incoming: &CertifiedMessage) -> Option<CertifiedMessage> {
         Some(match incoming {
             CertifiedMessage::RequestOffer => {
                 let manifest = self.manifest();

@@ -47,7 +47,7 @@ fn main() {
         return;
     }
     let (mode, rounds) = mode_and_rounds(arguments.into_iter());
-    let wants = |what: &str| mode == what || mode == "all";
+    let wants = |workload: &str| mode == workload || mode == "all";
     for round in 1..=rounds {
         println!("round {round}");
         if wants("join") {
@@ -207,13 +207,13 @@ async fn rates(cluster: &Cluster) {
             .expect("the node should be running");
         let rate = written as f64 / start.elapsed().as_secs_f64();
         let cost = (cpu_time() - since).as_secs_f64() * 1e6 / written as f64;
-        let what = if entries == 1 {
+        let workload = if entries == 1 {
             "insert"
         } else {
             "extend of 1,000"
         };
         println!(
-            "  {what}, {in_flight} in flight: {rate:.0} entries/s replicated to the reader, {cost:.1} us of CPU time each across all nodes"
+            "  {workload}, {in_flight} in flight: {rate:.0} entries/s replicated to the reader, {cost:.1} us of CPU time each across all nodes"
         );
     }
 }

@@ -8,8 +8,8 @@ pub(crate) fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The process name, in parentheses, may contain spaces.
     let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
-    let ticks = |place: usize| {
-        let field = fields.split_whitespace().nth(place);
+    let ticks = |index: usize| {
+        let field = fields.split_whitespace().nth(index);
         field
             .and_then(|it| it.parse::<u64>().ok())
             .unwrap_or_default()

@@ -89,10 +89,13 @@ impl Stores for CountingBackend {
         &self,
         directory: PathBuf,
         network: NetworkId,
-        given: Option<SecretKey>,
+        configured_key: Option<SecretKey>,
     ) -> BoxFuture<'_, Result<OpenStore, StorageError>> {
         Box::pin(async move {
-            let opened = self.quic.open_store(directory, network, given).await?;
+            let opened = self
+                .quic
+                .open_store(directory, network, configured_key)
+                .await?;
             let storage = Box::new(CountedStorage {
                 inner: opened.storage,
                 syncs: self.syncs.clone(),

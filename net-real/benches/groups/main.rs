@@ -73,7 +73,7 @@ impl StateMachine for Counter {
 fn main() {
     // Cargo adds `--bench`.
     let (mode, rounds) = mode_and_rounds(std::env::args().skip(1).filter(|it| it != "--bench"));
-    let wants = |what: &str| mode == what || mode == "all";
+    let wants = |workload: &str| mode == workload || mode == "all";
     if mode == "steady" {
         return steady(rounds);
     }
@@ -311,14 +311,14 @@ async fn latency(cluster: &Cluster) {
     }
     let report = |name: &str, since, (p50, p99): (f64, f64)| {
         let ratio = (p50 - 1.5 * fsync.unwrap_or_default()) / raw.0;
-        let what = if fsync.is_some() {
+        let workload = if fsync.is_some() {
             " less 1.5 fsyncs"
         } else {
             ""
         };
         let cost = cluster.cost(CALLS as u64, since);
         println!(
-            "  {name:<34} p50 {p50:>7.1} us  p99 {p99:>7.1} us  {ratio:>5.2} raw round trips{what}; {cost}"
+            "  {name:<34} p50 {p50:>7.1} us  p99 {p99:>7.1} us  {ratio:>5.2} raw round trips{workload}; {cost}"
         );
     };
     println!(

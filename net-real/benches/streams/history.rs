@@ -49,10 +49,10 @@ pub(crate) fn measure() {
         );
     }
     println!("a late consumer of {RETAINED} retained messages of 64 B");
-    let (kept, lived) = run(late());
+    let (late_nanos, live_nanos) = run(late());
     println!(
-        "live {lived:.0} ns, late {kept:.0} ns per message: ratio {:.2}",
-        kept / lived
+        "live {live_nanos:.0} ns, late {late_nanos:.0} ns per message: ratio {:.2}",
+        late_nanos / live_nanos
     );
     let directory = std::env::temp_dir().join(format!("smalti-bench-{}", std::process::id()));
     std::fs::create_dir(&directory).expect("failed to create the directory");
@@ -182,14 +182,14 @@ async fn late() -> (f64, f64) {
     }
     let late = cpu_time() - begun;
     let messages = 2_000_000;
-    let mut lived: Vec<Duration> = Vec::new();
+    let mut live_nanos: Vec<Duration> = Vec::new();
     for _ in 0..3 {
-        lived.push(live(64, messages, None).await);
+        live_nanos.push(live(64, messages, None).await);
     }
     to.shutdown().await;
     from.shutdown().await;
     (
         late.as_nanos() as f64 / RETAINED as f64,
-        each(&mut lived, messages),
+        each(&mut live_nanos, messages),
     )
 }

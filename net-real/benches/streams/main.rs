@@ -358,8 +358,8 @@ fn stamped(origin: Instant, len: usize) -> Vec<u8> {
 
 /// Returns the time since `message` was created.
 fn delay(origin: Instant, message: &[u8]) -> Duration {
-    let made = u64::from_le_bytes(message[..8].try_into().expect("eight bytes"));
-    origin.elapsed() - Duration::from_nanos(made)
+    let sent_at = u64::from_le_bytes(message[..8].try_into().expect("eight bytes"));
+    origin.elapsed() - Duration::from_nanos(sent_at)
 }
 
 /// Returns the one-way latencies of 64-byte messages, sent one per millisecond.

@@ -201,8 +201,8 @@ impl WriteBuffer {
             // Truncated bytes must read as zeros if the file grows again.
             let first = len / PAGE_LEN as u64;
             for (page, bytes) in self.pages.range_mut(first..) {
-                let kept = len.saturating_sub(page * PAGE_LEN as u64) as usize;
-                bytes[kept.min(PAGE_LEN)..].fill(0);
+                let buffered = len.saturating_sub(page * PAGE_LEN as u64) as usize;
+                bytes[buffered.min(PAGE_LEN)..].fill(0);
             }
         }
         self.len = len;
@@ -298,11 +298,11 @@ pub(super) mod tests {
             file.write_at(0, &written).unwrap();
             file
         };
-        let (direct_file, kept_file) = (begin(), begin());
+        let (direct_file, buffered_file) = (begin(), begin());
         let direct = RedbBackend::new(direct_file.clone());
-        let kept = RedbBackend::buffered(kept_file.clone()).unwrap();
-        let untouched = lock(&kept_file.0).clone();
-        for backend in [&direct, &kept] {
+        let buffered = RedbBackend::buffered(buffered_file.clone()).unwrap();
+        let untouched = lock(&buffered_file.0).clone();
+        for backend in [&direct, &buffered] {
             backend.write(4_090, &[1; 5_000]).unwrap();
             backend.set_len(6_000).unwrap();
             backend.set_len(30_000).unwrap();
@@ -310,11 +310,11 @@ pub(super) mod tests {
             backend.sync_data().unwrap();
             backend.set_len(28_000).unwrap();
         }
-        assert_eq!(database(&direct), database(&kept));
-        assert_eq!(*lock(&kept_file.0), untouched);
-        kept.flush_buffer().unwrap();
-        assert_eq!(*lock(&kept_file.0), *lock(&direct_file.0));
-        assert_eq!(database(&direct), database(&kept));
+        assert_eq!(database(&direct), database(&buffered));
+        assert_eq!(*lock(&buffered_file.0), untouched);
+        buffered.flush_buffer().unwrap();
+        assert_eq!(*lock(&buffered_file.0), *lock(&direct_file.0));
+        assert_eq!(database(&direct), database(&buffered));
     }
 
     #[test]

@@ -47,9 +47,9 @@ impl Engine {
         let backend = RedbBackend::buffered(Arc::clone(&file.file));
         let backend = backend.map_err(|error| disk_error(&error, OPENING))?;
         let mut engine = Self::with_backend(file, backend)?;
-        let what = engine.file.what.clone();
+        let description = engine.file.description.clone();
         engine.commits = engine.view(&[], |tables| {
-            RowReader(&what).get(TableId::Node, tables.get(TableId::Node), COMMITS)
+            RowReader(&description).get(TableId::Node, tables.get(TableId::Node), COMMITS)
         })?;
         engine.read_journal()?;
         Ok(engine)
@@ -76,7 +76,7 @@ impl Engine {
     }
 
     fn with_backend(file: StoreFile, backend: RedbBackend) -> Result<Self, StorageError> {
-        let database = guard(&file.what, OPENING, backend.first_error(), || {
+        let database = guard(&file.description, OPENING, backend.first_error(), || {
             let mut builder = Database::builder();
             builder.set_cache_size(CACHE_BYTES);
             // redb does not verify pages on later reads.
@@ -205,7 +205,7 @@ impl Engine {
         self.checkpoint()?;
         if let Some(database) = self.database.take() {
             let first_error = self.backend.first_error();
-            guard(&self.file.what, CLOSING, first_error, || {
+            guard(&self.file.description, CLOSING, first_error, || {
                 Ok(database.close()?)
             })?;
             let marked = self.mark_closed();
@@ -254,7 +254,9 @@ impl Engine {
             return Err(StorageError::Closed);
         };
         let first_error = self.backend.first_error();
-        let result = guard(&self.file.what, doing, first_error, || call(database));
+        let result = guard(&self.file.description, doing, first_error, || {
+            call(database)
+        });
         if result.is_err() {
             self.abort();
         }

@@ -69,7 +69,7 @@ impl CommitMarker {
 pub(super) struct StoreFile {
     pub(super) file: Arc<dyn DiskFile>,
     /// A description of the file for error messages.
-    pub(super) what: String,
+    pub(super) description: String,
 }
 
 impl StoreFile {
@@ -80,8 +80,8 @@ impl StoreFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(disk_error(&error, OPENING)),
         };
-        let what = format!("{NAME} in {}", disk.describe());
-        Ok(Some(Self { file, what }))
+        let description = format!("{NAME} in {}", disk.describe());
+        Ok(Some(Self { file, description }))
     }
 
     /// Creates the file under its temporary name, removing any leftover from an earlier attempt.
@@ -102,8 +102,8 @@ impl StoreFile {
         // Write the whole region instead of only setting the length, so that later syncs of
         // overwrites need not allocate blocks.
         file.write_at(0, &header).map_err(failed)?;
-        let what = format!("{TEMPORARY_NAME} in {}", disk.describe());
-        Ok(Self { file, what })
+        let description = format!("{TEMPORARY_NAME} in {}", disk.describe());
+        Ok(Self { file, description })
     }
 
     /// Syncs the completed file and renames it to its final name.
@@ -187,14 +187,14 @@ impl StoreFile {
 
     pub(super) fn damaged(&self, how: impl Into<String>) -> StorageError {
         StorageError::Corrupt {
-            subject: self.what.clone(),
+            subject: self.description.clone(),
             detail: how.into(),
         }
     }
 
     pub(super) fn foreign(&self, how: impl Into<String>) -> StorageError {
         StorageError::Foreign {
-            subject: self.what.clone(),
+            subject: self.description.clone(),
             detail: how.into(),
         }
     }

@@ -25,13 +25,13 @@ impl FirstError {
     }
 }
 
-/// Runs `call`, which calls redb, and catches any panic. `what` and `doing` provide context for
+/// Runs `call`, which calls redb, and catches any panic. `subject` and `doing` provide context for
 /// errors.
 ///
 /// Values owned by `call` are dropped if it panics. A transaction must therefore be borrowed.
 /// Otherwise its destructor could panic during unwinding, which aborts the process.
 pub(super) fn guard<T>(
-    what: &str,
+    subject: &str,
     doing: &'static str,
     first_error: &FirstError,
     call: impl FnOnce() -> Result<T, DatabaseError>,
@@ -45,7 +45,7 @@ pub(super) fn guard<T>(
     Err(match first_error.get() {
         // `UnexpectedEof` means that the database references a page beyond the end of the file.
         Some((io::ErrorKind::UnexpectedEof, _)) | None => StorageError::Corrupt {
-            subject: what.to_owned(),
+            subject: subject.to_owned(),
             detail: how,
         },
         Some((kind, cause)) => classify_disk_error(kind, cause, doing),

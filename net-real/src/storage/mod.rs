@@ -51,8 +51,8 @@ use smalti_core::runtime::{Disk, OpenStore};
 /// Opens the store in the data directory `disk` for a node of `network`, creating it if necessary.
 ///
 /// A directory belongs to the network for which it was created, and to one secret key. That key is
-/// `given`, or the result of `fresh` if `given` is `None`. Reopening the directory returns the
-/// stored key.
+/// `configured_key`, or the result of `fresh` if `configured_key` is `None`. Reopening the
+/// directory returns the stored key.
 ///
 /// # Errors
 /// Fails under the same conditions as [`RedbStorage::open`]. Also returns [`StorageError::Foreign`]
@@ -61,7 +61,7 @@ use smalti_core::runtime::{Disk, OpenStore};
 pub fn open_directory(
     disk: &Arc<dyn Disk>,
     network: &NetworkId,
-    given: Option<&SecretKey>,
+    configured_key: Option<&SecretKey>,
     fresh: impl FnOnce() -> SecretKey,
 ) -> Result<OpenStore, StorageError> {
     let has_network_file = network_file::belongs_to(&**disk, network)?;
@@ -73,7 +73,7 @@ pub fn open_directory(
             existing: format!("the file {}", network_file::NAME),
         });
     }
-    let store = RedbStorage::open(Arc::clone(disk), given, fresh)?;
+    let store = RedbStorage::open(Arc::clone(disk), configured_key, fresh)?;
     if !has_network_file {
         network_file::write(&**disk, network)?;
     }

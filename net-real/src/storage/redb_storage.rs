@@ -42,13 +42,13 @@ pub struct RedbStorage {
 #[derive(Debug)]
 struct StoredGroup {
     head: GroupHead,
-    outline: LogMetadata,
+    log_metadata: LogMetadata,
 }
 
 impl fmt::Debug for RedbStorage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RedbStorage")
-            .field("file", &self.engine.file().what)
+            .field("file", &self.engine.file().description)
             .field("groups", &self.groups.len())
             .field("commits", &self.engine.commits())
             .field("is_closed", &self.engine.is_closed())
@@ -59,8 +59,9 @@ impl fmt::Debug for RedbStorage {
 impl RedbStorage {
     /// Opens the store of a data directory, creating it if necessary.
     ///
-    /// A store belongs to the secret key with which it was created. That key is `given`, or the
-    /// result of `fresh` if `given` is `None`. Reopening the store returns the stored key.
+    /// A store belongs to the secret key with which it was created. That key is `configured_key`,
+    /// or the result of `fresh` if `configured_key` is `None`. Reopening the store returns the
+    /// stored key.
     ///
     /// The whole file is read and verified. A corrupt file may briefly cause an allocation of up to
     /// 4 GiB, because redb trusts the page length in its header before it checks the size of the
@@ -68,14 +69,14 @@ impl RedbStorage {
     ///
     /// # Errors
     /// - [`StorageError::Foreign`] if the file is not a store, has another format version, or
-    ///   belongs to a key other than `given`.
+    ///   belongs to a key other than `configured_key`.
     /// - [`StorageError::Corrupt`] if the file is corrupt.
     /// - [`StorageError::Full`] or [`StorageError::Disk`] if the disk fails.
     ///
     /// A foreign or corrupt file is not modified.
     pub fn open(
         disk: Arc<dyn Disk>,
-        given: Option<&SecretKey>,
+        configured_key: Option<&SecretKey>,
         fresh: impl FnOnce() -> SecretKey,
     ) -> Result<Self, StorageError> {
         let existing = StoreFile::open(&*disk)?;
@@ -83,15 +84,18 @@ impl RedbStorage {
         let file = if let Some(file) = existing {
             file
         } else {
-            create_store(&*disk, &given.cloned().unwrap_or_else(fresh))?;
-            let made = StoreFile::open(&*disk)?;
-            made.ok_or_else(|| disk_error(&io::ErrorKind::NotFound.into(), "creating the store"))?
+            create_store(&*disk, &configured_key.cloned().unwrap_or_else(fresh))?;
+            let created = StoreFile::open(&*disk)?;
+            created
+                .ok_or_else(|| disk_error(&io::ErrorKind::NotFound.into(), "creating the store"))?
         };
         file.check_header()?;
         let mark = file.latest_marker()?;
-        let what = file.what.clone();
+        let description = file.description.clone();
         let mut engine = Engine::open(file)?;
-        let found = engine.view(&[], |tables| StoreMetadata::read(tables, RowReader(&what)))?;
+        let found = engine.view(&[], |tables| {
+            StoreMetadata::read(tables, RowReader(&description))
+        })?;
         let file = engine.file();
         let commits = engine.commits();
         if commits < mark.commits {
@@ -101,11 +105,11 @@ impl RedbStorage {
             )));
         }
         let owner = found.secret_key.peer_id();
-        if let Some(given) = given.map(SecretKey::peer_id)
-            && given != owner
+        if let Some(configured_key) = configured_key.map(SecretKey::peer_id)
+            && configured_key != owner
         {
             return Err(file.foreign(format!(
-                "it belongs to peer {owner}, but the configured key is that of peer {given}"
+                "it belongs to peer {owner}, but the configured key is that of peer {configured_key}"
             )));
         }
         engine.finish_recovery(mark)?;
@@ -147,13 +151,13 @@ impl RedbStorage {
             // error.
             return LogMetadata::default().apply(write);
         };
-        let StoredGroup { head, outline } =
+        let StoredGroup { head, log_metadata } =
             self.groups.entry(*group).or_insert_with(|| StoredGroup {
                 head: GroupHead::new(hard_state),
-                outline: LogMetadata::default(),
+                log_metadata: LogMetadata::default(),
             });
-        let (log, staged) = (outline.log(), outline.staged());
-        outline.apply(write)?;
+        let (log, staged) = (log_metadata.log(), log_metadata.staged());
+        log_metadata.apply(write)?;
         head.hard_state = hard_state;
         let steps = &mut self.steps;
         if write.reset {
@@ -194,8 +198,8 @@ impl RedbStorage {
             let key = log_key(group, entry.index);
             steps.push(Step::put(TableId::Log, key, entry)?);
         }
-        head.log = outline.log();
-        head.snapshot = outline.snapshot();
+        head.log = log_metadata.log();
+        head.snapshot = log_metadata.snapshot();
         self.changed.insert(*group);
         Ok(())
     }
@@ -222,9 +226,9 @@ impl Storage for RedbStorage {
             let Some(StoredGroup { head, .. }) = this.groups.get(group) else {
                 return Ok(None);
             };
-            let what = this.engine.file().what.clone();
+            let description = this.engine.file().description.clone();
             let found = this.engine.view(&this.steps, |tables| {
-                read_group(tables, RowReader(&what), group, head)
+                read_group(tables, RowReader(&description), group, head)
             });
             found.map(Some)
         })
@@ -333,8 +337,8 @@ impl StoreMetadata {
                     "its key is not a group id",
                 ));
             };
-            let outline = LogMetadata::recovered(head.log, head.snapshot);
-            groups.insert(group, StoredGroup { head, outline });
+            let log_metadata = LogMetadata::recovered(head.log, head.snapshot);
+            groups.insert(group, StoredGroup { head, log_metadata });
         }
         Ok(Self {
             secret_key: SecretKey::from_bytes(*secret_key),

@@ -256,8 +256,8 @@ impl TicketValidator for Jwt {
     }
 }
 
-fn reject<T>(why: impl Into<std::borrow::Cow<'static, str>>) -> Result<T, InvalidTicket> {
-    Err(InvalidTicket::new(why))
+fn reject<T>(reason: impl Into<std::borrow::Cow<'static, str>>) -> Result<T, InvalidTicket> {
+    Err(InvalidTicket::new(reason))
 }
 
 fn describe_claim(name: Option<&str>) -> String {

@@ -230,8 +230,8 @@ impl VerifyingKey {
     fn ecdsa(curve: &Curve, point: &[u8]) -> Result<Self, KeyError> {
         let (name, len) = (curve.algorithm.name(), curve.point_len);
         if point.len() != len || point[0] != 4 {
-            let why = format!("an {name} key must have {len} bytes and start with 4");
-            return Err(KeyError::Malformed(why));
+            let reason = format!("an {name} key must have {len} bytes and start with 4");
+            return Err(KeyError::Malformed(reason));
         }
         let key = UnparsedPublicKey::new(curve.verification, point.to_vec());
         let checks = move |message: &[u8], signature: &[u8]| key.verify(message, signature).is_ok();
@@ -417,8 +417,8 @@ impl SigningKey {
             return Ok(Self::ed_dsa(SecretKey::from_bytes(key)));
         }
         let key = Self::ecdsa(&P256, der).or_else(|| Self::ecdsa(&P384, der));
-        let why = "expected a P-256, P-384 or Ed25519 private key";
-        key.ok_or_else(|| KeyError::Malformed(why.to_owned()))
+        let reason = "expected a P-256, P-384 or Ed25519 private key";
+        key.ok_or_else(|| KeyError::Malformed(reason.to_owned()))
     }
 
     /// Parses a PKCS #8 private key. Returns `None` unless it is a valid key on `curve`.

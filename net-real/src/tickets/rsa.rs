@@ -26,7 +26,7 @@ impl PublicKey {
             without_leading_zeros(exponent),
         );
         let is_odd = |number: &[u8]| number.last().is_some_and(|byte| byte % 2 == 1);
-        let why = if !(2_048..=8_192).contains(&bits(&n)) {
+        let reason = if !(2_048..=8_192).contains(&bits(&n)) {
             format!("the RSA modulus has {} bits; use 2048 to 8192", bits(&n))
         } else if !is_odd(&n) {
             "the RSA modulus must be odd".to_owned()
@@ -35,7 +35,7 @@ impl PublicKey {
         } else {
             return Ok(Self(RsaPublicKeyComponents { n, e }));
         };
-        Err(KeyError::Malformed(why))
+        Err(KeyError::Malformed(reason))
     }
 
     pub(super) fn verify(&self, message: &[u8], signature: &[u8]) -> bool {

@@ -180,21 +180,21 @@ impl Token {
     /// JSON, a duplicate key or a claim of the wrong type.
     pub fn parse(text: &[u8]) -> Result<Self, InvalidTicket> {
         if text.len() > TOKEN_LEN_MAX {
-            let why = format!(
+            let reason = format!(
                 "the token has {} bytes, which exceeds the maximum of {TOKEN_LEN_MAX}",
                 text.len()
             );
-            return Err(InvalidTicket::new(why));
+            return Err(InvalidTicket::new(reason));
         }
         let text = std::str::from_utf8(text).ok().map(str::trim_ascii);
         let text = text.ok_or(InvalidTicket::new("the token is not valid UTF-8"))?;
         let parts: Vec<&str> = text.split('.').collect();
         let [header, claims, signature] = parts[..] else {
-            let why = format!(
+            let reason = format!(
                 "a token must have three parts separated by dots, but this has {}",
                 parts.len()
             );
-            return Err(InvalidTicket::new(why));
+            return Err(InvalidTicket::new(reason));
         };
         Ok(Self {
             header: part("header", header)?,
@@ -267,19 +267,21 @@ impl Token {
     }
 }
 
-fn decode(what: &str, text: &str) -> Result<Vec<u8>, InvalidTicket> {
+fn decode(part_name: &str, text: &str) -> Result<Vec<u8>, InvalidTicket> {
     let decoded = URL_SAFE_NO_PAD.decode(text);
     decoded.map_err(|error| {
-        InvalidTicket::new(format!("the token's {what} is not base64url: {error}"))
+        InvalidTicket::new(format!("the token's {part_name} is not base64url: {error}"))
     })
 }
 
 /// Decodes the header or the claims.
-fn part<T: for<'de> Deserialize<'de>>(what: &str, text: &str) -> Result<T, InvalidTicket> {
-    let json = decode(what, text)?;
+fn part<T: for<'de> Deserialize<'de>>(part_name: &str, text: &str) -> Result<T, InvalidTicket> {
+    let json = decode(part_name, text)?;
     let read = serde_json::from_slice::<UniqueKeys>(&json)
         .and_then(|UniqueKeys| serde_json::from_slice(&json));
-    read.map_err(|error| InvalidTicket::new(format!("failed to parse the token's {what}: {error}")))
+    read.map_err(|error| {
+        InvalidTicket::new(format!("failed to parse the token's {part_name}: {error}"))
+    })
 }
 
 /// Encodes the header or the claims as JSON in base64url.

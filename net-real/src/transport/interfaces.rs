@@ -41,8 +41,8 @@ pub(crate) fn interface_addresses() -> Vec<IpAddr> {
     }
 }
 
-/// Returns the source address for packets to `destination`, or `None` if there is no route. No packet
-/// is sent, because the operating system chooses the address when the socket is connected.
+/// Returns the source address for packets to `destination`, or `None` if there is no route. No
+/// packet is sent, because the operating system chooses the address when the socket is connected.
 fn source_address_for(any: IpAddr, destination: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect((destination, 9)).ok()?;
@@ -196,8 +196,8 @@ mod tests {
         assert_eq!((&*known[0], known.len()), ("10.9.0.2:1", ADDRESSES_MAX));
         let known = in_use("[::]:1", &all, &["fd09::2", "127.0.0.1"]);
         assert_eq!((&*known[0], known.len()), ("[fd09::2]:1", ADDRESSES_MAX));
-        let gone = in_use("[::]:1", &MACHINE, &["10.9.0.2"]);
-        assert_eq!(gone, addresses("[::]:1", &MACHINE));
+        let after_removal = in_use("[::]:1", &MACHINE, &["10.9.0.2"]);
+        assert_eq!(after_removal, addresses("[::]:1", &MACHINE));
     }
 
     #[test]

@@ -172,19 +172,19 @@ async fn unresponsive_peer_times_out() {
 async fn connection_migrates_to_the_dialers_new_address() {
     let (a, b) = (bind("a"), bind("b"));
     let (connection, accepted) = connect(&*a, &*b, "b").await;
-    let mut asked = connection.open().await.unwrap();
-    write(&mut asked, b"first").await.unwrap();
+    let mut request = connection.open().await.unwrap();
+    write(&mut request, b"first").await.unwrap();
     let mut answered = accepted.accept().await.unwrap();
     read(&mut answered).await.unwrap();
     let moved = socket::bind(loopback(), 1 << 20).unwrap();
     let address = moved.local_addr().unwrap();
     assert_ne!(accepted.remote_address(), address);
     a.quinn().unwrap().rebind(moved).unwrap();
-    write(&mut asked, b"second").await.unwrap();
+    write(&mut request, b"second").await.unwrap();
     read(&mut answered).await.unwrap();
     assert_eq!(accepted.remote_address(), address);
     write(&mut answered, b"third").await.unwrap();
-    assert_eq!(read(&mut asked).await, Ok(Some(5)));
+    assert_eq!(read(&mut request).await, Ok(Some(5)));
 }
 
 /// Writes until the flow control and congestion windows are full.

@@ -145,12 +145,12 @@ async fn failed_start_releases_the_data_directory() {
 #[tokio::test]
 async fn nodes_rediscover_each_other_after_a_restart_without_their_bootstrap_peer() {
     let scratches = ["peers-a", "peers-b"].map(Scratch::new);
-    let gone = Network::builder("data")
+    let departed = Network::builder("data")
         .no_auto_bootstrap()
         .with_addresses([SocketAddr::from((Ipv4Addr::LOCALHOST, 0))])
         .build();
-    let gone = bounded(gone).await.unwrap();
-    let bootstrap = gone.local().addr();
+    let departed = bounded(departed).await.unwrap();
+    let bootstrap = departed.local().addr();
     let mut nodes = Vec::new();
     for scratch in &scratches {
         let node = scratch.node().with_bootstrap(bootstrap.clone());
@@ -161,7 +161,7 @@ async fn nodes_rediscover_each_other_after_a_restart_without_their_bootstrap_pee
         let knows_all = catalog.wait_for(|catalog| catalog.peers_count() == 2);
         bounded(knows_all).await.unwrap();
     }
-    bounded(gone.shutdown()).await;
+    bounded(departed.shutdown()).await;
     let mut again = Vec::new();
     for node in nodes {
         again.push(node.local().addresses());

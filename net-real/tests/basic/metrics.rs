@@ -35,7 +35,7 @@ fn node(bootstrap: Option<&Network>) -> NetworkBuilder {
 /// Requests `path` from the node, and returns the status code and the body.
 async fn get(network: &Network, path: &str) -> (u16, String) {
     let address = network.metrics().served_at().expect("metrics are served");
-    let asked = async {
+    let requested = async {
         let mut stream = TcpStream::connect(address).await?;
         let request = format!("GET {path} HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
@@ -43,7 +43,9 @@ async fn get(network: &Network, path: &str) -> (u16, String) {
         stream.read_to_string(&mut answer).await?;
         Ok::<_, std::io::Error>(answer)
     };
-    let answer = soon("a response", asked).await.expect("the node responds");
+    let answer = soon("a response", requested)
+        .await
+        .expect("the node responds");
     let (head, text) = answer
         .split_once("\r\n\r\n")
         .expect("the response has headers");
@@ -151,9 +153,9 @@ async fn node_is_ready_once_its_groups_are_online() {
         .with_config(config)
         .writer();
     let prices = soon("the first", prices).await.unwrap();
-    let (status, why) = get(&first, "/readyz").await;
+    let (status, reason) = get(&first, "/readyz").await;
     assert_eq!(status, 503);
-    assert!(why.starts_with("group prices: forming"), "{why}");
+    assert!(reason.starts_with("group prices: forming"), "{reason}");
     let (_, scraped) = get(&first, "/metrics").await;
     for sample in [
         "smalti_group_has_quorum{group=\"prices\"} 0",
@@ -174,9 +176,9 @@ async fn node_is_ready_once_its_groups_are_online() {
 
 #[tokio::test]
 async fn an_unreachable_bootstrap_peer_has_a_gauge() {
-    let silent = tokio::net::UdpSocket::bind(LOOPBACK).await.unwrap();
+    let unresponsive = tokio::net::UdpSocket::bind(LOOPBACK).await.unwrap();
     let id = PeerId::from_bytes([7; 32]);
-    let absent = PeerAddr::new(id, [silent.local_addr().unwrap()]);
+    let absent = PeerAddr::new(id, [unresponsive.local_addr().unwrap()]);
     let network = node(None).with_bootstrap(absent).build().await.unwrap();
     let prices = Map::<u8, u8>::writer(&network, unique_id!("prices"));
     let _prices = soon("the map", prices).await.unwrap();
@@ -206,9 +208,9 @@ fn alerts_and_dashboard_reference_only_existing_metrics() {
     for (file, text) in [("alerts.yml", ALERTS), ("dashboard.json", DASHBOARD)] {
         let is_part = |c: char| c.is_ascii_lowercase() || c == '_';
         let words = text.split(|c| !is_part(c));
-        let asked: BTreeSet<&str> = words.filter(|word| word.starts_with("smalti_")).collect();
-        assert!(asked.len() > 5, "{file} references only {asked:?}");
-        for name in asked {
+        let requested: BTreeSet<&str> = words.filter(|word| word.starts_with("smalti_")).collect();
+        assert!(requested.len() > 5, "{file} references only {requested:?}");
+        for name in requested {
             let endings = ["_total", "_bucket", "_count", "_sum", ""];
             let base = endings.iter().find_map(|ending| name.strip_suffix(ending));
             let is_documented = base.is_some_and(|base| documented.contains_key(base));
@@ -221,9 +223,9 @@ fn alerts_and_dashboard_reference_only_existing_metrics() {
 async fn idle_clients_do_not_block_other_requests() {
     let network = node(None).build().await.unwrap();
     let address = network.metrics().served_at().unwrap();
-    let mut silent = Vec::new();
+    let mut unresponsive = Vec::new();
     for _ in 0..40 {
-        silent.push(TcpStream::connect(address).await.unwrap());
+        unresponsive.push(TcpStream::connect(address).await.unwrap());
     }
     let answered = tokio::time::timeout(Duration::from_secs(15), get(&network, "/livez")).await;
     assert_eq!(

@@ -23,10 +23,10 @@ pub(crate) fn trade(number: u64) -> Trade {
     }
 }
 
-pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
+pub(crate) async fn soon<T>(description: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(TIMEOUT, future).await {
         Ok(output) => output,
-        Err(_) => panic!("timed out waiting for: {what}"),
+        Err(_) => panic!("timed out waiting for: {description}"),
     }
 }
 

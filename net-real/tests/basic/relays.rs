@@ -90,8 +90,8 @@ async fn nodes_use_a_relay_until_they_find_a_direct_path() {
     let without_relay = async {
         relay.shutdown().await;
         // Continue for longer than the idle timeout of a connection.
-        let gone = Instant::now();
-        while gone.elapsed() < Duration::from_secs(15) {
+        let stopped_at = Instant::now();
+        while stopped_at.elapsed() < Duration::from_secs(15) {
             pace.tick().await;
             pass(1).await;
         }

@@ -22,10 +22,10 @@ use crate::raw_peer::{Dialer, NETWORK, loopback, write};
 /// The timeout of every wait in these tests. No test should come close to it.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
+async fn soon<T>(description: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(TIMEOUT, future).await {
         Ok(output) => output,
-        Err(_) => panic!("timed out waiting for: {what}"),
+        Err(_) => panic!("timed out waiting for: {description}"),
     }
 }
 

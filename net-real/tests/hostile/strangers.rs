@@ -167,12 +167,12 @@ async fn a_peer_that_stalls_is_closed_after_the_hello_timeout() {
     let node = node().await;
     let dialer = Dialer::new(&node).await;
     let (connection, _stream) = dialer.dial_and_write(PROTOCOLS[0], &[40, 0, 0, 0, 1]).await;
-    let silent = dialer
+    let idle = dialer
         .dial(PROTOCOLS[1])
         .await
         .expect("the node can be dialled");
     assert_eq!(close_code(&connection).await, CloseCode::TIMED_OUT);
-    assert_eq!(close_code(&silent).await, CloseCode::TIMED_OUT);
+    assert_eq!(close_code(&idle).await, CloseCode::TIMED_OUT);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

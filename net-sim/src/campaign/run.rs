@@ -42,9 +42,9 @@ pub(super) fn run(
 }
 
 /// Formats a count with a noun in the singular or plural.
-fn counted(count: u64, what: &str) -> String {
+fn counted(count: u64, noun: &str) -> String {
     let plural = if count == 1 { "" } else { "s" };
-    format!("{count} {what}{plural}")
+    format!("{count} {noun}{plural}")
 }
 
 /// The totals over all seeds of a scenario.

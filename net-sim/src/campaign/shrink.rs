@@ -118,8 +118,8 @@ pub fn shrink_failure(
     if !scenario.accepts_faults() {
         return Err(UsageError::FixedFaults { scenario: name });
     }
-    let drawn = run_seed(scenario, seed, options);
-    let Some(cause) = drawn.failure else {
+    let original = run_seed(scenario, seed, options);
+    let Some(cause) = original.failure else {
         return Err(UsageError::Passes {
             scenario: name,
             seed,
@@ -127,9 +127,9 @@ pub fn shrink_failure(
     };
     let whole = Reduced {
         seed,
-        faults: FaultSchedule::from_recorded(&drawn.faults),
+        faults: FaultSchedule::from_recorded(&original.faults),
         absent: BTreeSet::new(),
-        operations: drawn.operations.into_iter().collect(),
+        operations: original.operations.into_iter().collect(),
     };
     let mut runs = ScenarioRunner {
         scenario,
@@ -214,7 +214,7 @@ mod tests {
     }
 
     impl Pair {
-        fn draw(seed: u64) -> FaultSchedule {
+        fn generate(seed: u64) -> FaultSchedule {
             let churn = Some(Churn {
                 every: Duration::from_secs(1),
                 lasts: Duration::from_secs(1),
@@ -256,7 +256,10 @@ mod tests {
         }
 
         fn run(&self, seed: u64, options: &Options) -> Outcome {
-            let schedule = options.faults.clone().unwrap_or_else(|| Self::draw(seed));
+            let schedule = options
+                .faults
+                .clone()
+                .unwrap_or_else(|| Self::generate(seed));
             let all = (0..100).map(|number| OperationId {
                 host: NodeIndex(0),
                 boot: 0,

@@ -81,8 +81,8 @@ impl Scenario for Nondeterministic {
     }
 
     fn run(&self, _: u64, options: &Options) -> Outcome {
-        let draw = self.0.fetch_add(1, Ordering::Relaxed);
-        Brittle.run(draw * 77, options)
+        let call_number = self.0.fetch_add(1, Ordering::Relaxed);
+        Brittle.run(call_number * 77, options)
     }
 }
 

@@ -100,7 +100,7 @@ fn describe_shrunk(error: &SimulationError, left: &SimulationError, reduced: &Re
     let Report { hosts, .. } = &*error.report;
     let whole = Reduced::whole(&error.report);
     let mut parts = Vec::new();
-    for (what, left, of) in [
+    for (noun, left, of) in [
         (
             "faults",
             reduced.faults.events.len(),
@@ -114,12 +114,12 @@ fn describe_shrunk(error: &SimulationError, left: &SimulationError, reduced: &Re
         ("hosts", hosts.len() - reduced.absent.len(), hosts.len()),
     ] {
         if of > 0 {
-            parts.push(format!("{left} of {of} {what}"));
+            parts.push(format!("{left} of {of} {noun}"));
         }
     }
     let faults = reduced.faults.events.iter();
     let faults = faults.map(|event| (event.at, event.fault.describe(hosts)));
-    let operations = reduced::told(&left.report.operations, hosts);
+    let operations = reduced::describe(&left.report.operations, hosts);
     let mut lines: Vec<_> = faults.chain(operations).collect();
     lines.sort_by_key(|(at, _)| *at);
     let colon = if lines.is_empty() { "" } else { ":" };

@@ -77,7 +77,7 @@ const LOG: &str = "debug";
 #[track_caller]
 pub fn check(count: u64, simulation: impl Fn(u64) -> Simulation + Sync) {
     let plan = CheckPlan::read(count, |name| std::env::var(name).ok());
-    let plan = plan.unwrap_or_else(|why| panic!("{why}"));
+    let plan = plan.unwrap_or_else(|reason| panic!("{reason}"));
     let thread = std::thread::current();
     let test = thread.name().filter(|name| *name != "main");
     let is_replay = plan.log.is_some();

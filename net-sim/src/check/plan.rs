@@ -147,8 +147,11 @@ mod tests {
             ("SMALTI_FOR", "9999999999999999999h"),
             ("SMALTI_REPLAY", "/nowhere.json"),
         ] {
-            let why = plan(&[(name, value)]).unwrap_err();
-            assert!(why.starts_with(name) && why.contains(value), "{why}");
+            let reason = plan(&[(name, value)]).unwrap_err();
+            assert!(
+                reason.starts_with(name) && reason.contains(value),
+                "{reason}"
+            );
         }
     }
 }

@@ -129,7 +129,7 @@ impl Control {
     /// safe.
     ///
     /// # Panics
-    /// Panics if the time limit expires. The panic message includes `what`.
+    /// Panics if the time limit expires. The panic message includes `description`.
     ///
     /// # Examples
     /// ```
@@ -145,17 +145,17 @@ impl Control {
     pub fn eventually(
         &self,
         within: Duration,
-        what: &str,
+        description: &str,
         mut holds: impl FnMut() -> bool,
     ) -> impl Future<Output = ()> {
-        let (run, what) = (self.0.clone(), what.to_owned());
+        let (run, description) = (self.0.clone(), description.to_owned());
         let until = self.0.lock().now + within;
         poll_fn(move |_| {
             if holds() {
                 return Poll::Ready(());
             }
             let now = run.lock().now;
-            assert!(now < until, "timeout after {within:?}: {what}");
+            assert!(now < until, "timeout after {within:?}: {description}");
             Poll::Pending
         })
     }

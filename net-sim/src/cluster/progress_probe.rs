@@ -27,11 +27,14 @@ impl ProgressProbe {
 
     /// Returns the running host and the simulated time, or `None` before the first step.
     pub(crate) fn read(&self) -> Option<(NodeIndex, Duration)> {
-        let pulse = self.0.load(Ordering::Relaxed);
-        let host = u32::try_from(pulse % (1 << HOST_BITS))
+        let progress = self.0.load(Ordering::Relaxed);
+        let host = u32::try_from(progress % (1 << HOST_BITS))
             .ok()?
             .checked_sub(1)?;
-        Some((NodeIndex(host), Duration::from_millis(pulse >> HOST_BITS)))
+        Some((
+            NodeIndex(host),
+            Duration::from_millis(progress >> HOST_BITS),
+        ))
     }
 }
 
@@ -51,10 +54,10 @@ mod tests {
             Ok(())
         };
         let simulation = Simulation::new(9).host("a", waits).host("b", waits);
-        let (pulse, hosts) = (simulation.progress_probe(), simulation.host_names());
-        assert_eq!(pulse.read(), None);
+        let (progress, hosts) = (simulation.progress_probe(), simulation.host_names());
+        assert_eq!(progress.read(), None);
         simulation.run().unwrap();
-        let (host, simulated) = pulse.read().unwrap();
+        let (host, simulated) = progress.read().unwrap();
         assert_eq!(hosts[host.0 as usize], "b");
         assert!(simulated.as_secs_f64() > 1.9, "{simulated:?}");
     }

@@ -65,8 +65,8 @@ impl<'a> ActiveRun<'a> {
         simulation: &'a Simulation,
         recorded: Range<u64>,
     ) -> Result<Self, SimulationError> {
-        if let Some(why) = simulation.setup_error() {
-            return Err(simulation.failed_to_set_up(why));
+        if let Some(reason) = simulation.setup_error() {
+            return Err(simulation.failed_to_set_up(reason));
         }
         let panics = PanicWatch::begin();
         let streams = Streams::new(simulation.seed);

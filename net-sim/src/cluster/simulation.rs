@@ -645,8 +645,8 @@ impl Simulation {
     #[must_use]
     pub fn secret_key(&self, name: &str) -> SecretKey {
         let new = || SecretKey::from_bytes(Streams::new(self.seed).seed(&format!("key of {name}")));
-        let kept = self.warm_start.as_ref().and_then(|it| it.key_of(name));
-        kept.unwrap_or_else(new)
+        let stored = self.warm_start.as_ref().and_then(|it| it.key_of(name));
+        stored.unwrap_or_else(new)
     }
 
     /// Returns the id with which the node of the host first starts.
@@ -760,10 +760,10 @@ impl Simulation {
             let (builder, app) = (configure(builder), app.clone());
             Box::pin(async move {
                 let network = builder.build_on(runtime.clone()).await;
-                if let Ok(kept) = network.clone() {
+                if let Ok(stored) = network.clone() {
                     let keep = async move {
                         std::future::pending::<()>().await;
-                        drop(kept);
+                        drop(stored);
                     };
                     runtime.spawn("keep the node", Box::pin(keep));
                 }
@@ -788,8 +788,9 @@ impl Simulation {
             && (self.over_quic || self.real_stores)
             && !warm_start.has_real_stores()
         {
-            let why = "real stores cannot read this warm start; create it with `with_real_stores`";
-            return Some(why.to_owned());
+            let reason =
+                "real stores cannot read this warm start; create it with `with_real_stores`";
+            return Some(reason.to_owned());
         }
         let mut names = BTreeSet::new();
         let name = &self
@@ -802,7 +803,7 @@ impl Simulation {
         ))
     }
 
-    pub(super) fn failed_to_set_up(&self, why: String) -> SimulationError {
+    pub(super) fn failed_to_set_up(&self, reason: String) -> SimulationError {
         let report = Report {
             seed: self.seed,
             trace_hash: 0,
@@ -818,7 +819,7 @@ impl Simulation {
             recording: None,
         };
         SimulationError {
-            cause: Cause::Setup(why),
+            cause: Cause::Setup(reason),
             report: Box::new(report),
         }
     }

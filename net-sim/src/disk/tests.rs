@@ -126,7 +126,7 @@ fn mount_of_an_earlier_boot_has_no_effect() {
 }
 
 #[test]
-fn a_failed_sync_loses_what_it_did_not_write_though_the_next_succeeds() {
+fn failed_sync_loses_unwritten_data_even_if_the_next_sync_succeeds() {
     let lost = (0..50).filter(|seed| {
         let disk = half_written(*seed);
         disk.set_faults(DiskFaults {
@@ -227,7 +227,7 @@ fn calls_cost_simulated_time_and_are_counted() {
 }
 
 #[test]
-fn a_seed_decides_what_survives() {
+fn seed_determines_the_surviving_writes() {
     let survivors = |seed| {
         let disk = half_written(seed);
         disk.crash();

@@ -169,8 +169,8 @@ impl FaultLayer {
         let second = chance(&mut self.duplicate, links.duplicate_ppm)
             .then(|| leaves + sample_latency(&mut self.duplicate, &links));
         let corrupt = chance(&mut self.corrupt, links.corrupt_ppm).then(|| {
-            let draw = self.corrupt.next_u64();
-            (draw >> 8, (draw as u8).max(1))
+            let random = self.corrupt.next_u64();
+            (random >> 8, (random as u8).max(1))
         });
         let lost = chance(&mut self.loss, links.loss_ppm) || self.is_partitioned(from, to);
         if lost {

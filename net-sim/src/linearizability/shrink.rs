@@ -172,12 +172,12 @@ impl<M: Model> ConflictShrinker<'_, '_, M> {
         for &op in known {
             is_known[op] = true;
         }
-        let given = self.steps.min(self.search_budget);
-        let mut left = given;
+        let allowance = self.steps.min(self.search_budget);
+        let mut left = allowance;
         let enablers = &mut self.enablers;
         let found = LinearizationSearch::new(self.model, self.part, &is_known, enablers, &mut left)
             .run(goal);
-        self.steps -= given - left;
+        self.steps -= allowance - left;
         found
     }
 }

@@ -242,12 +242,12 @@ fn failed_dials_report_their_cause() {
     let wrong = net.endpoints[A].dial(now, Some(wrong), vec![address(B)], "one".into());
     let nowhere = vec![];
     let peer = SecretKey::from_bytes([2; 32]).peer_id();
-    let silent = net.endpoints[A].dial(now, Some(peer), nowhere, "one".into());
+    let unanswered = net.endpoints[A].dial(now, Some(peer), nowhere, "one".into());
     net.run(Duration::from_secs(6));
     let failed = |handle, failure| Event::DialFailed(handle, failure);
     assert!(net.events[A].contains(&failed(unknown, DialFailure::WrongProtocol)));
     assert!(net.events[A].contains(&failed(wrong, DialFailure::WrongPeer(address(B)))));
-    assert!(net.events[A].contains(&failed(silent, DialFailure::Unreachable)));
+    assert!(net.events[A].contains(&failed(unanswered, DialFailure::Unreachable)));
     assert_eq!(net.events[B], []);
 }
 

@@ -47,8 +47,8 @@ impl StepLimiter {
         self.peak
     }
 
-    /// Counts one step of a node or of the environment. `last_step` describes the step for the panic
-    /// message.
+    /// Counts one step of a node or of the environment. `last_step` describes the step for the
+    /// panic message.
     ///
     /// # Panics
     ///

@@ -16,7 +16,7 @@ use crate::reduced::Reduced;
 
 /// The initial number of consecutive passing runs after which the search moves to the next pass.
 /// The number doubles whenever a whole round makes no progress.
-const PATIENCE_INITIAL: usize = 12;
+const PASS_LIMIT_INITIAL: usize = 12;
 
 /// A run that reproduced the failure.
 pub(crate) struct FailedRun {
@@ -42,8 +42,8 @@ pub(crate) trait Runner {
     }
 }
 
-/// Shrinks the run `original`, whose failure is described by `failed`. Removes the faults, operations
-/// and `hosts` that the failure does not depend on.
+/// Shrinks the run `original`, whose failure is described by `failed`. Removes the faults,
+/// operations and `hosts` that the failure does not depend on.
 pub(crate) fn search(
     runner: &mut impl Runner,
     original: Reduced,
@@ -55,7 +55,7 @@ pub(crate) fn search(
         found: original,
         failed,
         passed: Vec::new(),
-        patience: PATIENCE_INITIAL,
+        pass_limit: PASS_LIMIT_INITIAL,
     };
     while !search.runner.is_exhausted() {
         let before = search.size(hosts);
@@ -70,10 +70,10 @@ pub(crate) fn search(
         search.remove_hosts(hosts);
         if search.size(hosts) == before {
             // Trying the chunks of all sizes requires about twice as many runs as there are items.
-            if search.patience > 3 * before {
+            if search.pass_limit > 3 * before {
                 break;
             }
-            search.patience *= 2;
+            search.pass_limit *= 2;
         }
     }
     search.found
@@ -97,7 +97,7 @@ struct ShrinkSearch<'a, R> {
     failed: FailedRun,
     /// The candidates that have passed since `found` last changed.
     passed: Vec<Reduced>,
-    patience: usize,
+    pass_limit: usize,
 }
 
 impl<R: Runner> ShrinkSearch<'_, R> {
@@ -133,8 +133,8 @@ impl<R: Runner> ShrinkSearch<'_, R> {
         true
     }
 
-    /// Removes groups of `all` until `patience` consecutive runs pass. `set_items` stores the remaining
-    /// items in a candidate run.
+    /// Removes groups of `all` until `pass_limit` consecutive runs pass. `set_items` stores the
+    /// remaining items in a candidate run.
     fn remove_groups<T: Clone>(
         &mut self,
         all: &[T],
@@ -148,7 +148,7 @@ impl<R: Runner> ShrinkSearch<'_, R> {
         let groups: Vec<&[usize]> = groups.values().map(Vec::as_slice).collect();
         let mut passed = 0;
         minimize(groups, |left| {
-            if passed >= self.patience || self.runner.is_exhausted() {
+            if passed >= self.pass_limit || self.runner.is_exhausted() {
                 return false;
             }
             let mut indices = left.concat();
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn no_candidate_runs_twice_as_patience_grows() {
+    fn no_candidate_runs_twice_as_the_pass_limit_grows() {
         let (found, runs) = run_search(usize::MAX, |_| false);
         assert_eq!(found.operations.len(), 100);
         for (number, run) in runs.iter().enumerate() {

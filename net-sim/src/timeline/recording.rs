@@ -137,8 +137,8 @@ impl Recording {
         let (status, result) = match outcome {
             Outcome::Ok => (Status::Ok, String::new()),
             Outcome::Committed(index) => (Status::Ok, format!("#{index}")),
-            Outcome::Failed(why) => (Status::Failed, why.to_string()),
-            Outcome::Unknown(why) => (Status::Unknown, why.to_string()),
+            Outcome::Failed(reason) => (Status::Failed, reason.to_string()),
+            Outcome::Unknown(reason) => (Status::Unknown, reason.to_string()),
             Outcome::Cancelled => (Status::Unfinished, "cancelled".to_owned()),
         };
         if let Some(item) = self.activities.remove(&span) {

@@ -36,12 +36,12 @@ async fn transfer(
         batch.insert(to, payee + 1);
         match accounts.commit(batch).await {
             Err(WriteError::ConditionFailed { .. }) => {}
-            made => return made.map(|_| true),
+            committed => return committed.map(|_| true),
         }
     }
 }
 
-async fn teller(network: Network, first: u32, made: Rc<Cell<u32>>) -> AppResult {
+async fn teller(network: Network, first: u32, committed: Rc<Cell<u32>>) -> AppResult {
     let accounts = Accounts::builder(&network, ID).online_writer().await?;
     let mut opening = accounts.batch();
     opening.require(0, None);
@@ -57,14 +57,14 @@ async fn teller(network: Network, first: u32, made: Rc<Cell<u32>>) -> AppResult 
         // Concurrent transfers overlap with this one in only one account.
         let (from, to) = (nth % ACCOUNTS, (nth + 1) % ACCOUNTS);
         if transfer(&accounts, from, to).await.unwrap_or(false) {
-            made.set(made.get() + 1);
+            committed.set(committed.get() + 1);
         }
     }
     Ok(())
 }
 
 /// Checks the total balance after each update.
-async fn auditor(network: Network, made: Rc<Cell<u32>>) -> AppResult {
+async fn auditor(network: Network, committed: Rc<Cell<u32>>) -> AppResult {
     let accounts = Accounts::builder(&network, ID).online_reader().await?;
     let clock = network.clock();
     let end = clock.now() + Duration::from_secs(15);
@@ -81,15 +81,19 @@ async fn auditor(network: Network, made: Rc<Cell<u32>>) -> AppResult {
             () = clock.sleep(Duration::from_secs(1)) => {},
         }
     }
-    assert!(made.get() > 100, "only {} transfers committed", made.get());
+    assert!(
+        committed.get() > 100,
+        "only {} transfers committed",
+        committed.get()
+    );
     Ok(())
 }
 
 #[test]
 fn transfers_preserve_total_while_tellers_crash() {
     check(3, |seed| {
-        let made = Rc::new(Cell::new(0));
-        let counted = made.clone();
+        let committed = Rc::new(Cell::new(0));
+        let counted = committed.clone();
         let mut simulation = Simulation::new(seed)
             .host("auditor", move |network| {
                 // Each seed runs twice.
@@ -105,9 +109,10 @@ fn transfers_preserve_total_while_tellers_crash() {
                     .with_spared(1),
             );
         for (first, name) in [(0, "ann"), (1, "bob"), (2, "eve")] {
-            let made = made.clone();
-            simulation =
-                simulation.service(name, move |network| teller(network, first, made.clone()));
+            let committed = committed.clone();
+            simulation = simulation.service(name, move |network| {
+                teller(network, first, committed.clone())
+            });
         }
         simulation.duration(Duration::from_secs(40))
     });

@@ -52,10 +52,10 @@ fn readers_follow_through_loss_of_all_writers() {
                 .await?;
             let boot = *boots.borrow() + 1;
             *boots.borrow_mut() = boot;
-            let kept = if boot == 1 { 0 } else { 50 };
+            let expected_len = if boot == 1 { 0 } else { 50 };
             assert_eq!(
                 map.len(),
-                kept,
+                expected_len,
                 "the writer should be restored from the readers"
             );
             for key in 0..50 {
@@ -103,10 +103,10 @@ fn readers_follow_through_loss_of_all_writers() {
 
 #[test]
 fn new_writer_is_restored_from_readers() {
-    let is_gone: Rc<RefCell<bool>> = Rc::default();
+    let has_left: Rc<RefCell<bool>> = Rc::default();
     let read: Rc<RefCell<u32>> = Rc::default();
     let (of_first, of_reader, of_second) = (read.clone(), read.clone(), read);
-    let (goes, waits) = (is_gone.clone(), is_gone);
+    let (signals, waits) = (has_left.clone(), has_left);
     let simulation = Simulation::new(164)
         .service("reader", move |network| {
             let read = of_reader.clone();
@@ -123,7 +123,7 @@ fn new_writer_is_restored_from_readers() {
             }
         })
         .host("first writer", move |network| {
-            let (is_gone, read) = (goes.clone(), of_first.clone());
+            let (has_left, read) = (signals.clone(), of_first.clone());
             async move {
                 let map = Numbers::builder(&network, ID)
                     .with_config(writing())
@@ -137,14 +137,14 @@ fn new_writer_is_restored_from_readers() {
                 }
                 drop(map);
                 network.shutdown().await;
-                *is_gone.borrow_mut() = true;
+                *has_left.borrow_mut() = true;
                 Ok(())
             }
         })
         .host("second writer", move |network| {
-            let (is_gone, read) = (waits.clone(), of_second.clone());
+            let (has_left, read) = (waits.clone(), of_second.clone());
             async move {
-                while !*is_gone.borrow() {
+                while !*has_left.borrow() {
                     sleep(Duration::from_millis(100)).await;
                 }
                 let map = Numbers::builder(&network, ID)

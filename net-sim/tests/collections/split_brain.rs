@@ -45,8 +45,8 @@ async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> 
             map.insert(AFTER + map.len() as u32, value).await?;
             sleep(Duration::from_millis(200)).await;
         } else if let Some(Ok(GroupEvent::Discarded(discarded))) = events.recv().await {
-            let given_up = map.discarded_contents(&discarded)?;
-            assert!(given_up.iter().eq([(&0, &value), (&1, &value)]));
+            let lost = map.discarded_contents(&discarded)?;
+            assert!(lost.iter().eq([(&0, &value), (&1, &value)]));
             return keep_open(map).await;
         }
     }
@@ -71,9 +71,9 @@ async fn follow(network: Network) -> AppResult {
         }
     };
     assert_eq!(received, [0, 1].map(|key| MapChange::Inserted(key, 2)));
-    let given_up = at.ok_or("no change was received")?;
+    let lost = at.ok_or("no change was received")?;
     let mut at = lagged.view.version().ok_or("the view has no version")?;
-    assert_ne!(at.generation, given_up.generation);
+    assert_ne!(at.generation, lost.generation);
     let mut followed: BTreeMap<u32, u32> = lagged.view.contents().into_iter().collect();
     assert!(followed.values().all(|value| *value == 1), "{followed:?}");
     let has_enough = |followed: &BTreeMap<u32, u32>| followed.range(AFTER..).count() >= 5;
@@ -89,14 +89,14 @@ async fn follow(network: Network) -> AppResult {
     }
     assert!(map.iter().eq(followed));
     // A version of the discarded generation has no meaning in the surviving one.
-    let mut again = map.changes(given_up);
+    let mut again = map.changes(lost);
     let lagged = again.next().await.ok_or("the map has stopped")?;
     let lagged = lagged.expect_err("the feed should lag across a generation change");
     assert_eq!(
         lagged.view.version().map(|it| it.generation),
         Some(at.generation)
     );
-    let reached = timeout(Duration::from_secs(5), map.when().reaches(given_up)).await;
+    let reached = timeout(Duration::from_secs(5), map.when().reaches(lost)).await;
     assert!(
         reached.is_err(),
         "a discarded version must never be reached"

@@ -100,7 +100,7 @@ fn every_command_requires_all_proofs_of_a_writer() {
         network.discovery().remove_ticket(&ticket);
         sleep(secs(5)).await;
         let reader = || durable().with_secret(KEY);
-        for (credentials, why) in [
+        for (credentials, reason) in [
             (group.into(), OperationRefused::MissingGroupKey),
             (credentials(durable()), OperationRefused::MissingGroupKey),
             (
@@ -114,7 +114,7 @@ fn every_command_requires_all_proofs_of_a_writer() {
             ),
             (credentials(protected()), OperationRefused::MissingTicket),
         ] {
-            let refused = Some(OperationError::Refused(why));
+            let refused = Some(OperationError::Refused(reason));
             for operation in [
                 Operation::TransferLeadership,
                 Operation::Remove(a),

@@ -245,7 +245,7 @@ fn the_younger_generation_is_sealed_until_an_operator_discards_it() {
 }
 
 #[test]
-fn a_sealed_generation_survives_a_restart_without_the_winner_and_can_be_kept() {
+fn a_sealed_generation_survives_a_restart_without_the_winner_and_can_be_chosen() {
     run(
         &["old", "a"],
         ConsensusConfig::default(),
@@ -271,8 +271,8 @@ fn a_sealed_generation_survives_a_restart_without_the_winner_and_can_be_kept() {
 
 /// Returns whether the loser's writes are still on its disk after it has failed to write a backup.
 fn keeps_its_state_if_the_backup_fails(consensus: ConsensusConfig) -> bool {
-    let is_kept = Rc::new(Cell::new(false));
-    let result = is_kept.clone();
+    let is_preserved = Rc::new(Cell::new(false));
+    let result = is_preserved.clone();
     run(&["old", "a"], consensus, async move |control, nodes| {
         split_brain(control, nodes, &["a"]).await;
         let sealed = nodes.generation("a");
@@ -298,7 +298,7 @@ fn keeps_its_state_if_the_backup_fails(consensus: ConsensusConfig) -> bool {
         control.partition("old", "a");
         let backups = nodes.restart(control, "a").await;
         control.sleep(Duration::from_secs(5)).await;
-        is_kept.set(nodes.generation("a") == sealed || !backups.is_empty());
+        is_preserved.set(nodes.generation("a") == sealed || !backups.is_empty());
     });
     result.get()
 }

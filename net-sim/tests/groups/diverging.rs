@@ -97,7 +97,7 @@ async fn work(
     let watching = async {
         while let Some(Ok(event)) = events.recv().await {
             match event {
-                GroupEvent::Stopped(why) => reports.borrow_mut().stopped.push((host, why)),
+                GroupEvent::Stopped(reason) => reports.borrow_mut().stopped.push((host, reason)),
                 GroupEvent::Diverged(..) => reports.borrow_mut().diverged.push(host),
                 _ => {}
             }

@@ -82,7 +82,7 @@ impl Operator {
         let credentials = GroupCredentials::new(group).with_key(key());
         match self.network.operate(peer, credentials, operation).await {
             Ok(()) => Ok(()),
-            Err(OperationError::Refused(why)) => Err(why),
+            Err(OperationError::Refused(reason)) => Err(reason),
             Err(error) => panic!("{error}"),
         }
     }

@@ -19,7 +19,7 @@ function!(Echo = fn(u64) -> Result<u64, ()>, "echo");
 const LIMIT: Duration = Duration::from_millis(100);
 
 #[test]
-fn a_bare_id_is_dialled_only_if_its_address_is_known() {
+fn peer_id_alone_is_dialled_only_if_its_address_is_known() {
     let simulation = Simulation::new(1);
     let (known, unknown) = (simulation.peer_id("known"), PeerId::from_bytes([7; 32]));
     let node = move |network: Network| async move {
@@ -38,7 +38,7 @@ fn a_bare_id_is_dialled_only_if_its_address_is_known() {
 }
 
 #[test]
-fn a_bare_bootstrap_id_is_looked_up_and_a_failure_is_logged() {
+fn bootstrap_id_without_address_is_looked_up_and_a_failure_is_logged() {
     for is_running in [true, false] {
         let mut simulation = Simulation::new(1).without_bootstrap();
         let seed = simulation.peer_id("seed");

@@ -118,10 +118,12 @@ fn all_messages_are_delivered_deterministically_without_faults() {
 
 /// Returns the seeds to run. Set `SEEDS=0..1000`, for example, to override the default.
 fn seeds() -> std::ops::Range<u64> {
-    let given = std::env::var("SEEDS").ok();
-    let given = given.as_deref().and_then(|seeds| seeds.split_once(".."));
-    let given = given.and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
-    given.unwrap_or(0..20)
+    let configured = std::env::var("SEEDS").ok();
+    let configured = configured
+        .as_deref()
+        .and_then(|seeds| seeds.split_once(".."));
+    let configured = configured.and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
+    configured.unwrap_or(0..20)
 }
 
 #[test]

@@ -97,7 +97,7 @@ fn every_wait_fails_and_every_stream_ends_when_the_node_shuts_down() {
 }
 
 #[test]
-fn waits_on_a_collection_return_the_reason_why_its_group_has_stopped() {
+fn waits_on_a_collection_return_the_stop_reason_of_its_group() {
     run_alone(|network| async move {
         let once = Once::<u64>::builder(&network, "once")
             .online_writer()

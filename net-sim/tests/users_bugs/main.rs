@@ -56,8 +56,8 @@ fn assert_finds_bug(words: &str, simulation: impl Fn(u64) -> Simulation + Sync) 
     );
     let summary = lines.find_map(|line| line.strip_prefix("shrunk to "));
     let summary = summary.expect("the report describes the shrunk run");
-    let count = |what: &str| {
-        let part = summary.split(", ").find(|part| part.contains(what));
+    let count = |label: &str| {
+        let part = summary.split(", ").find(|part| part.contains(label));
         let count = part.and_then(|part| part.split(' ').next());
         count.map_or(0, |count| count.parse().expect("the count is a number"))
     };

@@ -196,9 +196,9 @@ async fn consume(
         done.set(done.get() + 1);
         consumer
     }));
-    let kept = all.await;
+    let handles = all.await;
     std::future::pending::<()>().await;
-    drop((stopped, kept));
+    drop((stopped, handles));
     Ok(())
 }
 

@@ -263,18 +263,18 @@ impl CollectionsRun {
         self.control.repair_all();
         self.wait(GRACE_PERIOD, || false).await;
         self.world.settle();
-        let why_unsettled = || {
+        let unsettled_reason = || {
             self.workloads
                 .iter()
                 .try_for_each(|part| part.check_converged(hosts))
                 .err()
         };
-        self.wait(CONVERGENCE_TIMEOUT, || why_unsettled().is_none())
+        self.wait(CONVERGENCE_TIMEOUT, || unsettled_reason().is_none())
             .await;
         if let Some(failure) = self.world.failure() {
             return Err(failure);
         }
-        if let Some(cause) = why_unsettled() {
+        if let Some(cause) = unsettled_reason() {
             return Err(format!(
                 "{CONVERGENCE_TIMEOUT:?} after the last fault: {cause}"
             ));

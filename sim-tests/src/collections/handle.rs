@@ -191,7 +191,7 @@ impl<C: Kind> CollectionClient<C> {
             if !has_leader {
                 self.check_has_all(&before)?;
             }
-            when.offline().await.map_err(|why| why.to_string())?;
+            when.offline().await.map_err(|reason| reason.to_string())?;
         }
     }
 
@@ -220,7 +220,7 @@ impl<C: Kind> CollectionClient<C> {
         let mut record = self.record.borrow_mut();
         let view = match result {
             Ok(view) => view,
-            Err(QueryError::Stopped(why)) => return Err(why.to_string()),
+            Err(QueryError::Stopped(reason)) => return Err(reason.to_string()),
             Err(_) => {
                 // A failed read has observed nothing.
                 indices
@@ -446,7 +446,7 @@ impl<C: Kind> CollectionClient<C> {
                     slots.recovered(recovery.generation, recovery.parent.generation);
                 }
                 GroupEvent::Restored(_) => self.world.reach(SNAPSHOT),
-                GroupEvent::Stopped(why) => return Err(why.to_string()),
+                GroupEvent::Stopped(reason) => return Err(reason.to_string()),
                 _ => {}
             }
         }

@@ -25,7 +25,7 @@ impl<T> WriteOutcome<T> {
         match self {
             Self::Unknown => WriteOutcome::Unknown,
             Self::Rejected => WriteOutcome::Rejected,
-            Self::Done(version, what) => WriteOutcome::Done(version, map(what)),
+            Self::Done(version, output) => WriteOutcome::Done(version, map(output)),
         }
     }
 }
@@ -559,8 +559,8 @@ mod tests {
     use super::*;
     use crate::collections::record::version;
 
-    fn done<T>(index: u64, what: T) -> WriteOutcome<T> {
-        WriteOutcome::Done(version(1, index), what)
+    fn done<T>(index: u64, output: T) -> WriteOutcome<T> {
+        WriteOutcome::Done(version(1, index), output)
     }
 
     /// Returns a history in which one client has appended the items 1 to 3 at the log indices 1 to

@@ -77,12 +77,12 @@ impl LeasesRun {
         let mut rng = Streams::new(self.seed).stream(HOSTS[host]);
         loop {
             let is_impatient = !self.ledger.lock().is_calm && chance(&mut rng, 200_000);
-            let patience = if is_impatient {
+            let lock_timeout = if is_impatient {
                 between(&mut rng, Duration::ZERO, SECOND)
             } else {
                 600 * SECOND
             };
-            let lease = match timeout(patience, leases.lock(LOCK)).await {
+            let lease = match timeout(lock_timeout, leases.lock(LOCK)).await {
                 Some(Ok(lease)) => Arc::new(lease),
                 Some(Err(_)) => {
                     sleep(POLL_INTERVAL).await;

@@ -194,7 +194,7 @@ impl DeploymentChecker {
         let mut deadline = began + memory.outage.max(durable.outage) + self.setup.join_limit();
         let remedies = limits.iter().filter_map(|limit| limit.remedy);
         deadline += remedies
-            .map(|it| self.patience(it))
+            .map(|it| self.intervention_delay(it))
             .max()
             .unwrap_or_default();
         loop {
@@ -215,7 +215,7 @@ impl DeploymentChecker {
                 let Some(remedy) = limits[group].remedy else {
                     continue;
                 };
-                if self.now() >= began + self.patience(remedy)
+                if self.now() >= began + self.intervention_delay(remedy)
                     && let Some(remedy) = self.required(group, remedy)
                 {
                     limits[group] = self.limit(limits[group].outage);

@@ -1,8 +1,8 @@
 //! `deployments`: random sequences of deployment operations under write load.
 //!
 //! Each [`Operation`] states which writes it may lose, how long it may pause writes, and whether it
-//! may require an operator. The [`DeploymentChecker`] checks these limits and acts as the operator. The tests
-//! in `tests/lifecycle` use the same parts for fixed sequences.
+//! may require an operator. The [`DeploymentChecker`] checks these limits and acts as the operator.
+//! The tests in `tests/lifecycle` use the same parts for fixed sequences.
 
 mod app;
 mod cluster;

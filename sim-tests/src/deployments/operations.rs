@@ -257,7 +257,7 @@ impl DeploymentChecker {
         Limit {
             remedy: Some(remedy),
             // The group may instead recover automatically while the operator waits.
-            ..self.limit(RECOVERY.max(self.setup().patience))
+            ..self.limit(RECOVERY.max(self.setup().intervention_delay))
         }
     }
 

@@ -48,12 +48,12 @@ impl DeploymentChecker {
     }
 
     /// Returns how long the operator waits before applying `remedy`.
-    pub(super) fn patience(&self, remedy: Remedy) -> Duration {
-        let patience = self.setup().patience;
+    pub(super) fn intervention_delay(&self, remedy: Remedy) -> Duration {
+        let intervention_delay = self.setup().intervention_delay;
         match remedy {
             // These commands fail until the members have been unreachable for 60 s.
-            Remedy::Create | Remedy::Restore => patience.max(Duration::from_secs(65)),
-            Remedy::Recover | Remedy::Resolve => patience,
+            Remedy::Create | Remedy::Restore => intervention_delay.max(Duration::from_secs(65)),
+            Remedy::Recover | Remedy::Resolve => intervention_delay,
         }
     }
 

@@ -64,7 +64,7 @@ pub struct DeploymentSetup {
     /// The pause between two writes of one replica to one group.
     pub write_interval: Duration,
     /// How long the operator waits for a group to recover automatically.
-    pub patience: Duration,
+    pub intervention_delay: Duration,
     /// The deliberate bug that all nodes have.
     pub mutant: Option<Mutant>,
 }
@@ -86,7 +86,7 @@ impl DeploymentSetup {
             dns_cache: Duration::from_secs(30),
             probe_period: Duration::from_millis(100),
             write_interval: Duration::from_millis(100),
-            patience: Duration::from_secs(120),
+            intervention_delay: Duration::from_secs(120),
             mutant: None,
         }
     }
@@ -123,7 +123,7 @@ impl DeploymentSetup {
             dns_cache: Duration::from_secs(pick(rng, &[0, 5, 30, 30])),
             probe_period: Duration::from_millis(pick(rng, &[100, 1_000])),
             write_interval: Duration::from_millis(750),
-            patience: Duration::from_secs(15),
+            intervention_delay: Duration::from_secs(15),
             ..Self::recommended(memory)
         }
     }

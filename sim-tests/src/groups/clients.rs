@@ -235,16 +235,16 @@ impl GroupClients {
             generation_changes: 0,
         };
         // The listener is polled first, so that events are recorded before the client continues.
-        let why = smalti_core::select! {
-            why = listener.listen(events) => why,
+        let reason = smalti_core::select! {
+            reason = listener.listen(events) => reason,
             () = client.run() => Stopped::ShutDown,
         };
-        let Stopped::Storage(error) = &why else {
-            return Err(format!("the group has stopped on host {host}: {why}").into());
+        let Stopped::Storage(error) = &reason else {
+            return Err(format!("the group has stopped on host {host}: {reason}").into());
         };
         self.findings.reach(coverage_points::stopped_by(error));
         self.join_again(host, &network).await;
-        self.stop(host, why.to_string()).await
+        self.stop(host, reason.to_string()).await
     }
 
     async fn join(&self, network: &Network) -> Result<Group<RegisterMachine>, JoinError> {
@@ -274,8 +274,8 @@ impl GroupClients {
     }
 
     /// Records why the group has stopped, and waits for the host to be restarted.
-    async fn stop(&self, host: usize, why: String) -> AppResult {
-        self.stopped.borrow_mut().insert(host, why);
+    async fn stop(&self, host: usize, reason: String) -> AppResult {
+        self.stopped.borrow_mut().insert(host, reason);
         std::future::pending().await
     }
 }
@@ -360,13 +360,13 @@ impl Listener {
                 }
                 Some(Ok(GroupEvent::QuorumLost { .. })) => {
                     self.clients.findings.reach(coverage_points::QUORUM_LOST);
-                    if let Some(patience) = self.clients.setting.operators {
-                        let after = between(&mut self.rng, Duration::ZERO, patience);
+                    if let Some(max_delay) = self.clients.setting.operators {
+                        let after = between(&mut self.rng, Duration::ZERO, max_delay);
                         recover_at = Some(Instant::now() + after);
                     }
                 }
                 Some(Ok(GroupEvent::Leader(Some(_)))) => recover_at = None,
-                Some(Ok(GroupEvent::Stopped(why))) => return why,
+                Some(Ok(GroupEvent::Stopped(reason))) => return reason,
                 Some(Ok(_)) => {}
                 None => return Stopped::ShutDown,
                 Some(Err(lagged)) => {

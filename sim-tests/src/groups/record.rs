@@ -404,11 +404,8 @@ mod tests {
         for (applied, is_valid) in [(&[][..], true), (&[(3, 1)][..], false)] {
             let mut record = GroupHistory::default();
             let (operation, command) = record.begin(ClientId(1), 0, Change::Add(1));
-            let why = Stopped::Left;
-            let rejected = Err(CommandError::Stopped {
-                command,
-                reason: why,
-            });
+            let reason = Stopped::Left;
+            let rejected = Err(CommandError::Stopped { command, reason });
             record.ended(operation, command.id, rejected);
             report_state(&mut record, at(1, 8), applied);
             assert_eq!(record.validate().is_ok(), is_valid);

@@ -49,8 +49,8 @@ pub(super) fn members(
     })
 }
 
-/// Returns a simulation that runs the workload for `fault_phase`, after which the group must converge
-/// and pass `check`. The caller adds the faults.
+/// Returns a simulation that runs the workload for `fault_phase`, after which the group must
+/// converge and pass `check`. The caller adds the faults.
 pub(super) fn workload_simulation(
     seed: u64,
     hosts: u32,

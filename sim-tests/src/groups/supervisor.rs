@@ -90,8 +90,8 @@ impl Supervisor {
     }
 }
 
-/// Checks that a group reports a disk failure in time. `unreported` holds the time of each unreported
-/// failure.
+/// Checks that a group reports a disk failure in time. `unreported` holds the time of each
+/// unreported failure.
 fn check_reported(
     unreported: &mut BTreeMap<usize, Duration>,
     host: usize,

@@ -76,11 +76,11 @@ impl Scenario for OverlayChurn {
         let network = OverlayEnvironment::new(&streams, nodes, BOOTSTRAP, plan.config.clone());
         let mut world = EventLoop::new(seed, network.with_view_checks(nodes));
         world.trace_mut().record_lines(options.lines.clone());
-        let drawn = || {
+        let generate_schedule = || {
             plan.faults
                 .schedule(&streams, nodes, SimTime::from(FAULT_PHASE))
         };
-        let mut schedule = options.faults.clone().unwrap_or_else(drawn);
+        let mut schedule = options.faults.clone().unwrap_or_else(generate_schedule);
         let faults = as_recorded(&schedule);
         // Nodes are added one at a time, so each initial clock fault is applied when its node
         // joins.

@@ -263,17 +263,17 @@ fn join_knowing_most(
     }
     assert_eq!(world.add_node(), unseeded);
     let mut request = 0;
-    let mut ask = |world: &mut Overlay, command| {
+    let mut submit = |world: &mut Overlay, command| {
         request += 1;
         let request = RequestId(request);
         world.input(unseeded, Input::Request { request, command });
     };
     for entry in known {
-        ask(world, Command::Feed(entry));
+        submit(world, Command::Feed(entry));
     }
     world.environment_mut().0.meter.joiner = Some(unseeded);
     let bootstrap: PeerAddr = world.environment().members.address(NodeIndex(0));
-    ask(world, Command::Dial(vec![bootstrap]));
+    submit(world, Command::Dial(vec![bootstrap]));
     let joined = world.now();
     settle(world, CONVERGENCE_TIMEOUT, check_catalogs).map_err(|cause| {
         format!("a node with an almost complete catalog failed to join: {cause}")

@@ -15,7 +15,7 @@ pub(super) fn retain_allowed<T>(
     options: &Options,
     subject: impl Fn(&T) -> Option<NodeIndex>,
 ) -> Vec<OperationId> {
-    let (mut kept, mut number) = (Vec::new(), 0);
+    let (mut retained, mut number) = (Vec::new(), 0);
     steps.retain(|step| {
         let Some(host) = subject(step) else {
             return true;
@@ -30,10 +30,10 @@ pub(super) fn retain_allowed<T>(
             .operations
             .as_ref()
             .is_none_or(|allowed| allowed.contains(&id));
-        kept.extend(stays.then_some(id));
+        retained.extend(stays.then_some(id));
         stays
     });
-    kept
+    retained
 }
 
 /// Converts a schedule into the fault list of an outcome, starting with the link configuration.
@@ -75,18 +75,18 @@ mod tests {
                 ..Options::default()
             };
             let mut runs = (0..20).map(|seed| (seed, scenario.run(seed, &options)));
-            let (seed, drawn) = runs.find(|(_, run)| !run.operations.is_empty()).unwrap();
-            options.faults = Some(FaultSchedule::from_recorded(&drawn.faults));
-            options.operations = Some(drawn.operations.iter().copied().collect());
+            let (seed, original) = runs.find(|(_, run)| !run.operations.is_empty()).unwrap();
+            options.faults = Some(FaultSchedule::from_recorded(&original.faults));
+            options.operations = Some(original.operations.iter().copied().collect());
             assert_eq!(
                 scenario.run(seed, &options).trace.hash(),
-                drawn.trace.hash()
+                original.trace.hash()
             );
 
-            options.faults = Some(FaultSchedule::from_recorded(&drawn.faults[..1]));
+            options.faults = Some(FaultSchedule::from_recorded(&original.faults[..1]));
             options.operations = Some(BTreeSet::new());
             let calm = scenario.run(seed, &options);
-            assert_ne!(calm.trace.hash(), drawn.trace.hash());
+            assert_ne!(calm.trace.hash(), original.trace.hash());
             assert_eq!((calm.operations, calm.failure), (vec![], None));
         }
     }

@@ -56,7 +56,12 @@ impl Scenario for RaftChaos {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
-        run_plan(seed, &streams, &RaftPlan::draw(&streams, options), options)
+        run_plan(
+            seed,
+            &streams,
+            &RaftPlan::generate(&streams, options),
+            options,
+        )
     }
 }
 
@@ -94,7 +99,7 @@ impl Scenario for RolledBack {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
-        let plan = RaftPlan::draw(&streams, options).with_rollbacks(&streams);
+        let plan = RaftPlan::generate(&streams, options).with_rollbacks(&streams);
         run_plan(seed, &streams, &plan, options)
     }
 }
@@ -133,7 +138,7 @@ impl Scenario for Meetings {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
-        let plan = RaftPlan::draw_meeting(&streams, options);
+        let plan = RaftPlan::generate_meeting(&streams, options);
         run_plan(seed, &streams, &plan, options)
     }
 }
@@ -175,7 +180,7 @@ impl Scenario for Small {
         run_plan(
             seed,
             &streams,
-            &RaftPlan::draw_small(&streams, options),
+            &RaftPlan::generate_small(&streams, options),
             options,
         )
     }

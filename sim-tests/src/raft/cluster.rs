@@ -184,8 +184,8 @@ impl RaftCluster {
         live.collect()
     }
 
-    /// Runs the checks that require the complete run. The generations in `available` have had time to
-    /// apply all their committed entries.
+    /// Runs the checks that require the complete run. The generations in `available` have had time
+    /// to apply all their committed entries.
     pub(super) fn close(&mut self, available: &BTreeSet<Generation>) {
         for (command, outcome) in std::mem::take(&mut self.unchecked) {
             // If the generation has ended, the crashed member may have been the only one that
@@ -244,8 +244,8 @@ impl RaftCluster {
         let is_running = |node| !host(node).is_stopped();
         // A member also requests a bond with a departed member that it is looking for.
         let seeks = |node: NodeIndex, other| {
-            let sought = &self.watches[node.0 as usize].sought;
-            host(other).departed.is_some() && sought.contains(&peers::peer(other))
+            let missing_peers = &self.watches[node.0 as usize].missing_peers;
+            host(other).departed.is_some() && missing_peers.contains(&peers::peer(other))
         };
         let want = |first, second| {
             (is_running(first) && (is_running(second) || seeks(first, second)))
@@ -266,8 +266,8 @@ impl RaftCluster {
         let timeouts =
             ctx.now().since(SimTime::ZERO).as_nanos() / self.config().election_timeout.as_nanos();
         let (keep, state) = match timeouts % 6 {
-            0 => (winner.generation, rare::WINNER_KEPT),
-            3 => (ours, rare::LOSER_KEPT),
+            0 => (winner.generation, rare::WINNER_CHOSEN),
+            3 => (ours, rare::LOSER_CHOSEN),
             _ => return,
         };
         self.coverage.reach(state);
@@ -310,8 +310,8 @@ impl RaftCluster {
         let InFlightMessage {
             from, to, envelope, ..
         } = packet;
-        let former = self.node(to).departed.as_ref();
-        match former.map(|former| former.handle(&envelope)) {
+        let departed = self.node(to).departed.as_ref();
+        match departed.map(|departed| departed.handle(&envelope)) {
             None => ctx.deliver(to, Input::Message(peers::peer(from), envelope)),
             Some(DepartedReply::Send(reply)) => {
                 self.coverage.reach(rare::DEPARTED_RESPONDED);
@@ -461,14 +461,15 @@ impl RaftCluster {
     fn crashed(&mut self, node: NodeIndex) {
         let (number, peer) = (node.0 as usize, peers::peer(node));
         let disk = &self.harness.node(&peer).disk;
-        let kept = self.devices[number].crash(disk);
+        let surviving_writes = self.devices[number].crash(disk);
         if disk.unsynced() > 0 {
             self.coverage.reach(rare::CRASHED_UNSYNCED);
         }
-        if disk.unsynced() > kept {
+        if disk.unsynced() > surviving_writes {
             self.coverage.reach(rare::WRITES_LOST);
         }
-        self.unchecked.extend(self.harness.crash(&peer, kept));
+        self.unchecked
+            .extend(self.harness.crash(&peer, surviving_writes));
         self.watches[number].reset();
         self.promises.forget(&peer);
         let mut watches = self.watches.iter();
@@ -497,7 +498,7 @@ impl Environment<MemberDriver> for RaftCluster {
         let now = ctx.monotonic(node);
         let mut config = self.setup.config.clone();
         if self.setup.is_mixed {
-            config = settings::draw(&config, &mut ctx.streams_of(node).stream("settings"));
+            config = settings::generate(&config, &mut ctx.streams_of(node).stream("settings"));
         }
         let mut boot = Boot::new(GROUP, peers::peer(node), config, registers, rng);
         boot.identity.preference = self.setup.preferences[number];

@@ -103,8 +103,8 @@ fn message(message: &Message, to: &mut TraceHasher) {
         Message::Quiesce {
             term,
             round,
-            leader_timeout: patience,
-        } => (term, round, patience).hash(to),
+            leader_timeout,
+        } => (term, round, leader_timeout).hash(to),
         Message::Forward { batches } => batches.iter().for_each(|batch| self::batch(batch, to)),
         Message::OpenSession { run } => run.hash(to),
         Message::Cleared(intent) => intent.hash(to),
@@ -140,12 +140,12 @@ fn message(message: &Message, to: &mut TraceHasher) {
         Message::FetchState { above } => above.hash(to),
         Message::Merge(merge) => merge.hash(to),
         Message::Recovery(recover) => recover.hash(to),
-        Message::Certified(kept) => self::kept(kept, to),
+        Message::Certified(certified) => self::certified(certified, to),
     }
 }
 
-fn kept(kept: &CertifiedMessage, to: &mut TraceHasher) {
-    match kept {
+fn certified(certified: &CertifiedMessage, to: &mut TraceHasher) {
+    match certified {
         CertifiedMessage::Certificate(certificate) => certificate.hash(to),
         CertifiedMessage::RequestOffer => {}
         CertifiedMessage::Offer(offer) => {

@@ -40,9 +40,9 @@ impl Device {
             return None;
         }
         // The write that does not fit never survives.
-        let kept = self.interrupt(disk.unsynced() - 1);
+        let surviving_writes = self.interrupt(disk.unsynced() - 1);
         Some(disk.fail(
-            kept,
+            surviving_writes,
             StorageError::Full {
                 operation: "writing",
             },

@@ -36,10 +36,10 @@ pub(super) fn check(
             return Err(format!("{generation}: {cause}; {explained}"));
         }
         if cross_check
-            && let verdict @ CheckResult::NotLinearizable(_) = run_checker(&accesses, first)
+            && let check_result @ CheckResult::NotLinearizable(_) = run_checker(&accesses, first)
         {
             return Err(format!(
-                "{generation}: the log order explains the history, but {verdict}"
+                "{generation}: the log order explains the history, but {check_result}"
             ));
         }
     }
@@ -165,7 +165,7 @@ fn check_log_order(
 fn explain(accesses: &[ObservedOperation], first: BTreeMap<u8, u64>) -> String {
     match run_checker(accesses, first) {
         CheckResult::Linearizable => "another order explains it".to_owned(),
-        verdict => verdict.to_string(),
+        check_result => check_result.to_string(),
     }
 }
 

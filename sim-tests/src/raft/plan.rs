@@ -65,54 +65,54 @@ pub(super) struct RaftPlan {
 
 impl RaftPlan {
     /// Generates a plan. The seed determines everything that `options` does not specify.
-    pub(super) fn draw(streams: &Streams, options: &Options) -> Self {
-        Self::draw_with(streams, options, ExtraFaults::draw)
+    pub(super) fn generate(streams: &Streams, options: &Options) -> Self {
+        Self::generate_with(streams, options, ExtraFaults::generate)
     }
 
     /// Generates a plan in which two partitions create separate generations and then meet.
-    pub(super) fn draw_meeting(streams: &Streams, options: &Options) -> Self {
-        Self::draw_with(streams, options, ExtraFaults::draw_meeting)
+    pub(super) fn generate_meeting(streams: &Streams, options: &Options) -> Self {
+        Self::generate_with(streams, options, ExtraFaults::generate_meeting)
     }
 
     /// Generates a plan of any kind with few members and few operations.
-    pub(super) fn draw_small(streams: &Streams, options: &Options) -> Self {
+    pub(super) fn generate_small(streams: &Streams, options: &Options) -> Self {
         let rng = &mut streams.stream("plan/kind");
-        let (drawn, kind) = ([3, 3, 5][below(rng, 3) as usize], below(rng, 5));
+        let (sampled, kind) = ([3, 3, 5][below(rng, 3) as usize], below(rng, 5));
         // With three voters, losing the majority leaves a single member, which cannot disagree with
         // any other.
-        let voters = if kind == 3 { 5 } else { drawn };
+        let voters = if kind == 3 { 5 } else { sampled };
         let options = &Options {
             nodes: options.nodes.or(Some(voters)),
             ..options.clone()
         };
         let plan = match kind {
-            0 => Self::draw(streams, options),
-            1 => Self::draw(streams, options).with_rollbacks(streams),
-            2 => Self::draw_meeting(streams, options),
-            3 => Self::draw_with(streams, options, ExtraFaults::draw_losses),
-            _ => Self::draw_with(streams, options, ExtraFaults::draw_alone),
+            0 => Self::generate(streams, options),
+            1 => Self::generate(streams, options).with_rollbacks(streams),
+            2 => Self::generate_meeting(streams, options),
+            3 => Self::generate_with(streams, options, ExtraFaults::generate_losses),
+            _ => Self::generate_with(streams, options, ExtraFaults::generate_alone),
         };
         plan.with_few_operations(streams)
     }
 
-    fn draw_with(
+    fn generate_with(
         streams: &Streams,
         options: &Options,
-        draw_trials: fn(&Streams, u32, &mut Config) -> ExtraFaults,
+        generate_trials: fn(&Streams, u32, &mut Config) -> ExtraFaults,
     ) -> Self {
         let mut rng = streams.stream("plan");
         let rng = &mut rng;
-        let drawn = [3, 3, 3, 5, 5, 7][below(rng, 6) as usize];
-        let voters = options.nodes.unwrap_or(drawn);
+        let sampled = [3, 3, 3, 5, 5, 7][below(rng, 6) as usize];
+        let voters = options.nodes.unwrap_or(sampled);
         let extra = if chance(rng, 300_000) {
             1 + below(rng, 2) as u32
         } else {
             0
         };
         let members = (voters + extra).min(MEMBERS_MAX);
-        let mut config = draw_config(rng, voters);
+        let mut config = generate_config(rng, voters);
         let is_calm = chance(rng, 500_000);
-        let trials = draw_trials(streams, members, &mut config);
+        let trials = generate_trials(streams, members, &mut config);
         config.mutant = options.mutant;
         let faults_from = if is_calm || trials.creation != CreationMode::Together {
             SimTime::from(creation_delay(&config) * 4 + Duration::from_millis(500))
@@ -130,8 +130,8 @@ impl RaftPlan {
             }
         });
         let preferences = preferences.collect();
-        let bonds = draw_bonds(rng, &config);
-        let workload = draw_workload(rng, members);
+        let bonds = generate_bonds(rng, &config);
+        let workload = generate_workload(rng, members);
         let disk_max =
             Duration::from_micros(50) + between(rng, Duration::ZERO, Duration::from_millis(20));
         let setup = RaftSetup {
@@ -144,14 +144,14 @@ impl RaftPlan {
             is_canonical: chance(rng, 500_000),
             is_mixed: chance(&mut streams.stream("plan/settings"), settings::MIXED_PPM),
             chunk_len: if chance(rng, 500_000) { 64 } else { 1 << 16 },
-            batch_window: trials::draw_batch_window(streams),
+            batch_window: trials::generate_batch_window(streams),
             creation_is_known: chance(rng, 650_000)
                 && !matches!(trials.creation, CreationMode::Partitioned(..)),
             until,
             config,
         };
-        let faults = draw_faults(rng, &setup.config);
-        let disk_faults = draw_disk_faults(rng, setup.config.storage);
+        let faults = generate_faults(rng, &setup.config);
+        let disk_faults = generate_disk_faults(rng, setup.config.storage);
         let mut later = streams.stream("plan/starts");
         let starts = (0..members).map(|member| {
             let late = if member < voters {
@@ -168,9 +168,9 @@ impl RaftPlan {
             (at, NodeIndex(below(rng, u64::from(members)) as u32))
         });
         let mut leaves: Vec<_> = leaves.into_iter().collect();
-        leaves.extend(draw_exodus(streams, members, faults_from));
+        leaves.extend(generate_exodus(streams, members, faults_from));
         Self {
-            shutdowns: draw_shutdowns(streams, &setup, faults_from),
+            shutdowns: generate_shutdowns(streams, &setup, faults_from),
             setup,
             faults,
             disk_faults,
@@ -200,7 +200,7 @@ impl RaftPlan {
         self.breaks_minority = false;
         let fault_phase = (self.faults_from, self.setup.until);
         let unit = config.election_timeout;
-        self.rollbacks = Some(Rollbacks::draw(
+        self.rollbacks = Some(Rollbacks::generate(
             streams,
             self.setup.nodes,
             unit,
@@ -273,14 +273,14 @@ impl RaftPlan {
             .faults
             .schedule(streams, nodes, SimTime::from(FAULT_PHASE));
         let end = SimTime::from(FAULT_PHASE);
-        let mut each = |label: &str, churn: Option<Churn>, draw: &mut FaultGenerator<'_>| {
+        let mut each = |label: &str, churn: Option<Churn>, generate: &mut FaultGenerator<'_>| {
             let Some(churn) = churn else { return };
             let mut rng = streams.stream(label);
             let mut at = SimTime::ZERO + between(&mut rng, Duration::ZERO, churn.every * 2);
             while at < end {
                 let node = NodeIndex(below(&mut rng, u64::from(nodes)) as u32);
                 let lasts = between(&mut rng, churn.lasts / 2, churn.lasts * 3 / 2);
-                for (after, fault) in draw(&mut rng, node, lasts) {
+                for (after, fault) in generate(&mut rng, node, lasts) {
                     let at = (at + after).min(end);
                     schedule.events.push(FaultEvent { at, fault });
                 }
@@ -412,7 +412,7 @@ pub(crate) fn shorten_catch_up_timeouts(config: &mut Config) {
     config.snapshot_ttl = config.forward_timeout * 10;
 }
 
-fn draw_config(rng: &mut ChaCha8Rng, voters: u32) -> Config {
+fn generate_config(rng: &mut ChaCha8Rng, voters: u32) -> Config {
     let mut config = Config::default();
     if !chance(rng, 200_000) {
         // These timeouts have similar proportions to the defaults, but are 4 to 13 times shorter.
@@ -447,7 +447,7 @@ fn draw_config(rng: &mut ChaCha8Rng, voters: u32) -> Config {
 }
 
 /// Occasionally schedules all members but one to leave in quick succession.
-fn draw_exodus(streams: &Streams, members: u32, from: SimTime) -> Vec<(SimTime, NodeIndex)> {
+fn generate_exodus(streams: &Streams, members: u32, from: SimTime) -> Vec<(SimTime, NodeIndex)> {
     let mut rng = streams.stream("plan/exodus");
     if !chance(&mut rng, EXODUS_PPM) {
         return Vec::new();
@@ -463,7 +463,7 @@ fn draw_exodus(streams: &Streams, members: u32, from: SimTime) -> Vec<(SimTime, 
 }
 
 /// Generates up to three graceful shutdowns for some runs with durable storage.
-fn draw_shutdowns(
+fn generate_shutdowns(
     streams: &Streams,
     setup: &RaftSetup,
     from: SimTime,
@@ -479,7 +479,7 @@ fn draw_shutdowns(
     shutdowns.collect()
 }
 
-fn draw_bonds(rng: &mut ChaCha8Rng, config: &Config) -> BondRules {
+fn generate_bonds(rng: &mut ChaCha8Rng, config: &Config) -> BondRules {
     let unit = config.election_timeout;
     let delivery = if chance(rng, 500_000) {
         DeliveryMode::Datagrams
@@ -498,7 +498,7 @@ fn draw_bonds(rng: &mut ChaCha8Rng, config: &Config) -> BondRules {
     }
 }
 
-fn draw_workload(rng: &mut ChaCha8Rng, members: u32) -> RaftWorkload {
+fn generate_workload(rng: &mut ChaCha8Rng, members: u32) -> RaftWorkload {
     // The total number of operations per second of all nodes.
     let rate = [10, 30, 100, 200][below(rng, 4) as usize];
     let some = |rng: &mut ChaCha8Rng, ppm| if chance(rng, 500_000) { ppm } else { 0 };
@@ -515,7 +515,7 @@ fn draw_workload(rng: &mut ChaCha8Rng, members: u32) -> RaftWorkload {
 }
 
 /// Generates the standard fault classes, scaled to the group's election timeout.
-fn draw_faults(rng: &mut ChaCha8Rng, config: &Config) -> FaultPlan {
+fn generate_faults(rng: &mut ChaCha8Rng, config: &Config) -> FaultPlan {
     // Durations are scaled to the election timeout below.
     let mut plan = FaultPlan::swarm(rng).with_prolonged_max(Duration::ZERO);
     let unit = config.election_timeout;
@@ -548,7 +548,7 @@ fn draw_faults(rng: &mut ChaCha8Rng, config: &Config) -> FaultPlan {
     plan
 }
 
-fn draw_disk_faults(rng: &mut ChaCha8Rng, storage: StorageClass) -> DiskFaultPlan {
+fn generate_disk_faults(rng: &mut ChaCha8Rng, storage: StorageClass) -> DiskFaultPlan {
     let churn = |rng: &mut ChaCha8Rng, ppm| {
         chance(rng, ppm).then(|| Churn {
             every: between(rng, Duration::from_secs(1), Duration::from_secs(10)),

@@ -39,8 +39,8 @@ pub(super) const LEFT_GENERATION: &str =
 pub(super) const LEFT_GROUP: &str = "a member left the group permanently";
 pub(super) const CREATED_AGAIN: &str = "there was more than one generation";
 pub(super) const SEALED: &str = "a generation yielded to another one";
-pub(super) const WINNER_KEPT: &str = "an operator chose the winner of a conflict";
-pub(super) const LOSER_KEPT: &str = "an operator chose the sealed generation of a conflict";
+pub(super) const WINNER_CHOSEN: &str = "an operator chose the winner of a conflict";
+pub(super) const LOSER_CHOSEN: &str = "an operator chose the sealed generation of a conflict";
 pub(super) const REOPENED: &str = "a sealed generation was reopened";
 pub(super) const DISCARDED: &str = "a member discarded a generation for another";
 pub(super) const DISCARDED_WITH_DATA: &str =
@@ -109,8 +109,8 @@ pub(super) const ALL: &[&str] = &[
     LEFT_GROUP,
     CREATED_AGAIN,
     SEALED,
-    WINNER_KEPT,
-    LOSER_KEPT,
+    WINNER_CHOSEN,
+    LOSER_CHOSEN,
     REOPENED,
     DISCARDED,
     DISCARDED_WITH_DATA,
@@ -147,8 +147,8 @@ pub(super) const OF_ROLLED_BACK: &[&str] = &[
 /// The coverage points of `raft-meetings`.
 pub(super) const OF_MEETINGS: &[&str] = &[
     SEALED,
-    WINNER_KEPT,
-    LOSER_KEPT,
+    WINNER_CHOSEN,
+    LOSER_CHOSEN,
     REOPENED,
     DISCARDED,
     DISCARDED_WITH_DATA,

@@ -142,9 +142,9 @@ impl Successors {
 #[derive(Default)]
 pub(super) struct RecoveryPromises {
     /// The participants of each probe round.
-    asked: BTreeMap<u64, BTreeSet<Member>>,
+    probed: BTreeMap<u64, BTreeSet<Member>>,
     /// The members that have promised, each with the generation and the participants.
-    given: BTreeMap<Member, (Generation, BTreeSet<Member>)>,
+    promised: BTreeMap<Member, (Generation, BTreeSet<Member>)>,
     /// The latest request for promises of each member, with the generation and the participants. A
     /// request is also a promise of its sender.
     requested: BTreeMap<Member, (Generation, BTreeSet<Member>)>,
@@ -159,7 +159,7 @@ impl RecoveryPromises {
                     of, round, promise, ..
                 } => {
                     if let Some(promise) = promise {
-                        self.asked.insert(*round, promise.participants.clone());
+                        self.probed.insert(*round, promise.participants.clone());
                         let promisers = (*of, promise.participants.clone());
                         self.requested.insert(member, promisers);
                     }
@@ -167,16 +167,16 @@ impl RecoveryPromises {
                 ProbeMessage::Response {
                     of,
                     round,
-                    surviving: remains,
+                    surviving,
                 } => {
-                    let asked = self.asked.get(round);
-                    let asked = asked.filter(|participants| participants.contains(&member));
-                    if let Some(participants) = asked
-                        && remains.log.is_some()
-                        && !remains.has_leader
+                    let probed = self.probed.get(round);
+                    let probed = probed.filter(|participants| participants.contains(&member));
+                    if let Some(participants) = probed
+                        && surviving.log.is_some()
+                        && !surviving.has_leader
                     {
                         let promisers = (*of, participants.clone());
-                        self.given.insert(member, promisers);
+                        self.promised.insert(member, promisers);
                     }
                 }
             },
@@ -185,7 +185,7 @@ impl RecoveryPromises {
             | Message::Vote(Vote {
                 is_granted: true, ..
             }) => {
-                let Some((of, participants)) = self.given.get(&member) else {
+                let Some((of, participants)) = self.promised.get(&member) else {
                     return;
                 };
                 // If a non-participant turns out to have a log, the promise was made in error.
@@ -205,7 +205,7 @@ impl RecoveryPromises {
 
     /// Forgets the promises of a node, which do not survive a restart.
     pub(super) fn forget(&mut self, peer: &PeerId) {
-        self.given.retain(|member, _| member.peer != *peer);
+        self.promised.retain(|member, _| member.peer != *peer);
         self.requested.retain(|member, _| member.peer != *peer);
     }
 
@@ -222,7 +222,7 @@ impl RecoveryPromises {
 
     /// Returns whether a node has made a promise with exactly these participants.
     fn has_promised(&self, peer: &PeerId, of: &Generation, with: &BTreeSet<Member>) -> bool {
-        let promises = self.given.iter().chain(&self.requested);
+        let promises = self.promised.iter().chain(&self.requested);
         let mut promises = promises.filter(|(member, (it, _))| member.peer == *peer && it == of);
         promises.any(|(_, (_, promisers))| promisers == with)
     }

@@ -58,7 +58,7 @@ struct UnobservedRestarts {
 }
 
 impl UnobservedRestarts {
-    fn draw(rng: &mut ChaCha8Rng, unit: Duration) -> Self {
+    fn generate(rng: &mut ChaCha8Rng, unit: Duration) -> Self {
         if !chance(rng, 500_000) {
             return Self::default();
         }
@@ -77,7 +77,7 @@ impl UnobservedRestarts {
 impl Rollbacks {
     /// Generates rollbacks within the fault phase for a group of `members` nodes. `unit` is the
     /// election timeout.
-    pub(super) fn draw(
+    pub(super) fn generate(
         streams: &Streams,
         members: u32,
         unit: Duration,
@@ -95,7 +95,7 @@ impl Rollbacks {
             let copied = at + between(rng, Duration::ZERO, unit * 4);
             let restarted = copied + between(rng, Duration::ZERO, unit * 8);
             let rolled_back = restarted + down + between(rng, unit / 4, unit * 8);
-            let unobserved = UnobservedRestarts::draw(unobserved, unit);
+            let unobserved = UnobservedRestarts::generate(unobserved, unit);
             at = rolled_back + down + unobserved.lasts() + between(rng, unit, unit * 16);
             if at >= end {
                 let others = others.collect();

@@ -9,7 +9,7 @@ use smalti_sim::rng::{below, chance};
 pub(super) const MIXED_PPM: u32 = 400_000;
 
 /// Generates the settings for one start. No setting makes the member slower than its peers expect.
-pub(super) fn draw(common: &Config, rng: &mut ChaCha8Rng) -> Config {
+pub(super) fn generate(common: &Config, rng: &mut ChaCha8Rng) -> Config {
     let mut config = common.clone();
     if chance(rng, 500_000) {
         config.heartbeat_interval /= 2;

@@ -37,15 +37,16 @@ fn bridge(nodes: &[NodeIndex]) -> Vec<(NodeIndex, NodeIndex)> {
     pairs(nodes, |one, other| one < middle && middle < other)
 }
 
-/// Returns the pairs of distinct nodes whose positions satisfy `disconnected`, lower position first.
+/// Returns the pairs of distinct nodes whose positions satisfy `disconnected`, lower position
+/// first.
 fn pairs(
     nodes: &[NodeIndex],
     disconnected: impl Fn(usize, usize) -> bool,
 ) -> Vec<(NodeIndex, NodeIndex)> {
     let mut pairs = Vec::new();
-    for (place, one) in nodes.iter().enumerate() {
-        for (other_place, other) in nodes.iter().enumerate().skip(place + 1) {
-            if disconnected(place, other_place) {
+    for (index, one) in nodes.iter().enumerate() {
+        for (other_index, other) in nodes.iter().enumerate().skip(index + 1) {
+            if disconnected(index, other_index) {
                 pairs.push((*one, *other));
             }
         }
@@ -58,8 +59,8 @@ fn shuffled(rng: &mut ChaCha8Rng, nodes: u32) -> Vec<NodeIndex> {
     let mut left: Vec<NodeIndex> = (0..nodes).map(NodeIndex).collect();
     let mut order = Vec::new();
     while !left.is_empty() {
-        let place = below(rng, left.len() as u64) as usize;
-        order.push(left.remove(place));
+        let index = below(rng, left.len() as u64) as usize;
+        order.push(left.remove(index));
     }
     order
 }
@@ -100,11 +101,11 @@ pub(super) fn check_availability(
         // The middle node reaches all nodes and must be eligible to lead, because neither half may
         // have a majority.
         let may_lead = order.iter().position(|node| may_lead(sim, *node));
-        let Some(place) = may_lead else {
+        let Some(index) = may_lead else {
             return Ok(());
         };
         let middle = order.len() / 2;
-        order.swap(place, middle);
+        order.swap(index, middle);
         bridge(&order)
     };
     let can_elect_leader =
@@ -119,7 +120,7 @@ pub(super) fn check_availability(
     let idle_timeout = environment.setup.bonds.idle_timeout;
     let limit = limit(sim, &environment.setup.preferences);
     let shape = if is_ring { "ring" } else { "bridge" };
-    let place = format!("in a {shape} of {order:?}");
+    let index = format!("in a {shape} of {order:?}");
     // Until the idle timeout, some nodes still consider themselves connected.
     sim.run_until(sim.now() + idle_timeout);
     // A configuration change may have been in progress when the links failed, so the new voters may
@@ -130,7 +131,7 @@ pub(super) fn check_availability(
         return Ok(());
     }
     for node in (0..nodes).map(NodeIndex) {
-        check_write_and_read(sim, node, limit).map_err(|cause| format!("{place} {cause}"))?;
+        check_write_and_read(sim, node, limit).map_err(|cause| format!("{index} {cause}"))?;
     }
     let (environment, _) = sim.environment_mut();
     environment
@@ -143,7 +144,7 @@ pub(super) fn check_availability(
     if before.is_none() || before != after {
         let states = describe(sim);
         return Err(format!(
-            "{place} the leader was {before:?}, but {steady:?} later it is {after:?}; {states}"
+            "{index} the leader was {before:?}, but {steady:?} later it is {after:?}; {states}"
         ));
     }
     sim.apply(Fault::RepairAll);

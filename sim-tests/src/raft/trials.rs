@@ -58,7 +58,7 @@ pub(super) struct ExtraFaults {
 impl ExtraFaults {
     /// Generates the faults for a group of `members` nodes, and adjusts `config` if a class
     /// requires it.
-    pub(super) fn draw(streams: &Streams, members: u32, config: &mut Config) -> Self {
+    pub(super) fn generate(streams: &Streams, members: u32, config: &mut Config) -> Self {
         let unit = config.election_timeout;
         let churn = |label: &str, ppm| {
             let mut rng = streams.stream(label);
@@ -89,8 +89,8 @@ impl ExtraFaults {
             config.log_window = below(rng, config.snapshot_interval * 2);
         }
         let rng = &mut streams.stream("plan/beginning");
-        let drawn = below(rng, 100);
-        let creation = match drawn {
+        let sampled = below(rng, 100);
+        let creation = match sampled {
             0..12 if members > 2 => CreationMode::Alone,
             12..22 if members > 1 => split_members(rng, members, config),
             _ => CreationMode::Together,
@@ -98,14 +98,14 @@ impl ExtraFaults {
         let rng = &mut streams.stream("plan/far apart");
         let slow_reconnect = match &creation {
             CreationMode::Partitioned(.., from) if chance(rng, 400_000) => {
-                Some(SlowReconnect::draw(rng, unit, *from))
+                Some(SlowReconnect::generate(rng, unit, *from))
             }
             _ => None,
         };
         let rng = &mut streams.stream("plan/slow founder");
         let may_forget = creation == CreationMode::Alone && config.storage == StorageClass::Durable;
         let slow_creator =
-            (may_forget && chance(rng, 500_000)).then(|| draw_slow_creator(rng, unit));
+            (may_forget && chance(rng, 500_000)).then(|| generate_slow_creator(rng, unit));
         Self {
             creation,
             slow_reconnect,
@@ -120,48 +120,48 @@ impl ExtraFaults {
 
     /// Generates the faults for two partitions that create separate generations and then meet,
     /// usually with high latency.
-    pub(super) fn draw_meeting(streams: &Streams, members: u32, config: &mut Config) -> Self {
-        let mut extra = Self::draw(streams, members, config);
+    pub(super) fn generate_meeting(streams: &Streams, members: u32, config: &mut Config) -> Self {
+        let mut extra = Self::generate(streams, members, config);
         let unit = config.election_timeout;
         let rng = &mut streams.stream("plan/meeting");
         let creation = split_members(rng, members, config);
         let is_far = chance(rng, 800_000);
         extra.slow_reconnect = match &creation {
             CreationMode::Partitioned(.., from) if is_far => {
-                Some(SlowReconnect::draw(rng, unit, *from))
+                Some(SlowReconnect::generate(rng, unit, *from))
             }
             _ => None,
         };
         extra.creation = creation;
         // Some members that have a seal may crash before they see it committed.
-        extra.majorities = chance(rng, 600_000).then(|| draw_majorities(rng, unit));
+        extra.majorities = chance(rng, 600_000).then(|| generate_majorities(rng, unit));
         extra.slow_creator = None;
         extra
     }
 
     /// Generates the faults for an in-memory group that repeatedly loses its majority.
-    pub(super) fn draw_losses(streams: &Streams, members: u32, config: &mut Config) -> Self {
+    pub(super) fn generate_losses(streams: &Streams, members: u32, config: &mut Config) -> Self {
         config.storage = StorageClass::Volatile;
-        let extra = Self::draw(streams, members, config);
+        let extra = Self::generate(streams, members, config);
         let unit = config.election_timeout;
         let rng = &mut streams.stream("plan/losses");
         // The delay is short enough that a recovery without proof may overtake one with proof.
         config.recover_after = chance(rng, 750_000).then(|| between(rng, unit, unit * 3));
         Self {
-            majorities: Some(draw_majorities(rng, unit)),
+            majorities: Some(generate_majorities(rng, unit)),
             ..extra
         }
     }
 
     /// Generates the faults for a durable group that a single node with a slow disk creates.
-    pub(super) fn draw_alone(streams: &Streams, members: u32, config: &mut Config) -> Self {
+    pub(super) fn generate_alone(streams: &Streams, members: u32, config: &mut Config) -> Self {
         config.storage = StorageClass::Durable;
-        let extra = Self::draw(streams, members, config);
+        let extra = Self::generate(streams, members, config);
         let rng = &mut streams.stream("plan/alone");
         Self {
             creation: CreationMode::Alone,
             slow_reconnect: None,
-            slow_creator: Some(draw_slow_creator(rng, config.election_timeout)),
+            slow_creator: Some(generate_slow_creator(rng, config.election_timeout)),
             ..extra
         }
     }
@@ -214,7 +214,7 @@ impl ExtraFaults {
 
 impl SlowReconnect {
     /// Generates the period for partitions that reconnect at `from`.
-    fn draw(rng: &mut ChaCha8Rng, unit: Duration, from: SimTime) -> Self {
+    fn generate(rng: &mut ChaCha8Rng, unit: Duration, from: SimTime) -> Self {
         Self {
             latency: Latency::constant(between(rng, unit / 2, unit * 3 / 2)),
             until: from + unit * 10 + between(rng, Duration::ZERO, unit * 20),
@@ -223,14 +223,14 @@ impl SlowReconnect {
 }
 
 /// Generates the timing of frequent majority crashes.
-fn draw_majorities(rng: &mut ChaCha8Rng, unit: Duration) -> Churn {
+fn generate_majorities(rng: &mut ChaCha8Rng, unit: Duration) -> Churn {
     Churn {
         every: between(rng, unit, unit * 6),
         lasts: between(rng, unit, unit * 4),
     }
 }
 
-fn draw_slow_creator(rng: &mut ChaCha8Rng, unit: Duration) -> Churn {
+fn generate_slow_creator(rng: &mut ChaCha8Rng, unit: Duration) -> Churn {
     Churn {
         every: between(rng, unit * 2, unit * 8),
         lasts: between(rng, unit / 2, unit * 2),
@@ -348,7 +348,7 @@ pub(super) fn slow_creator(rng: &mut ChaCha8Rng, lasts: Duration) -> Vec<(Durati
 }
 
 /// Generates the time for which drivers batch inputs before they poll outputs.
-pub(super) fn draw_batch_window(streams: &Streams) -> Duration {
+pub(super) fn generate_batch_window(streams: &Streams) -> Duration {
     let rng = &mut streams.stream("plan/driver");
     if chance(rng, 200_000) {
         between(rng, Duration::from_micros(10), Duration::from_millis(10))

@@ -24,7 +24,7 @@ pub(super) struct Watch {
     /// The node from which the member last requested a snapshot chunk.
     pub(super) fetches_from: Option<NodeIndex>,
     /// The peers that the member is looking for since its group lost its quorum.
-    pub(super) sought: BTreeSet<PeerId>,
+    pub(super) missing_peers: BTreeSet<PeerId>,
 }
 
 impl Watch {
@@ -44,9 +44,9 @@ impl RaftCluster {
         let status = machine.status();
         let host = self.harness.node_mut(&peer(node));
         let watch = &mut self.watches[node.0 as usize];
-        watch.sought.clear();
+        watch.missing_peers.clear();
         if !host.has_left() {
-            watch.sought.extend(status.missing_peers);
+            watch.missing_peers.extend(status.missing_peers);
         } else if host.departed.is_none() {
             host.departed = machine.departed_member(Incarnation::from_rng(&mut self.departed_rng));
         }

@@ -34,7 +34,7 @@ pub async fn the_code_and_the_reason_of_a_close_are_seen_by_the_peer(world: Tran
 /// A close fails all pending operations, and later operations fail immediately.
 pub async fn close_fails_pending_operations(world: TransportEnv) {
     let pair = ConnectedPair::start(&world).await;
-    let ((mut send, mut recv), _kept) = pair.stream().await;
+    let ((mut send, mut recv), _held) = pair.stream().await;
     let connection = &pair.a_to_b;
     let waiting = join(
         join(connection.accept(), connection.read_datagram()),

@@ -167,7 +167,7 @@ pub async fn simultaneous_dials_both_succeed(world: TransportEnv) {
         TestEndpoint::start(&world, "b").await,
     );
     let dials = join(a.connect(&b, ECHO), b.connect(&a, ECHO));
-    let ((first, _kept), (second, _too)) = a.within("the dials", dials).await;
+    let ((first, _held), (second, _too)) = a.within("the dials", dials).await;
     assert_eq!(first.peer(), b.key.peer_id());
     assert_eq!(second.peer(), a.key.peer_id());
     assert_eq!(first.close_reason(), None);

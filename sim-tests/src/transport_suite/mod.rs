@@ -150,8 +150,8 @@ impl TestEndpoint {
     }
 
     /// Returns the output of `future`, or panics after the suite's timeout.
-    async fn within<T>(&self, what: &str, future: impl Future<Output = T>) -> T {
-        within(&*self.runtime, what, future).await
+    async fn within<T>(&self, description: &str, future: impl Future<Output = T>) -> T {
+        within(&*self.runtime, description, future).await
     }
 }
 
@@ -195,11 +195,11 @@ impl ConnectedPair {
     }
 }
 
-async fn within<T>(clock: &dyn Runtime, what: &str, future: impl Future<Output = T>) -> T {
+async fn within<T>(clock: &dyn Runtime, description: &str, future: impl Future<Output = T>) -> T {
     let deadline = clock.now() + TIMEOUT;
     smalti_core::select! {
         output = future => output,
-        () = clock.sleep_until(deadline, "bound of the suite") => panic!("timed out waiting for {what}"),
+        () = clock.sleep_until(deadline, "bound of the suite") => panic!("timed out waiting for {description}"),
     }
 }
 

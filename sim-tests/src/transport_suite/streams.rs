@@ -144,10 +144,10 @@ pub async fn a_dropped_receiver_stops_the_stream(world: TransportEnv) {
 /// Operations on a locally closed half fail immediately with a distinct error.
 pub async fn closed_half_rejects_reads_and_writes(world: TransportEnv) {
     let pair = ConnectedPair::start(&world).await;
-    let ((mut finished, mut stopped), _kept) = pair.stream().await;
+    let ((mut finished, mut stopped), _held) = pair.stream().await;
     finished.finish();
     stopped.stop(CODE);
-    let ((mut reset, _recv), _kept_too) = pair.stream().await;
+    let ((mut reset, _recv), _also_held) = pair.stream().await;
     reset.reset(CODE);
     assert_eq!(
         try_write(&mut *finished, pattern(1)).await,
@@ -216,7 +216,7 @@ pub async fn backpressure_blocks_only_the_unread_stream(world: TransportEnv) {
 pub async fn many_streams_run_concurrently_in_both_directions(world: TransportEnv) {
     const COUNT: usize = 32;
     let pair = ConnectedPair::start(&world).await;
-    let ask = |connection: &std::sync::Arc<dyn Connection>, n: usize| {
+    let send_request = |connection: &std::sync::Arc<dyn Connection>, n: usize| {
         let connection = connection.clone();
         async move {
             let (mut send, mut recv) = connection.open().await.unwrap();
@@ -234,12 +234,12 @@ pub async fn many_streams_run_concurrently_in_both_directions(world: TransportEn
             send.finish();
         }
     };
-    let asked = join(
-        join_all((0..COUNT).map(|n| ask(&pair.a_to_b, n))),
-        join_all((0..COUNT).map(|n| ask(&pair.b_to_a, n))),
+    let requests = join(
+        join_all((0..COUNT).map(|n| send_request(&pair.a_to_b, n))),
+        join_all((0..COUNT).map(|n| send_request(&pair.b_to_a, n))),
     );
     let answered = join(answer(pair.a_to_b.clone()), answer(pair.b_to_a.clone()));
-    pair.a.within("the streams", join(asked, answered)).await;
+    pair.a.within("the streams", join(requests, answered)).await;
 }
 
 /// Two nodes can plausibly have this many subscriptions between them.

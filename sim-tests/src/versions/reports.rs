@@ -43,7 +43,7 @@ pub struct ReportLog {
     acknowledged: BTreeMap<(CountTarget, u32), u64>,
     holds: BTreeMap<(CountTarget, u32), Counts>,
     /// The number of heartbeats per receiver and sender since the last [mark](Self::mark).
-    heard: BTreeMap<(u32, u32), u64>,
+    heartbeats: BTreeMap<(u32, u32), u64>,
     /// The result of the latest new command.
     tried: Option<Option<String>>,
     failure: Option<String>,
@@ -84,21 +84,21 @@ impl ReportLog {
             NodeReport::Acknowledged(target, number) => {
                 self.acknowledged.insert((target, node), number + 1);
             }
-            NodeReport::Heard(writer) => *self.heard.entry((node, writer)).or_default() += 1,
+            NodeReport::Heard(writer) => *self.heartbeats.entry((node, writer)).or_default() += 1,
             NodeReport::Holds(target, counts) => {
                 self.holds.insert((target, node), counts);
             }
             NodeReport::Tried(refused) => self.tried = Some(refused),
-            NodeReport::Failed(why) => {
+            NodeReport::Failed(reason) => {
                 self.failure
-                    .get_or_insert_with(|| format!("node {node}: {why}"));
+                    .get_or_insert_with(|| format!("node {node}: {reason}"));
             }
         }
     }
 
     /// Returns a snapshot of the acknowledged counts, and resets the heartbeat counts.
     pub fn mark(&mut self) -> Mark {
-        self.heard.clear();
+        self.heartbeats.clear();
         Mark(self.acknowledged.clone())
     }
 
@@ -107,8 +107,8 @@ impl ReportLog {
     #[must_use]
     pub fn is_settled(&self, nodes: u32, Mark(before): &Mark) -> bool {
         (0..nodes).all(|node| {
-            let receives_from_all =
-                (0..nodes).all(|other| other == node || self.heard.contains_key(&(node, other)));
+            let receives_from_all = (0..nodes)
+                .all(|other| other == node || self.heartbeats.contains_key(&(node, other)));
             let counts =
                 |target| self.acknowledged.get(&(target, node)) > before.get(&(target, node));
             let holds_all = before.iter().all(|((target, writer), next)| {

@@ -220,10 +220,10 @@ impl RollingRun {
         // All hosts run the new version, so the new command must be accepted. The last host may not
         // have announced its version to every node yet.
         let begun = self.control.elapsed();
-        while let Some(why) = self.try_new_command().await? {
+        while let Some(reason) = self.try_new_command().await? {
             if self.control.elapsed() - begun > GAP_MAX {
                 return Err(format!(
-                    "all voters know the new command, but it was rejected: {why}"
+                    "all voters know the new command, but it was rejected: {reason}"
                 ));
             }
         }
@@ -233,8 +233,8 @@ impl RollingRun {
 
     /// Checks that a new command is rejected.
     async fn expect_rejection(&self, when: &str) -> Result<(), String> {
-        let why = self.try_new_command().await?;
-        why.map(drop).ok_or_else(|| {
+        let reason = self.try_new_command().await?;
+        reason.map(drop).ok_or_else(|| {
             format!("{when}: the group executed a command that a voter does not know")
         })
     }

@@ -179,7 +179,7 @@ fn durable_group_without_disks_reports_the_command_that_creates_it() {
 fn old_durable_data_survives_a_newer_generation_with_more_voters() {
     let setup = DeploymentSetup {
         replicas: 1,
-        patience: seconds(30),
+        intervention_delay: seconds(30),
         ..defaults(Layout::Mdns, durable())
     };
     run(0, &setup, async |cluster| {

@@ -328,7 +328,7 @@ fn nodes_without_a_list_start_while_the_first_is_partitioned() {
     {
         let setup = DeploymentSetup {
             layout: Layout::Mdns,
-            patience: seconds(30),
+            intervention_delay: seconds(30),
             ..setup
         };
         row(
@@ -525,7 +525,7 @@ fn two_disks_of_three_are_lost() {
 #[test]
 fn the_old_disks_return_after_a_recovery() {
     let setup = DeploymentSetup {
-        patience: seconds(20),
+        intervention_delay: seconds(20),
         ..durable()
     };
     let expected = within(PLANNED)

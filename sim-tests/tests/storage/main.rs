@@ -54,9 +54,9 @@ fn read(disk: &SimDisk) -> Result<Contents, StorageError> {
 #[test]
 fn store_is_bound_to_the_key_it_was_created_with() {
     let disk = SimDisk::new(&smalti_sim::rng::Streams::new(1));
-    let open = |given: Option<&SecretKey>| {
+    let open = |configured_key: Option<&SecretKey>| {
         let mount = Arc::clone(&disk.mount());
-        let store = RedbStorage::open(mount, given, || SecretKey::from("fresh"));
+        let store = RedbStorage::open(mount, configured_key, || SecretKey::from("fresh"));
         store.map(|store| store.secret_key().peer_id())
     };
     let created = open(Some(&key()));

@@ -433,7 +433,7 @@ mod tests {
     #[test]
     fn ids_are_ordered_bytewise() {
         let with =
-            |place: usize, byte| std::array::from_fn(|at| if at == place { byte } else { 1 });
+            |index: usize, byte| std::array::from_fn(|at| if at == index { byte } else { 1 });
         let ids: Vec<[u8; 32]> = (0..32)
             .flat_map(|at| [with(at, 0), with(at, 255)])
             .collect();

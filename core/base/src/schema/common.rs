@@ -114,14 +114,14 @@ impl<'s> SchemaIntersection<'s> {
                 .contains(&(at as u32, variant as u32, field as u32))
         };
         let fields = names.iter().zip(shapes).enumerate();
-        let kept: Vec<_> = fields
+        let retained: Vec<_> = fields
             .filter_map(|(field, (name, shape))| {
                 let there = others.iter().position(|other| other == name);
-                let is_kept = there.is_some() || !is_filled(field);
-                is_kept.then(|| (name, shape, there.and_then(|at| counterpart.get(at))))
+                let is_retained = there.is_some() || !is_filled(field);
+                is_retained.then(|| (name, shape, there.and_then(|at| counterpart.get(at))))
             })
             .collect();
-        let fields = kept.into_iter();
+        let fields = retained.into_iter();
         let fields = fields.map(|(name, shape, other)| (name.clone(), self.shape(shape, other)));
         let (names, shapes) = fields.unzip();
         Shape::Fields(names, shapes)

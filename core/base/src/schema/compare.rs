@@ -9,16 +9,16 @@ use super::shape::{Body, Name, Schema, Shape};
 /// different lengths unfold to the product of these lengths, however shallow each schema is.
 const DEPTH_MAX: usize = 128;
 
-/// Returns the first difference between two schemas. `what` is the root of the path if the type has
-/// no name.
-pub fn difference(there: &Schema, here: &Schema, what: &str) -> Difference {
+/// Returns the first difference between two schemas. `fallback_name` is the root of the path if the
+/// type has no name.
+pub fn difference(there: &Schema, here: &Schema, fallback_name: &str) -> Difference {
     let mut comparison = Comparison {
         there,
         here,
         compared: BTreeSet::new(),
         depth: 0,
     };
-    let root = there.name().unwrap_or(what);
+    let root = there.name().unwrap_or(fallback_name);
     match comparison.compare(&there.root, &here.root) {
         Err(trouble) => match trouble.into_read_error(root) {
             ReadError::Differs(difference) => difference,
@@ -125,15 +125,15 @@ impl<'s> Comparison<'s> {
         let find = |among: &[(&'s Name, &'s Shape)], name: &Name| {
             among.iter().position(|(other, _)| *other == name)
         };
-        for (place, (name, shape)) in there.iter().enumerate() {
+        for (position, (name, shape)) in there.iter().enumerate() {
             let compared = match find(here, name) {
                 None => Err(ResolveError::differs(self.there.describe(shape), "missing")),
                 Some(at) => self
                     .compare(shape, here[at].1)
-                    .and_then(|()| match at == place {
+                    .and_then(|()| match at == position {
                         true => Ok(()),
                         false => Err(ResolveError::differs(
-                            format!("position {place}"),
+                            format!("position {position}"),
                             format!("position {at}"),
                         )),
                     }),
@@ -144,7 +144,7 @@ impl<'s> Comparison<'s> {
             // An insertion shifts all later entries. Report the insertion instead of the shift.
             let added = here
                 .iter()
-                .take(place + 1)
+                .take(position + 1)
                 .find(|(name, _)| find(there, name).is_none());
             match added {
                 Some((name, shape)) => {

@@ -69,7 +69,7 @@ impl Copier {
             empty_parts: self.empty_parts,
             is_undescribed: false,
         };
-        let copied = values.next_with_seed(copy.place(&writer.root), depth);
+        let copied = values.next_with_seed(copy.seed_for(&writer.root), depth);
         self.empty_parts = copy.empty_parts;
         copied.map_err(|error| match copy.is_undescribed {
             true => CopyError::SchemaRequired,
@@ -93,7 +93,7 @@ struct CopySeed<'c, 's, 'o> {
 }
 
 impl<'s, 'o> CopyState<'s, 'o> {
-    const fn place(&mut self, shape: &'s Shape) -> CopySeed<'_, 's, 'o> {
+    const fn seed_for(&mut self, shape: &'s Shape) -> CopySeed<'_, 's, 'o> {
         CopySeed { copy: self, shape }
     }
 
@@ -159,8 +159,8 @@ impl<'s> CopySeed<'_, 's, '_> {
             Primitive::F64 => copy.put(&f64::deserialize(from)?),
             Primitive::Char => copy.put(&char::deserialize(from)?),
             Primitive::Unit => <()>::deserialize(from),
-            Primitive::Text => from.deserialize_str(copy.place(self.shape)),
-            Primitive::Bytes => from.deserialize_bytes(copy.place(self.shape)),
+            Primitive::Text => from.deserialize_str(copy.seed_for(self.shape)),
+            Primitive::Bytes => from.deserialize_bytes(copy.seed_for(self.shape)),
             Primitive::Identifier | Primitive::Any | Primitive::Ignored => Err(copy.undescribed()),
         }
     }
@@ -176,7 +176,7 @@ impl<'de> DeserializeSeed<'de> for CopySeed<'_, '_, '_> {
             Shape::Sequence(_) => from.deserialize_seq(self),
             Shape::Map(..) => from.deserialize_map(self),
             Shape::Type(at) => match self.copy.schema.types.get(*at).map(|it| &it.body) {
-                Some(Body::Struct(shape)) => self.copy.place(shape).copy_body(from),
+                Some(Body::Struct(shape)) => self.copy.seed_for(shape).copy_body(from),
                 Some(Body::Enum(_)) => from.deserialize_enum("", &[], self),
                 None => Err(self.copy.undescribed()),
             },
@@ -211,21 +211,21 @@ impl<'de> Visitor<'de> for CopySeed<'_, '_, '_> {
         let Shape::Option(shape) = self.shape else {
             return Err(self.copy.undescribed());
         };
-        self.copy.place(shape).deserialize(inside)
+        self.copy.seed_for(shape).deserialize(inside)
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, inside: D) -> Result<(), D::Error> {
         let Shape::Newtype(shape) = self.shape else {
             return Err(self.copy.undescribed());
         };
-        self.copy.place(shape).deserialize(inside)
+        self.copy.seed_for(shape).deserialize(inside)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut from: A) -> Result<(), A::Error> {
         let Shape::Sequence(shape) = self.shape else {
             for part in 0..self.parts().unwrap_or_default() {
                 let before = self.copy.to.len();
-                from.next_element_seed(self.copy.place(self.part(part)))?;
+                from.next_element_seed(self.copy.seed_for(self.part(part)))?;
                 if self.copy.to.len() == before {
                     let left = self.copy.empty_parts.checked_sub(1);
                     self.copy.empty_parts = left.ok_or_else(|| self.copy.undescribed())?;
@@ -240,7 +240,7 @@ impl<'de> Visitor<'de> for CopySeed<'_, '_, '_> {
             self.copy.put(&len)?;
         }
         let mut count = 0_usize;
-        while from.next_element_seed(self.copy.place(shape))?.is_some() {
+        while from.next_element_seed(self.copy.seed_for(shape))?.is_some() {
             count += 1;
         }
         match len {
@@ -254,8 +254,8 @@ impl<'de> Visitor<'de> for CopySeed<'_, '_, '_> {
             return Err(self.copy.undescribed());
         };
         self.copy.put(&len)?;
-        while from.next_key_seed(self.copy.place(key))?.is_some() {
-            from.next_value_seed(self.copy.place(value))?;
+        while from.next_key_seed(self.copy.seed_for(key))?.is_some() {
+            from.next_value_seed(self.copy.seed_for(value))?;
         }
         Ok(())
     }
@@ -273,10 +273,12 @@ impl<'de> Visitor<'de> for CopySeed<'_, '_, '_> {
             return Err(A::Error::custom("unknown variant"));
         };
         self.copy.put(&index)?;
-        let inside = self.copy.place(shape);
+        let inside = self.copy.seed_for(shape);
         match (inside.parts(), shape) {
             (Some(len), _) => content.tuple_variant(len, inside),
-            (None, Shape::Newtype(shape)) => content.newtype_variant_seed(inside.copy.place(shape)),
+            (None, Shape::Newtype(shape)) => {
+                content.newtype_variant_seed(inside.copy.seed_for(shape))
+            }
             (None, Shape::Primitive(Primitive::Unit)) => content.unit_variant(),
             _ => Err(inside.copy.undescribed()),
         }

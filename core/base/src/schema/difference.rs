@@ -202,8 +202,8 @@ impl ResolveError {
         Self::from(ResolveErrorKind::Malformed(error))
     }
 
-    /// Completes a mismatch with descriptions of the encoded and requested types. `has_dynamic_parts`
-    /// is true if the elements depend on the value, as in a sequence or a map.
+    /// Completes a mismatch with descriptions of the encoded and requested types.
+    /// `has_dynamic_parts` is true if the elements depend on the value, as in a sequence or a map.
     pub(super) fn with_descriptions(
         mut self,
         describe_encoded: impl FnOnce() -> String,

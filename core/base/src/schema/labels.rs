@@ -163,19 +163,19 @@ impl<'a> NameRecorder<'a> {
         let Some(body) = node.bodies.get(index) else {
             return (None, UNKNOWN_SHAPE);
         };
-        let place = (*at, index);
-        found.bodies.entry(place).or_default().variant = Some(name);
-        (Some(place), body)
+        let variant_key = (*at, index);
+        found.bodies.entry(variant_key).or_default().variant = Some(name);
+        (Some(variant_key), body)
     }
 
-    fn parts(self, (place, shape): (Option<(usize, usize)>, &'a Shape)) -> FieldRecorder<'a> {
+    fn parts(self, (variant_key, shape): (Option<(usize, usize)>, &'a Shape)) -> FieldRecorder<'a> {
         let shapes = match shape {
             Shape::Tuple(_, shapes) | Shape::Fields(_, shapes) => shapes,
             _ => &[][..],
         };
         FieldRecorder {
             writer: self,
-            place,
+            variant_key,
             shapes,
             names: Vec::new(),
         }
@@ -192,7 +192,7 @@ impl<'a> NameRecorder<'a> {
 /// Records the fields of a struct or the elements of a tuple.
 struct FieldRecorder<'a> {
     writer: NameRecorder<'a>,
-    place: Option<(usize, usize)>,
+    variant_key: Option<(usize, usize)>,
     shapes: &'a [Shape],
     names: Vec<&'static str>,
 }
@@ -205,9 +205,9 @@ impl FieldRecorder<'_> {
     }
 
     fn record(self) {
-        if let Some(place) = self.place {
+        if let Some(variant_key) = self.variant_key {
             let mut found = self.writer.context.found.borrow_mut();
-            let label = found.bodies.entry(place).or_default();
+            let label = found.bodies.entry(variant_key).or_default();
             if label.fields.len() < self.names.len() {
                 label.fields = self.names;
             }

@@ -99,8 +99,8 @@ impl<'s> ValuePair<'_, 's> {
         depth: u32,
     ) -> Result<Option<&'s Shape>, ResolveError> {
         let (sent, back) = (self.sent.rest, self.back.rest);
-        self.sent.place(shape, depth).skip()?;
-        self.back.place(shape, depth).skip()?;
+        self.sent.deserializer(shape, depth).skip()?;
+        self.back.deserializer(shape, depth).skip()?;
         let sent = &sent[..sent.len() - self.sent.rest.len()];
         let back = &back[..back.len() - self.back.rest.len()];
         Ok((sent != back).then_some(shape))

@@ -244,7 +244,7 @@ impl<'t> Recaster<'t> {
                 Some((_, at)) => {
                     for shape in &shapes[next..at] {
                         starts.push(source.rest);
-                        source.place(shape, depth).skip()?;
+                        source.deserializer(shape, depth).skip()?;
                     }
                     starts.push(source.rest);
                     self.write(source, &shapes[at], to, depth)
@@ -259,7 +259,7 @@ impl<'t> Recaster<'t> {
             written.map_err(|trouble| trouble.within(PathSegment::Field(name.clone())))?;
         }
         let mut left = shapes[starts.len()..].iter();
-        left.try_for_each(|shape| source.place(shape, depth).skip())
+        left.try_for_each(|shape| source.deserializer(shape, depth).skip())
     }
 
     /// Writes an integer as the primitive `kind`. Returns `false` if it is out of range.

@@ -53,14 +53,14 @@ impl<'de, 's> ValueDeserializer<'_, 'de, 's> {
     /// Returns the content like [`open`](Self::open), after unwrapping any options. Fails for
     /// `None`.
     #[inline]
-    fn open_options(&mut self, asked: &'static str) -> Result<Content<'s>, ResolveError> {
+    fn open_options(&mut self, expected: &'static str) -> Result<Content<'s>, ResolveError> {
         loop {
             match self.open()? {
                 Content::Option(inner) => self.shape = inner,
                 content => return Ok(content),
             }
             if !self.source.take::<bool>()? {
-                return Err(ResolveError::differs("nothing", asked));
+                return Err(ResolveError::differs("nothing", expected));
             }
         }
     }
@@ -82,24 +82,23 @@ impl<'de, 's> ValueDeserializer<'_, 'de, 's> {
         let content = self.open()?;
         let depth = self.depth;
         let source = self.source;
-        let mut pass = |shape| source.place(shape, depth).skip();
+        let mut pass = |shape| source.deserializer(shape, depth).skip();
         match content {
             Content::Primitive(primitive) => source.skip_primitive(primitive),
             Content::Option(inner) => match source.take()? {
-                true => source.place(inner, depth).skip(),
+                true => source.deserializer(inner, depth).skip(),
                 false => Ok(()),
             },
-            Content::Sequence(inner) => {
-                (0..source.take::<usize>()?).try_for_each(|_| source.place(inner, depth).skip())
-            }
+            Content::Sequence(inner) => (0..source.take::<usize>()?)
+                .try_for_each(|_| source.deserializer(inner, depth).skip()),
             Content::Map(key, value) => (0..source.take::<usize>()?).try_for_each(|_| {
-                source.place(key, depth).skip()?;
-                source.place(value, depth).skip()
+                source.deserializer(key, depth).skip()?;
+                source.deserializer(value, depth).skip()
             }),
             Content::Parts(parts) => (0..parts.len()).try_for_each(|part| pass(parts.get(part))),
             Content::Fields(_, shapes) => shapes.iter().try_for_each(pass),
             Content::Enum(variants) => match source.variant(variants)?.content {
-                Some(shape) => source.place(shape, depth).skip(),
+                Some(shape) => source.deserializer(shape, depth).skip(),
                 None => Ok(()),
             },
             Content::Unknown => Err(ResolveError::unknown()),
@@ -110,17 +109,17 @@ impl<'de, 's> ValueDeserializer<'_, 'de, 's> {
     fn visit<V: Visitor<'de>>(
         mut self,
         visitor: V,
-        asked: &'static str,
+        expected: &'static str,
     ) -> Result<V::Value, ResolveError> {
         let content = self.open()?;
-        self.visit_content(content, visitor, asked)
+        self.visit_content(content, visitor, expected)
     }
 
     fn visit_content<V: Visitor<'de>>(
         self,
         content: Content<'s>,
         visitor: V,
-        asked: &'static str,
+        expected: &'static str,
     ) -> Result<V::Value, ResolveError> {
         let Self {
             source,
@@ -132,11 +131,12 @@ impl<'de, 's> ValueDeserializer<'_, 'de, 's> {
         let visited = match content {
             Content::Primitive(primitive) => source.visit_primitive(primitive, visitor),
             Content::Option(inner) => match source.take()? {
-                true => return source.place(inner, depth).visit(visitor, asked),
+                true => return source.deserializer(inner, depth).visit(visitor, expected),
                 false => {
                     let visited: Result<_, ResolveError> = visitor.visit_unit();
-                    return visited
-                        .map_err(|it| it.with_descriptions(|| "nothing".to_owned(), asked, false));
+                    return visited.map_err(|it| {
+                        it.with_descriptions(|| "nothing".to_owned(), expected, false)
+                    });
                 }
             },
             Content::Sequence(inner) => {
@@ -164,7 +164,8 @@ impl<'de, 's> ValueDeserializer<'_, 'de, 's> {
             }
             Content::Unknown => Err(ResolveError::unknown()),
         };
-        visited.map_err(|it| it.with_descriptions(|| schema.describe(shape), asked, has_own_parts))
+        visited
+            .map_err(|it| it.with_descriptions(|| schema.describe(shape), expected, has_own_parts))
     }
 
     /// Passes the value to a visitor that expects a sequence. A byte string is a sequence of `u8`.
@@ -185,18 +186,18 @@ impl<'de, 's> ValueDeserializer<'_, 'de, 's> {
     fn visit_float<V: Visitor<'de>>(
         mut self,
         visitor: V,
-        asked: &'static str,
+        expected: &'static str,
         is_lossless: fn(f64) -> bool,
     ) -> Result<V::Value, ResolveError> {
-        let content = self.open_options(asked)?;
+        let content = self.open_options(expected)?;
         let Content::Primitive(primitive) = content else {
-            return self.visit_content(content, visitor, asked);
+            return self.visit_content(content, visitor, expected);
         };
         let (number, size) = match self.source.integer(primitive)? {
             Some(Integer::NonNegative(number)) => (number as f64, number),
             Some(Integer::Negative(number)) => (number as f64, number.unsigned_abs()),
             None if primitive == Primitive::F64 => (self.source.take()?, 0),
-            None => return self.visit_content(content, visitor, asked),
+            None => return self.visit_content(content, visitor, expected),
         };
         // An `f64` has 53 significant bits, which may be followed by zeros.
         let digits = size.checked_shr(size.trailing_zeros()).unwrap_or(0);
@@ -204,7 +205,7 @@ impl<'de, 's> ValueDeserializer<'_, 'de, 's> {
             visitor.visit_f64(number)
         } else {
             Err(ResolveError::custom(format_args!(
-                "{number} cannot be represented exactly as {asked}"
+                "{number} cannot be represented exactly as {expected}"
             )))
         }
     }
@@ -217,11 +218,11 @@ impl<'de, 's> Source<'de, 's> {
         seed: S,
     ) -> Result<S::Value, ResolveError> {
         let shape = &self.schema.root;
-        let value = seed.deserialize(self.place(shape, 0))?;
+        let value = seed.deserialize(self.deserializer(shape, 0))?;
         self.end().map(|()| value)
     }
 
-    pub(super) const fn place(
+    pub(super) const fn deserializer(
         &mut self,
         shape: &'s Shape,
         depth: u32,
@@ -322,12 +323,12 @@ impl<'de> SeqAccess<'de> for &mut PartsAccess<'_, 'de, '_> {
         }
         let (part, before) = (self.next, self.source.rest.len());
         self.next += 1;
-        let place = self.source.place(self.parts.get(part), self.depth);
+        let deserializer = self.source.deserializer(self.parts.get(part), self.depth);
         let step = || match self.are_elements {
             true => PathSegment::Element,
             false => PathSegment::Part(part),
         };
-        let value = seed.deserialize(place);
+        let value = seed.deserialize(deserializer);
         let value = value.map_err(|trouble| trouble.within(step()))?;
         // A zero-length element may still occupy memory, so it costs as much as one byte.
         if self.source.rest.len() == before {
@@ -380,7 +381,7 @@ impl<'de> MapAccess<'de> for &mut EntriesAccess<'_, 'de, '_> {
         let name = match &self.entries {
             Entries::Keys { left: 0, .. } => return Ok(None),
             Entries::Keys { key, .. } => {
-                let key = seed.deserialize(self.source.place(key, self.depth));
+                let key = seed.deserialize(self.source.deserializer(key, self.depth));
                 return key
                     .map(Some)
                     .map_err(|trouble| trouble.within(PathSegment::Element));
@@ -413,7 +414,7 @@ impl<'de> MapAccess<'de> for &mut EntriesAccess<'_, 'de, '_> {
                 (shape, PathSegment::Field(name.clone()))
             }
         };
-        let value = seed.deserialize(self.source.place(shape, self.depth));
+        let value = seed.deserialize(self.source.deserializer(shape, self.depth));
         value.map_err(|trouble| trouble.within(step))
     }
 
@@ -446,11 +447,11 @@ impl<'a, 'de, 's> NamedVariantAccess<'_, 'a, 'de, 's> {
     /// Decodes the content of the variant.
     fn read<T>(
         self,
-        asked: &'static str,
+        expected: &'static str,
         read: impl FnOnce(ValueDeserializer<'a, 'de, 's>) -> Result<T, ResolveError>,
     ) -> Result<T, ResolveError> {
         let content = self.content;
-        let content = content.ok_or_else(|| ResolveError::differs("a unit variant", asked));
+        let content = content.ok_or_else(|| ResolveError::differs("a unit variant", expected));
         let read = content.and_then(read);
         read.map_err(|trouble| trouble.within(PathSegment::Variant(self.name.to_owned().into())))
     }
@@ -470,7 +471,9 @@ impl<'de> VariantAccess<'de> for NamedVariantAccess<'_, '_, 'de, '_> {
         self,
         seed: S,
     ) -> Result<S::Value, ResolveError> {
-        self.read("a newtype variant", |place| seed.deserialize(place))
+        self.read("a newtype variant", |deserializer| {
+            seed.deserialize(deserializer)
+        })
     }
 
     fn tuple_variant<V: Visitor<'de>>(
@@ -478,8 +481,8 @@ impl<'de> VariantAccess<'de> for NamedVariantAccess<'_, '_, 'de, '_> {
         len: usize,
         visitor: V,
     ) -> Result<V::Value, ResolveError> {
-        self.read("a tuple variant", |place| {
-            place.deserialize_tuple(len, visitor)
+        self.read("a tuple variant", |deserializer| {
+            deserializer.deserialize_tuple(len, visitor)
         })
     }
 
@@ -488,14 +491,14 @@ impl<'de> VariantAccess<'de> for NamedVariantAccess<'_, '_, 'de, '_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, ResolveError> {
-        self.read("a struct variant", |place| {
-            place.deserialize_struct("named fields", fields, visitor)
+        self.read("a struct variant", |deserializer| {
+            deserializer.deserialize_struct("named fields", fields, visitor)
         })
     }
 }
 
 /// Implements deserializer methods that visit the value and name the requested type in errors.
-macro_rules! asked {
+macro_rules! expected {
     ($($method:ident $asked:literal)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ResolveError> {
             self.visit(visitor, $asked)
@@ -510,7 +513,7 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'_, 'de, '_> {
         false
     }
 
-    asked! {
+    expected! {
         deserialize_any "" deserialize_bool "bool" deserialize_i8 "i8" deserialize_i16 "i16" deserialize_i32 "i32"
         deserialize_i64 "i64" deserialize_i128 "i128" deserialize_u8 "u8" deserialize_u16 "u16" deserialize_u32 "u32"
         deserialize_u64 "u64" deserialize_u128 "u128" deserialize_str "String" deserialize_string "String"
@@ -538,11 +541,11 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'_, 'de, '_> {
         let depth = self.depth;
         match self.open()? {
             Content::Option(inner) => match self.source.take()? {
-                true => visitor.visit_some(self.source.place(inner, self.depth)),
+                true => visitor.visit_some(self.source.deserializer(inner, self.depth)),
                 false => visitor.visit_none(),
             },
             Content::Primitive(Primitive::Unit) => visitor.visit_none(),
-            _ => visitor.visit_some(self.source.place(self.shape, depth + 1)),
+            _ => visitor.visit_some(self.source.deserializer(self.shape, depth + 1)),
         }
     }
 
@@ -651,7 +654,7 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'_, 'de, '_> {
             }
             content => return self.visit_content(content, visitor, name),
         };
-        let content = shape.map(|shape| self.source.place(shape, self.depth));
+        let content = shape.map(|shape| self.source.deserializer(shape, self.depth));
         visitor.visit_enum(NamedVariantAccess { name, content })
     }
 

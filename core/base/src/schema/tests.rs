@@ -137,8 +137,8 @@ fn digest_changes_exactly_if_the_shape_changes() {
     ];
     let distinct: BTreeSet<_> = changed.iter().map(|(_, digest)| *digest).collect();
     assert_eq!(distinct.len(), changed.len());
-    for (what, digest) in changed {
-        assert_ne!(digest, same[0], "{what}");
+    for (description, digest) in changed {
+        assert_ne!(digest, same[0], "{description}");
     }
 }
 

@@ -14,8 +14,8 @@ pub struct Probe<'a>(&'a dyn Fn(&AnyKey) -> Ordering);
 
 impl<'a> Probe<'a> {
     /// Creates a probe from a function that compares a stored key with the search key.
-    pub fn new(place: &'a impl Fn(&AnyKey) -> Ordering) -> Self {
-        Self(place)
+    pub fn new(comparator: &'a impl Fn(&AnyKey) -> Ordering) -> Self {
+        Self(comparator)
     }
 }
 

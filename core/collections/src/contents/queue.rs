@@ -76,7 +76,11 @@ impl PriorityQueue {
 
     /// Returns all entries in ascending order of priority.
     pub fn iter(&self) -> Entries<'_, (&AnyKey, &AnyKey, &AnyValue)> {
-        Box::new(self.order.iter().filter_map(|place| self.entry(place)))
+        Box::new(
+            self.order
+                .iter()
+                .filter_map(|order_key| self.entry(order_key)),
+        )
     }
 
     /// Returns the entry with the lowest priority.
@@ -141,9 +145,9 @@ impl PriorityQueue {
         changes: &mut QueueChanges,
     ) -> Option<AnyKey> {
         let (previous, value) = self.entries.remove(&key)?;
-        let place = (previous, key);
-        self.order.remove(&place);
-        let (previous, key) = place;
+        let order_key = (previous, key);
+        self.order.remove(&order_key);
+        let (previous, key) = order_key;
         self.insert(priority, key, value, changes);
         Some(previous)
     }
@@ -221,8 +225,8 @@ impl PriorityQueue {
             boundary(start, Ordering::Greater),
             boundary(end, Ordering::Less),
         );
-        let places = self.order.range(range);
-        let keys: Vec<AnyKey> = places.map(|(_, key)| key.clone()).collect();
+        let order_keys = self.order.range(range);
+        let keys: Vec<AnyKey> = order_keys.map(|(_, key)| key.clone()).collect();
         for key in &keys {
             self.remove(key, changes);
         }
@@ -269,7 +273,7 @@ fn boundary(bound: &Bound<AnyKey>, excluding: Ordering) -> Bound<PriorityBoundar
 }
 
 impl Equivalent<(AnyKey, AnyKey)> for PriorityBoundary<'_> {
-    fn equivalent(&self, _place: &(AnyKey, AnyKey)) -> bool {
+    fn equivalent(&self, _order_key: &(AnyKey, AnyKey)) -> bool {
         false
     }
 }
@@ -424,8 +428,8 @@ impl ContentsKind for PriorityQueue {
         (self.types, self.types)
     }
 
-    fn lowest_key(&self, place: u8) -> Option<&AnyKey> {
-        match place {
+    fn lowest_key(&self, order_key: u8) -> Option<&AnyKey> {
+        match order_key {
             PRIORITY_KEY_TYPE => self.order.get_min().map(|(priority, _)| priority),
             _ => self.entries.get_min().map(|(key, _)| key),
         }

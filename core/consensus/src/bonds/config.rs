@@ -88,7 +88,7 @@ impl Default for Config {
 /// The error returned for an invalid bonds configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum ConfigError {
+pub enum BondsConfigError {
     /// A duration that must be positive is zero.
     #[error("{field} must be greater than zero")]
     Zero {
@@ -126,8 +126,8 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// - [`Zero`](ConfigError::Zero) if `heartbeat_interval` or `handshake_timeout` is zero.
-    /// - [`ElectionTimeoutTooShort`](ConfigError::ElectionTimeoutTooShort) if
+    /// - [`Zero`](BondsConfigError::Zero) if `heartbeat_interval` or `handshake_timeout` is zero.
+    /// - [`ElectionTimeoutTooShort`](BondsConfigError::ElectionTimeoutTooShort) if
     ///   `max_missed_heartbeats` intervals are shorter than twice the sum of `heartbeat_interval`
     ///   and `heartbeat_jitter`.
     ///
@@ -140,20 +140,20 @@ impl Config {
     /// let config = BondsConfig::default().with_max_missed_heartbeats(1);
     /// assert!(config.validate().is_err());
     /// ```
-    pub fn validate(&self) -> Result<(), ConfigError> {
+    pub fn validate(&self) -> Result<(), BondsConfigError> {
         let times = [
             ("heartbeat_interval", self.heartbeat_interval),
             ("handshake_timeout", self.handshake_timeout),
         ];
         if let Some((field, _)) = times.into_iter().find(|(_, time)| time.is_zero()) {
-            return Err(ConfigError::Zero { field });
+            return Err(BondsConfigError::Zero { field });
         }
         let (link_timeout, longest) = (
             self.link_timeout(),
             self.heartbeat_interval + self.heartbeat_jitter,
         );
         if link_timeout < 2 * longest {
-            return Err(ConfigError::ElectionTimeoutTooShort {
+            return Err(BondsConfigError::ElectionTimeoutTooShort {
                 link_timeout,
                 longest,
             });
@@ -186,14 +186,14 @@ mod tests {
             ..config.clone()
         };
         let field = "heartbeat_interval";
-        assert_eq!(zero.validate(), Err(ConfigError::Zero { field }));
+        assert_eq!(zero.validate(), Err(BondsConfigError::Zero { field }));
         let impatient = Config {
             max_missed_heartbeats: 2,
             ..config
         };
         assert!(matches!(
             impatient.validate(),
-            Err(ConfigError::ElectionTimeoutTooShort { .. })
+            Err(BondsConfigError::ElectionTimeoutTooShort { .. })
         ));
     }
 }

@@ -39,8 +39,8 @@ pub enum Input {
         /// Whether bonds are restricted to [admitted](Self::Admitted) peers.
         requires_ticket: bool,
     },
-    /// The response to [`Output::ValidateTickets`], which the driver sends again whenever the result changes.
-    /// Ignored if the group requires no tickets.
+    /// The response to [`Output::ValidateTickets`], which the driver sends again whenever the
+    /// result changes. Ignored if the group requires no tickets.
     Admitted {
         /// The group.
         group: GroupId,
@@ -255,7 +255,7 @@ pub enum Event {
         /// The member.
         peer: PeerId,
         /// The reason why the bond has ended.
-        why: UnbondReason,
+        reason: UnbondReason,
     },
     /// The bond could not be established. The event is not repeated while the reason stays the
     /// same.
@@ -265,7 +265,7 @@ pub enum Event {
         /// The peer.
         peer: PeerId,
         /// The reason for the failure.
-        why: BondRefusal,
+        reason: BondRefusal,
     },
 }
 
@@ -358,7 +358,7 @@ pub enum UnbondReason {
     Closed(Option<CloseCode>),
     /// Nothing was received from the peer within the link timeout.
     #[error("the peer's heartbeats timed out")]
-    Silent,
+    HeartbeatTimeout,
     /// The peer accepted no data within the link timeout.
     #[error("sending to the peer timed out")]
     Stalled,

@@ -71,7 +71,7 @@ enum BondPhase {
     /// The bond was refused, or the peer has left (`None`). If the bond is still wanted, it is
     /// offered again at `retry_at`.
     Backoff {
-        why: Option<BondRefusal>,
+        reason: Option<BondRefusal>,
         retry_at: Instant,
     },
     /// This node is not in the group.
@@ -182,7 +182,7 @@ impl BondLink {
         Some(match self.bonds.get(&group)?.phase {
             BondPhase::Offered { .. } => BondState::Proving,
             BondPhase::Bonded { since } => BondState::Bonded { since },
-            BondPhase::Backoff { why, .. } => BondState::Refused(why),
+            BondPhase::Backoff { reason, .. } => BondState::Refused(reason),
             BondPhase::Left => return None,
         })
     }
@@ -484,9 +484,9 @@ impl BondLink {
             self.enqueue(group, QueuedItem::Refuse(code), shared);
         }
         if let Some(BondPhase::Offered { .. } | BondPhase::Bonded { .. }) = phase {
-            let why = BondRefusal::NoTicket;
-            self.unbond(group, UnbondReason::Refused(why), shared);
-            self.back_off(now, group, Some(why), shared);
+            let reason = BondRefusal::NoTicket;
+            self.unbond(group, UnbondReason::Refused(reason), shared);
+            self.back_off(now, group, Some(reason), shared);
         }
         if is_proof_active {
             // The peer discards this node's proof when it receives the refusal.
@@ -498,27 +498,27 @@ impl BondLink {
         &mut self,
         now: Instant,
         group: GroupId,
-        why: BondRefusal,
+        reason: BondRefusal,
         interest: &mut Interest,
         shared: &mut BondsContext,
     ) -> Result<(), LinkClosure> {
         shared.stats.wrong_proofs += 1;
-        let code = match why {
+        let code = match reason {
             BondRefusal::InvalidWriteProof => CloseCode::GROUP_WRITE_NOT_PROVED,
             _ => CloseCode::GROUP_NOT_PROVED,
         };
         let phase = self.bond(group).phase;
         if let BondPhase::Backoff {
-            why: Some(BondRefusal::InvalidProof | BondRefusal::InvalidWriteProof),
+            reason: Some(BondRefusal::InvalidProof | BondRefusal::InvalidWriteProof),
             ..
         } = phase
         {
             return Err(LinkClosure::violation(code));
         }
         self.enqueue(group, QueuedItem::Refuse(code), shared);
-        self.unbond(group, UnbondReason::Refused(why), shared);
+        self.unbond(group, UnbondReason::Refused(reason), shared);
         interest.distrust(group, shared);
-        self.back_off(now, group, Some(why), shared);
+        self.back_off(now, group, Some(reason), shared);
         Ok(())
     }
 
@@ -526,7 +526,7 @@ impl BondLink {
         &mut self,
         now: Instant,
         group: GroupId,
-        why: BondRefusal,
+        reason: BondRefusal,
         interest: &mut Interest,
         shared: &mut BondsContext,
     ) {
@@ -534,11 +534,11 @@ impl BondLink {
         self.held.remove(&group);
         let phase = self.bonds.get(&group).map(|bond| bond.phase);
         if let Some(BondPhase::Offered { .. } | BondPhase::Bonded { .. }) = phase {
-            self.unbond(group, UnbondReason::Refused(why), shared);
-            if why.is_final() {
+            self.unbond(group, UnbondReason::Refused(reason), shared);
+            if reason.is_final() {
                 interest.distrust(group, shared);
             }
-            self.back_off(now, group, Some(why), shared);
+            self.back_off(now, group, Some(reason), shared);
         }
     }
 
@@ -605,15 +605,19 @@ impl BondLink {
     }
 
     /// Ends the bond in `group` if there is one, and discards its queued messages.
-    fn unbond(&mut self, group: GroupId, why: UnbondReason, shared: &mut BondsContext) {
+    fn unbond(&mut self, group: GroupId, reason: UnbondReason, shared: &mut BondsContext) {
         let peer = self.peer;
         if matches!(self.bond(group).phase, BondPhase::Bonded { .. }) {
             self.bonded -= 1;
             // A leaving member's last messages are still sent, ahead of its departure notice.
-            if why != UnbondReason::Left {
+            if reason != UnbondReason::Left {
                 shared.stats.dropped += self.transmitter.drop_messages(group);
             }
-            shared.event(Event::Unbonded { group, peer, why });
+            shared.event(Event::Unbonded {
+                group,
+                peer,
+                reason,
+            });
         }
     }
 
@@ -622,7 +626,7 @@ impl BondLink {
         &mut self,
         now: Instant,
         group: GroupId,
-        why: Option<BondRefusal>,
+        reason: Option<BondRefusal>,
         shared: &mut BondsContext,
     ) {
         let peer = self.peer;
@@ -634,7 +638,7 @@ impl BondLink {
             bond.failures = 0;
         }
         bond.failures = bond.failures.saturating_add(1);
-        let retry_at = if why.is_some_and(BondRefusal::is_final) {
+        let retry_at = if reason.is_some_and(BondRefusal::is_final) {
             Instant::FAR_FUTURE
         } else {
             now + shared
@@ -642,12 +646,16 @@ impl BondLink {
                 .offer_backoff
                 .delay(bond.failures, &mut shared.rng)
         };
-        bond.phase = BondPhase::Backoff { why, retry_at };
-        if let Some(why) = why
-            && bond.reported != Some(why)
+        bond.phase = BondPhase::Backoff { reason, retry_at };
+        if let Some(reason) = reason
+            && bond.reported != Some(reason)
         {
-            bond.reported = Some(why);
-            shared.event(Event::Refused { group, peer, why });
+            bond.reported = Some(reason);
+            shared.event(Event::Refused {
+                group,
+                peer,
+                reason,
+            });
         }
         self.bonds_due_at = self.bonds_due_at.min(retry_at);
     }
@@ -678,10 +686,10 @@ impl BondLink {
     }
 
     /// Ends all bonds, because the link is closing.
-    pub(super) fn unbond_all(&mut self, why: UnbondReason, shared: &mut BondsContext) {
+    pub(super) fn unbond_all(&mut self, reason: UnbondReason, shared: &mut BondsContext) {
         let groups: Vec<GroupId> = self.bonds.keys().copied().collect();
         for group in groups {
-            self.unbond(group, why, shared);
+            self.unbond(group, reason, shared);
             self.bond(group).phase = BondPhase::Left;
         }
     }

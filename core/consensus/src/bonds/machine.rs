@@ -171,15 +171,15 @@ impl Bonds {
         }
     }
 
-    fn seek(&mut self, now: Instant, group: GroupId, sought: &BTreeSet<PeerId>) {
+    fn seek(&mut self, now: Instant, group: GroupId, targets: &BTreeSet<PeerId>) {
         let before = self.peers.values();
-        let before = before.filter(|peer| peer.interest.is_sought(group));
+        let before = before.filter(|peer| peer.interest.is_target(group));
         let mut all: BTreeSet<PeerId> = before.map(|peer| peer.id).collect();
-        all.extend(sought);
+        all.extend(targets);
         all.remove(&self.shared.local);
         for id in all {
-            let is_sought = sought.contains(&id);
-            self.with_peer(now, id, |peer, shared| peer.seek(group, is_sought, shared));
+            let is_target = targets.contains(&id);
+            self.with_peer(now, id, |peer, shared| peer.seek(group, is_target, shared));
         }
     }
 
@@ -442,8 +442,8 @@ impl Machine for Bonds {
             }
             Input::LinkClosed { link, code } => {
                 if let Some(&peer) = self.links.get(&link) {
-                    let why = UnbondReason::Closed(code);
-                    self.with_peer(now, peer, |peer, shared| peer.link_lost(why, shared));
+                    let reason = UnbondReason::Closed(code);
+                    self.with_peer(now, peer, |peer, shared| peer.link_lost(reason, shared));
                 }
             }
             Input::Frame { link, frame } => self.frame(now, link, &frame),

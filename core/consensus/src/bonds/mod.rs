@@ -20,7 +20,7 @@ mod ping_sync;
 mod proof;
 mod transmitter;
 
-pub use config::{Config, ConfigError};
+pub use config::{BondsConfigError, Config};
 pub use io::{BondInfo, BondRefusal, BondState, Event, Input, LinkId, Output, Stats, UnbondReason};
 pub use machine::Bonds;
 pub use messages::{

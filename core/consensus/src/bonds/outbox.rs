@@ -266,13 +266,13 @@ mod tests {
         assert_eq!(outbox.queued_bytes(group(1)), (1 << 20) + MESSAGE_OVERHEAD);
         assert!(outbox.queued_bytes(group(2)) <= QUEUED_BYTES_MAX - outbox.queued_bytes(group(1)));
         assert_eq!(outbox.queued_bytes(group(3)), 0);
-        let mut kept = Vec::new();
+        let mut retained = Vec::new();
         let mut departs = 0;
         while !outbox.is_empty() {
             for item in next_items(&mut outbox) {
                 match item {
                     Item::Message { group, payload } => {
-                        kept.push((group.as_bytes()[0], payload[0]));
+                        retained.push((group.as_bytes()[0], payload[0]));
                     }
                     Item::Depart(_) => departs += 1,
                     other => panic!("{other:?}"),
@@ -281,10 +281,10 @@ mod tests {
         }
         assert_eq!(departs, 2, "only messages are dropped");
         assert!(
-            kept.contains(&(1, 0)),
+            retained.contains(&(1, 0)),
             "the message of the quiet group was dropped"
         );
-        let of_loud: Vec<_> = kept.iter().filter(|(group, _)| *group == 2).collect();
+        let of_loud: Vec<_> = retained.iter().filter(|(group, _)| *group == 2).collect();
         assert_eq!(
             of_loud.first(),
             Some(&&(2, 10)),

@@ -81,7 +81,7 @@ impl BondsContext {
 pub(super) struct Interest {
     named: BTreeSet<GroupId>,
     /// The groups in which a bond is wanted even if the catalog does not list the peer.
-    sought: BTreeSet<GroupId>,
+    targeted: BTreeSet<GroupId>,
     distrusted: BTreeSet<GroupId>,
     /// Whether the peer has a valid ticket, for each group that requires one. The value is `None`
     /// while the validation is pending.
@@ -97,7 +97,7 @@ impl Interest {
     fn set_named(&mut self, named: BTreeSet<GroupId>, shared: &BondsContext) {
         self.named = named;
         self.distrusted.clear();
-        let all = self.named.union(&self.sought).copied();
+        let all = self.named.union(&self.targeted).copied();
         self.wanted = all.filter(|it| self.is_wanted(it, shared)).collect();
     }
 
@@ -120,8 +120,8 @@ impl Interest {
         is_new
     }
 
-    pub(super) fn is_sought(&self, group: GroupId) -> bool {
-        self.sought.contains(&group)
+    pub(super) fn is_target(&self, group: GroupId) -> bool {
+        self.targeted.contains(&group)
     }
 
     /// Resets the state of `group` after this node has joined or left it.
@@ -151,7 +151,7 @@ impl Interest {
     }
 
     fn is_wanted(&self, group: &GroupId, shared: &BondsContext) -> bool {
-        (self.named.contains(group) || self.sought.contains(group))
+        (self.named.contains(group) || self.targeted.contains(group))
             && shared.is_member(group)
             && !self.distrusted.contains(group)
             && self.is_admitted(group, shared) == Some(true)
@@ -197,8 +197,10 @@ impl BondPeer {
 
     /// Returns whether this peer has no state worth retaining.
     pub(super) fn is_unused(&self) -> bool {
-        let Interest { named, sought, .. } = &self.interest;
-        let is_listed = !named.is_empty() || !sought.is_empty();
+        let Interest {
+            named, targeted, ..
+        } = &self.interest;
+        let is_listed = !named.is_empty() || !targeted.is_empty();
         !is_listed && self.link.is_none() && self.dial == Dial::Idle
     }
 
@@ -225,11 +227,11 @@ impl BondPeer {
     }
 
     /// Sets whether a bond in `group` is wanted regardless of the catalog.
-    pub(super) fn seek(&mut self, group: GroupId, is_sought: bool, shared: &mut BondsContext) {
-        let has_changed = if is_sought {
-            self.interest.sought.insert(group)
+    pub(super) fn seek(&mut self, group: GroupId, is_target: bool, shared: &mut BondsContext) {
+        let has_changed = if is_target {
+            self.interest.targeted.insert(group)
         } else {
-            self.interest.sought.remove(&group)
+            self.interest.targeted.remove(&group)
         };
         if has_changed {
             self.offers_due = true;
@@ -237,7 +239,7 @@ impl BondPeer {
         }
         // A member whose catalog entry is late offers a new bond immediately, and a departed member
         // offers none.
-        if has_changed && !is_sought && !self.interest.named.contains(&group) {
+        if has_changed && !is_target && !self.interest.named.contains(&group) {
             self.end_bond(group, shared);
         }
     }
@@ -275,7 +277,7 @@ impl BondPeer {
     /// Requests the validation of the peer's tickets in each group that requires them.
     fn request_validation(&mut self, shared: &mut BondsContext) {
         let peer = self.id;
-        let all = self.interest.named.union(&self.interest.sought).copied();
+        let all = self.interest.named.union(&self.interest.targeted).copied();
         let all: Vec<GroupId> = all.filter(|it| shared.requires_tickets(it)).collect();
         for group in all {
             if self.interest.request_validation(group, shared) {
@@ -309,15 +311,15 @@ impl BondPeer {
     /// Ends all bonds of the link, and returns the link's id.
     pub(super) fn link_lost(
         &mut self,
-        why: UnbondReason,
+        reason: UnbondReason,
         shared: &mut BondsContext,
     ) -> Option<LinkId> {
         let mut link = self.link.take()?;
-        link.unbond_all(why, shared);
-        if matches!(why, UnbondReason::Violation(_)) {
+        link.unbond_all(reason, shared);
+        if matches!(reason, UnbondReason::Violation(_)) {
             shared.stats.violations += 1;
         }
-        if why != UnbondReason::Replaced {
+        if reason != UnbondReason::Replaced {
             self.failures = self.failures.saturating_add(1);
         }
         Some(link.id)
@@ -413,7 +415,7 @@ impl BondPeer {
             "the registered deadline is stale"
         );
         assert!(!self.is_unused(), "an unused peer was not removed");
-        let all = self.interest.named.union(&self.interest.sought).copied();
+        let all = self.interest.named.union(&self.interest.targeted).copied();
         let wanted: BTreeSet<_> = all
             .filter(|group| self.interest.is_wanted(group, shared))
             .collect();

@@ -38,7 +38,7 @@ pub(super) struct Transmitter {
     in_flight: VecDeque<Instant>,
     /// The time at which the last frame was passed to the transport.
     sent_at: Instant,
-    heard_at: Instant,
+    last_contact: Instant,
     next_ping_at: Instant,
     /// The time at which a ping was last answered.
     answered_at: Option<Instant>,
@@ -58,7 +58,7 @@ impl Transmitter {
             batch_until: Instant::FAR_FUTURE,
             in_flight: VecDeque::new(),
             sent_at: now,
-            heard_at: now,
+            last_contact: now,
             next_ping_at: now + first,
             answered_at: None,
             next_ping: 0,
@@ -142,7 +142,7 @@ impl Transmitter {
     /// Records that a frame of the peer has arrived.
     pub(super) fn record_received(&mut self, now: Instant, config: &Config) {
         self.detect_pause(now, config);
-        self.heard_at = now;
+        self.last_contact = now;
     }
 
     /// Handles a ping from the peer, and queues a pong if one is due.
@@ -156,12 +156,12 @@ impl Transmitter {
     }
 
     pub(super) fn on_pong(&mut self, now: Instant, number: u64) {
-        while let Some((asked, sent_at)) = self.pings.front().copied() {
-            if asked > number {
+        while let Some((ping_number, sent_at)) = self.pings.front().copied() {
+            if ping_number > number {
                 return;
             }
             self.pings.pop_front();
-            if asked == number {
+            if ping_number == number {
                 let sample = now.since(sent_at);
                 match &mut self.rtt {
                     Some(estimate) => estimate.update(sample),
@@ -180,7 +180,7 @@ impl Transmitter {
     /// unresponsive during the pause.
     fn detect_pause(&mut self, now: Instant, config: &Config) {
         if now.since(self.deadline()) > config.heartbeat_interval {
-            self.heard_at = now;
+            self.last_contact = now;
             self.in_flight.iter_mut().for_each(|at| *at = now);
         }
     }
@@ -219,8 +219,8 @@ impl Transmitter {
     /// Queues a ping. Returns an error and changes nothing if the link has timed out.
     fn heartbeat(&mut self, now: Instant, shared: &mut BondsContext) -> Result<(), LinkClosure> {
         let timeout = shared.config.link_timeout();
-        if now.since(self.heard_at) >= timeout {
-            return Err(LinkClosure::timed_out(UnbondReason::Silent));
+        if now.since(self.last_contact) >= timeout {
+            return Err(LinkClosure::timed_out(UnbondReason::HeartbeatTimeout));
         }
         let oldest = self.in_flight.front();
         if oldest.is_some_and(|at| now.since(*at) >= timeout) {

@@ -28,8 +28,8 @@ pub(crate) const fn reader_may_send(message: &Message) -> bool {
         // The sender has left or wants to stop.
         Message::Leave | Message::RequestStop => true,
         // Retained state is not trusted, but verified against a certificate.
-        Message::Certified(kept) => matches!(
-            **kept,
+        Message::Certified(certified) => matches!(
+            **certified,
             CertifiedMessage::Offer(_)
                 | CertifiedMessage::Chunks { .. }
                 | CertifiedMessage::Entries { .. }

@@ -27,8 +27,8 @@ pub enum Input {
     /// The bond with the peer has ended.
     Unbonded(PeerId),
     /// The failure detector reports a bonded peer as reachable. A later failure will be reported,
-    /// either [explicitly](Self::Unreachable) or by the end of the bond. An idle group can quiesce if
-    /// this holds for all members.
+    /// either [explicitly](Self::Unreachable) or by the end of the bond. An idle group can quiesce
+    /// if this holds for all members.
     Reachable(PeerId),
     /// The failure detector reports a bonded peer as unreachable. The peer may have failed.
     Unreachable(PeerId),

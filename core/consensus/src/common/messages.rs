@@ -71,7 +71,9 @@ impl Envelope {
             Message::AppendReply(reply) => reply.can_wait,
             // These two accompany an append. An urgent append flushes the messages before it.
             Message::Quiesce { .. } => true,
-            Message::Certified(kept) => matches!(**kept, CertifiedMessage::Certificate(_)),
+            Message::Certified(certified) => {
+                matches!(**certified, CertifiedMessage::Certificate(_))
+            }
             _ => false,
         }
     }
@@ -252,7 +254,7 @@ pub struct RecoveryPromise {
     /// The members that participate in the recovery.
     pub participants: BTreeSet<Member>,
     /// The incarnations that have ended. Their in-flight messages are ignored from now on.
-    pub gone: BTreeSet<Member>,
+    pub ended: BTreeSet<Member>,
 }
 
 impl RecoveryPromise {
@@ -322,7 +324,7 @@ impl Message {
                     part.map(|part| part.last.term.max(part.commit.term))
                 }
             },
-            Self::Certified(kept) => match &**kept {
+            Self::Certified(certified) => match &**certified {
                 CertifiedMessage::Certificate(certificate) => Some(certificate.at.term),
                 CertifiedMessage::Offer(Some(offer)) => Some(offer.certificate.at.term),
                 CertifiedMessage::Entries { entries, .. } => Some(of_last(entries)),

@@ -58,7 +58,7 @@ impl Down {
 enum RegistrarLink {
     Down(Down),
     Up {
-        heard_at: Instant,
+        last_contact: Instant,
         status: Option<RegistrarStatus>,
     },
 }
@@ -205,18 +205,18 @@ impl Peers {
             return false;
         };
         *link = RegistrarLink::Up {
-            heard_at: now,
+            last_contact: now,
             status: None,
         };
         true
     }
 
     pub(super) fn disconnected(&mut self, now: Instant, peer: PeerId) {
-        let Some(RegistrarLink::Up { heard_at, .. }) = self.links.get(&peer) else {
+        let Some(RegistrarLink::Up { last_contact, .. }) = self.links.get(&peer) else {
             return;
         };
         // The delay prevents a busy loop if the peer closes each link immediately.
-        let mut down = Down::new(*heard_at);
+        let mut down = Down::new(*last_contact);
         down.retry_at = now + RETRY.nth(0) / 4;
         self.links.insert(peer, RegistrarLink::Down(down));
         self.forget_addresses(peer, down);
@@ -238,10 +238,14 @@ impl Peers {
         peer: PeerId,
         new: Option<&RegistrarStatus>,
     ) -> bool {
-        let Some(RegistrarLink::Up { heard_at, status }) = self.links.get_mut(&peer) else {
+        let Some(RegistrarLink::Up {
+            last_contact,
+            status,
+        }) = self.links.get_mut(&peer)
+        else {
             return false;
         };
-        *heard_at = now;
+        *last_contact = now;
         if new.is_some() {
             *status = new.cloned();
         }
@@ -307,7 +311,7 @@ impl Peers {
         self.ping_at = now + HEARTBEAT_INTERVAL;
         for peer in self.connected().collect::<Vec<_>>() {
             let link = &self.links[&peer];
-            if matches!(link, RegistrarLink::Up { heard_at, .. } if now.since(*heard_at) >= LINK_TIMEOUT)
+            if matches!(link, RegistrarLink::Up { last_contact, .. } if now.since(*last_contact) >= LINK_TIMEOUT)
             {
                 self.outputs.push_back(Output::Disconnect(peer));
                 self.disconnected(now, peer);

@@ -31,7 +31,7 @@ struct ClientSession {
     incarnation: Incarnation,
     name: Option<Digest>,
     started: Moment,
-    heard_at: Instant,
+    last_contact: Instant,
     groups: BTreeMap<GroupId, Watch>,
 }
 
@@ -152,7 +152,7 @@ impl Registrar {
         let Some(session) = self.sessions.get_mut(&peer) else {
             return;
         };
-        session.heard_at = now;
+        session.last_contact = now;
         match request {
             ToRegistrar::Hello { .. } => {}
             ToRegistrar::Ping => self.send(peer, ToClient::Pong),
@@ -165,7 +165,7 @@ impl Registrar {
                 if let Some(slot) = entry.and_then(|entry| entry.slots.get_mut(&peer)) {
                     (slot.row.claim, slot.row.is_attempt) = (Claim::None, false);
                     slot.row.sequence = sequence;
-                    slot.heard = Some(Moment::new(now, Duration::ZERO));
+                    slot.last_contact = Some(Moment::new(now, Duration::ZERO));
                     self.dirty.insert(group);
                 }
             }
@@ -193,7 +193,7 @@ impl Registrar {
             incarnation,
             name,
             started: Moment::new(now, uptime),
-            heard_at: now,
+            last_contact: now,
             groups: BTreeMap::new(),
         };
         self.sessions.insert(peer, session);
@@ -208,17 +208,17 @@ impl Registrar {
         for group in session.groups.into_keys() {
             let entry = self.table.get_mut(&group);
             if let Some(slot) = entry.and_then(|entry| entry.slots.get_mut(&peer)) {
-                slot.heard = Some(Moment::new(session.heard_at, Duration::ZERO));
+                slot.last_contact = Some(Moment::new(session.last_contact, Duration::ZERO));
                 self.dirty.insert(group);
-                self.sweep_soon(session.heard_at);
+                self.sweep_soon(session.last_contact);
             }
         }
     }
 
     /// Schedules a sweep for the time at which a successor can replace a row. A row that is still
     /// on the disk at a restart expires only after the full failure timeout.
-    fn sweep_soon(&mut self, heard_at: Instant) {
-        self.sweep_at = self.sweep_at.min(heard_at + LINK_TIMEOUT);
+    fn sweep_soon(&mut self, last_contact: Instant) {
+        self.sweep_at = self.sweep_at.min(last_contact + LINK_TIMEOUT);
     }
 
     /// Removes the rows of a run that has left the network.
@@ -286,7 +286,7 @@ impl Registrar {
         };
         let slot = TrackedRow {
             row,
-            heard: None,
+            last_contact: None,
             started: Some(session.started),
         };
         self.insert(group, peer, slot);
@@ -359,9 +359,9 @@ impl Registrar {
     }
 
     fn silence(&self, now: Instant, peer: &PeerId, slot: &TrackedRow) -> Duration {
-        match (slot.heard, self.sessions.get(peer)) {
-            (Some(heard), _) => heard.age(now),
-            (None, session) => session.map_or(Duration::ZERO, |it| now.since(it.heard_at)),
+        match (slot.last_contact, self.sessions.get(peer)) {
+            (Some(last_contact), _) => last_contact.age(now),
+            (None, session) => session.map_or(Duration::ZERO, |it| now.since(it.last_contact)),
         }
     }
 
@@ -383,7 +383,7 @@ impl Registrar {
                 if self.rows < TABLE_MAX && !self.is_outdated(now, group, peer, &row, silence) {
                     let slot = TrackedRow {
                         row,
-                        heard: Some(Moment::new(now, silence)),
+                        last_contact: Some(Moment::new(now, silence)),
                         started: None,
                     };
                     self.insert(group, peer, slot);
@@ -406,7 +406,7 @@ impl Registrar {
             // A row that is loaded from a disk seems recent, so an open session takes precedence
             // unless the session may be dead.
             Some(it) if it.incarnation != row.incarnation => {
-                now.since(it.heard_at) <= silence || it.started.age(now) < LINK_TIMEOUT
+                now.since(it.last_contact) <= silence || it.started.age(now) < LINK_TIMEOUT
             }
             _ => false,
         };
@@ -424,7 +424,7 @@ impl Registrar {
     /// Closes dead sessions and expires rows.
     pub(super) fn tick(&mut self, now: Instant) {
         let dead = self.sessions.iter();
-        let dead = dead.filter(|(_, session)| now.since(session.heard_at) >= LINK_TIMEOUT);
+        let dead = dead.filter(|(_, session)| now.since(session.last_contact) >= LINK_TIMEOUT);
         for peer in dead.map(|(peer, _)| *peer).collect::<Vec<_>>() {
             self.close(peer);
             self.outputs.push_back(Output::CloseSession(peer));
@@ -432,7 +432,7 @@ impl Registrar {
         self.dirty.extend(&self.contended);
         if now >= self.sweep_at {
             let slots = self.table.values().flat_map(|entry| entry.slots.values());
-            let mut silences = slots.filter_map(|slot| Some(slot.heard?.age(now)));
+            let mut silences = slots.filter_map(|slot| Some(slot.last_contact?.age(now)));
             self.sweep_at = match silences.any(|silence| silence < LINK_TIMEOUT) {
                 true => now + HEARTBEAT_INTERVAL,
                 false => now + SWEEP_INTERVAL,

@@ -40,7 +40,7 @@ impl Moment {
 pub(super) struct TrackedRow {
     pub(super) row: Row,
     /// The time of the node's last message, or `None` while the session that sent the row is open.
-    pub(super) heard: Option<Moment>,
+    pub(super) last_contact: Option<Moment>,
     /// The start time of the node's process, unless the row was imported.
     pub(super) started: Option<Moment>,
 }
@@ -99,7 +99,7 @@ impl GroupRows {
 
     /// Removes the rows of nodes that have failed or have a successor with the same name.
     pub(super) fn expire(&mut self, now: Instant, config: &Config) {
-        if self.slots.values().all(|slot| slot.heard.is_none()) {
+        if self.slots.values().all(|slot| slot.last_contact.is_none()) {
             return;
         }
         let names = self
@@ -108,7 +108,7 @@ impl GroupRows {
             .filter_map(|(peer, slot)| Some((*peer, slot.row.name?, slot.started?.age(now))));
         let names: Vec<_> = names.collect();
         self.slots.retain(|peer, slot| {
-            let Some(silence) = slot.heard.map(|heard| heard.age(now)) else {
+            let Some(silence) = slot.last_contact.map(|last_contact| last_contact.age(now)) else {
                 return true;
             };
             let namesakes = names.iter();
@@ -170,7 +170,7 @@ impl GroupRows {
 
     pub(super) fn has_readers(&self) -> bool {
         let mut slots = self.slots.values();
-        slots.any(|slot| slot.heard.is_none() && slot.row.claim == Claim::Certified)
+        slots.any(|slot| slot.last_contact.is_none() && slot.row.claim == Claim::Certified)
     }
 
     /// Returns the blocking rows. `silence` returns the time since the last message from a slot's

@@ -102,13 +102,13 @@ pub(crate) struct Certificates(Vec<Certificate>);
 impl Certificates {
     /// Stores `certificate`. `commit` is the member's commit index.
     pub(super) fn insert(&mut self, certificate: Certificate, commit: Index) {
-        let is_ours = |kept: &Certificate| kept.generation == certificate.generation;
+        let is_ours = |stored: &Certificate| stored.generation == certificate.generation;
         self.0.retain(is_ours);
         if self.0.last().is_some_and(|last| last.at > certificate.at) {
             return;
         }
-        self.0.retain(|kept| kept.at != certificate.at);
-        let usable = self.0.iter().rposition(|kept| kept.at.index <= commit);
+        self.0.retain(|stored| stored.at != certificate.at);
+        let usable = self.0.iter().rposition(|stored| stored.at.index <= commit);
         self.0.drain(..usable.unwrap_or(0));
         // Retain the oldest certificates, because a lagging log reaches them first.
         self.0.truncate(CERTIFICATES_MAX - 1);

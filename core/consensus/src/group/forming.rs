@@ -103,11 +103,11 @@ impl Group {
         now: Instant,
         incarnation: Incarnation,
         manifest: &Manifest,
-        (standing, commands): (&ConflictState, u64),
+        (conflict_state, commands): (&ConflictState, u64),
     ) {
         self.reincarnate(now, incarnation, Some(manifest));
         self.stage = GroupStage::Member;
-        self.set_generation_status(standing);
+        self.set_generation_status(conflict_state);
         (self.applied, self.commands) = (manifest.position.index, commands);
         self.ctx.disk.drop_held();
         self.raft.reset_election_timer(&mut self.ctx, now);

@@ -228,7 +228,7 @@ impl<S: StateMachine> GroupMachine<S> {
             phase: self.replica.conflict_state().phase(),
             conflict: group.merging.conflict,
             quorum_loss: group.recovering.quorum_loss(),
-            missing_peers: &group.recovering.sought,
+            missing_peers: &group.recovering.missing_peers,
             may_stop: group.may_stop(self.now),
             first_retained: raft.log().first_retained(),
             configuration: raft.log().configuration(),
@@ -750,7 +750,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
                 None => (self.group.switch_due_at(), "merging"),
             },
         ];
-        let own = own.into_iter().filter_map(|(at, why)| Some((at?, why)));
+        let own = own.into_iter().filter_map(|(at, label)| Some((at?, label)));
         own.chain(self.group.timeouts()).min()
     }
 

@@ -148,33 +148,36 @@ impl Group {
     pub(super) fn record_applied(
         &mut self,
         now: Instant,
-        standing: &ConflictState,
+        conflict_state: &ConflictState,
         (applied, commands): (Index, u64),
     ) {
         (self.applied, self.commands) = (applied, commands);
         let has_enough = self.raft.configuration().voters.len() >= ESTABLISHED_VOTERS;
         let since = &mut self.merging.three_voters_since;
         *since = has_enough.then(|| since.unwrap_or(now));
-        if self.generation_status == *standing {
+        if self.generation_status == *conflict_state {
             return;
         }
-        if self.generation_status.seal().is_none() && standing.seal().is_some() {
+        if self.generation_status.seal().is_none() && conflict_state.seal().is_some() {
             self.merging.sealed_at = now;
             self.merging.progress_at = now;
             self.merging.attempt_at = now;
         }
-        if self.generation_status.winner() != standing.winner() {
+        if self.generation_status.winner() != conflict_state.winner() {
             self.broadcast_new_hello(now);
         }
-        self.set_generation_status(standing);
+        self.set_generation_status(conflict_state);
     }
 
-    pub(super) fn set_generation_status(&mut self, standing: &ConflictState) {
-        self.generation_status.clone_from(standing);
+    pub(super) fn set_generation_status(&mut self, conflict_state: &ConflictState) {
+        self.generation_status.clone_from(conflict_state);
         // A generation that waits for an operator still replaces voters and transfers leadership.
-        self.raft.set_ended(standing.seal().is_some());
-        if self.ctx.names.shared != *standing.shared_names() {
-            self.ctx.names.shared.clone_from(standing.shared_names());
+        self.raft.set_ended(conflict_state.seal().is_some());
+        if self.ctx.names.shared != *conflict_state.shared_names() {
+            self.ctx
+                .names
+                .shared
+                .clone_from(conflict_state.shared_names());
         }
     }
 
@@ -249,11 +252,11 @@ impl Group {
     /// Returns the seal that would result if the whole log were committed. Only a deliberate bug
     /// uses this.
     fn uncommitted_seal(&self, ours: Generation) -> Option<Seal> {
-        let mut standing = self.generation_status.clone();
+        let mut conflict_state = self.generation_status.clone();
         for entry in self.unapplied_entries() {
-            standing.apply(&self.config, ours, self.commands, entry);
+            conflict_state.apply(&self.config, ours, self.commands, entry);
         }
-        standing.seal().copied()
+        conflict_state.seal().copied()
     }
 
     /// Returns the next member from which to request a snapshot, if this member must leave its

@@ -56,7 +56,7 @@ struct StateDownload {
     chunks: Vec<Bytes>,
     entries: Vec<Entry>,
     /// The running digest of the entries received so far.
-    stretch: LogSegment,
+    segment: LogSegment,
     /// The deadline for the next response.
     until: Instant,
 }
@@ -89,7 +89,7 @@ impl StateDownload {
                 first: self.chunks.len() as u32,
             });
         }
-        let first = Index(self.stretch.start().0 + self.entries.len() as u64 + 1);
+        let first = Index(self.segment.start().0 + self.entries.len() as u64 + 1);
         let last = self.offer.certificate.at.index;
         (first <= last).then_some(CertifiedMessage::FetchEntries { first, last })
     }
@@ -112,14 +112,14 @@ impl StateDownload {
     /// Adds `entries`. Returns `false` if they cannot be the next entries. Their digest is verified
     /// only when the download is complete.
     fn add_entries(&mut self, entries: Vec<Entry>) -> bool {
-        let mut next = self.stretch.start().0 + self.entries.len() as u64;
+        let mut next = self.segment.start().0 + self.entries.len() as u64;
         let is_empty = entries.is_empty();
         for entry in entries {
             next += 1;
-            self.stretch.push(&entry);
+            self.segment.push(&entry);
             if entry.index != Index(next)
                 || entry.index > self.offer.certificate.at.index
-                || self.stretch.bytes > self.expected.bytes
+                || self.segment.bytes > self.expected.bytes
             {
                 return false;
             }
@@ -199,8 +199,8 @@ impl ObserverRestore {
             .readers
             .iter()
             .filter_map(|(peer, answer)| match answer {
-                ReaderResponse::Offer(offer, stretch) if Some(offer.recency()) > have => {
-                    Some((*peer, offer, *stretch))
+                ReaderResponse::Offer(offer, segment) if Some(offer.recency()) > have => {
+                    Some((*peer, offer, *segment))
                 }
                 _ => None,
             });
@@ -212,7 +212,7 @@ impl ObserverRestore {
                 expected,
                 chunks: Vec::new(),
                 entries: Vec::new(),
-                stretch: LogSegment::new(expected.after),
+                segment: LogSegment::new(expected.after),
                 until,
             })
         });
@@ -280,7 +280,7 @@ impl Group {
         }
         // Without this check, a reader could forge a state that all members would then accept.
         let is_proved =
-            download.stretch == download.expected || mutant!(self.config, ReaderStateNotVerified);
+            download.segment == download.expected || mutant!(self.config, ReaderStateNotVerified);
         if is_proved {
             let fetched = self.observer_restore.download.take();
             self.observer_restore.verified = fetched.map(|fetched| fetched.into_verified());
@@ -298,9 +298,9 @@ impl Group {
             && matches!(answer, ReaderResponse::None { .. })
         {
             let checked = offer.and_then(|offer| {
-                let stretch = offer.check(key, &self.id)?;
+                let segment = offer.check(key, &self.id)?;
                 let is_deleted = self.deleted.contains(&offer.certificate.generation);
-                (!is_deleted).then_some(ReaderResponse::Offer(offer, stretch))
+                (!is_deleted).then_some(ReaderResponse::Offer(offer, segment))
             });
             *answer = checked.unwrap_or(ReaderResponse::Nothing);
         }

@@ -70,7 +70,7 @@ impl Group {
             incarnation: envelope.from,
         };
         // The incarnation has ended, so the message is stale.
-        if self.recovering.is_gone(&sender) {
+        if self.recovering.has_ended(&sender) {
             return false;
         }
         let (Some(peer), Some(handshake)) =
@@ -78,7 +78,7 @@ impl Group {
         else {
             return false;
         };
-        peer.heard_at = now;
+        peer.last_contact = now;
         // Votes and acknowledgements are valid only for one incarnation. A later incarnation has
         // lost the log and the votes of an earlier one.
         let is_known = peer.incarnation == Some(envelope.from) && peer.run == envelope.run;
@@ -210,7 +210,7 @@ impl Group {
     ) -> bool {
         self.forget_removed_voters();
         let received = self.received(id, envelope, hello);
-        let is_old = self.recovering.is_gone(&received.sender)
+        let is_old = self.recovering.has_ended(&received.sender)
             || !self.ctx.peers.contains_key(&id)
             || self.is_late(now, &received);
         if is_old {
@@ -343,7 +343,7 @@ impl Group {
                 self.broadcast_new_hello(now);
                 None
             }
-            Some(asked) => (received.pong >= asked).then_some(true),
+            Some(ping_number) => (received.pong >= ping_number).then_some(true),
         }
     }
 

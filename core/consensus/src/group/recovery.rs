@@ -34,8 +34,8 @@ impl Group {
 
     fn probe_delay(&self) -> Duration {
         let configuration = self.raft.configuration();
-        let remains = |voter: &Member| !self.ctx.departed.contains(voter);
-        if !configuration.voters.iter().all(remains) && !configuration.is_quorum(remains) {
+        let surviving = |voter: &Member| !self.ctx.departed.contains(voter);
+        if !configuration.voters.iter().all(surviving) && !configuration.is_quorum(surviving) {
             // The remaining voters form no quorum, so no leader can ever be elected.
             return Duration::ZERO;
         }
@@ -190,8 +190,8 @@ impl Group {
         };
         let peers = self.ctx.peers.iter();
         // Read-only members do not participate, because their answers cannot be trusted.
-        let asked = peers.filter(|(_, peer)| peer.may_write && peer.incarnation.is_some());
-        let asked: BTreeSet<PeerId> = asked.map(|(id, _)| *id).collect();
+        let probed = peers.filter(|(_, peer)| peer.may_write && peer.incarnation.is_some());
+        let probed: BTreeSet<PeerId> = probed.map(|(id, _)| *id).collect();
         let round = self.ctx.random();
         let timeout = self.config.election_timeout;
         if let Some(promise) = &promise {
@@ -205,14 +205,14 @@ impl Group {
             forced: own_request.map(|it| it.cause),
             promise: promise.clone(),
         };
-        for peer in &asked {
+        for peer in &probed {
             self.send(*peer, Message::Recovery(Box::new(probe.clone())));
         }
         let pause = self.jittered(timeout, timeout / 2);
         self.recovering.request_at = now + pause;
         self.recovering.attempt = Some(ProbeRound {
             round,
-            asked,
+            probed,
             answers: BTreeMap::new(),
             until: now + timeout,
             promise,
@@ -231,7 +231,7 @@ impl Group {
         let Some(attempt) = &mut self.recovering.attempt else {
             return;
         };
-        if attempt.round == round && attempt.asked.contains(&answer.member.peer) {
+        if attempt.round == round && attempt.probed.contains(&answer.member.peer) {
             attempt.answers.insert(answer.member.peer, answer);
             self.conclude_if_complete(now);
         }
@@ -239,7 +239,7 @@ impl Group {
 
     fn conclude_if_complete(&mut self, now: Instant) {
         let attempt = self.recovering.attempt.as_ref();
-        if attempt.is_some_and(|attempt| attempt.answers.len() == attempt.asked.len()) {
+        if attempt.is_some_and(|attempt| attempt.answers.len() == attempt.probed.len()) {
             self.conclude_probe(now);
         }
     }
@@ -250,7 +250,7 @@ impl Group {
         else {
             return;
         };
-        let ours = self.remains(now, of, self.recovering.floor);
+        let ours = self.surviving(now, of, self.recovering.floor);
         let unresponsive = self.writers().map(|(member, _)| member);
         let unresponsive =
             unresponsive.filter(|member| !attempt.answers.contains_key(&member.peer));
@@ -269,7 +269,7 @@ impl Group {
         match outcome {
             ProbeOutcome::Available => {
                 self.recovering.quorum_loss = None;
-                self.recovering.sought.clear();
+                self.recovering.missing_peers.clear();
                 self.recovering.rounds = 0;
             }
             ProbeOutcome::RetryWithFloor(floor) => {
@@ -295,7 +295,7 @@ impl Group {
         survivors: Survivors,
         has_successor: bool,
     ) {
-        let named = survivors.gone.iter().chain(&survivors.missing);
+        let named = survivors.ended.iter().chain(&survivors.missing);
         let named: BTreeSet<Member> = named.chain(&survivors.participants).copied().collect();
         let has_new_members = !named.is_subset(&self.recovering.known);
         if has_new_members {
@@ -354,7 +354,7 @@ impl Group {
         promise: Option<RecoveryPromise>,
         survivors: Survivors,
     ) {
-        let size = survivors.participants.len().max(survivors.gone.len());
+        let size = survivors.participants.len().max(survivors.ended.len());
         if size > NAMED_MAX {
             // No member accepts a promise that names so many members, and answers without a promise
             // may change.
@@ -365,11 +365,11 @@ impl Group {
         let has_promised = self.recovering.has_promised() || mutant!(self.config, PromiseBroken);
         // The promise must come from exactly the current participants. Another member that has made
         // the promise may know of more members.
-        let given = promise.filter(|promise| {
+        let valid_promise = promise.filter(|promise| {
             survivors.participants == promise.participants
-                && survivors.gone.is_subset(&promise.gone)
+                && survivors.ended.is_subset(&promise.ended)
         });
-        if let Some(promise) = given
+        if let Some(promise) = valid_promise
             && has_promised
         {
             let word = Some(promise.digest());
@@ -381,7 +381,7 @@ impl Group {
         }
         let promise = RecoveryPromise {
             participants: survivors.participants,
-            gone: survivors.gone,
+            ended: survivors.ended,
         };
         self.probe(now, Some(promise));
     }
@@ -393,9 +393,13 @@ impl Group {
         // A proof requires answers from all members in the same round. A departed node that has
         // answered is no longer missing, but its connection must stay open. Otherwise, two such
         // nodes could answer in alternating rounds forever.
-        let RecoveryState { sought, known, .. } = &mut self.recovering;
-        sought.retain(|peer| known.iter().any(|member| member.peer == *peer));
-        sought.extend(missing.iter().map(|member| member.peer));
+        let RecoveryState {
+            missing_peers,
+            known,
+            ..
+        } = &mut self.recovering;
+        missing_peers.retain(|peer| known.iter().any(|member| member.peer == *peer));
+        missing_peers.extend(missing.iter().map(|member| member.peer));
         let stalled = QuorumLoss {
             generation,
             missing,
@@ -409,7 +413,7 @@ impl Group {
     // ---- Answering probes ----
 
     /// Returns this member's knowledge of the generation `of`.
-    fn remains(&self, now: Instant, of: Generation, floor: Position) -> SurvivingState {
+    fn surviving(&self, now: Instant, of: Generation, floor: Position) -> SurvivingState {
         let is_ours = self.raft.generation() == Some(of);
         let peers = self.ctx.peers.iter();
         let knows = peers.filter_map(|(id, peer)| {
@@ -483,12 +487,12 @@ impl Group {
                         self.recovering.may_switch = true;
                     }
                 }
-                let remains = self.remains(now, of, floor);
-                if remains.is_valid() {
+                let surviving = self.surviving(now, of, floor);
+                if surviving.is_valid() {
                     let answer = ProbeMessage::Response {
                         of,
                         round,
-                        surviving: remains,
+                        surviving,
                     };
                     // The answer must wait for the disk, because it binds this incarnation to its
                     // generation.
@@ -498,12 +502,12 @@ impl Group {
             ProbeMessage::Response {
                 of,
                 round,
-                surviving: remains,
+                surviving,
             } => {
                 let answer = ProbeAnswer {
                     member: from,
                     generation: theirs,
-                    surviving_state: remains,
+                    surviving_state: surviving,
                 };
                 self.on_answer(now, answer, of, round);
             }
@@ -522,7 +526,7 @@ impl Group {
         if mutant!(self.config, PromiseBroken) {
             return;
         }
-        let size = promise.participants.len().max(promise.gone.len());
+        let size = promise.participants.len().max(promise.ended.len());
         if size > NAMED_MAX {
             return;
         }
@@ -532,8 +536,8 @@ impl Group {
         let mut promise = promise.clone();
         if let Some(before) = before {
             // An incarnation that has ended never returns.
-            promise.gone.extend(before.gone);
-            promise.gone = promise.gone.into_iter().take(NAMED_MAX).collect();
+            promise.ended.extend(before.ended);
+            promise.ended = promise.ended.into_iter().take(NAMED_MAX).collect();
         }
         self.recovering.promised = Some(promise);
         self.recovering.may_switch = true;

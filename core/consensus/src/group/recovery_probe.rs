@@ -1,8 +1,8 @@
 //! Evaluates a round of recovery probes for a generation that has no leader.
 //!
-//! [`RecoveryProbe::evaluate`] is a pure function of the answers from the members and from the later
-//! incarnations of failed members. The [`recovery`](super::recovery) module sends the probes and
-//! acts on the outcome.
+//! [`RecoveryProbe::evaluate`] is a pure function of the answers from the members and from the
+//! later incarnations of failed members. The [`recovery`](super::recovery) module sends the probes
+//! and acts on the outcome.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,7 +66,7 @@ pub(crate) struct Survivors {
     /// The members of the generation that answered, including the local member.
     pub(crate) participants: BTreeSet<Member>,
     /// The incarnations that have certainly ended.
-    pub(crate) gone: BTreeSet<Member>,
+    pub(crate) ended: BTreeSet<Member>,
     /// The members that neither participate nor have certainly ended.
     pub(crate) missing: BTreeSet<Member>,
     /// Whether any participant has a log, and therefore knows the voters.
@@ -87,9 +87,9 @@ impl RecoveryProbe<'_> {
     pub(crate) fn evaluate(&self) -> ProbeOutcome {
         let parts = self.parts();
         let rolled_back = self.rolled_back();
-        let goes_on = |answer: &ProbeAnswer| answer.surviving_state.has_leader;
+        let continues = |answer: &ProbeAnswer| answer.surviving_state.has_leader;
         if self.ours.has_leader
-            || self.answers.values().any(goes_on)
+            || self.answers.values().any(continues)
             || campaigners(&parts)
                 .iter()
                 .any(|candidate| could_win(candidate, &parts, &rolled_back))
@@ -118,14 +118,14 @@ impl RecoveryProbe<'_> {
         // answers of members that departed earlier prove nothing.
         let trusts_departed = !absent.iter().any(|it| self.has_forgotten(it))
             || mutant!(self.config, DepartedTrustedDespiteStateLoss);
-        let (gone, missing) = absent
+        let (ended, missing) = absent
             .into_iter()
             .partition(|incarnation| self.has_ended(incarnation, trusts_departed));
         ProbeOutcome::QuorumLost(Survivors {
             knows_voters: parts.values().any(|part| !part.voters.is_empty()),
             candidate: self.candidate(&parts),
             participants,
-            gone,
+            ended,
             missing,
         })
     }
@@ -405,13 +405,13 @@ mod tests {
             assert_eq!(survivors.missing, first(missing).into_iter().collect());
         }
         // 3 has switched to a recovered generation, and 1 may follow.
-        let goes_on = SurvivingState {
+        let continues = SurvivingState {
             has_switched: true,
             ..nothing()
         };
         let others = [
             (member(2, 2), 0, departed_state(2, &[1, 3])),
-            (member(3, 2), OF + 1, goes_on),
+            (member(3, 2), OF + 1, continues),
         ];
         assert!(survivors(evaluate(&ours, at(8, 2), &others)).is_proved());
     }
@@ -441,7 +441,7 @@ mod tests {
         ] {
             let found = survivors(evaluate(&ours, at(8, 2), &[two.clone(), three]));
             assert!(found.is_proved(), "{found:?}");
-            assert_eq!(found.gone, first(&[2, 3]).into_iter().collect());
+            assert_eq!(found.ended, first(&[2, 3]).into_iter().collect());
             assert_eq!(found.candidate, member(1, 1));
         }
     }
@@ -520,10 +520,10 @@ mod tests {
         // If the log of 1 were no longer than the log of 2, then 2 would be elected.
         let ours = part(at(5, 1), at(5, 1), &[1, 3]);
         assert_eq!(evaluate(&ours, at(5, 1), &others), ProbeOutcome::Available);
-        let mut hears = part(at(5, 1), at(5, 1), &[1, 2, 3]);
-        hears.has_leader = true;
+        let mut with_leader = part(at(5, 1), at(5, 1), &[1, 2, 3]);
+        with_leader.has_leader = true;
         assert_eq!(
-            evaluate(&nothing(), at(5, 1), &[(member(2, 1), OF, hears)]),
+            evaluate(&nothing(), at(5, 1), &[(member(2, 1), OF, with_leader)]),
             ProbeOutcome::Available
         );
     }
@@ -535,11 +535,11 @@ mod tests {
         let change = &mut joint.log.as_mut().unwrap().change;
         change.outgoing.extend(first(&[2, 3]));
         change.incoming.extend(first(&[4, 5]));
-        for (others, goes_on) in [([2, 3], false), ([4, 5], false), ([2, 4], true)] {
+        for (others, continues) in [([2, 3], false), ([4, 5], false), ([2, 4], true)] {
             let others = others.map(|peer| (member(peer, 1), OF, joint.clone()));
             assert_eq!(
                 evaluate(&joint, at(5, 1), &others) == ProbeOutcome::Available,
-                goes_on
+                continues
             );
         }
     }
@@ -589,8 +589,8 @@ mod tests {
     fn rolled_back_member_neither_votes_nor_is_elected() {
         // 3 has failed. 1 knows that 2 was rolled back, but 2 does not.
         let mut ours = part(at(5, 1), at(5, 1), &[1, 2, 3]);
-        let gone = (member(3, 2), 0, nothing());
-        let others = [(member(2, 1), OF, ours.clone()), gone];
+        let ended = (member(3, 2), 0, nothing());
+        let others = [(member(2, 1), OF, ours.clone()), ended];
         assert_eq!(evaluate(&ours, at(5, 1), &others), ProbeOutcome::Available);
         ours.rolled_back = first(&[2]);
         assert!(survivors(evaluate(&ours, at(5, 1), &others)).is_proved());

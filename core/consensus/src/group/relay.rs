@@ -163,7 +163,7 @@ impl Group {
         }
         let path = Path {
             via: by,
-            heard_at: now,
+            last_contact: now,
         };
         self.ctx.relayed.insert(peer, path);
         true
@@ -174,7 +174,7 @@ impl Group {
     pub(super) fn expire_relayed_paths(&mut self, now: Instant) {
         let timeout = self.raft.leader_timeout();
         let ended = self.ctx.relayed.iter().filter(|(peer, path)| {
-            let has_timed_out = now.since(path.heard_at) >= timeout;
+            let has_timed_out = now.since(path.last_contact) >= timeout;
             has_timed_out || !self.can_relay(&path.via) || !self.needs_relay(peer)
         });
         let ended: Vec<PeerId> = ended.map(|(peer, _)| *peer).collect();

@@ -51,8 +51,8 @@ impl Group {
     /// difference once.
     ///
     /// Incompatible nodes ignore each other. Neither node stops, because neither can determine
-    /// which one is misconfigured. A node without a generation [waits](Self::has_incompatible_member) until
-    /// the other node has disconnected or restarted.
+    /// which one is misconfigured. A node without a generation
+    /// [waits](Self::has_incompatible_member) until the other node has disconnected or restarted.
     pub(super) fn check_compatibility(
         &mut self,
         now: Instant,
@@ -97,13 +97,13 @@ impl Group {
         if peer.incarnation.is_none() {
             return;
         }
-        let (may_write, pulse) = (peer.may_write, peer.liveness);
+        let (may_write, liveness) = (peer.may_write, peer.liveness);
         let known = self.handshakes.get(&id);
         let (difference, is_formed) =
             known.map_or((None, false), |it| (it.difference, it.is_formed));
         self.disconnected(now, id);
         let peer = RaftPeer {
-            liveness: pulse,
+            liveness,
             ..RaftPeer::new(may_write)
         };
         self.ctx.peers.insert(id, peer);

@@ -183,7 +183,7 @@ pub(crate) struct RecoveryState {
     /// The reported quorum loss, and the time of the first report.
     pub(super) quorum_loss: Option<(QuorumLoss, Instant)>,
     /// The peers that were reported as missing in any round, and are still named.
-    pub(super) sought: BTreeSet<PeerId>,
+    pub(super) missing_peers: BTreeSet<PeerId>,
     /// The pending request for a forced recovery.
     pub(super) forced: Option<ForcedRecovery>,
     /// Whether this member is read-only and found no writer in its generation at the last check.
@@ -217,7 +217,7 @@ pub(crate) struct ForcedRecovery {
 #[derive(Debug)]
 pub(crate) struct ProbeRound {
     pub(super) round: u64,
-    pub(super) asked: BTreeSet<PeerId>,
+    pub(super) probed: BTreeSet<PeerId>,
     pub(super) answers: BTreeMap<PeerId, ProbeAnswer>,
     pub(super) until: Instant,
     pub(super) promise: Option<RecoveryPromise>,
@@ -234,7 +234,7 @@ impl RecoveryState {
             floor: Position::ZERO,
             rounds: 0,
             quorum_loss: None,
-            sought: BTreeSet::new(),
+            missing_peers: BTreeSet::new(),
             forced: None,
             has_no_writers: false,
             may_switch: false,
@@ -261,9 +261,9 @@ impl RecoveryState {
     }
 
     /// Returns whether the incarnation of `member` is known to have ended.
-    pub(super) fn is_gone(&self, member: &Member) -> bool {
+    pub(super) fn has_ended(&self, member: &Member) -> bool {
         let promised = self.promised.as_ref();
-        promised.is_some_and(|promise| promise.gone.contains(member))
+        promised.is_some_and(|promise| promise.ended.contains(member))
     }
 
     /// Returns the digest of this member's promise.
@@ -464,7 +464,7 @@ impl Group {
             (self.observer_restore.due_at(), "regaining"),
             (self.stopping_due_at(), "stopping"),
         ];
-        let all = all.into_iter().filter_map(|(at, why)| Some((at?, why)));
+        let all = all.into_iter().filter_map(|(at, label)| Some((at?, label)));
         all.chain(self.raft.timeouts())
     }
 

@@ -169,7 +169,7 @@ impl Group {
                     progress.caught_up_since.is_some()
                         && has_answered(progress.round)
                         && !progress.is_suspect
-                        && now.since(progress.heard_at) < timeout
+                        && now.since(progress.last_contact) < timeout
                 })
         };
         let voters = &self.raft.configuration().voters;

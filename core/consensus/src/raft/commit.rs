@@ -98,7 +98,7 @@ impl Raft {
                 && progress.caught_up_since.is_some()
                 && progress.skipped_until <= now
                 && !progress.is_suspect
-                && now.since(progress.heard_at) < timeout
+                && now.since(progress.last_contact) < timeout
         });
         let least = waited_for.map(|(_, progress)| progress.matched).min();
         match (least.filter(|least| *least < index), &mut leading.held) {

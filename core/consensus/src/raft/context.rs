@@ -40,7 +40,7 @@ pub(crate) struct RaftPeer {
     pub(crate) supported_release: u16,
     pub(crate) liveness: Liveness,
     /// The time of its last message, or a later time at which it was certainly alive.
-    pub(crate) heard_at: Instant,
+    pub(crate) last_contact: Instant,
 }
 
 impl RaftPeer {
@@ -57,7 +57,7 @@ impl RaftPeer {
             leader_timeout: Duration::ZERO,
             supported_release: 0,
             liveness: Liveness::Unknown,
-            heard_at: Instant::ZERO,
+            last_contact: Instant::ZERO,
         }
     }
 }
@@ -67,7 +67,7 @@ impl RaftPeer {
 pub(crate) struct Path {
     pub(crate) via: PeerId,
     /// The time at which a message last arrived over this path.
-    pub(crate) heard_at: Instant,
+    pub(crate) last_contact: Instant,
 }
 
 /// The shared state that the group's state machine lends to Raft.

@@ -76,8 +76,8 @@ impl Raft {
         }
     }
 
-    /// Handles the election timeout, and returns whether it has expired. `may_campaign` is `false` if
-    /// a promise prevents this member from becoming a candidate.
+    /// Handles the election timeout, and returns whether it has expired. `may_campaign` is `false`
+    /// if a promise prevents this member from becoming a candidate.
     pub(crate) fn tick_election(
         &mut self,
         ctx: &mut Context,

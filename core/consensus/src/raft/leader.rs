@@ -185,7 +185,7 @@ impl LeaderState {
         if is_new {
             progress.reconnected(last);
         }
-        progress.heard_at = now;
+        progress.last_contact = now;
         self.is_review_due = true;
         is_certain
     }

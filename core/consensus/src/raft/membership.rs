@@ -66,14 +66,17 @@ impl Raft {
     /// needs no other voter.
     pub(super) fn quorum_missed_at(&self) -> Option<Instant> {
         let leading = self.leader_state()?;
-        let heard_at = self.configuration().reached_by_quorum(|voter| {
+        let last_contact = self.configuration().reached_by_quorum(|voter| {
             if *voter == self.me {
                 return u64::MAX;
             }
             let progress = leading.progress.get(voter);
-            progress.map_or(leading.since, |it| it.heard_at).as_nanos()
+            progress
+                .map_or(leading.since, |it| it.last_contact)
+                .as_nanos()
         });
-        (heard_at < u64::MAX).then(|| Instant::from_nanos(heard_at) + self.config.election_timeout)
+        (last_contact < u64::MAX)
+            .then(|| Instant::from_nanos(last_contact) + self.config.election_timeout)
     }
 
     pub(super) fn update_caught_up(&mut self, ctx: &mut Context, now: Instant) {
@@ -102,7 +105,7 @@ impl Raft {
             let keeps_up = is_bonded
                 && progress.matched.0 + LAG_MAX >= last.0
                 && progress.matched.0 > 0
-                && now.since(progress.heard_at) < timeout;
+                && now.since(progress.last_contact) < timeout;
             if !keeps_up {
                 progress.caught_up_since = None;
             } else if progress.caught_up_since.is_none() {
@@ -293,7 +296,7 @@ impl Raft {
         // The holder of a duplicate name looks like a successor until the voter is heard again.
         let is_replaced =
             ctx.successor_of(now, &voter.peer).is_some() && !self.is_reachable(ctx, now, voter);
-        if has_successor(ctx, voter) || is_replaced || now.since(progress.heard_at) > timeout {
+        if has_successor(ctx, voter) || is_replaced || now.since(progress.last_contact) > timeout {
             Some(Rank::Failed)
         } else {
             (progress.is_suspect || needs_snapshot).then_some(Rank::Unfit)
@@ -303,7 +306,7 @@ impl Raft {
     /// Returns whether the leader can expect acknowledgements from `member` that count.
     pub(super) fn is_reachable(&self, ctx: &Context, now: Instant, member: &Member) -> bool {
         let progress = self.leader_state().and_then(|it| it.progress.get(member));
-        let is_recent = |it: &Progress| now.since(it.heard_at) < self.config.election_timeout;
+        let is_recent = |it: &Progress| now.since(it.last_contact) < self.config.election_timeout;
         *member == self.me
             || (ctx
                 .peer(member)

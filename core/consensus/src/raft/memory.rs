@@ -58,8 +58,8 @@ impl StoreImage {
             self.entries.drain(..dropped);
         }
         if let Some(first) = write.entries.first().map(|entry| entry.index) {
-            let kept = self.entries.partition_point(|entry| entry.index < first);
-            self.entries.truncate(kept);
+            let retained = self.entries.partition_point(|entry| entry.index < first);
+            self.entries.truncate(retained);
             self.entries.extend(write.entries);
         }
         self.metadata = metadata;

@@ -27,7 +27,7 @@ struct Holder {
     peer: PeerId,
     started_at: Instant,
     /// The last time at which it was certainly alive, before the current connection.
-    heard_at: Instant,
+    last_contact: Instant,
 }
 
 /// The names of the writers that this member has met.
@@ -68,7 +68,7 @@ impl Names {
         peer: PeerId,
         name: NodeName,
         started_at: Instant,
-        heard_at: Instant,
+        last_contact: Instant,
     ) {
         // Network delay can only make a start look later than it was.
         let known = self.remove(&peer).filter(|(known, _)| *known == name);
@@ -78,7 +78,7 @@ impl Names {
         let holder = Holder {
             peer,
             started_at,
-            heard_at,
+            last_contact,
         };
         holders.insert(position, holder);
         self.of_peer.insert(peer, name);
@@ -100,8 +100,8 @@ impl RaftPeer {
     pub(super) fn alive_at(&self, now: Instant) -> Instant {
         // The members of a quiesced group exchange almost no messages.
         match self.liveness {
-            Liveness::Reachable => self.heard_at.max(now - DETECTION_MAX),
-            Liveness::Unknown | Liveness::Unreachable => self.heard_at,
+            Liveness::Reachable => self.last_contact.max(now - DETECTION_MAX),
+            Liveness::Unknown | Liveness::Unreachable => self.last_contact,
         }
     }
 }
@@ -119,12 +119,12 @@ impl Context {
             return;
         };
         for holder in holders.iter_mut().filter(|it| it.peer == id) {
-            holder.heard_at = holder.heard_at.max(peer.alive_at(now));
+            holder.last_contact = holder.last_contact.max(peer.alive_at(now));
         }
         if names.of_peer.len() > self.peers.len() + DISCONNECTED_MAX {
             let all = names.holders.values().flatten();
             let unused = all.filter(|it| !self.peers.contains_key(&it.peer) && !is_voter(&it.peer));
-            if let Some(oldest) = unused.min_by_key(|it| it.heard_at).map(|it| it.peer) {
+            if let Some(oldest) = unused.min_by_key(|it| it.last_contact).map(|it| it.peer) {
                 names.remove(&oldest);
             }
         }
@@ -134,8 +134,8 @@ impl Context {
     fn overlap(&self, now: Instant, holders: &[Holder]) -> bool {
         holders.windows(2).any(|pair| {
             let connected = self.peers.get(&pair[0].peer).map(|it| it.alive_at(now));
-            let heard_at = pair[0].heard_at.max(connected.unwrap_or_default());
-            heard_at > pair[1].started_at + DELAY_MAX
+            let last_contact = pair[0].last_contact.max(connected.unwrap_or_default());
+            last_contact > pair[1].started_at + DELAY_MAX
         })
     }
 

@@ -38,7 +38,7 @@ pub(crate) struct Progress {
     /// The latest round that the member has echoed.
     pub(crate) round: u64,
     /// The time of the member's last message.
-    pub(crate) heard_at: Instant,
+    pub(crate) last_contact: Instant,
     /// The time since which the member has been continuously caught up.
     pub(crate) caught_up_since: Option<Instant>,
     /// The time until which commits do not wait for this learner, after it has timed out. Only used
@@ -64,7 +64,7 @@ impl Progress {
             state: ProgressState::Probe { sent: false },
             in_flight: VecDeque::new(),
             round: 0,
-            heard_at: now,
+            last_contact: now,
             caught_up_since: None,
             skipped_until: Instant::ZERO,
             joined_in: None,

@@ -2,9 +2,9 @@
 //! out.
 //!
 //! Each node monitors all nodes with which it shares a group, and [is
-//! notified](crate::Input::Unreachable) when one becomes unreachable. One heartbeat per pair of nodes
-//! therefore serves all their groups. A follower learns of its leader's failure from this detector
-//! long before the group's own timeout expires, whether or not the group is quiescent.
+//! notified](crate::Input::Unreachable) when one becomes unreachable. One heartbeat per pair of
+//! nodes therefore serves all their groups. A follower learns of its leader's failure from this
+//! detector long before the group's own timeout expires, whether or not the group is quiescent.
 //!
 //! Safety does not depend on quiescence. A quiescent leader relies only on acknowledgements, like
 //! any other leader, and a follower that wrongly suspects its leader starts with a pre-vote.
@@ -47,12 +47,12 @@ impl LeaderState {
             let peer = ctx.peers.get(&member.peer);
             if peer.is_some_and(|peer| peer.liveness == Liveness::Reachable) {
                 let has_answered = progress.round >= self.round;
-                let heard_at = if has_answered {
+                let last_contact = if has_answered {
                     now
                 } else {
                     now - timeout * 3 / 4
                 };
-                progress.heard_at = progress.heard_at.max(heard_at);
+                progress.last_contact = progress.last_contact.max(last_contact);
             }
         }
         self.durable.1 = now;
@@ -176,7 +176,7 @@ impl Raft {
         if term == self.term && self.leader == Some(from) && is_reachable && is_current {
             self.leader_quiesced_in = Some(round);
             self.leader_timeout = timeout.min(LEADER_TIMEOUT_MAX).max(self.leader_timeout);
-            self.leader_heard_at = Some(now);
+            self.last_leader_contact = Some(now);
             self.reset_election_timer(ctx, now);
         }
     }
@@ -186,7 +186,7 @@ impl Raft {
         if self.leader_quiesced_in.is_some() {
             // Timeouts that wait for a leader start now.
             self.record_leader();
-            self.leader_heard_at = Some(now);
+            self.last_leader_contact = Some(now);
             self.expect_heartbeats(ctx);
             self.is_awaited = true;
             self.reset_election_timer(ctx, now);
@@ -241,7 +241,7 @@ impl Raft {
         if let Some(peer) = ctx.peers.get_mut(&id) {
             peer.liveness = Liveness::Reachable;
         }
-        if self.follows(id) && self.leader_heard_at.is_none() {
+        if self.follows(id) && self.last_leader_contact.is_none() {
             // The peer may still lead, in which case its heartbeat arrives soon.
             let (interval, jitter) = (self.config.heartbeat_interval, self.config.heartbeat_jitter);
             self.election_at = now + ctx.jittered(interval, jitter);
@@ -254,7 +254,7 @@ impl Raft {
     /// timeout.
     pub(crate) fn on_unreachable(&mut self, ctx: &mut Context, now: Instant, id: PeerId) {
         if let Some(peer) = ctx.peers.get_mut(&id) {
-            peer.heard_at = peer.alive_at(now);
+            peer.last_contact = peer.alive_at(now);
             peer.liveness = Liveness::Unreachable;
         }
         self.review_soon();
@@ -264,7 +264,7 @@ impl Raft {
         // Timeouts that wait for a leader start now.
         self.record_leader();
         self.expect_heartbeats(ctx);
-        self.leader_heard_at = None;
+        self.last_leader_contact = None;
         self.election_attempts = Some(0);
         // All followers detect the failure simultaneously, so jitter is needed to avoid a split
         // vote.

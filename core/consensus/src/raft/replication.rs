@@ -195,7 +195,7 @@ impl Raft {
         let Some(progress) = leading.progress.get_mut(&from) else {
             return;
         };
-        progress.heard_at = now;
+        progress.last_contact = now;
         // The member may have caught up with this reply.
         leading.is_review_due |= progress.caught_up_since.is_none();
         progress.round = progress.round.max(reply.round.min(leading.round));
@@ -243,7 +243,7 @@ impl Raft {
             return false;
         }
         self.become_follower(ctx, now, append.term, Some(from));
-        self.leader_heard_at = Some(now);
+        self.last_leader_contact = Some(now);
         self.on_leader_round(ctx, append.round);
         self.reset_election_timer(ctx, now);
         let (round, can_wait) = (append.round, append.can_wait);

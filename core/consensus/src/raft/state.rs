@@ -73,7 +73,7 @@ pub(crate) struct Raft {
     pub(super) state: RoleState,
     pub(super) leader: Option<Member>,
     /// The time of the leader's last message.
-    pub(super) leader_heard_at: Option<Instant>,
+    pub(super) last_leader_contact: Option<Instant>,
     /// The minimum time without a message after which the current leader is presumed to have
     /// failed.
     pub(super) leader_timeout: Duration,
@@ -196,7 +196,7 @@ impl Raft {
             log,
             state: RoleState::Follower,
             leader: None,
-            leader_heard_at: None,
+            last_leader_contact: None,
             election_at: Instant::FAR_FUTURE,
             rolled_back: BTreeMap::new(),
             creation_write: WriteId(0),
@@ -329,9 +329,9 @@ impl Raft {
     /// Returns whether this member leads, or has heard from its leader within the minimum election
     /// timeout.
     pub(crate) fn has_live_leader(&self, now: Instant) -> bool {
-        match (&self.state, self.leader, self.leader_heard_at) {
+        match (&self.state, self.leader, self.last_leader_contact) {
             (RoleState::Leader(_), ..) => true,
-            (_, Some(_), Some(heard_at)) => now.since(heard_at) < self.leader_timeout,
+            (_, Some(_), Some(last_contact)) => now.since(last_contact) < self.leader_timeout,
             _ => false,
         }
     }
@@ -627,7 +627,7 @@ impl Raft {
             (held.map(|(_, until)| until), "learners"),
             (waits.then_some(self.election_at), "election"),
         ];
-        all.into_iter().filter_map(|(at, why)| Some((at?, why)))
+        all.into_iter().filter_map(|(at, label)| Some((at?, label)))
     }
 
     /// Asserts the invariants. Checks the whole log if `fully` is set.

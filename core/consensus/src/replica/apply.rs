@@ -807,10 +807,10 @@ pub(crate) mod testing {
         type Frozen = Self;
 
         fn apply(&mut self, context: ApplyContext, command: &[u8]) -> Bytes {
-            let place = self.0.len() as u64;
+            let ordinal = self.0.len() as u64;
             let command = Bytes::copy_from_slice(command);
             self.0.push_back((context.index.0, command));
-            Bytes::copy_from_slice(&place.to_le_bytes())
+            Bytes::copy_from_slice(&ordinal.to_le_bytes())
         }
 
         fn freeze(&self) -> Self {
@@ -925,10 +925,10 @@ mod tests {
                 outputs: Some(outputs),
             } => {
                 let each = (0..outputs.len()).zip(first.0..);
-                let each = each.map(|(place, n)| Applied::Ended {
+                let each = each.map(|(ordinal, n)| Applied::Ended {
                     session,
                     first: Sequence(n),
-                    outputs: Some(outputs.slice(place..place + 1)),
+                    outputs: Some(outputs.slice(ordinal..ordinal + 1)),
                 });
                 each.collect()
             }
@@ -969,9 +969,9 @@ mod tests {
         }
     }
 
-    fn output(index: u64, place: u64) -> Option<Outputs> {
-        let place = place.to_le_bytes();
-        Some(Outputs::of(Index(index), [Some(&place[..])]))
+    fn output(index: u64, ordinal: u64) -> Option<Outputs> {
+        let ordinal = ordinal.to_le_bytes();
+        Some(Outputs::of(Index(index), [Some(&ordinal[..])]))
     }
 
     fn cancelled(index: u64) -> Option<Outputs> {
@@ -1059,7 +1059,7 @@ mod tests {
     }
 
     #[test]
-    fn outputs_are_kept_until_acknowledged() {
+    fn outputs_are_retained_until_acknowledged() {
         let mut replica = with_sessions(1_000);
         let mut acked = batch(2, 3, &[Some(b"c")]);
         acked.acked_through = Sequence(1);
@@ -1209,7 +1209,7 @@ mod tests {
         };
         let mut before = self::replica(2, 4);
         apply_first(&mut before);
-        for (what, snapshot) in [
+        for (description, snapshot) in [
             (
                 "modified chunk",
                 changed(&|it| it.chunks[parts - 1] = Bytes::new(), false),
@@ -1233,10 +1233,10 @@ mod tests {
                 changed(&|it| it.chunks[parts - 1] = Bytes::new(), true),
             ),
         ] {
-            assert!(before.install(&snapshot).is_err(), "{what}");
-            assert_eq!(before.state, TestList::default(), "{what}");
-            assert_eq!(before.sessions, Sessions::default(), "{what}");
-            assert_eq!(before.applied.index, Index(1), "{what}");
+            assert!(before.install(&snapshot).is_err(), "{description}");
+            assert_eq!(before.state, TestList::default(), "{description}");
+            assert_eq!(before.sessions, Sessions::default(), "{description}");
+            assert_eq!(before.applied.index, Index(1), "{description}");
         }
         before.install(&good).unwrap();
         assert_eq!(items(&before), [b"a"]);
@@ -1273,11 +1273,11 @@ mod tests {
         other.install(&replica.snapshot().unwrap()).unwrap();
         assert_eq!(other.conflict_state(), replica.conflict_state());
         for replica in [&mut replica, &mut other] {
-            let void = apply_all(
+            let invalidated = apply_all(
                 replica,
                 vec![commands(2, 2, &[b"b", b"c"]), Payload::Open(owner(7))],
             );
-            assert_eq!(void, []);
+            assert_eq!(invalidated, []);
             let seal = replica.conflict_state().phase().seal().unwrap();
             assert_eq!((seal.at, seal.commands), (position(5), 1));
             assert_eq!(items(replica), [b"a"]);
@@ -1421,8 +1421,8 @@ mod tests {
                 prop_assert_eq!(first, &outputs);
                 if let Some(outputs) = outputs && let Some(output) = outputs.get(0) {
                     let index = outputs.index();
-                    let place = u64::from_le_bytes(output[..].try_into().unwrap());
-                    let (at, command) = &replica.state.0[place as usize];
+                    let ordinal = u64::from_le_bytes(output[..].try_into().unwrap());
+                    let (at, command) = &replica.state.0[ordinal as usize];
                     prop_assert_eq!(*at, index.0);
                     let name = format!("{}:{}", session.0, sequence);
                     prop_assert_eq!(&command[..], name.as_bytes());

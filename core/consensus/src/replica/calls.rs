@@ -370,8 +370,8 @@ impl SessionClient {
     }
 
     /// Rejects all calls that were never sent. The log decides the outcome of the others.
-    pub(crate) fn reject_queued(&mut self, why: Rejection) {
-        self.end_queued(&Outcome::Rejected(why));
+    pub(crate) fn reject_queued(&mut self, reason: Rejection) {
+        self.end_queued(&Outcome::Rejected(reason));
     }
 
     /// Ends all calls that were never sent.

@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn an_output_larger_than_the_bound_is_not_kept() {
+    fn an_output_larger_than_the_bound_is_not_retained() {
         let mut session = Session::new(owner(1, 1, 0), ID);
         session.push(outputs(4, &[Some(&[0; 10])]), 100);
         session.push(outputs(5, &[Some(&[0; 100])]), 100);
@@ -595,7 +595,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_latest_outputs_are_kept_until_acknowledged(steps in steps(), bytes_max in 0..500u64) {
+        fn the_latest_outputs_are_retained_until_acknowledged(steps in steps(), bytes_max in 0..500u64) {
             let mut sessions = Sessions::default();
             sessions.open(ID, owner(1, 1, 0), 9);
             run(&mut sessions, ID, &steps, bytes_max);
@@ -692,7 +692,7 @@ mod tests {
             read(&wire::encode(&sessions).unwrap(), Index(9))
         };
         assert!(decode(vec![(id(3), session(2, 9, &[4, 4]))]).is_ok());
-        for (what, sessions) in [
+        for (description, sessions) in [
             (
                 "more outputs than commands",
                 vec![(id(3), session(1, 9, &[4, 4]))],
@@ -730,7 +730,7 @@ mod tests {
                 vec![(id(4), session(0, 4, &[])), (id(3), session(0, 3, &[]))],
             ),
         ] {
-            assert!(decode(sessions).is_err(), "{what}");
+            assert!(decode(sessions).is_err(), "{description}");
         }
         let mut bytes = Sessions::default().encode();
         assert!(read(&bytes, Index(9)).is_ok());

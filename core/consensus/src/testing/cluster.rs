@@ -143,10 +143,11 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
         Ok(())
     }
 
-    /// Crashes a node without notifying its peers. The oldest `kept` unsynced writes survive.
-    pub fn crash(&mut self, node: usize, kept: usize) {
+    /// Crashes a node without notifying its peers. The oldest `surviving_writes` unsynced writes
+    /// survive.
+    pub fn crash(&mut self, node: usize, surviving_writes: usize) {
         if self.machines.remove(&node).is_some() {
-            self.harness.crash(&peer(node), kept);
+            self.harness.crash(&peer(node), surviving_writes);
             self.candidates.remove(&node);
         }
     }
@@ -198,10 +199,10 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
 
     /// Delivers a message, which the caller has removed from the wire or made up.
     pub fn deliver(&mut self, Packet { from, to, envelope }: Packet) {
-        let Some(former) = &self.node_mut(to).departed else {
+        let Some(departed) = &self.node_mut(to).departed else {
             return self.input(to, Input::Message(peer(from), envelope));
         };
-        if let DepartedReply::Send(reply) = former.handle(&envelope) {
+        if let DepartedReply::Send(reply) = departed.handle(&envelope) {
             let (from, to, envelope) = (to, from, *reply);
             self.post(Packet { from, to, envelope });
         }
@@ -214,12 +215,13 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
         }
     }
 
-    /// Fails the disk of a node, and notifies the node. The oldest `kept` unsynced writes survive.
-    pub fn fail_disk(&mut self, node: usize, kept: usize) {
+    /// Fails the disk of a node, and notifies the node. The oldest `surviving_writes` unsynced
+    /// writes survive.
+    pub fn fail_disk(&mut self, node: usize, surviving_writes: usize) {
         let error = StorageError::Full {
             operation: "writing",
         };
-        let input = self.node_mut(node).disk.fail(kept, error);
+        let input = self.node_mut(node).disk.fail(surviving_writes, error);
         self.input(node, input);
     }
 

@@ -34,11 +34,12 @@ impl Disk {
         self.apply(count).map(Input::Persisted)
     }
 
-    /// Fails the disk, and returns the input that reports the failure. The oldest `kept` unsynced
-    /// writes become durable anyway. The disk discards all other writes until the node restarts.
+    /// Fails the disk, and returns the input that reports the failure. The oldest
+    /// `surviving_writes` unsynced writes become durable anyway. The disk discards all other writes
+    /// until the node restarts.
     #[must_use]
-    pub fn fail(&mut self, kept: usize, error: StorageError) -> Input {
-        self.apply(kept);
+    pub fn fail(&mut self, surviving_writes: usize, error: StorageError) -> Input {
+        self.apply(surviving_writes);
         self.unsynced.clear();
         self.has_failed = true;
         Input::PersistFailed(error)
@@ -58,9 +59,9 @@ impl Disk {
         }
     }
 
-    /// Loses all unsynced writes except the oldest `kept`.
-    pub(super) fn crash(&mut self, kept: usize) {
-        self.apply(kept);
+    /// Loses all unsynced writes except the oldest `surviving_writes`.
+    pub(super) fn crash(&mut self, surviving_writes: usize) {
+        self.apply(surviving_writes);
         self.image.forget_staged();
         *self = Self {
             image: std::mem::take(&mut self.image),

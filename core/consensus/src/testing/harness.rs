@@ -104,14 +104,14 @@ impl Harness {
         Ok(machine)
     }
 
-    /// Crashes a node. The oldest `kept` unsynced writes survive.
+    /// Crashes a node. The oldest `surviving_writes` unsynced writes survive.
     ///
     /// If the crash interrupts a step, returns the calls that completed in that step. The ledger
     /// has not checked them, because it has not seen the step.
-    pub fn crash(&mut self, peer: &PeerId, kept: usize) -> Vec<(Bytes, Outcome)> {
+    pub fn crash(&mut self, peer: &PeerId, surviving_writes: usize) -> Vec<(Bytes, Outcome)> {
         let node = self.node_mut(peer);
         let mut crashed = std::mem::take(node);
-        crashed.disk.crash(kept);
+        crashed.disk.crash(surviving_writes);
         node.disk = crashed.disk;
         node.starts = crashed.starts;
         node.is_durable = crashed.is_durable;

@@ -90,9 +90,9 @@ impl SealHistory {
     /// Checks and records a seal that a member has applied.
     pub(super) fn seal(&mut self, seal: Seal) {
         if let Some(target) = self.targets.get(&seal.at.index) {
-            let verdict = seal.summary.decision(target, &Config::default());
+            let decision = seal.summary.decision(target, &Config::default());
             assert!(
-                verdict == ConflictDecision::Switch && seal.into == target.generation,
+                decision == ConflictDecision::Switch && seal.into == target.generation,
                 "{seal:?} is not justified by its target {target:?}"
             );
         }

@@ -43,11 +43,11 @@ fn configuration(numbers: &[u8]) -> Configuration {
 }
 
 /// Commits the configurations in order.
-fn configure(configurations: &[Configuration], gone: &Departures) -> GenerationHistory {
+fn configure(configurations: &[Configuration], departures: &Departures) -> GenerationHistory {
     let mut agreed = agreed();
     for (index, configuration) in (1..).zip(configurations) {
         let entry = entry(index, 1, Payload::Configuration(configuration.clone()));
-        agreed.commit(member(0), Term(1), &entry, gone);
+        agreed.commit(member(0), Term(1), &entry, departures);
     }
     agreed
 }
@@ -178,10 +178,10 @@ fn detects_two_votes_in_one_term() {
 
 #[test]
 fn voters_change_through_a_joint_configuration() {
-    let mut gone = Departures::default();
-    configure(&change(&[1, 2, 3], &[3, 4, 5]), &gone);
-    gone.leaving.insert(member(3).peer);
-    let agreed = configure(&change(&[1, 2, 3], &[1, 2]), &gone);
+    let mut departures = Departures::default();
+    configure(&change(&[1, 2, 3], &[3, 4, 5]), &departures);
+    departures.leaving.insert(member(3).peer);
+    let agreed = configure(&change(&[1, 2, 3], &[1, 2]), &departures);
     assert_eq!(agreed.configuration(), Some(&configuration(&[1, 2])));
 }
 

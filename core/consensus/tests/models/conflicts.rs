@@ -128,12 +128,12 @@ impl Conflicts {
             let mut next = state.clone();
             next.resolves_left -= 1;
             next.generations[discard].is_discarded = true;
-            let kept = &mut next.generations[keep];
-            if !kept.is_sealed && !kept.has_switched {
-                let epoch = kept.winner.map_or(epoch, |it| it.1.max(epoch));
-                kept.summary.epoch = kept.summary.epoch.max(epoch) + 1;
-                kept.summary.overrules = Some(discard);
-                (kept.winner, kept.must_stay_closed) = (None, false);
+            let chosen = &mut next.generations[keep];
+            if !chosen.is_sealed && !chosen.has_switched {
+                let epoch = chosen.winner.map_or(epoch, |it| it.1.max(epoch));
+                chosen.summary.epoch = chosen.summary.epoch.max(epoch) + 1;
+                chosen.summary.overrules = Some(discard);
+                (chosen.winner, chosen.must_stay_closed) = (None, false);
                 add(&format!("is resolved in favor of {keep}"), false, next);
             }
         }
@@ -143,11 +143,11 @@ impl Conflicts {
     fn seal(&self, state: &State, id: usize, target: Summary) -> Option<State> {
         let mut next = state.clone();
         let ours = &mut next.generations[id];
-        let mut verdict = ours.summary.loses_to(target);
+        let mut decision = ours.summary.loses_to(target);
         if self.rules == Rules::SealNotRevalidated {
-            verdict = ours.reported.iter().find_map(|it| it.loses_to(target));
+            decision = ours.reported.iter().find_map(|it| it.loses_to(target));
         }
-        let needs_operator = verdict.filter(|_| !ours.is_sealed)?;
+        let needs_operator = decision.filter(|_| !ours.is_sealed)?;
         if needs_operator && ours.winner.is_some_and(|it| it.1 >= target.epoch) {
             return None;
         }

@@ -113,7 +113,7 @@ impl Interpreter {
             "crash" => self.crash(&words),
             "backup" | "restore" => self.backup_or_restore(name, &words),
             "bond" | "unbond" => self.bond(name, &words),
-            "hear" | "miss" => self.hear(name == "hear", &words),
+            "hear" | "miss" => self.set_reachable(name == "hear", &words),
             "deliver" | "drop" | "duplicate" => self.deliver_some(name, &words),
             "flight" => self.show_flight(&words),
             "hold" => self.add_rule(&words, true),
@@ -149,11 +149,11 @@ impl Interpreter {
                 self.each(&words, |this, node| this.input(node, [input.clone()]))
             }
             "remove" => {
-                let [leader, gone] = words[..] else {
+                let [leader, removed] = words[..] else {
                     return Err("remove requires the leader and the failed voter".to_owned());
                 };
-                let gone = peer(number(gone)?);
-                self.input(number(leader)?, [Input::Remove(gone)])
+                let removed = peer(number(removed)?);
+                self.input(number(leader)?, [Input::Remove(removed)])
             }
             "resolve" => self.resolve(&words),
             "answer" => self.each(&words, Self::answer),
@@ -350,8 +350,8 @@ impl Interpreter {
         if machine.status().role != Role::Stopped {
             return Err(format!("{} has not left", name(node)));
         }
-        let former = machine.departed_member(Incarnation::from_bytes([201 + node as u8; 16]));
-        self.cluster.node_mut(node).departed = former;
+        let departed = machine.departed_member(Incarnation::from_bytes([201 + node as u8; 16]));
+        self.cluster.node_mut(node).departed = departed;
         Ok(())
     }
 
@@ -372,12 +372,12 @@ impl Interpreter {
     }
 
     /// Reports the named nodes as reachable or unreachable to all others, or with `by=4` to `n4`.
-    fn hear(&mut self, is_heard: bool, words: &[&str]) -> CommandResult {
+    fn set_reachable(&mut self, is_reachable: bool, words: &[&str]) -> CommandResult {
         let by = value(words, "by")?;
         for node in numbers(words)? {
             for other in self.cluster.running() {
                 if other != node && by.is_none_or(|by| by == other + 1) {
-                    let input = if is_heard {
+                    let input = if is_reachable {
                         Input::Reachable
                     } else {
                         Input::Unreachable
@@ -558,12 +558,12 @@ impl Interpreter {
 
     // ---- Inspection ----
 
-    fn show(&mut self, what: &str, words: &[&str]) -> CommandResult {
+    fn show(&mut self, subject: &str, words: &[&str]) -> CommandResult {
         self.each(words, |this, node| {
             let mut names = std::mem::take(&mut this.cluster.hooks.names);
-            let line = match what {
+            let line = match subject {
                 "disk" => this.describe_disk(node),
-                _ => this.describe_member(what, node, &mut names),
+                _ => this.describe_member(subject, node, &mut names),
             };
             this.cluster.hooks.names = names;
             this.cluster.hooks.line(Detail::All, &line);
@@ -583,12 +583,12 @@ impl Interpreter {
         line
     }
 
-    fn describe_member(&self, what: &str, node: usize, names: &mut Names) -> String {
+    fn describe_member(&self, subject: &str, node: usize, names: &mut Names) -> String {
         let Some(machine) = self.cluster.machine(node) else {
             return format!("{} is down", name(node));
         };
         let (status, node) = (machine.status(), name(node));
-        match what {
+        match subject {
             "status" => names.status(&status),
             "state" => format!("{node} {}", list(machine)),
             "ready" if status.is_ready => format!("{node} is ready"),

@@ -101,15 +101,15 @@ pub(crate) fn run(name: &str, config: Config) -> Run {
             run.rewritten.push('\n');
             if !line.is_empty() && !line.starts_with('#') {
                 let done = catch_unwind(AssertUnwindSafe(|| cluster.command(line)));
-                let place = format!("{name}.txt:{line_number}: {line}");
+                let location = format!("{name}.txt:{line_number}: {line}");
                 match done {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {
-                        panic!("{place}: {error}, after\n{}", cluster.take_trace())
+                        panic!("{location}: {error}, after\n{}", cluster.take_trace())
                     }
                     Err(broken) => {
                         println!(
-                            "{place}: invariant violated after\n{}",
+                            "{location}: invariant violated after\n{}",
                             cluster.take_trace()
                         );
                         resume_unwind(broken);

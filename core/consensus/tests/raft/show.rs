@@ -50,7 +50,7 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
         Message::RequestStop => "may I stop",
         Message::MayStop => "you may stop",
         Message::Quiesce { .. } => "sleep",
-        Message::Certified(kept) => match **kept {
+        Message::Certified(certified) => match **certified {
             CertifiedMessage::Certificate(_) => "certificate",
             CertifiedMessage::RequestOffer => "askkept",
             CertifiedMessage::Offer(_) => "offer",
@@ -193,7 +193,7 @@ impl Names {
             }
             Message::Merge(Merge::Summary { summary, .. }) => self.summary(summary),
             Message::Recovery(recover) => self.recover(kind, recover),
-            Message::Certified(kept) => match &**kept {
+            Message::Certified(certified) => match &**certified {
                 CertifiedMessage::Certificate(certificate) => {
                     format!("{kind} {}", position(certificate.at))
                 }
@@ -228,9 +228,9 @@ impl Names {
                 let floor = position(*floor);
                 let ordered = if forced.is_some() { ", ordered" } else { "" };
                 let promise = promise.as_ref().map_or_else(String::new, |promise| {
-                    let (left, gone) = (&promise.participants, &promise.gone);
-                    let (left, gone) = (self.members(left), self.members(gone));
-                    format!(", promise: left {left}, gone {gone}")
+                    let (left, ended) = (&promise.participants, &promise.ended);
+                    let (left, ended) = (self.members(left), self.members(ended));
+                    format!(", promise: left {left}, gone {ended}")
                 });
                 format!("{kind} of {of} floor {floor}{ordered}{promise}")
             }
@@ -255,12 +255,12 @@ impl Names {
                 format!("last {last} commit {commit}{lacks} names {named}")
             },
         );
-        let goes_on = if surviving_state.has_leader {
+        let leader_note = if surviving_state.has_leader {
             ", has a leader"
         } else {
             ""
         };
-        let gone_over = if surviving_state.has_switched {
+        let switch_note = if surviving_state.has_switched {
             ", has switched"
         } else {
             ""
@@ -270,7 +270,7 @@ impl Names {
             rolled_back => format!(", rolled back {}", self.members(rolled_back)),
         };
         format!(
-            "{part}, knows {}{rolled_back}{goes_on}{gone_over}",
+            "{part}, knows {}{rolled_back}{leader_note}{switch_note}",
             self.members(&surviving_state.bonded)
         )
     }
@@ -412,7 +412,7 @@ impl Names {
             }
             Event::Committed(index) => format!("commits {index}"),
             Event::Restored(index) => format!("restores {index}"),
-            Event::LeaveRefused(why) => format!("cannot leave: {why:?}"),
+            Event::LeaveRefused(reason) => format!("cannot leave: {reason:?}"),
             Event::TransferEnded(result) => match result {
                 Ok(leader) => format!("has transferred to {}", name(node_of(leader))),
                 Err(TransferError::NotAVoter(_)) => "cannot transfer: not a voter".to_owned(),

@@ -48,8 +48,8 @@ impl Run {
         let mut left: Vec<u64> = (1..=NODES).collect();
         let mut order = Vec::new();
         while !left.is_empty() {
-            let place = self.below(left.len() as u64) as usize;
-            order.push(left.remove(place));
+            let index = self.below(left.len() as u64) as usize;
+            order.push(left.remove(index));
         }
         let apart = if self.below(2) == 0 { RING } else { BRIDGE };
         for one in 0..order.len() {

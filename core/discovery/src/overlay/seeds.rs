@@ -348,9 +348,9 @@ impl Seed {
         let Some(mut address) = ctx.records.address_of(&self.address.id) else {
             return self.address.clone();
         };
-        for given in &self.address.addresses {
-            if !address.addresses.contains(given) {
-                address.addresses.insert(0, *given);
+        for configured in &self.address.addresses {
+            if !address.addresses.contains(configured) {
+                address.addresses.insert(0, *configured);
             }
         }
         address.addresses.truncate(smalti_base::wire::ADDRESSES_MAX);

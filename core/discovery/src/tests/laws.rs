@@ -177,7 +177,7 @@ fn stale_and_foreign_entries_are_rejected() {
     let mut foreign = PeerEntry::clone(&entry(1, 0, 0, 0, false));
     foreign.network = NetworkId::from("other");
     let foreign = VerifiedEntry::sign(foreign, &key(1)).unwrap();
-    for (what, entry, age_ms, expected) in [
+    for (description, entry, age_ms, expected) in [
         ("now", entry(1, 0, 0, 0, false), 0, Ok(MergeOutcome::New)),
         (
             "from the future",
@@ -205,7 +205,11 @@ fn stale_and_foreign_entries_are_rejected() {
         ),
     ] {
         let mut records = records(Instant::ZERO);
-        assert_eq!(records.accept(minute, entry, age_ms), expected, "{what}");
+        assert_eq!(
+            records.accept(minute, entry, age_ms),
+            expected,
+            "{description}"
+        );
     }
 }
 

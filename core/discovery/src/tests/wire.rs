@@ -130,7 +130,7 @@ fn entries(range: std::ops::Range<u64>, sequence: u64) -> Vec<VerifiedEntry> {
 fn ten_differences_among_a_thousand_cost_less_than_40_kb() {
     let all = entries(0..1_000, 0);
     let size = all[0].wire_len();
-    for (what, left, right) in [
+    for (description, left, right) in [
         ("unknown here", all[..990].to_vec(), all.clone()),
         ("unknown there", all.clone(), all[10..].to_vec()),
         (
@@ -142,11 +142,14 @@ fn ten_differences_among_a_thousand_cost_less_than_40_kb() {
     ] {
         let mut pair = SyncPair::new(&left, &right);
         assert!(pair.sync().failure.is_none());
-        assert_eq!(pair.contents(0), pair.contents(1), "{what}");
-        assert_eq!(pair.contents(0).len(), 1_000, "{what}");
+        assert_eq!(pair.contents(0), pair.contents(1), "{description}");
+        assert_eq!(pair.contents(0).len(), 1_000, "{description}");
         let overhead = pair.bytes - 10 * size;
-        assert!(pair.bytes < 40_000, "{what}: {} bytes", pair.bytes);
-        assert!(overhead < 16_000, "{what}: {overhead} bytes of overhead");
+        assert!(pair.bytes < 40_000, "{description}: {} bytes", pair.bytes);
+        assert!(
+            overhead < 16_000,
+            "{description}: {overhead} bytes of overhead"
+        );
     }
 }
 
@@ -210,8 +213,8 @@ proptest! {
     ) {
         let make = |list: &[(u64, u64, u8, bool)]| {
             let mut all = entries(0..common, 0);
-            all.extend(list.iter().map(|(peer, sequence, variant, gone)| {
-                entry(*peer, 0, *sequence, *variant, *gone)
+            all.extend(list.iter().map(|(peer, sequence, variant, departed)| {
+                entry(*peer, 0, *sequence, *variant, *departed)
             }));
             all
         };
@@ -341,7 +344,7 @@ fn turn_that_exceeds_the_peer_limit_is_a_protocol_violation() {
             ranges = ranges.iter().flat_map(parts).flatten().collect();
         }
         let mut ranges = ranges.chunks(LIST_MAX);
-        let asked = ranges.position(|ranges| {
+        let requested = ranges.position(|ranges| {
             let message = SyncMessage {
                 queries: ranges.iter().map(|range| kind(*range)).collect(),
                 more: true,
@@ -354,7 +357,10 @@ fn turn_that_exceeds_the_peer_limit_is_a_protocol_violation() {
             ended.is_some_and(|ended| ended.failure == Some(SyncFailure::Violation))
         });
         let most = PEERS_MAX / LIST_MAX;
-        assert!(asked.is_some_and(|asked| asked <= most), "{asked:?}");
+        assert!(
+            requested.is_some_and(|requested| requested <= most),
+            "{requested:?}"
+        );
     }
 }
 

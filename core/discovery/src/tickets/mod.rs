@@ -1,8 +1,8 @@
 //! Tickets, the credentials that a node presents to peers that require authorization.
 //!
-//! The catalog lists the classes of a node's tickets, each with a [`TicketVersionTag`] that changes whenever
-//! the tickets do. The catalog does not contain the tickets themselves, because other nodes could
-//! copy them.
+//! The catalog lists the classes of a node's tickets, each with a [`TicketVersionTag`] that changes
+//! whenever the tickets do. The catalog does not contain the tickets themselves, because other
+//! nodes could copy them.
 //!
 //! A *gate* admits peers based on their tickets. Each producer, consumer, group, function handler
 //! and function caller that requires tickets has one. The gate requests the tickets over a

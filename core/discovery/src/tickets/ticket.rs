@@ -87,8 +87,8 @@ pub struct TicketVersionTag([u8; 4]);
 impl TicketVersionTag {
     /// Computes the version tag of `tickets`, each of which has a serial number.
     ///
-    /// `salt` is a secret salt that is generated for each run of the node. Without it, any reader of
-    /// the catalog could test guesses of a ticket.
+    /// `salt` is a secret salt that is generated for each run of the node. Without it, any reader
+    /// of the catalog could test guesses of a ticket.
     #[must_use]
     pub fn of<'a>(salt: &[u8; 16], tickets: impl Iterator<Item = (u64, &'a Bytes)>) -> Self {
         let tickets: Vec<_> = tickets.map(|(it, data)| (it.to_le_bytes(), data)).collect();

@@ -33,7 +33,7 @@ pub use self::index::{FileInfo, Index, Origin};
 pub use self::record::{MessageType, Record, Run};
 pub use self::replay::{Replay, Selects};
 pub use self::scan::{Batch, Scan, ScanResult, ScanStep};
-use super::{Place, StartAt};
+use super::{ProducerPosition, StartAt};
 
 /// The default size limit of an in-memory history, 256 MiB.
 const BYTES_MAX: u64 = 256 << 20;
@@ -192,23 +192,23 @@ pub enum Start {
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Position(BTreeMap<PeerId, Place>);
+pub struct Position(BTreeMap<PeerId, ProducerPosition>);
 
 impl Position {
     /// Returns the sequence number of the next message from `producer`, or `None` if the position
     /// does not include that producer.
     #[must_use]
     pub fn next(&self, producer: &PeerId) -> Option<u64> {
-        self.0.get(producer).map(|place| place.next)
+        self.0.get(producer).map(|position| position.next)
     }
 
     /// Sets the position for `producer`.
     #[doc(hidden)]
-    pub fn set(&mut self, producer: PeerId, place: Place) {
-        self.0.insert(producer, place);
+    pub fn set(&mut self, producer: PeerId, position: ProducerPosition) {
+        self.0.insert(producer, position);
     }
 
-    pub(crate) const fn places(&self) -> &BTreeMap<PeerId, Place> {
+    pub(crate) const fn by_producer(&self) -> &BTreeMap<PeerId, ProducerPosition> {
         &self.0
     }
 }

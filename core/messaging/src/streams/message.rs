@@ -62,7 +62,7 @@ pub enum StartAt {
     Last(u64),
     /// Starts at this position, or with the oldest message if the position belongs to a run that is
     /// no longer retained.
-    At(Place),
+    At(ProducerPosition),
     /// Starts with the oldest retained message.
     Oldest,
     /// Starts with a snapshot of the producer's folded state, which must have this schema digest.
@@ -83,7 +83,7 @@ pub enum Marker {
     /// The following messages belong to another run of the producer.
     Run {
         /// The position at which the subscription continues.
-        place: Place,
+        position: ProducerPosition,
         /// The number of messages that are missing before that position.
         missing: u64,
         /// The schema digest of the messages.
@@ -108,7 +108,7 @@ pub enum Reply {
     /// [`SchemaCheck`].
     Described(Bytes),
     /// The subscription starts at this position, and segments follow.
-    Accepted(Place),
+    Accepted(ProducerPosition),
     /// The producer is at capacity. Another reply follows when a slot becomes free or the request
     /// is refused.
     Waiting {
@@ -133,7 +133,7 @@ pub enum SchemaCheck {
 /// A position in a producer's sequence, immediately before a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Place")]
-pub struct Place {
+pub struct ProducerPosition {
     /// The run of the producer that the sequence number belongs to.
     pub instance: ProducerInstance,
     /// The sequence number of the next message.
@@ -205,7 +205,7 @@ mod tests {
             criteria: None,
         };
         let from = SubscribeFrom {
-            start_at: StartAt::At(Place {
+            start_at: StartAt::At(ProducerPosition {
                 instance: ProducerInstance::from_bytes([0xff; 32]),
                 next: u64::MAX,
             }),
@@ -220,11 +220,8 @@ mod tests {
             remote: "ü".repeat(9_999),
             local: "c".repeat(9_999),
         };
-        let verdict = SchemaCheck::Unreadable(difference.shortened());
-        for encoded in [
-            wire::encode(&from).unwrap(),
-            wire::encode(&verdict).unwrap(),
-        ] {
+        let check = SchemaCheck::Unreadable(difference.shortened());
+        for encoded in [wire::encode(&from).unwrap(), wire::encode(&check).unwrap()] {
             assert!(encoded.len() + CRITERIA_LEN_MAX <= HANDSHAKE_LEN_MAX);
         }
     }

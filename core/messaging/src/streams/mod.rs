@@ -31,7 +31,7 @@ pub mod segment;
 
 pub use criteria::{Criteria, CriteriaError};
 pub use message::{
-    ConsumerNumber, HANDSHAKE_LEN_MAX, Marker, Place, ProducerInstance, REPLY_LEN_MAX, Reply,
-    STREAMS_ALPN, SchemaCheck, StartAt, Subscribe, SubscribeFrom, SubscriptionRefusal,
+    ConsumerNumber, HANDSHAKE_LEN_MAX, Marker, ProducerInstance, ProducerPosition, REPLY_LEN_MAX,
+    Reply, STREAMS_ALPN, SchemaCheck, StartAt, Subscribe, SubscribeFrom, SubscriptionRefusal,
 };
 pub use smalti_base::backoff::{Backoff, BackoffError};

@@ -13,8 +13,8 @@
 //!     schema, command
 //! ```
 //!
-//! While the voters have different command types, [`CommandWriter`] encodes each command so that it means
-//! the same to all of them. A member that still cannot decode a command stops, and the other
+//! While the voters have different command types, [`CommandWriter`] encodes each command so that it
+//! means the same to all of them. A member that still cannot decode a command stops, and the other
 //! members continue.
 
 mod reader;

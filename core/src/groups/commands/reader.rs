@@ -185,8 +185,9 @@ impl CommandReader {
     /// # Errors
     /// Fails without effect if `chunk` was not produced by [`chunk`](Self::chunk).
     pub(in crate::groups) fn restore(&mut self, chunk: &[u8]) -> Result<(), RestoreError> {
-        let malformed =
-            |why: &dyn std::fmt::Display| RestoreError(format!("invalid command schemas: {why}"));
+        let malformed = |reason: &dyn std::fmt::Display| {
+            RestoreError(format!("invalid command schemas: {reason}"))
+        };
         let known: Vec<(u64, Bytes)> = wire::decode(chunk).map_err(|error| malformed(&error))?;
         let known = known.into_iter().take(SCHEMAS_MAX);
         let known = known.map(|(label, bytes)| KnownSchema::new(Label(label), bytes, self.own));

@@ -309,9 +309,9 @@ impl CommandWriter {
 }
 
 /// Returns a difference for a value that another type does not represent in the same way.
-fn mismatch(own: &Schema, what: &str, there: &str) -> Difference {
+fn mismatch(own: &Schema, fallback_name: &str, there: &str) -> Difference {
     Difference {
-        path: own.name().unwrap_or(what).to_owned(),
+        path: own.name().unwrap_or(fallback_name).to_owned(),
         remote: there.to_owned(),
         local: "this one".to_owned(),
     }

@@ -234,18 +234,20 @@ impl NetworkBuilder {
     /// Opens the data directory, if any, and adds the peers of the previous run to `config`.
     async fn open_state(&self, tasks: &Tasks, config: &mut Config) -> Result<LocalState, Error> {
         let runtime = tasks.runtime();
-        let given = self.secret_key.clone();
-        let is_key_new = self.is_key_new || given.is_none();
+        let configured_key = self.secret_key.clone();
+        let is_key_new = self.is_key_new || configured_key.is_none();
         let Some(directory) = self.data_dir.clone() else {
             let generate = || SecretKey::from_bytes(runtime.seed("secret key"));
             return Ok(LocalState {
-                secret_key: given.unwrap_or_else(generate),
+                secret_key: configured_key.unwrap_or_else(generate),
                 is_key_new,
                 store: None,
                 disk: None,
             });
         };
-        let opened = runtime.open_store(directory, self.network, given).await?;
+        let opened = runtime
+            .open_store(directory, self.network, configured_key)
+            .await?;
         let store = Store::new(tasks, opened.storage);
         config.remembered = known_peers::read(&**runtime, opened.disk.clone()).await;
         Ok(LocalState {

@@ -153,8 +153,8 @@ impl Archive {
         done.await.is_ok_and(|state| state.synced() >= messages)
     }
 
-    /// Reads messages starting at `offset`, like [`ArchiveReader::read`]. If the disk error persists, the
-    /// rest of the file is skipped.
+    /// Reads messages starting at `offset`, like [`ArchiveReader::read`]. If the disk error
+    /// persists, the rest of the file is skipped.
     pub(super) async fn read(
         &self,
         reader: &mut ArchiveReader,

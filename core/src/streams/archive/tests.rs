@@ -10,7 +10,7 @@ use smalti_base::time::WallTime;
 use smalti_base::wire::FRAME_HEADER_LEN;
 use smalti_messaging::streams::history::{MessageType, Record};
 use smalti_messaging::streams::segment::{DatumTooLarge, Segment, SegmentWriter};
-use smalti_messaging::streams::{Place, StartAt};
+use smalti_messaging::streams::{ProducerPosition, StartAt};
 
 use super::files::HistoryFiles;
 use super::*;
@@ -264,9 +264,9 @@ proptest! {
                 let (offset, of, sequence) = expected[from.index(expected.len())];
                 prop_assert_eq!(&read(&disk, index, offset, limit)[0], &(offset, of, sequence));
                 let run_id = index.run_at(offset).unwrap();
-                let place = Place { instance: run_id.instance, next: offset - run_id.first };
-                prop_assert_eq!(index.offset(&place), Some(offset));
-                prop_assert_eq!(index.start_at(&StartAt::At(place), &limits, index.end(), now), offset);
+                let position = ProducerPosition { instance: run_id.instance, next: offset - run_id.first };
+                prop_assert_eq!(index.offset(&position), Some(offset));
+                prop_assert_eq!(index.start_at(&StartAt::At(position), &limits, index.end(), now), offset);
             }
         }
     }

@@ -11,7 +11,7 @@ use smalti_messaging::streams::history::{History, MessageType, Replay};
 use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment, parse_marker,
 };
-use smalti_messaging::streams::{Marker, Place, ProducerInstance, StartAt};
+use smalti_messaging::streams::{Marker, ProducerInstance, ProducerPosition, StartAt};
 
 use super::*;
 use crate::streams::shared::selects;
@@ -30,12 +30,12 @@ fn replay(criteria: Option<Criteria>) -> Replay {
         schema: Raw::schema(),
         description: None,
     };
-    let place = Place {
+    let position = ProducerPosition {
         instance: INSTANCE,
         next: 0,
     };
     Replay::new(
-        place.into(),
+        position.into(),
         INSTANCE,
         message_type,
         criteria,
@@ -197,8 +197,8 @@ proptest! {
                         next_id += 1;
                         let (kind, last) = begins[n];
                         let first = if began[n].is_some() {
-                            let place = Place { instance: INSTANCE, next: consumer.progress.next() };
-                            consumer.begin(&fanout, &StartAt::At(place), now)
+                            let position = ProducerPosition { instance: INSTANCE, next: consumer.progress.next() };
+                            consumer.begin(&fanout, &StartAt::At(position), now)
                         } else {
                             match kind {
                                 0 => fanout.subscribe(consumer.id, consumer.criteria.clone()),
@@ -304,9 +304,9 @@ fn short_segments_are_merged() {
         push(&fanout, "x", WallTime::default());
         live.take_all(&fanout);
     }
-    let kept = fanout.retained().unwrap();
-    assert_eq!(kept.messages, 1_000);
-    assert!(kept.bytes < 15_000, "{kept:?}");
+    let retained = fanout.retained().unwrap();
+    assert_eq!(retained.messages, 1_000);
+    assert!(retained.bytes < 15_000, "{retained:?}");
 }
 
 #[test]

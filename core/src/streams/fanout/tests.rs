@@ -96,12 +96,12 @@ fn unreferenced_blocks_are_reused() {
     };
     let held = send(1);
     // The extra allocations prevent the allocator from returning the same memory by chance.
-    let (mut places, mut others) = (std::collections::BTreeSet::new(), Vec::new());
+    let (mut addresses, mut others) = (std::collections::BTreeSet::new(), Vec::new());
     for _ in 0..1_000 {
-        places.insert(send(2).as_ptr());
+        addresses.insert(send(2).as_ptr());
         others.push(Vec::<u8>::with_capacity(BLOCK_LEN));
     }
-    assert!(places.len() < 400, "{} places", places.len());
+    assert!(addresses.len() < 400, "{} places", addresses.len());
     assert!(
         held.ends_with(&[1; 10_000]),
         "a referenced block was overwritten"

@@ -52,7 +52,7 @@ impl Forger<'_, '_, '_> {
             forced: self.chance(4).then_some(ForceReason::Operator),
             promise: self.chance(4).then(|| RecoveryPromise {
                 participants: self.members().into_iter().collect(),
-                gone: self.members().into_iter().collect(),
+                ended: self.members().into_iter().collect(),
             }),
         }
     }

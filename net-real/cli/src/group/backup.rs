@@ -102,9 +102,9 @@ pub(super) async fn restore(
         dry_run,
         yes,
     } = wishes;
-    let unreadable = |why: &dyn std::fmt::Display| {
+    let unreadable = |reason: &dyn std::fmt::Display| {
         Failure::Impossible(format!(
-            "failed to read the backup {}: {why}",
+            "failed to read the backup {}: {reason}",
             file.display()
         ))
     };

@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn either_generation_of_a_conflict_can_be_kept() {
+    fn either_generation_of_a_conflict_can_be_chosen() {
         let plan = |report: &Report, keep: &str| {
             Plan::new(report, PRICES, &Action::Resolve(keep.to_owned()))
         };
@@ -422,8 +422,8 @@ mod tests {
             ),
             (true, remove("01"), "peer 0101010101 is reachable"),
         ] {
-            let why = Plan::new(&report(has_quorum), PRICES, &action).unwrap_err();
-            assert!(why.contains(expected), "{why}");
+            let reason = Plan::new(&report(has_quorum), PRICES, &action).unwrap_err();
+            assert!(reason.contains(expected), "{reason}");
         }
     }
 }

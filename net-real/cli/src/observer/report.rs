@@ -201,7 +201,7 @@ pub(super) struct Names {
 
 impl Names {
     pub(super) fn new<'a>(
-        given: &[String],
+        known_names: &[String],
         reported: impl Iterator<Item = &'a Inspection> + Clone,
     ) -> Self {
         let tags = reported.clone().flat_map(|it| &it.tags);
@@ -210,10 +210,10 @@ impl Names {
         let streams = streams.map(|it| (it.stream, it.name.to_string()));
         Self {
             tags: tags
-                .chain(given.iter().map(|name| (name.into(), name.clone())))
+                .chain(known_names.iter().map(|name| (name.into(), name.clone())))
                 .collect(),
             streams: streams
-                .chain(given.iter().map(|name| (name.into(), name.clone())))
+                .chain(known_names.iter().map(|name| (name.into(), name.clone())))
                 .collect(),
         }
     }

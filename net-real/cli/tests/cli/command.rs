@@ -251,32 +251,32 @@ async fn operator_transfers_leadership_of_a_group() {
             .stdin(Stdio::null())
             .output();
         let output = output.await.unwrap();
-        let said = text(&output.stdout) + &text(&output.stderr);
-        (output.status.code(), said)
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        (output.status.code(), printed)
     };
     let group = nodes[0].groups().joined()[0].short();
     bounded(async {
         // The other nodes become voters after a short delay.
         loop {
-            let (code, said) = operate(&["transfer", &group, "--dry-run"]).await;
+            let (code, printed) = operate(&["transfer", &group, "--dry-run"]).await;
             if code == Some(0) {
-                assert!(said.contains("nothing was changed"), "{said}");
+                assert!(printed.contains("nothing was changed"), "{printed}");
                 return;
             }
-            assert!(said.contains("has no other voter"), "{said}");
+            assert!(printed.contains("has no other voter"), "{printed}");
         }
     })
     .await;
-    let (code, said) = operate(&["transfer", &group]).await;
-    assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains("done: "), "{said}");
+    let (code, printed) = operate(&["transfer", &group]).await;
+    assert_eq!(code, Some(0), "{printed}");
+    assert!(printed.contains("done: "), "{printed}");
 
     let alive = nodes[1].local().id().short();
-    let (code, said) = operate(&["remove", &group, &alive, "--yes"]).await;
-    assert!(said.contains("stop it first"), "{said}");
+    let (code, printed) = operate(&["remove", &group, &alive, "--yes"]).await;
+    assert!(printed.contains("stop it first"), "{printed}");
     assert_eq!(code, Some(1));
-    let (code, said) = operate(&["recover", &group]).await;
-    assert!(said.contains("needs no recovery"), "{said}");
+    let (code, printed) = operate(&["recover", &group]).await;
+    assert!(printed.contains("needs no recovery"), "{printed}");
     assert_eq!(code, Some(1));
 
     let scratch = Scratch::new("backup");
@@ -285,17 +285,20 @@ async fn operator_transfers_leadership_of_a_group() {
     let file = file.to_str().unwrap();
     let prices = &writers[0];
     prices.insert("bread".to_owned(), 3).await.unwrap();
-    let (code, said) = operate(&["backup", &group, file]).await;
-    assert_eq!(code, Some(0), "{said}");
+    let (code, printed) = operate(&["backup", &group, file]).await;
+    assert_eq!(code, Some(0), "{printed}");
     prices.insert("bread".to_owned(), 4).await.unwrap();
-    let (code, said) = operate(&["backup", &group, file]).await;
-    assert!(said.contains("is not overwritten"), "{said}");
+    let (code, printed) = operate(&["backup", &group, file]).await;
+    assert!(printed.contains("is not overwritten"), "{printed}");
     assert_eq!(code, Some(1));
-    let (code, said) = operate(&["restore", &group, file]).await;
-    assert!(said.contains("LOST") && said.contains("--yes"), "{said}");
+    let (code, printed) = operate(&["restore", &group, file]).await;
+    assert!(
+        printed.contains("LOST") && printed.contains("--yes"),
+        "{printed}"
+    );
     assert_eq!((code, prices.get("bread")), (Some(1), Some(4)));
-    let (code, said) = operate(&["restore", &group, file, "--yes"]).await;
-    assert_eq!(code, Some(0), "{said}");
+    let (code, printed) = operate(&["restore", &group, file, "--yes"]).await;
+    assert_eq!(code, Some(0), "{printed}");
     let mut updated = prices.when().updated();
     bounded(async {
         while prices.get("bread") != Some(3) {
@@ -303,10 +306,10 @@ async fn operator_transfers_leadership_of_a_group() {
         }
     })
     .await;
-    let (code, said) = operate(&["skip", &group, "1@1", "--yes"]).await;
+    let (code, printed) = operate(&["skip", &group, "1@1", "--yes"]).await;
     assert!(
-        said.contains("has not stopped on any reachable peer"),
-        "{said}"
+        printed.contains("has not stopped on any reachable peer"),
+        "{printed}"
     );
     assert_eq!(code, Some(1));
     for node in nodes {
@@ -439,8 +442,8 @@ impl Drop for Scratch {
 fn data_directory_preserves_the_id_and_belongs_to_one_node_and_network() {
     let scratch = Scratch::new("data");
     let directory = scratch.0.to_str().unwrap();
-    let kept = ["-n", "kept", "--data-dir", directory, LISTEN[0], LISTEN[1]];
-    let mut first = Node::start(&kept);
+    let durable_args = ["-n", "kept", "--data-dir", directory, LISTEN[0], LISTEN[1]];
+    let mut first = Node::start(&durable_args);
     let id = first.address().id;
 
     let refused = |arguments: &[&str], expected: &str| {
@@ -453,7 +456,7 @@ fn data_directory_preserves_the_id_and_belongs_to_one_node_and_network() {
         );
         assert_eq!(text(&output.stdout), "");
     };
-    refused(&kept, "is in use by another process");
+    refused(&durable_args, "is in use by another process");
     first.signal("-TERM");
     assert_eq!(first.process.wait().unwrap().code(), Some(0));
 
@@ -527,8 +530,8 @@ fn usage_errors_are_explained() {
 
 #[test]
 fn inspect_reports_an_unreachable_bootstrap_peer() {
-    let nobody = format!("{}@127.0.0.1:9", "ab".repeat(32));
-    let output = inspect(&["-n", "nobody", "-b", &nobody, "--timeout", "0.2"]);
+    let absent_peer = format!("{}@127.0.0.1:9", "ab".repeat(32));
+    let output = inspect(&["-n", "nobody", "-b", &absent_peer, "--timeout", "0.2"]);
     let error = text(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{error}");
     assert!(error.contains("no response from this address"), "{error}");
@@ -636,24 +639,24 @@ fn help_names_every_option_and_exit_code() {
 
 #[test]
 fn id_generates_keys_and_prints_their_ids() {
-    let said = |arguments: &[&str]| {
+    let printed = |arguments: &[&str]| {
         let output = smalti(&["id"]).args(arguments).output().unwrap();
         assert!(output.status.success());
         text(&output.stdout)
     };
-    let generated = said(&[]);
+    let generated = printed(&[]);
     let value = |label: &str| {
         let line = generated.lines().find_map(|line| line.strip_prefix(label));
         line.unwrap().to_owned()
     };
     let (secret, id) = (value("key: "), value("id: "));
-    assert_eq!(said(&["--node-key", &secret]).trim(), id);
+    assert_eq!(printed(&["--node-key", &secret]).trim(), id);
     assert_eq!(SecretKey::from(secret.as_str()).peer_id().to_string(), id);
 }
 
 #[test]
 fn tokens_are_issued_and_shown() {
-    let said = |arguments: &[&str]| {
+    let printed = |arguments: &[&str]| {
         let output = smalti(&["ticket"]).args(arguments).output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         (output.status.code(), text)
@@ -662,8 +665,8 @@ fn tokens_are_issued_and_shown() {
     std::fs::create_dir(&scratch.0).unwrap();
     let file = |name: &str| scratch.0.join(name).display().to_string();
     let (private, public) = (file("private"), file("public"));
-    std::fs::write(&private, said(&["key", "--algorithm", "es256"]).1).unwrap();
-    std::fs::write(&public, said(&["key", "--of", &private]).1).unwrap();
+    std::fs::write(&private, printed(&["key", "--algorithm", "es256"]).1).unwrap();
+    std::fs::write(&public, printed(&["key", "--of", &private]).1).unwrap();
     let node = SecretKey::from("node").peer_id().to_string();
     let issue = [
         "issue",
@@ -674,18 +677,18 @@ fn tokens_are_issued_and_shown() {
         "--audience",
         "shop",
     ];
-    let (_, token) = said(&issue);
-    let (code, shown) = said(&["show", token.trim(), "--key", &public]);
+    let (_, token) = printed(&issue);
+    let (code, shown) = printed(&["show", token.trim(), "--key", &public]);
     assert_eq!(code, Some(0), "{shown}");
     assert!(
         shown.contains("shop") && shown.contains(&node) && shown.contains("signature is valid")
     );
     let other = file("other");
-    let (_, key) = said(&["key"]);
+    let (_, key) = printed(&["key"]);
     std::fs::write(&other, &key).unwrap();
-    std::fs::write(&other, said(&["key", "--of", &other]).1).unwrap();
-    assert_eq!(said(&["show", token.trim(), "--key", &other]).0, Some(1));
-    assert_eq!(said(&["show", "nonsense"]).0, Some(1));
+    std::fs::write(&other, printed(&["key", "--of", &other]).1).unwrap();
+    assert_eq!(printed(&["show", token.trim(), "--key", &other]).0, Some(1));
+    assert_eq!(printed(&["show", "nonsense"]).0, Some(1));
 }
 
 #[test]

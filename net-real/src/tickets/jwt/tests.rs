@@ -89,10 +89,10 @@ fn each_rule_reports_a_distinct_rejection_reason() {
     for (change, rule, expected) in cases {
         let ticket = change(builder(&key)).build(&node());
         let result = validate(&rule(jwt(&key)), &ticket.data, node(), at(1_001));
-        let why = result.err().unwrap_or_default();
+        let reason = result.err().unwrap_or_default();
         assert!(
-            why.contains(expected) && why.is_empty() == expected.is_empty(),
-            "{why}: {expected}"
+            reason.contains(expected) && reason.is_empty() == expected.is_empty(),
+            "{reason}: {expected}"
         );
     }
     let ticket = builder(&key).build(&node());

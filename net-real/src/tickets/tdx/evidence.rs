@@ -10,7 +10,7 @@ use smalti_base::time::WallTime;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Evidence {
     /// The time at which the quote was generated, according to the trust domain's clock.
-    pub(super) made_at: WallTime,
+    pub(super) generated_at: WallTime,
     pub(super) quote: Bytes,
     /// Intel's signed collateral for the machine, as JSON.
     collateral: String,
@@ -18,12 +18,12 @@ pub(super) struct Evidence {
 
 impl Evidence {
     pub(super) fn new(
-        made_at: WallTime,
+        generated_at: WallTime,
         quote: Vec<u8>,
         collateral: &QuoteCollateralV3,
     ) -> serde_json::Result<Self> {
         Ok(Self {
-            made_at,
+            generated_at,
             quote: quote.into(),
             collateral: serde_json::to_string(collateral)?,
         })
@@ -36,8 +36,8 @@ impl Evidence {
 
 /// Returns the report data for a node's quote. It binds the quote to the key that the node proves
 /// on each connection, so that no other node can use the quote.
-pub(super) fn report_data(peer: &PeerId, network: &NetworkId, made_at: WallTime) -> [u8; 64] {
-    let time = made_at.as_micros().to_le_bytes();
+pub(super) fn report_data(peer: &PeerId, network: &NetworkId, generated_at: WallTime) -> [u8; 64] {
+    let time = generated_at.as_micros().to_le_bytes();
     let parts = [&peer.as_bytes()[..], network.as_bytes(), &time];
     let digest = Digest::of("smalti tdx report data 1", &parts);
     let mut data = [0; 64];

@@ -162,8 +162,8 @@ impl TdxHandle {
         let (clock, platform, lifetime) = (self.network.clock(), self.platform, self.lifetime);
         let (peer, network) = (self.network.local().id(), self.network.network_id());
         let fetch = move || {
-            let ticket = attest(&clock, &platform, lifetime, |made_at| {
-                report_data(&peer, &network, made_at)
+            let ticket = attest(&clock, &platform, lifetime, |generated_at| {
+                report_data(&peer, &network, generated_at)
             });
             std::future::ready(ticket)
         };
@@ -177,24 +177,24 @@ fn attest(
     lifetime: Duration,
     report_data: impl Fn(WallTime) -> [u8; 64],
 ) -> io::Result<Ticket> {
-    let made_at = clock.wall();
-    let quote = platform.quoter.quote(&report_data(made_at))?;
-    let evidence = Evidence::new(made_at, quote, &platform.quoter.collateral()?)?;
+    let generated_at = clock.wall();
+    let quote = platform.quoter.quote(&report_data(generated_at))?;
+    let evidence = Evidence::new(generated_at, quote, &platform.quoter.collateral()?)?;
     let data = wire::encode(&evidence).map_err(io::Error::other)?;
     let any_machine = Tcb::up_to_date()
         .or_to_be_configured()
         .or_out_of_date_for(ANY_AGE);
     let verified = Tdx::on(platform)
         .with_tcb(any_machine)
-        .verify(&evidence, made_at);
+        .verify(&evidence, generated_at);
     let expires = match verified {
         Ok(claims) => {
             let collateral_expiry = Duration::from_secs(claims.earliest_expiration_date);
-            (made_at + lifetime).min(WallTime::default() + collateral_expiry)
+            (generated_at + lifetime).min(WallTime::default() + collateral_expiry)
         }
-        Err(why) => {
-            tracing::warn!(%why, "peers will reject this node's TDX quote");
-            made_at + lifetime.min(UNVERIFIED_LIFETIME)
+        Err(reason) => {
+            tracing::warn!(%reason, "peers will reject this node's TDX quote");
+            generated_at + lifetime.min(UNVERIFIED_LIFETIME)
         }
     };
     Ok(Ticket::new(Tdx::CLASS, data).expiring_at(expires))

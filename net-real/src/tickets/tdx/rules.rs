@@ -85,9 +85,9 @@ impl Variant {
     /// Describes the first requirement that `measured` does not meet, if any.
     fn mismatch(&self, measured: &Measurements) -> Option<String> {
         if !self.unknown.is_empty() {
-            let why =
+            let reason =
                 "this node's own measurements are required, but it does not run in a trust domain";
-            return Some(why.to_owned());
+            return Some(reason.to_owned());
         }
         let mut required = self.required.iter();
         let other = required.find(|(register, expected)| measured.get(**register) != **expected);
@@ -352,8 +352,8 @@ impl TicketValidator for Tdx {
     fn validate(&self, ticket: &[u8], holder: &Holder<'_>) -> Result<Expiration, InvalidTicket> {
         let evidence = wire::decode::<Evidence>(ticket);
         let evidence = evidence.map_err(|_| InvalidTicket::new("the ticket is not a quote"))?;
-        let (now, made_at) = (holder.now(), evidence.made_at);
-        if made_at > now + CLOCK_TOLERANCE {
+        let (now, generated_at) = (holder.now(), evidence.generated_at);
+        if generated_at > now + CLOCK_TOLERANCE {
             return Err(InvalidTicket::new(
                 "the quote is from the future; check this node's clock",
             ));
@@ -363,15 +363,15 @@ impl TicketValidator for Tdx {
         let claims = self.verify(&evidence, now)?;
         let report = claims.report.as_td10();
         let report = report.ok_or(InvalidTicket::new("the quote is not a TDX quote"))?;
-        if report.report_data != report_data(holder.id(), holder.network_id(), made_at) {
+        if report.report_data != report_data(holder.id(), holder.network_id(), generated_at) {
             return Err(InvalidTicket::new(
                 "the quote was generated for another node",
             ));
         }
         let measured = Measurements::of(report);
-        if let Some(why) = self.mismatch(&measured) {
+        if let Some(reason) = self.mismatch(&measured) {
             return Err(InvalidTicket::new(format!(
-                "the trust domain has unexpected measurements: {why}"
+                "the trust domain has unexpected measurements: {reason}"
             )));
         }
         let collateral_expiry = Duration::from_secs(claims.earliest_expiration_date);
@@ -380,7 +380,7 @@ impl TicketValidator for Tdx {
             // The ticket is then validated again, and rejected once the grace period has ended.
             expires = expires.min(now + REVALIDATION_INTERVAL);
         }
-        let oldest = self.max_age.map(|age| made_at + age);
+        let oldest = self.max_age.map(|age| generated_at + age);
         Ok(Expiration::At(
             oldest.map_or(expires, |oldest| oldest.min(expires)),
         ))

@@ -26,11 +26,11 @@ fn machine() -> SoftwarePlatform {
 }
 
 /// Returns the ticket of a node on `machine`.
-fn ticket(machine: &SoftwarePlatform, peer: PeerId, made_at: WallTime) -> Vec<u8> {
-    let data = report_data(&peer, &NetworkId::from("net"), made_at);
+fn ticket(machine: &SoftwarePlatform, peer: PeerId, generated_at: WallTime) -> Vec<u8> {
+    let data = report_data(&peer, &NetworkId::from("net"), generated_at);
     let (quote, collateral) = (machine.quote(&data), machine.collateral());
     let evidence = Evidence::new(
-        made_at,
+        generated_at,
         quote.expect("the machine generates quotes"),
         &collateral.expect("the machine has collateral"),
     );
@@ -55,8 +55,8 @@ fn quote_is_valid_only_for_its_node_until_the_collateral_expires() {
     let brief = tdx.clone().with_max_age(DAY);
     assert_eq!(validate(&brief, &own, NOW), Ok(Expiration::At(NOW + DAY)));
     let refused = |tdx: &Tdx, ticket: &[u8], now, expected: &str| {
-        let why = validate(tdx, ticket, now).unwrap_err();
-        assert!(why.contains(expected), "{why} lacks {expected}");
+        let reason = validate(tdx, ticket, now).unwrap_err();
+        assert!(reason.contains(expected), "{reason} lacks {expected}");
     };
     let stolen = ticket(&machine, SecretKey::from("other").peer_id(), NOW);
     refused(&tdx, &stolen, NOW, "generated for another node");
@@ -81,8 +81,8 @@ fn machine_defects_are_detected() {
     let tdx = Tdx::on(&machine.platform().unwrap());
     for (defect, expected) in cases {
         let ticket = ticket(&machine.clone().with(defect), node(), NOW);
-        let why = validate(&tdx, &ticket, NOW).unwrap_err();
-        assert!(why.contains(expected), "{defect:?}: {why}");
+        let reason = validate(&tdx, &ticket, NOW).unwrap_err();
+        assert!(reason.contains(expected), "{defect:?}: {reason}");
     }
     let outdated = ticket(&machine.with(Defect::OutOfDate), node(), NOW);
     let patient = Tcb::up_to_date().or_out_of_date_for(DAY * 20);

@@ -321,11 +321,11 @@ async fn stalled_consumer_blocks_the_producer_or_is_disconnected() {
     let lagging = async {
         let mut strict = strict.clone();
         let mut count = 0u64;
-        let mut gone = strict.when().unsubscribed();
-        while !gone.is_condition_met() {
+        let mut unsubscribed = strict.when().unsubscribed();
+        while !unsubscribed.is_condition_met() {
             tokio::select! {
                 result = strict.send(message.clone()) => { result.unwrap(); count += 1; }
-                result = &mut gone => {
+                result = &mut unsubscribed => {
                     result.unwrap();
                     break;
                 },

@@ -1,7 +1,8 @@
 //! The executors of the hosts. Each host has a tokio runtime with a paused clock.
 //!
 //! Tokio does not expose the deadline of its next timer, so a host that may use tokio's timers runs
-//! in every step ([`TurmoilExecutor`]). Any other host runs only if a task is due ([`OnDemandExecutor`]).
+//! in every step ([`TurmoilExecutor`]). Any other host runs only if a task is due
+//! ([`OnDemandExecutor`]).
 
 mod application;
 mod on_demand;

@@ -38,9 +38,9 @@ fn timers_have_millisecond_resolution_and_all_clocks_agree() {
             }
             assert_eq!(timeout(millis(3), sleep(millis(2))).await, Some(()));
             assert_eq!(timeout(millis(3), sleep(millis(4))).await, None);
-            let made_before = timeout(millis(3), std::future::pending::<()>());
+            let created_earlier = timeout(millis(3), std::future::pending::<()>());
             sleep(millis(2)).await;
-            made_before.await;
+            created_earlier.await;
             assert_eq!(begun.elapsed(), passed + millis(8));
             Ok(())
         })

@@ -12,7 +12,7 @@ fn echo_requests_are_answered_over_quic() {
 }
 
 #[test]
-fn one_seed_gives_one_trace_over_quic() {
+fn seed_determines_the_trace_over_quic() {
     for seed in 1..6 {
         swarm(seed).over_quic().run_twice().unwrap();
     }
@@ -25,7 +25,7 @@ fn one_seed_gives_one_trace_over_quic() {
     clippy::disallowed_methods,
     reason = "the test runs two seeds in parallel"
 )]
-fn a_run_over_quic_beside_it_changes_nothing() {
+fn concurrent_run_does_not_change_the_trace_over_quic() {
     let hash = |seed| swarm(seed).over_quic().run().unwrap().trace_hash;
     let alone = hash(5);
     let parallel = std::thread::spawn(move || hash(6));
@@ -35,14 +35,14 @@ fn a_run_over_quic_beside_it_changes_nothing() {
 }
 
 #[test]
-fn another_process_gives_the_same_trace_over_quic() {
+fn trace_is_identical_across_processes_over_quic() {
     const CHILD: &str = "SMALTI_SIM_TEST_CHILD";
     let hash = swarm(5).over_quic().run().unwrap().trace_hash;
     if std::env::var_os(CHILD).is_some() {
         println!("trace hash {hash:016x}");
         return;
     }
-    let name = "cluster::full::tests::another_process_gives_the_same_trace_over_quic";
+    let name = "cluster::full::tests::trace_is_identical_across_processes_over_quic";
     let child = std::process::Command::new(std::env::current_exe().unwrap())
         .args(["--exact", name, "--nocapture"])
         .env(CHILD, "1")

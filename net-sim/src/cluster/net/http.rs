@@ -94,8 +94,8 @@ mod client {
         fn call(&mut self, uri: Uri) -> Self::Future {
             Box::pin(async move {
                 let (Some("http"), Some(host)) = (uri.scheme_str(), uri.host()) else {
-                    let why = format!("failed to connect to {uri}: expected http://HOST");
-                    return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+                    let reason = format!("failed to connect to {uri}: expected http://HOST");
+                    return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
                 };
                 let stream = TcpStream::connect((host, uri.port_u16().unwrap_or(80))).await;
                 stream.map(TokioIo::new)

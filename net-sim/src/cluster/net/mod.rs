@@ -123,10 +123,11 @@ pub async fn lookup_host(
 /// Resolves an address, and ensures that the calling host has a socket stack.
 fn resolve(address: &impl ToSocketAddrs) -> io::Result<Vec<SocketAddr>> {
     let authority = address.to_authority();
-    let error = |kind, why| io::Error::new(kind, format!("failed to resolve {authority}: {why}"));
+    let error =
+        |kind, reason| io::Error::new(kind, format!("failed to resolve {authority}: {reason}"));
     let outside = || {
-        let why = "simulated sockets work only on the hosts of a simulation";
-        error(io::ErrorKind::Unsupported, why)
+        let reason = "simulated sockets work only on the hosts of a simulation";
+        error(io::ErrorKind::Unsupported, reason)
     };
     let run = CurrentRun::get().ok_or_else(outside)?;
     let mut state = run.lock();

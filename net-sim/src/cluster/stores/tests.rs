@@ -386,13 +386,13 @@ fn corruption_and_read_errors_are_reported() {
                             std::future::pending().await
                         }
                         1 => {
-                            let why = opened.map(drop).unwrap_err();
-                            assert!(matches!(why, StorageError::Disk { .. }), "{why}");
+                            let reason = opened.map(drop).unwrap_err();
+                            assert!(matches!(reason, StorageError::Disk { .. }), "{reason}");
                             std::future::pending().await
                         }
                         _ => {
-                            let why = opened.map(drop).unwrap_err();
-                            assert!(matches!(why, StorageError::Corrupt { .. }), "{why}");
+                            let reason = opened.map(drop).unwrap_err();
+                            assert!(matches!(reason, StorageError::Corrupt { .. }), "{reason}");
                             Ok(())
                         }
                     }

@@ -27,7 +27,8 @@ async fn accept_without_reading(runtime: Arc<dyn Backend>) -> AppResult {
     Ok(())
 }
 
-/// Runs `client` against [`accept_without_reading`] on each transport. The hosts are partitioned at `partition_at`.
+/// Runs `client` against [`accept_without_reading`] on each transport. The hosts are partitioned at
+/// `partition_at`.
 fn on_each<F: Future<Output = AppResult> + 'static>(
     partition_at: Option<Duration>,
     client: fn(Arc<dyn Backend>, Arc<dyn Connection>) -> F,

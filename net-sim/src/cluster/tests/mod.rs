@@ -160,7 +160,7 @@ fn echo_requests_are_answered() {
 }
 
 #[test]
-fn one_seed_gives_one_trace_and_another_seed_another() {
+fn traces_are_equal_only_for_equal_seeds() {
     let (first, second) = (swarm(5).run().unwrap(), swarm(5).run().unwrap());
     assert_eq!(first.trace.first_divergence(&second.trace), None);
     assert_eq!(first.faults, second.faults);
@@ -172,7 +172,7 @@ fn one_seed_gives_one_trace_and_another_seed_another() {
     clippy::disallowed_methods,
     reason = "the test runs two seeds in parallel"
 )]
-fn a_run_beside_it_changes_nothing() {
+fn concurrent_run_does_not_change_the_trace() {
     let alone = swarm(5).run().unwrap().trace_hash;
     let parallel = std::thread::spawn(|| swarm(6).run().unwrap().trace_hash);
     let together = std::thread::spawn(|| swarm(5).run().unwrap().trace_hash);
@@ -181,7 +181,7 @@ fn a_run_beside_it_changes_nothing() {
 }
 
 #[test]
-fn another_process_gives_the_same_trace() {
+fn trace_is_identical_across_processes() {
     const CHILD: &str = "SMALTI_SIM_TEST_CHILD";
     let hash = swarm(5).run().unwrap().trace_hash;
     if std::env::var_os(CHILD).is_some() {
@@ -191,7 +191,7 @@ fn another_process_gives_the_same_trace() {
     let child = std::process::Command::new(std::env::current_exe().unwrap())
         .args([
             "--exact",
-            "cluster::tests::another_process_gives_the_same_trace",
+            "cluster::tests::trace_is_identical_across_processes",
             "--nocapture",
         ])
         .env(CHILD, "1")

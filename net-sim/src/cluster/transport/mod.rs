@@ -170,15 +170,15 @@ impl EndpointShared {
         SocketAddr::new(ip, self.port)
     }
 
-    fn trace(&self, what: &'static str, handle: Handle) {
+    fn trace(&self, operation: &'static str, handle: Handle) {
         let mut state = self.run.lock();
         if state.is_live(self.boot) {
             let now = state.sim_time(self.boot);
-            let digest = digest(&(what, handle));
+            let digest = digest(&(operation, handle));
             state
                 .trace
                 .record(now, self.boot.node, EventKind::Link, digest, || {
-                    what.to_owned()
+                    operation.to_owned()
                 });
         }
     }

@@ -19,7 +19,7 @@ struct RandomOp<Op, Output> {
     forged_output: Option<Output>,
 }
 
-fn draw<Op: Clone + std::fmt::Debug, Output: Clone + std::fmt::Debug>(
+fn sample<Op: Clone + std::fmt::Debug, Output: Clone + std::fmt::Debug>(
     op: impl Strategy<Value = Op>,
     forged_output: impl Strategy<Value = Output>,
 ) -> impl Strategy<Value = RandomOp<Op, Output>> {
@@ -45,45 +45,46 @@ fn draw<Op: Clone + std::fmt::Debug, Output: Clone + std::fmt::Debug>(
         )
 }
 
-/// Builds the history of `draws`. Outputs are computed by `correct_output`, unless `forged_output` overrides them.
+/// Builds the history of `draws`. Outputs are computed by `correct_output`, unless `forged_output`
+/// overrides them.
 fn history<M: Model>(
     model: &M,
-    draws: &[RandomOp<M::Op, M::Output>],
+    samples: &[RandomOp<M::Op, M::Output>],
     correct_output: impl Fn(&M::State, &M::Op) -> M::Output,
 ) -> HistoryOf<M> {
-    let mut by_effect: Vec<_> = (0..draws.len()).collect();
-    by_effect.sort_by_key(|&draw| draws[draw].called + draws[draw].effect);
-    let mut state = model.initial(&model.key(&draws[0].op));
-    let mut outputs = vec![None; draws.len()];
-    for draw in by_effect {
-        let (op, forged_output) = (&draws[draw].op, &draws[draw].forged_output);
+    let mut by_effect: Vec<_> = (0..samples.len()).collect();
+    by_effect.sort_by_key(|&sample| samples[sample].called + samples[sample].effect);
+    let mut state = model.initial(&model.key(&samples[0].op));
+    let mut outputs = vec![None; samples.len()];
+    for sample in by_effect {
+        let (op, forged_output) = (&samples[sample].op, &samples[sample].forged_output);
         // Half of the operations with an unknown outcome never take effect.
-        if draws[draw].is_unknown && draws[draw].length % 2 == 0 {
+        if samples[sample].is_unknown && samples[sample].length % 2 == 0 {
             continue;
         }
         let output = correct_output(&state, op);
         state = model
             .step(&state, op, Some(&output))
             .expect("the output is right");
-        outputs[draw] = Some(forged_output.clone().unwrap_or(output));
+        outputs[sample] = Some(forged_output.clone().unwrap_or(output));
     }
     let mut events = Vec::new();
-    for (position, draw) in draws.iter().enumerate() {
-        events.push((draw.called, position, false));
-        if !draw.is_unknown {
-            events.push((draw.called + draw.length, position, true));
+    for (position, sample) in samples.iter().enumerate() {
+        events.push((sample.called, position, false));
+        if !sample.is_unknown {
+            events.push((sample.called + sample.length, position, true));
         }
     }
     events.sort_unstable();
     let mut history = History::new();
-    let mut ids = vec![None; draws.len()];
+    let mut ids = vec![None; samples.len()];
     for (time, position, is_return) in events {
-        let (draw, time) = (&draws[position], SimTime::from_nanos(time));
+        let (sample, time) = (&samples[position], SimTime::from_nanos(time));
         if is_return {
             let output = outputs[position].take().expect("it took effect");
             history.returned(ids[position].expect("it was called"), output, time);
         } else {
-            ids[position] = Some(history.call(ClientId(draw.client), draw.op.clone(), time));
+            ids[position] = Some(history.call(ClientId(sample.client), sample.op.clone(), time));
         }
     }
     history
@@ -229,40 +230,40 @@ proptest! {
 
     #[test]
     fn register_check_matches_brute_force(
-        draws in vec(draw(register_op(), register_output()), 1..8),
+        samples in vec(sample(register_op(), register_output()), 1..8),
     ) {
         let model = Register::new(0);
-        let history = history(&model, &draws, correct_register_output);
+        let history = history(&model, &samples, correct_register_output);
         check_against_brute_force(&model, &Checker::new(model.clone()), &history);
     }
 
     #[test]
     fn check_without_hints_matches_brute_force(
-        draws in vec(draw(register_op(), register_output()), 1..7),
+        samples in vec(sample(register_op(), register_output()), 1..7),
     ) {
         let model = WithoutHints(Register::new(0));
-        let history = history(&model, &draws, correct_register_output);
+        let history = history(&model, &samples, correct_register_output);
         check_against_brute_force(&model, &Checker::new(WithoutHints(Register::new(0))), &history);
     }
 
     #[test]
     fn counter_check_matches_brute_force(
-        draws in vec(
-            draw(
+        samples in vec(
+            sample(
                 prop_oneof![Just(CounterOp::Get), (-1..3_i64).prop_map(CounterOp::Add)],
                 proptest::option::of(-1..4_i64),
             ),
             1..8,
         ),
     ) {
-        let history = history(&Counter, &draws, |state, _| Some(*state));
+        let history = history(&Counter, &samples, |state, _| Some(*state));
         check_against_brute_force(&Counter, &Checker::new(Counter), &history);
     }
 
     #[test]
     fn queue_check_matches_brute_force(
-        draws in vec(
-            draw(
+        samples in vec(
+            sample(
                 prop_oneof![Just(QueueOp::Pop), (0..3_u32).prop_map(QueueOp::Push)],
                 proptest::option::of(0..3_u32).prop_map(QueueOutput::Popped),
             ),
@@ -270,7 +271,7 @@ proptest! {
         ),
     ) {
         let model = Queue::new();
-        let history = history(&model, &draws, |state, op| match op {
+        let history = history(&model, &samples, |state, op| match op {
             QueueOp::Push(_) => QueueOutput::Done,
             QueueOp::Pop => QueueOutput::Popped(state.front().copied()),
         });
@@ -279,8 +280,8 @@ proptest! {
 
     #[test]
     fn log_check_matches_brute_force(
-        draws in vec(
-            draw(
+        samples in vec(
+            sample(
                 prop_oneof![
                     2 => (0..3_u32).prop_map(LogOp::Append),
                     1 => (0..3_usize).prop_map(LogOp::Read),
@@ -292,7 +293,7 @@ proptest! {
         ),
     ) {
         let model = Log::new();
-        let history = history(&model, &draws, |state, op| match op {
+        let history = history(&model, &samples, |state, op| match op {
             LogOp::Append(_) | LogOp::End => LogOutput::Position(state.len()),
             LogOp::Read(position) => LogOutput::Entry(state.get(*position).copied()),
         });
@@ -307,16 +308,16 @@ fn random_histories_cover_both_results() {
     use proptest::test_runner::TestRunner;
 
     let mut runner = TestRunner::deterministic();
-    let strategy = vec(draw(register_op(), register_output()), 1..8);
+    let strategy = vec(sample(register_op(), register_output()), 1..8);
     let model = Register::new(0);
     let checker = Checker::new(model.clone());
     let mut counts = [0; 2];
     for _ in 0..1_000 {
-        let draws = strategy.new_tree(&mut runner).expect("no filter").current();
+        let samples = strategy.new_tree(&mut runner).expect("no filter").current();
         let is_good = check_against_brute_force(
             &model,
             &checker,
-            &history(&model, &draws, correct_register_output),
+            &history(&model, &samples, correct_register_output),
         );
         counts[usize::from(is_good)] += 1;
     }

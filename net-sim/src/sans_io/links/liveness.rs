@@ -76,13 +76,13 @@ impl<P> Links<P> {
         let round_trip = context.faults.latency(to, from) + context.faults.latency(from, to);
         // The reset comes from a running node, so an earlier crash must not cancel it.
         let (at, leaves) = (context.now() + round_trip, SimTime::ZERO);
-        let gone = LinkEvent::Gone {
+        let close_notice = LinkEvent::Gone {
             link: id,
             end,
             leaves,
             reason: LinkClosed::Reset,
         };
-        context.schedule(at, gone.into());
+        context.schedule(at, close_notice.into());
     }
 
     pub(super) fn update_all_links<I, T: From<LinkEvent<P>>>(

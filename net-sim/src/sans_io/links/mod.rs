@@ -166,13 +166,13 @@ impl<P> Links<P> {
             link.ends[end as usize].overflowed = true;
             self.send_close(id, end, LinkClosed::Overflow, context);
             let now = context.now();
-            let gone = LinkEvent::Gone {
+            let close_notice = LinkEvent::Gone {
                 link: id,
                 end,
                 leaves: SimTime::ZERO,
                 reason: LinkClosed::Overflow,
             };
-            context.schedule(now, gone.into());
+            context.schedule(now, close_notice.into());
             return;
         }
         self.transmit(id, other(end), LinkItem::Message(message), len, context);
@@ -477,13 +477,13 @@ impl<P> Links<P> {
         let reason = if refuses { LinkClosed::Refused } else { reason };
         let now = context.now();
         let sent = context.faults.reliable(now, from, to, 0);
-        let gone = LinkEvent::Gone {
+        let close_notice = LinkEvent::Gone {
             link: id,
             end: other(end),
             leaves: sent.leaves,
             reason,
         };
-        context.schedule(sent.arrives, gone.into());
+        context.schedule(sent.arrives, close_notice.into());
         LinkEndState::ClosedWithNotice
     }
 

@@ -183,9 +183,9 @@ impl HistoryChecker {
             }
             report.lost.extend(lost);
         }
-        let mut add_violation = |what: &str, values: &BTreeSet<u64>| {
+        let mut add_violation = |description: &str, values: &BTreeSet<u64>| {
             if !values.is_empty() {
-                violations.push(format!("{what}: {}", Values(values)));
+                violations.push(format!("{description}: {}", Values(values)));
             }
         };
         let is_invented = |value: &u64| !self.written.contains_key(value);

@@ -287,11 +287,11 @@ impl<'a> ProcessCluster<'a> {
 
     /// Pauses or resumes nodes.
     pub(crate) fn pause(&mut self, numbers: &[u32], is_paused: bool) -> Result<(), Failure> {
-        let (what, signal) = match is_paused {
+        let (description, signal) = match is_paused {
             true => ("pause", "STOP"),
             false => ("continue", "CONT"),
         };
-        self.fault(format!("{what} {numbers:?}"));
+        self.fault(format!("{description} {numbers:?}"));
         for number in numbers {
             if let Some(node) = self.nodes.get_mut(number) {
                 node.process.signal(signal)?;
@@ -305,10 +305,10 @@ impl<'a> ProcessCluster<'a> {
     /// `true`.
     pub(crate) fn connect(
         &mut self,
-        what: String,
+        description: String,
         passes: impl Fn(u32, u32) -> bool,
     ) -> Result<(), Failure> {
-        self.fault(what);
+        self.fault(description);
         match self.env.hosts {
             Hosts::Namespaces(switch) => Ok(switch.connect(passes)?),
             Hosts::Loopback(_) => Err("loopback cannot be partitioned".to_owned().into()),
@@ -316,17 +316,20 @@ impl<'a> ProcessCluster<'a> {
     }
 
     /// Records and prints a fault.
-    pub(crate) fn fault(&mut self, what: String) {
-        println!("{:7.1} s  {what}", self.begun.elapsed().as_secs_f64());
-        self.record(0, Event::Fault(what));
+    pub(crate) fn fault(&mut self, description: String) {
+        println!(
+            "{:7.1} s  {description}",
+            self.begun.elapsed().as_secs_f64()
+        );
+        self.record(0, Event::Fault(description));
     }
 
     /// Records a violation that the history does not reveal.
-    fn fail(&mut self, what: String) {
-        if !self.violations.contains(&what) {
-            self.violations.push(what.clone());
+    fn fail(&mut self, description: String) {
+        if !self.violations.contains(&description) {
+            self.violations.push(description.clone());
         }
-        self.fault(what);
+        self.fault(description);
     }
 
     /// Records a failed check, and returns the error that ends the run.
@@ -466,8 +469,8 @@ impl<'a> ProcessCluster<'a> {
         Ok(self.nodes.values().all(reads))
     }
 
-    /// Starts a strong read on each node for which `is_selected` returns `true` and that has no pending
-    /// read.
+    /// Starts a strong read on each node for which `is_selected` returns `true` and that has no
+    /// pending read.
     fn read(&mut self, is_selected: impl Fn(&RunningNode) -> bool) -> Result<(), Failure> {
         let numbers: Vec<u32> = self.nodes.keys().copied().collect();
         for number in numbers {
@@ -508,9 +511,9 @@ impl<'a> ProcessCluster<'a> {
                 ended.push((*number, node.is_leaving));
             }
         }
-        for (number, was_asked) in ended {
+        for (number, was_requested) in ended {
             self.end(number);
-            if !was_asked {
+            if !was_requested {
                 self.fail(format!("node {number} exited unexpectedly"));
             }
         }

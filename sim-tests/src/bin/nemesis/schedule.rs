@@ -185,8 +185,8 @@ impl Schedule {
                 })?,
             Self::Bridge => {
                 let bridge = middle[0];
-                let what = format!("partition {half:?}, except through node {bridge}");
-                cluster.connect(what, |from, to| {
+                let description = format!("partition {half:?}, except through node {bridge}");
+                cluster.connect(description, |from, to| {
                     [from, to].contains(&bridge) || half.contains(&from) == half.contains(&to)
                 })?;
             }

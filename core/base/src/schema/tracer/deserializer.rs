@@ -15,7 +15,7 @@ pub(super) struct TracingDeserializer<'t> {
     pub(super) tracer: &'t mut Tracer,
     /// Receives the shape of this position.
     pub(super) slot: &'t mut Shape,
-    pub(super) place: TracePosition,
+    pub(super) position: TracePosition,
     pub(super) exploring: bool,
     pub(super) depth: usize,
 }
@@ -26,7 +26,7 @@ impl<'t> TracingDeserializer<'t> {
         TracingDeserializer {
             tracer: self.tracer,
             slot,
-            place: self.place.within(step),
+            position: self.position.within(step),
             exploring: self.exploring,
             depth: self.depth + 1,
         }
@@ -44,7 +44,7 @@ impl<'t> TracingDeserializer<'t> {
     fn sample<S: Copy>(&mut self, kind: Primitive, samples: &[S]) -> Result<S, Error> {
         self.step()?;
         *self.slot = Shape::Primitive(kind);
-        Ok(samples[self.tracer.choose(&self.place, samples.len())])
+        Ok(samples[self.tracer.choose(&self.position, samples.len())])
     }
 
     /// Chooses a number of elements, and generates them.
@@ -58,13 +58,13 @@ impl<'t> TracingDeserializer<'t> {
         } else {
             samples::LENS_FINISHING
         };
-        let place = self.place.within(usize::from(self.exploring));
-        let len = lens[self.tracer.choose(&place, lens.len())];
+        let position = self.position.within(usize::from(self.exploring));
+        let len = lens[self.tracer.choose(&position, lens.len())];
         let exploring = self.exploring;
         let result = generate(&mut self, len);
         // If no element can be generated, retry with an empty container.
         match result {
-            Err(Error::Stuck) if exploring && len == 1 && self.tracer.next_choice(&place, 2) => {
+            Err(Error::Stuck) if exploring && len == 1 && self.tracer.next_choice(&position, 2) => {
                 Err(Error::Retry)
             }
             result => result,
@@ -81,14 +81,14 @@ impl<'t> TracingDeserializer<'t> {
         let (node, exploring) = self.enter(name, None, std::any::type_name::<V>());
         let depth = self.depth;
         self.tracer.generate(node, 0, exploring, |tracer, slot| {
-            let place = TracePosition {
+            let position = TracePosition {
                 node: Some(node),
                 steps: Vec::new(),
             };
             generate(TracingDeserializer {
                 tracer,
                 slot,
-                place,
+                position,
                 exploring,
                 depth: depth + 1,
             })
@@ -472,7 +472,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         let depth = self.depth + 1;
         self.tracer
             .generate(node, variant, exploring, |tracer, slot| {
-                let place = TracePosition {
+                let position = TracePosition {
                     node: Some(node),
                     steps: vec![variant],
                 };
@@ -480,7 +480,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
                     at: TracingDeserializer {
                         tracer,
                         slot,
-                        place,
+                        position,
                         exploring,
                         depth,
                     },

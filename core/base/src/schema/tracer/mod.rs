@@ -65,7 +65,7 @@ pub(super) fn trace<T: Serialize + DeserializeOwned>(
     let (mut labels, mut all_round_trip) = (Labels::default(), true);
     let value = Cell::new(None);
     let (root, nodes) = trace_with(
-        &|at| T::deserialize(at).map(|made| value.set(Some(made))),
+        &|at| T::deserialize(at).map(|decoded| value.set(Some(decoded))),
         &mut |root, nodes| {
             if let Some(value) = value.take() {
                 labels.record(&value, root, nodes);
@@ -96,7 +96,7 @@ fn trace_with(
         let result = deserialize(TracingDeserializer {
             tracer: &mut tracer,
             slot: &mut seen,
-            place: TracePosition::default(),
+            position: TracePosition::default(),
             exploring: true,
             depth: 0,
         });
@@ -127,9 +127,9 @@ struct TracePosition {
 
 impl TracePosition {
     fn within(&self, step: usize) -> Self {
-        let mut place = self.clone();
-        place.steps.push(step);
-        place
+        let mut position = self.clone();
+        position.steps.push(step);
+        position
     }
 }
 
@@ -227,19 +227,19 @@ impl Tracer {
         node
     }
 
-    /// Returns the index of the sample to use at `place`, out of `count` samples.
-    fn choose(&mut self, place: &TracePosition, count: usize) -> usize {
-        self.recent.push((place.clone(), count));
-        self.choices.get(place).copied().unwrap_or(0)
+    /// Returns the index of the sample to use at `position`, out of `count` samples.
+    fn choose(&mut self, position: &TracePosition, count: usize) -> usize {
+        self.recent.push((position.clone(), count));
+        self.choices.get(position).copied().unwrap_or(0)
     }
 
-    /// Advances to the next sample at `place`. Returns `false` if there is none.
-    fn next_choice(&mut self, place: &TracePosition, count: usize) -> bool {
-        let choice = self.choices.get(place).copied().unwrap_or(0) + 1;
+    /// Advances to the next sample at `position`. Returns `false` if there is none.
+    fn next_choice(&mut self, position: &TracePosition, count: usize) -> bool {
+        let choice = self.choices.get(position).copied().unwrap_or(0) + 1;
         if choice >= count || self.rejections >= REJECTIONS_MAX {
             return false;
         }
-        self.choices.insert(place.clone(), choice);
+        self.choices.insert(position.clone(), choice);
         self.rejections += 1;
         self.updates += 1;
         true
@@ -252,8 +252,8 @@ impl Tracer {
             Error::Retry | Error::Stuck => error,
             Error::Rejected => {
                 let suspects = self.recent.split_off(start);
-                for (i, (place, count)) in suspects.iter().enumerate().rev() {
-                    if self.next_choice(place, *count) {
+                for (i, (position, count)) in suspects.iter().enumerate().rev() {
+                    if self.next_choice(position, *count) {
                         for (later, _) in &suspects[i + 1..] {
                             self.choices.remove(later);
                         }

@@ -21,7 +21,7 @@ fn losses(net: &BondNetwork, index: usize) -> Vec<UnbondReason> {
     let events = net.node(index).events.iter();
     events
         .filter_map(|event| match event {
-            Event::Unbonded { why, .. } => Some(*why),
+            Event::Unbonded { reason, .. } => Some(*reason),
             _ => None,
         })
         .collect()
@@ -256,12 +256,12 @@ fn nodes_with_different_keys_never_bond_and_stop_trying() {
     net.run(SECOND * 30);
     assert!(net.are_bonded(1, 0, 1));
     assert_eq!(losses(&net, 0), []);
-    let refused = |index: usize, peer: usize, why| {
+    let refused = |index: usize, peer: usize, reason| {
         let peer = net.ids[peer];
         let event = Event::Refused {
             group: group(1),
             peer,
-            why,
+            reason,
         };
         let events = net.node(index).events.iter();
         events.filter(|had| **had == event).count()
@@ -289,7 +289,7 @@ fn stalled_peer_times_out_and_reconnects() {
     assert!(!net.is_bonded(0, 1, 1) && !net.is_bonded(1, 1, 0));
     assert!(matches!(
         losses(&net, 0)[..],
-        [UnbondReason::Silent | UnbondReason::Stalled]
+        [UnbondReason::HeartbeatTimeout | UnbondReason::Stalled]
     ));
     assert!(net.are_bonded(1, 0, 2) && net.are_bonded(1, 1, 2));
     net.set_stalled(0, 1, false);
@@ -307,11 +307,11 @@ fn paused_node_does_not_time_out_its_peers() {
     assert_mesh(&net, &[1]);
     net.pause(1, SECOND * 20);
     net.run(SECOND * 19);
-    assert_eq!(losses(&net, 0), [UnbondReason::Silent]);
+    assert_eq!(losses(&net, 0), [UnbondReason::HeartbeatTimeout]);
     net.run(SECOND * 8);
     assert_mesh(&net, &[1]);
     assert!(
-        !losses(&net, 1).contains(&UnbondReason::Silent),
+        !losses(&net, 1).contains(&UnbondReason::HeartbeatTimeout),
         "{:?}",
         losses(&net, 1)
     );

@@ -280,17 +280,17 @@ fn proofs_for_another_link_are_refused() {
             offer_on(&third, Side::Dialer, 1, 1),
         ),
     ];
-    for (what, offer) in offers {
+    for (description, offer) in offers {
         let mut case = BondFixture::linked();
         case.receive(std::slice::from_ref(&offer));
-        assert_eq!(case.sent_items(), [refuse(1, NOT_PROVED)], "{what}");
-        let why = BondRefusal::InvalidProof;
+        assert_eq!(case.sent_items(), [refuse(1, NOT_PROVED)], "{description}");
+        let reason = BondRefusal::InvalidProof;
         let refused = Event::Refused {
             group: group(1),
             peer: PEER,
-            why,
+            reason,
         };
-        assert_eq!(case.events(), [refused], "{what}");
+        assert_eq!(case.events(), [refused], "{description}");
         assert_eq!(case.driver.machine.stats().wrong_proofs, 1);
         // The other group is not affected.
         case.receive(&[self::offer(2, 2), message(2)]);
@@ -299,8 +299,8 @@ fn proofs_for_another_link_are_refused() {
             peer: PEER,
             may_write: true,
         };
-        assert_eq!(case.events(), [bonded], "{what}");
-        assert_eq!(case.closed(), None, "{what}");
+        assert_eq!(case.events(), [bonded], "{description}");
+        assert_eq!(case.closed(), None, "{description}");
         // A second invalid proof closes the link.
         case.receive(&[offer]);
         case.assert_violation(NOT_PROVED);
@@ -312,13 +312,23 @@ fn a_bond_is_lost_with_a_wrong_proof() {
     let mut case = BondFixture::bonded();
     case.receive(&[offer(1, 3), message(1)]);
     let events = case.events();
-    let (group, peer, why) = (group(1), PEER, BondRefusal::InvalidProof);
+    let (group, peer, reason) = (group(1), PEER, BondRefusal::InvalidProof);
     let lost = Event::Unbonded {
         group,
         peer,
-        why: UnbondReason::Refused(why),
+        reason: UnbondReason::Refused(reason),
     };
-    assert_eq!(events, [lost, Event::Refused { group, peer, why }]);
+    assert_eq!(
+        events,
+        [
+            lost,
+            Event::Refused {
+                group,
+                peer,
+                reason
+            }
+        ]
+    );
     assert_eq!(case.driver.machine.stats().stray, 1);
 }
 
@@ -372,13 +382,13 @@ fn malformed_frame_closes_the_link_and_delivers_nothing() {
             frame: garbage,
         });
         case.assert_violation(CloseCode::PROTOCOL_VIOLATION);
-        let why = UnbondReason::Violation(CloseCode::PROTOCOL_VIOLATION);
+        let reason = UnbondReason::Violation(CloseCode::PROTOCOL_VIOLATION);
         assert_eq!(
             case.events(),
             [Event::Unbonded {
                 group: group(1),
                 peer: PEER,
-                why
+                reason
             }]
         );
         let is_message = |output: &Output| matches!(output, Output::Message { .. });
@@ -460,14 +470,14 @@ fn a_flood_of_offers_closes_the_link() {
             }
         }),
     ];
-    for (what, flood) in floods {
+    for (description, flood) in floods {
         let mut case = BondFixture::linked();
-        let mut made = 0;
+        let mut sent_count = 0;
         while case.closed().is_none() {
-            let items: Vec<_> = (made..made + 512).map(flood).collect();
-            made += 512;
+            let items: Vec<_> = (sent_count..sent_count + 512).map(flood).collect();
+            sent_count += 512;
             case.receive(&items);
-            assert!(made <= 3 * WASTED_OFFERS_MAX, "{what}");
+            assert!(sent_count <= 3 * WASTED_OFFERS_MAX, "{description}");
         }
         case.assert_violation(CloseCode::TOO_MANY);
     }
@@ -502,11 +512,11 @@ fn peer_that_sends_but_never_reads_times_out() {
     }
     let closed = (LinkId(1), CloseCode::TIMED_OUT, true);
     assert_eq!(case.closed(), Some(closed));
-    let why = UnbondReason::Stalled;
+    let reason = UnbondReason::Stalled;
     let lost = Event::Unbonded {
         group: group(1),
         peer: PEER,
-        why,
+        reason,
     };
     assert_eq!(case.events(), [lost]);
 }
@@ -529,13 +539,13 @@ fn missed_heartbeats_end_the_bond_and_the_peer_is_dialled_again() {
     case.advance(SECOND * 2);
     let closed = (LinkId(1), CloseCode::TIMED_OUT, true);
     assert_eq!(case.closed(), Some(closed));
-    let why = UnbondReason::Silent;
+    let reason = UnbondReason::HeartbeatTimeout;
     assert_eq!(
         case.events(),
         [Event::Unbonded {
             group: group(1),
             peer: PEER,
-            why
+            reason
         }]
     );
     let dials = |case: &BondFixture| {
@@ -599,8 +609,8 @@ fn simultaneous_dial_keeps_the_link_of_the_smaller_id() {
                 case.open(theirs, peer, 1, EXPORTER);
                 case.dialled(ours, peer);
             }
-            let goes = LinkId(if ours_stays { theirs } else { ours });
-            let closed = (goes, CloseCode::REPLACED, false);
+            let loser = LinkId(if ours_stays { theirs } else { ours });
+            let closed = (loser, CloseCode::REPLACED, false);
             assert_eq!(case.closed(), Some(closed), "{peer:?}, {ours_first}");
             assert_eq!(case.driver.machine.links(), 1);
         }
@@ -648,11 +658,11 @@ fn unanswered_offer_is_retried_with_backoff() {
         case.receive(&[Item::Ping(number)]);
     }
     assert!((4..14).contains(&offers), "{offers} offers in two minutes");
-    let why = BondRefusal::NoResponse;
+    let reason = BondRefusal::NoResponse;
     let refused = Event::Refused {
         group: group(1),
         peer: PEER,
-        why,
+        reason,
     };
     assert_eq!(case.events(), [refused], "reported once");
     // Even a late reply establishes the bond.
@@ -702,13 +712,13 @@ fn link_of_a_restarted_peer_replaces_the_old_link() {
     case.events();
     case.open(2, PEER, 2, [8; 32]);
     assert_eq!(case.closed(), Some((LinkId(1), CloseCode::REPLACED, false)));
-    let why = UnbondReason::Replaced;
+    let reason = UnbondReason::Replaced;
     assert_eq!(
         case.events(),
         [Event::Unbonded {
             group: group(1),
             peer: PEER,
-            why
+            reason
         }]
     );
     // Frames on the old link are ignored, and the new link requires new proofs.

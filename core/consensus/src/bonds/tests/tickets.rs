@@ -19,7 +19,7 @@ fn members_bond_once_both_accept_each_others_ticket() {
     let refused = |net: &BondNetwork, index: usize, expected| {
         let events = &net.node(index).events;
         let is_expected =
-            |event: &Event| matches!(event, Event::Refused { why, .. } if *why == expected);
+            |event: &Event| matches!(event, Event::Refused { reason, .. } if *reason == expected);
         events.iter().any(is_expected)
     };
     assert!(refused(&net, 1, BondRefusal::TicketRejected));

@@ -81,7 +81,7 @@ impl WriterFixture {
             match output {
                 Output::Send { frame, .. } => reaction.sent.extend(decode(&frame.body()).unwrap()),
                 Output::Event(Event::Bonded { may_write, .. }) => reaction.bonded = Some(may_write),
-                Output::Event(Event::Refused { why, .. }) => reaction.refused = Some(why),
+                Output::Event(Event::Refused { reason, .. }) => reaction.refused = Some(reason),
                 Output::Close { code, .. } => reaction.closed = Some(code),
                 _ => {}
             }

@@ -48,8 +48,8 @@ impl<S: StateMachine> GroupMachine<S> {
             let named = self.certifier.cached_snapshot(position);
             named.or_else(|| Some(self.replica.snapshot()?.manifest.name()))
         });
-        let stretches = self.certifier.ranges(&group.raft, index, snapshot);
-        let certificate = Certificate::new(key, &group.id, generation, at, stretches);
+        let segments = self.certifier.ranges(&group.raft, index, snapshot);
+        let certificate = Certificate::new(key, &group.id, generation, at, segments);
         for peer in due {
             let certificate = CertifiedMessage::Certificate(Box::new(certificate.clone()));
             self.group
@@ -64,9 +64,9 @@ impl<S: StateMachine> GroupMachine<S> {
         now: Instant,
         from: Member,
         is_ours: bool,
-        kept: CertifiedMessage,
+        certified: CertifiedMessage,
     ) {
-        let answer = match kept {
+        let answer = match certified {
             CertifiedMessage::Certificate(certificate) => {
                 if is_ours && !self.group.raft.may_write() {
                     let commit = self.group.raft.commit();
@@ -76,7 +76,7 @@ impl<S: StateMachine> GroupMachine<S> {
             }
             CertifiedMessage::Offer(offer) => return self.group.on_offer(from.peer, offer),
             CertifiedMessage::Chunks { .. } | CertifiedMessage::Entries { .. } => {
-                return self.group.on_state_part(now, from.peer, kept);
+                return self.group.on_state_part(now, from.peer, certified);
             }
             CertifiedMessage::RequestOffer => CertifiedMessage::Offer(self.offer().map(Box::new)),
             CertifiedMessage::FetchChunks { position, first } => {
@@ -119,16 +119,16 @@ impl<S: StateMachine> GroupMachine<S> {
                 at.index <= commit && log.has(at)
             });
         certificates.find_map(|certificate| {
-            let mut stretches = certificate.segments.iter();
-            let stretch = stretches.rposition(|stretch| {
-                let has_start = stretch.after.is_none() || stretch.after == named;
-                has_start && log.first_retained() <= stretch.start().next()
+            let mut segments = certificate.segments.iter();
+            let segment = segments.rposition(|segment| {
+                let has_start = segment.after.is_none() || segment.after == named;
+                has_start && log.first_retained() <= segment.start().next()
             })?;
-            let has_snapshot = certificate.segments[stretch].after.is_some();
+            let has_snapshot = certificate.segments[segment].after.is_some();
             let snapshot = snapshot.as_ref().filter(|_| has_snapshot);
             Some(Offer {
                 certificate: certificate.clone(),
-                segment: stretch as u32,
+                segment: segment as u32,
                 manifest: snapshot.map(|snapshot| snapshot.manifest.clone()),
             })
         })

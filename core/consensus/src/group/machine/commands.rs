@@ -99,9 +99,9 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    fn reject(&mut self, first: CallId, count: u32, why: &Rejection) {
+    fn reject(&mut self, first: CallId, count: u32, reason: &Rejection) {
         for call in (first.0..).take(count as usize) {
-            let outcome = Outcome::Rejected(why.clone());
+            let outcome = Outcome::Rejected(reason.clone());
             let outputs = &mut self.group.ctx.outputs;
             outputs.push_back(Output::Ended(CallId(call), outcome));
         }

@@ -36,9 +36,10 @@ impl<S: StateMachine> GroupMachine<S> {
             self.apply_remaining_log()?;
         }
         if self.replica.needs_backup() {
-            let why = "the local state cannot be backed up before another generation replaces it";
+            let reason =
+                "the local state cannot be backed up before another generation replaces it";
             let backup = self.replica.backup();
-            let backup = backup.ok_or_else(|| StopReason::Snapshot(why.to_owned()))?;
+            let backup = backup.ok_or_else(|| StopReason::Snapshot(reason.to_owned()))?;
             let outputs = &mut self.group.ctx.outputs;
             outputs.push_back(Output::Backup(Box::new(backup)));
         }

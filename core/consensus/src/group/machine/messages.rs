@@ -105,9 +105,9 @@ impl<S: StateMachine> GroupMachine<S> {
             Message::Recovery(inquiry) => {
                 group.on_recovery(now, from, envelope.generation, *inquiry);
             }
-            Message::Certified(kept) => {
+            Message::Certified(certified) => {
                 let is_ours = envelope.generation == group.raft.generation();
-                self.on_certified_state(now, from, is_ours, *kept);
+                self.on_certified_state(now, from, is_ours, *certified);
             }
             _ => return Some(envelope),
         }

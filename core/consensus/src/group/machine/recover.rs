@@ -94,9 +94,9 @@ impl<S: StateMachine> GroupMachine<S> {
             .replica
             .recover(owner, generation, position, (ancestor, by_operator));
         let Some(snapshot) = snapshot else {
-            let why = "failed to restore the state from the snapshot that starts the recovered \
+            let reason = "failed to restore the state from the snapshot that starts the recovered \
                  generation";
-            self.group.stop(StopReason::Snapshot(why.to_owned()));
+            self.group.stop(StopReason::Snapshot(reason.to_owned()));
             return;
         };
         self.enter(now, &snapshot, genesis.creator.incarnation);

@@ -259,9 +259,13 @@ impl<S: StateMachine> GroupMachine<S> {
         snapshot: &Arc<Snapshot>,
         incarnation: Incarnation,
     ) {
-        let (standing, commands) = (self.replica.conflict_state(), self.replica.commands());
-        self.group
-            .enter(now, incarnation, &snapshot.manifest, (standing, commands));
+        let (conflict_state, commands) = (self.replica.conflict_state(), self.replica.commands());
+        self.group.enter(
+            now,
+            incarnation,
+            &snapshot.manifest,
+            (conflict_state, commands),
+        );
         self.reset_transfers();
         self.snapshot_cache.put(now, Arc::clone(snapshot));
         self.saving.installed(snapshot, true, &mut self.group.ctx);

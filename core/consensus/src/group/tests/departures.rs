@@ -86,14 +86,14 @@ impl DepartureCase {
         status.is_some_and(|status| status.configuration.is_voter(&status.me))
     }
 
-    fn node(&self, role: DepartingRole, gone: Option<usize>) -> Option<usize> {
+    fn node(&self, role: DepartingRole, departed: Option<usize>) -> Option<usize> {
         let leader = self.cluster.leader();
         let others = || {
             self.present()
-                .filter(|n| Some(*n) != gone && Some(*n) != leader)
+                .filter(|n| Some(*n) != departed && Some(*n) != leader)
         };
         match role {
-            DepartingRole::Leader => leader.filter(|n| Some(*n) != gone),
+            DepartingRole::Leader => leader.filter(|n| Some(*n) != departed),
             DepartingRole::Follower => others()
                 .find(|n| self.votes(*n))
                 .or_else(|| others().next()),
@@ -187,7 +187,7 @@ impl DepartureCase {
 
     fn run(
         &mut self,
-        gone: [(DepartingRole, DepartureKind); 2],
+        departed: [(DepartingRole, DepartureKind); 2],
         simultaneous: bool,
     ) -> Result<CaseOutcome, String> {
         // A leader's crash must be detected first.
@@ -197,7 +197,7 @@ impl DepartureCase {
         };
         self.writes(Duration::from_secs(2))?;
         let mut first = None;
-        for (role, kind) in gone {
+        for (role, kind) in departed {
             let Some(n) = self.node(role, first) else {
                 return Ok(CaseOutcome::OutOfBounds);
             };
@@ -216,9 +216,9 @@ impl DepartureCase {
             }
             self.finish(n, kind);
             if let Some(first) = first.take() {
-                self.finish(first, gone[0].1);
+                self.finish(first, departed[0].1);
             }
-            self.writes(limit(kind).max(limit(gone[0].1)))?;
+            self.writes(limit(kind).max(limit(departed[0].1)))?;
         }
         self.cluster.run(Duration::from_secs(3));
         self.check_no_write_lost()?;
@@ -275,9 +275,9 @@ fn remaining_members_stay_available_and_lose_no_writes() {
                     match case.run([*first, *second], simultaneous) {
                         Ok(CaseOutcome::StayedAvailable) => available += 1,
                         Ok(CaseOutcome::OutOfBounds) => {}
-                        Err(why) => failures.push(format!(
+                        Err(reason) => failures.push(format!(
                             "{storage:?}, {members} members, {observers} observers, {first:?} \
-                             then {second:?}, simultaneous: {simultaneous}: {why}"
+                             then {second:?}, simultaneous: {simultaneous}: {reason}"
                         )),
                     }
                 }

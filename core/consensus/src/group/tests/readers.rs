@@ -69,7 +69,7 @@ fn writer_only_messages(victim: &Status<'_>) -> Vec<Message> {
         configuration: Configuration::default(),
         chunks: Vec::new(),
     };
-    let remains = SurvivingState {
+    let surviving = SurvivingState {
         has_leader: false,
         has_switched: true,
         sealed: Some(seal(ours)),
@@ -147,7 +147,7 @@ fn writer_only_messages(victim: &Status<'_>) -> Vec<Message> {
         Message::Recovery(Box::new(ProbeMessage::Response {
             of: ours,
             round: 1,
-            surviving: remains,
+            surviving,
         })),
         Message::Certified(Box::new(CertifiedMessage::Certificate(Box::new(
             Certificate {

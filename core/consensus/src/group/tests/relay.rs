@@ -27,8 +27,8 @@ const NETWORKS: [(&str, usize, DisconnectedPairs); 6] = [
     ("one disconnected pair", 5, &[(1, 4)]),
 ];
 
-/// Disconnects the pairs in `disconnected`, with node indexes rotated by `rotation`, and checks that every
-/// member can write and read.
+/// Disconnects the pairs in `disconnected`, with node indexes rotated by `rotation`, and checks
+/// that every member can write and read.
 fn assert_all_available(
     name: &str,
     count: usize,

@@ -184,10 +184,10 @@ impl CatchUp {
 
     /// Handles the manifest of a peer's snapshot.
     pub(crate) fn manifest(&mut self, now: Instant, from: PeerId, manifest: Option<Manifest>) {
-        let is_asked = self
+        let completed = self
             .sources
-            .complete_request(from, |asked| *asked == FetchTarget::Manifest);
-        if is_asked.is_none() {
+            .complete_request(from, |requested| *requested == FetchTarget::Manifest);
+        if completed.is_none() {
             return;
         }
         if let Some(manifest) = &manifest {
@@ -212,9 +212,11 @@ impl CatchUp {
         number: u32,
         bytes: Option<Bytes>,
     ) {
-        let what = FetchTarget::Chunk { position, number };
-        let is_asked = self.sources.complete_request(from, |asked| *asked == what);
-        if is_asked.is_none() {
+        let fetch_target = FetchTarget::Chunk { position, number };
+        let completed = self
+            .sources
+            .complete_request(from, |requested| *requested == fetch_target);
+        if completed.is_none() {
             return;
         }
         match bytes {
@@ -259,7 +261,7 @@ impl CatchUp {
 
     /// Completes the request to `from` that starts at `first`, and returns its last index.
     fn complete_request(&mut self, from: PeerId, first: Index) -> Option<Index> {
-        let is_match = |asked: &FetchTarget| matches!(asked, FetchTarget::Entries { first: of, .. } if *of == first);
+        let is_match = |requested: &FetchTarget| matches!(requested, FetchTarget::Entries { first: of, .. } if *of == first);
         match self.sources.complete_request(from, is_match)? {
             FetchTarget::Entries { last, .. } => Some(last),
             FetchTarget::Manifest | FetchTarget::Chunk { .. } => None,
@@ -316,8 +318,8 @@ impl CatchUp {
         let have = self.ranges.have();
         let step = self
             .transfer
-            .pump(now, have, &mut self.sources, |peer, asked| {
-                messages.push_back((peer, request(asked)));
+            .pump(now, have, &mut self.sources, |peer, requested| {
+                messages.push_back((peer, request(requested)));
             });
         if let DownloadStep::Complete(snapshot) = step {
             let position = snapshot.manifest.position;
@@ -335,7 +337,7 @@ impl CatchUp {
         self.ranges.plan(self.target);
         let next = self.ranges.have().next();
         for (first, last) in self.ranges.wanted() {
-            let is_first = |asked: &FetchTarget| matches!(asked, FetchTarget::Entries { first: of, .. } if *of == first);
+            let is_first = |requested: &FetchTarget| matches!(requested, FetchTarget::Entries { first: of, .. } if *of == first);
             if self.sources.is_pending(is_first) {
                 continue;
             }
@@ -346,9 +348,9 @@ impl CatchUp {
             );
             match pick {
                 Pick::Source(peer) => {
-                    let what = FetchTarget::Entries { first, last };
-                    self.sources.record_request(now, peer, what);
-                    self.messages.push_back((peer, request(what)));
+                    let fetch_target = FetchTarget::Entries { first, last };
+                    self.sources.record_request(now, peer, fetch_target);
+                    self.messages.push_back((peer, request(fetch_target)));
                 }
                 Pick::Wait => {}
                 Pick::Unavailable => {
@@ -362,8 +364,8 @@ impl CatchUp {
     }
 }
 
-fn request(asked: FetchTarget) -> Message {
-    match asked {
+fn request(requested: FetchTarget) -> Message {
+    match requested {
         FetchTarget::Entries { first, last } => Message::Fetch { first, last },
         FetchTarget::Manifest => Message::FetchManifest,
         FetchTarget::Chunk { position, number } => Message::FetchChunk { position, number },

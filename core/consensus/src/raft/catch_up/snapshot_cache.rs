@@ -151,8 +151,8 @@ impl SnapshotCache {
         self.evict_unpinned();
     }
 
-    /// Returns a counter that increases whenever the result of [`retain_from`](Self::retain_from) may
-    /// change.
+    /// Returns a counter that increases whenever the result of [`retain_from`](Self::retain_from)
+    /// may change.
     pub(crate) const fn changes(&self) -> u64 {
         self.changes
     }

@@ -249,7 +249,8 @@ impl Sources {
         })
     }
 
-    /// Selects a source that satisfies `eligible` and has fewer than `max_requests` pending requests.
+    /// Selects a source that satisfies `eligible` and has fewer than `max_requests` pending
+    /// requests.
     ///
     /// The leader is the last resort. Other sources are ranked by their timeouts, then by `prefer`,
     /// and then by their load.

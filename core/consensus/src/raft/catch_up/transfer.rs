@@ -152,18 +152,19 @@ impl SnapshotDownload {
         Ok(())
     }
 
-    /// Requests the missing data, calling `asked` for each request. Abandons a snapshot that is not
-    /// above `have`.
+    /// Requests the missing data, calling `requested` for each request. Abandons a snapshot that is
+    /// not above `have`.
     pub(crate) fn pump(
         &mut self,
         now: Instant,
         have: Index,
         sources: &mut Sources,
-        mut asked: impl FnMut(PeerId, FetchTarget),
+        mut requested: impl FnMut(PeerId, FetchTarget),
     ) -> DownloadStep {
         if let DownloadStage::Choosing { responses, until } = &self.stage {
             let awaits_followers = until.is_some();
-            let Some(next) = choose(now, responses, awaits_followers, sources, &mut asked) else {
+            let Some(next) = choose(now, responses, awaits_followers, sources, &mut requested)
+            else {
                 return DownloadStep::Wait;
             };
             if let DownloadStage::Chunks { manifest, .. } = &next {
@@ -198,8 +199,8 @@ impl SnapshotDownload {
             if self.received.contains_key(digest) {
                 continue;
             }
-            let what = FetchTarget::Chunk { position, number };
-            if sources.is_pending(|asked| *asked == what) {
+            let fetch_target = FetchTarget::Chunk { position, number };
+            if sources.is_pending(|requested| *requested == fetch_target) {
                 continue;
             }
             let is_canonical = self.is_canonical;
@@ -213,15 +214,16 @@ impl SnapshotDownload {
             let Pick::Source(peer) = pick else {
                 break;
             };
-            sources.record_request(now, peer, what);
-            asked(peer, what);
+            sources.record_request(now, peer, fetch_target);
+            requested(peer, fetch_target);
         }
         // Only sources that have sent the manifest are worth waiting for. Others merely might have
         // identical chunks.
         let is_any_left = sources.is_any_left(|peer, source| {
             holders.contains(&peer) && source.may_have_snapshot(position)
         });
-        let is_awaited = sources.is_pending(|asked| matches!(asked, FetchTarget::Chunk { .. }));
+        let is_awaited =
+            sources.is_pending(|requested| matches!(requested, FetchTarget::Chunk { .. }));
         if !is_any_left && !is_awaited {
             self.stage = DownloadStage::Backoff(now + sources.pause());
         }
@@ -251,7 +253,7 @@ fn choose(
     responses: &BTreeMap<PeerId, Option<Manifest>>,
     awaits_followers: bool,
     sources: &mut Sources,
-    asked: &mut impl FnMut(PeerId, FetchTarget),
+    requested: &mut impl FnMut(PeerId, FetchTarget),
 ) -> Option<DownloadStage> {
     for leader in [false, true] {
         let unasked: Vec<_> = sources
@@ -261,7 +263,7 @@ fn choose(
         for (peer, has_room) in unasked {
             if has_room && !sources.is_pending_at(peer, &FetchTarget::Manifest) {
                 sources.record_request(now, peer, FetchTarget::Manifest);
-                asked(peer, FetchTarget::Manifest);
+                requested(peer, FetchTarget::Manifest);
             }
         }
         let is_open = sources

@@ -78,8 +78,8 @@ impl Model for Leaving {
             }
             steps.fault(("crash", node), |next| next.running &= !node);
             // A sole voter has the last copy, and no majority would remain.
-            let remains = is_majority(from.running, from.voters & !node);
-            if has_leader && from.leaving == 0 && (remains || !self.checks_majority) {
+            let retains_majority = is_majority(from.running, from.voters & !node);
+            if has_leader && from.leaving == 0 && (retains_majority || !self.checks_majority) {
                 steps.fault(("leave", node), |next| {
                     next.leaving = node;
                     next.has_lost_quorum = !next.is_quorum(next.running);

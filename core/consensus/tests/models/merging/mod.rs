@@ -195,7 +195,7 @@ impl Model for Merging {
         }
         let rules = [
             (ONE_IS_OPEN, is_one_open(state)),
-            (STATE_IS_KEPT, is_state_kept(state, deaths)),
+            (STATE_IS_PRESERVED, is_state_preserved(state, deaths)),
             (MAJORITY_HOLDS, is_held_by_majorities(state, deaths)),
         ];
         let broken = rules.iter().find(|(_, holds)| !holds);
@@ -209,7 +209,7 @@ impl Model for Merging {
 
 const SEALED_UPWARDS: &str = "seals lead to winning generations";
 const ONE_IS_OPEN: &str = "one generation is open";
-const STATE_IS_KEPT: &str = "each failure loses the state of at most one generation";
+const STATE_IS_PRESERVED: &str = "each failure loses the state of at most one generation";
 const MAJORITY_HOLDS: &str = "a majority of an open generation has its commands";
 
 fn is_sealed_upwards(state: &State) -> bool {
@@ -226,11 +226,11 @@ fn is_one_open(state: &State) -> bool {
 
 /// Returns whether at most `deaths` generations are lost. A generation is lost if it outranks the
 /// state of every live member.
-fn is_state_kept(state: &State, deaths: u8) -> bool {
-    let kept = state
+fn is_state_preserved(state: &State, deaths: u8) -> bool {
+    let preserved = state
         .live_members()
         .map(|member| state.rank(member.generation, member.accepted));
-    let Some(best) = kept.max() else {
+    let Some(best) = preserved.max() else {
         return true;
     };
     let lost = state

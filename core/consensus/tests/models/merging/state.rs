@@ -102,7 +102,7 @@ impl Log {
     /// Drops all positions that are not in `used`. Returns the new number of each position.
     fn keep(&mut self, used: u32) -> [u8; POINTS_MAX] {
         let mut numbers = [0; POINTS_MAX];
-        let mut kept = Self {
+        let mut retained = Self {
             recovered_from: self.recovered_from,
             inherited: self.inherited,
             ..Self::default()
@@ -110,10 +110,10 @@ impl Log {
         let points = (0..=self.last).filter(|point| used >> point & 1 == 1);
         for (number, point) in (0..).zip(points) {
             numbers[point as usize] = number;
-            kept.points[number as usize] = self.at(point);
-            kept.last = number;
+            retained.points[number as usize] = self.at(point);
+            retained.last = number;
         }
-        *self = kept;
+        *self = retained;
         numbers
     }
 }

@@ -274,8 +274,8 @@ impl Merging {
                 departure.voted && departure.seal <= seal
             };
             let known = log.at(member.accepted);
-            let gone = state.live_members().filter(has_left).count();
-            let may_be_committed = known.voters as usize >= known.majority() + gone;
+            let departed = state.live_members().filter(has_left).count();
+            let may_be_committed = known.voters as usize >= known.majority() + departed;
             match self.rules {
                 Rules::LeavesAfterReopening => true,
                 Rules::StaysAfterReopening => is_last,

@@ -90,13 +90,13 @@ fn rank_that_rises_after_seal_creates_cycle() {
 #[test]
 fn leaving_without_target_state_can_lose_both_states() {
     let run: Run = (&[3, 1], [2, 1, 0, 0, 0, 0]);
-    assert_eq!(broken(run, Rules::LeavesWithoutState), STATE_IS_KEPT);
+    assert_eq!(broken(run, Rules::LeavesWithoutState), STATE_IS_PRESERVED);
 }
 
 #[test]
 fn leaving_with_stale_state_can_lose_both_states() {
     let run: Run = (&[1, 1, 1], [1, 1, 0, 0, 0, 0]);
-    assert_eq!(broken(run, Rules::LeavesWithAnyState), STATE_IS_KEPT);
+    assert_eq!(broken(run, Rules::LeavesWithAnyState), STATE_IS_PRESERVED);
 }
 
 #[test]

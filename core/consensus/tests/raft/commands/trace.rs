@@ -124,10 +124,10 @@ impl Hooks<List> for Trace {
 
 /// Replaces the state that a read-only member returns with different state of the same length.
 fn forge(message: &mut Message) {
-    let Message::Certified(kept) = message else {
+    let Message::Certified(certified) = message else {
         return;
     };
-    let entries = match &mut **kept {
+    let entries = match &mut **certified {
         CertifiedMessage::Entries { entries, .. } => entries,
         CertifiedMessage::Chunks { chunks, .. } => {
             for chunk in chunks {

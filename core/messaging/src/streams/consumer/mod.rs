@@ -50,7 +50,7 @@ use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 
 use super::history::Start;
-use super::{Backoff, Place, ProducerInstance, StartAt, SubscriptionRefusal};
+use super::{Backoff, ProducerInstance, ProducerPosition, StartAt, SubscriptionRefusal};
 
 /// The number of stored positions above which those of departed producers are evicted.
 const POSITIONS_MAX: usize = 4_096;
@@ -100,7 +100,7 @@ pub struct Span {
     /// The run in which the producer accepted the subscription.
     pub first_run: ProducerInstance,
     /// The start of the subscription within its latest run.
-    pub accepted: Place,
+    pub accepted: ProducerPosition,
     /// The next expected sequence number when the subscription ended.
     pub next: u64,
 }
@@ -137,7 +137,7 @@ pub enum Input {
         /// The attempt.
         attempt: AttemptId,
         /// The start position of the subscription.
-        accepted: Place,
+        accepted: ProducerPosition,
     },
     /// The subscription has caught up with the producer's history.
     Live(AttemptId),
@@ -147,7 +147,7 @@ pub enum Input {
         /// The attempt.
         attempt: AttemptId,
         /// The position at which the subscription continues.
-        place: Place,
+        position: ProducerPosition,
     },
     /// A producer has refused the subscription.
     Refused {
@@ -367,7 +367,7 @@ pub struct ConsumerMachine {
     leaving: BTreeMap<AttemptId, PeerId>,
     /// The position in each producer's sequence, including departed producers, which may return.
     /// The number orders the entries by recency.
-    positions: BTreeMap<PeerId, (Place, u64)>,
+    positions: BTreeMap<PeerId, (ProducerPosition, u64)>,
     /// The requested run of each resuming attempt that the producer has not answered yet.
     resuming: BTreeMap<AttemptId, ProducerInstance>,
     /// The deadlines of all backoffs and of all subscriptions that are being left.
@@ -387,8 +387,10 @@ impl ConsumerMachine {
     pub fn new(config: Config, rng: ChaCha8Rng) -> Self {
         let positions = match &config.start {
             Start::After(position) => {
-                let places = position.places().iter();
-                places.map(|(peer, place)| (*peer, (*place, 0))).collect()
+                let by_producer = position.by_producer().iter();
+                by_producer
+                    .map(|(peer, position)| (*peer, (*position, 0)))
+                    .collect()
             }
             Start::Now | Start::Last(_) | Start::Oldest => BTreeMap::new(),
         };
@@ -694,11 +696,11 @@ impl ConsumerMachine {
         // messages in between are not lost.
         let start_at = match (self.config.state, self.positions.get(&peer)) {
             (Some(state), _) => StartAt::State(state),
-            (None, Some(&(place, _))) => StartAt::At(place),
+            (None, Some(&(position, _))) => StartAt::At(position),
             (None, None) => self.config.start.initial_position(),
         };
-        if let StartAt::At(place) = start_at {
-            self.resuming.insert(attempt, place.instance);
+        if let StartAt::At(position) = start_at {
+            self.resuming.insert(attempt, position.instance);
         }
         self.outputs.push_back(Output::Subscribe {
             attempt,
@@ -788,7 +790,7 @@ impl ConsumerMachine {
         }
     }
 
-    fn subscribed(&mut self, now: Instant, attempt: AttemptId, accepted: Place) {
+    fn subscribed(&mut self, now: Instant, attempt: AttemptId, accepted: ProducerPosition) {
         let Some(&peer) = self.attempts.get(&attempt) else {
             return;
         };
@@ -934,10 +936,10 @@ impl smalti_base::Machine for ConsumerMachine {
             }
             Input::Waiting { attempt, max } => self.waiting(attempt, max),
             Input::Subscribed { attempt, accepted } => self.subscribed(now, attempt, accepted),
-            Input::RunChanged { attempt, place } => {
+            Input::RunChanged { attempt, position } => {
                 let peer = self.attempts.get(&attempt).or(self.leaving.get(&attempt));
                 if let Some(&peer) = peer {
-                    self.positions.insert(peer, (place, self.next_attempt));
+                    self.positions.insert(peer, (position, self.next_attempt));
                 }
             }
             Input::Live(attempt) => {

@@ -4,7 +4,7 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 
 use super::{AttemptId, ConsumerMachine, Event, Output, POSITIONS_MAX, Span};
-use crate::streams::{Place, ProducerInstance};
+use crate::streams::{ProducerInstance, ProducerPosition};
 
 impl ConsumerMachine {
     /// Reports a lost history if `attempt` was accepted in another run than it requested.
@@ -25,7 +25,7 @@ impl ConsumerMachine {
 
     /// Records the start of a subscription to `peer`, and returns the number of messages missing
     /// before it.
-    pub(super) fn record_start(&mut self, peer: PeerId, accepted: Place) -> u64 {
+    pub(super) fn record_start(&mut self, peer: PeerId, accepted: ProducerPosition) -> u64 {
         let first = accepted.next;
         let recency = self.next_attempt;
         let missing = match self.positions.insert(peer, (accepted, recency)) {
@@ -40,9 +40,9 @@ impl ConsumerMachine {
         if self.positions.len() > POSITIONS_MAX {
             // Evict the least recently used position. If that producer returns, its retained
             // messages may be delivered again.
-            let gone =
+            let evictable =
                 (self.positions.iter()).filter(|(peer, _)| !self.producers.contains_key(peer));
-            let evicted = gone.min_by_key(|(_, (_, recency))| *recency);
+            let evicted = evictable.min_by_key(|(_, (_, recency))| *recency);
             if let Some(evicted) = evicted.map(|(peer, _)| *peer) {
                 self.positions.remove(&evicted);
             }

@@ -64,9 +64,9 @@ fn subscribe(attempt: u64, n: u8) -> Output {
     subscribe_at(attempt, n, StartAt::Now)
 }
 
-const fn place(next: u64) -> Place {
+const fn position(next: u64) -> ProducerPosition {
     let instance = RUN;
-    Place { instance, next }
+    ProducerPosition { instance, next }
 }
 
 fn subscribe_at(attempt: u64, n: u8, beginning: StartAt) -> Output {
@@ -80,7 +80,7 @@ fn subscribe_at(attempt: u64, n: u8, beginning: StartAt) -> Output {
 fn subscribed(attempt: u64, instance: ProducerInstance, first: u64) -> Input {
     Input::Subscribed {
         attempt: AttemptId(attempt),
-        accepted: Place {
+        accepted: ProducerPosition {
             instance,
             next: first,
         },
@@ -88,7 +88,7 @@ fn subscribed(attempt: u64, instance: ProducerInstance, first: u64) -> Input {
 }
 
 fn span(instance: ProducerInstance, first: u64, next: u64) -> Option<Span> {
-    let accepted = Place {
+    let accepted = ProducerPosition {
         instance,
         next: first,
     };
@@ -270,7 +270,7 @@ fn the_gap_between_two_subscriptions_in_one_run_is_counted() {
     );
     assert_eq!(
         wait(&mut machine, &mut now),
-        [subscribe_at(1, 1, StartAt::At(place(10)))]
+        [subscribe_at(1, 1, StartAt::At(position(10)))]
     );
     assert_eq!(
         handle(&mut machine, now, subscribed(1, RUN, 17)),
@@ -371,7 +371,7 @@ fn received_messages_are_not_requested_again(config: Config) {
     handle(&mut machine, now, lost(0, span(RUN, 80, 95)));
     assert_eq!(
         wait(&mut machine, &mut now),
-        [subscribe_at(1, 1, StartAt::At(place(95)))]
+        [subscribe_at(1, 1, StartAt::At(position(95)))]
     );
 }
 
@@ -399,7 +399,7 @@ fn deliberate_bugs_are_detected() {
 fn a_consumer_starts_as_configured_and_resumes_at_its_position() {
     received_messages_are_not_requested_again(Config::default());
     let mut stored = Position::default();
-    stored.set(peer(1), place(70));
+    stored.set(peer(1), position(70));
     let started = [
         (Start::Now, StartAt::Now, StartAt::Now),
         (Start::Last(5), StartAt::Last(5), StartAt::Last(5)),
@@ -407,7 +407,7 @@ fn a_consumer_starts_as_configured_and_resumes_at_its_position() {
         // The stored position does not include the second producer.
         (
             Start::After(stored),
-            StartAt::At(place(70)),
+            StartAt::At(position(70)),
             StartAt::Oldest,
         ),
     ];
@@ -426,7 +426,7 @@ fn a_consumer_starts_as_configured_and_resumes_at_its_position() {
         handle(&mut machine, now, lost(0, span(RUN, 80, 95)));
         assert_eq!(
             wait(&mut machine, &mut now),
-            [subscribe_at(2, 1, StartAt::At(place(95)))]
+            [subscribe_at(2, 1, StartAt::At(position(95)))]
         );
     }
 }

@@ -166,7 +166,7 @@ fn oversized_criteria_are_rejected_by_both_sides() {
 fn formulas() -> impl Strategy<Value = (Criteria, Vec<u8>)> {
     // The length leaves room for the operators that are appended at the end.
     prop::collection::vec(0..6u8, 1..STEPS_MAX / 2).prop_map(|program| {
-        let (mut stack, mut kept) = (Vec::<Criteria>::new(), Vec::new());
+        let (mut stack, mut applied) = (Vec::<Criteria>::new(), Vec::new());
         for step in program {
             let enough = match step {
                 0..=2 => true,
@@ -176,7 +176,7 @@ fn formulas() -> impl Strategy<Value = (Criteria, Vec<u8>)> {
             if !enough {
                 continue;
             }
-            kept.push(step);
+            applied.push(step);
             let criteria = match step {
                 0..=2 => Criteria::field(&step.to_string()).is(true),
                 5 => !stack.pop().unwrap(),
@@ -194,13 +194,13 @@ fn formulas() -> impl Strategy<Value = (Criteria, Vec<u8>)> {
         while stack.len() > 1 {
             let (right, left) = (stack.pop().unwrap(), stack.pop().unwrap());
             stack.push(left | right);
-            kept.push(4);
+            applied.push(4);
         }
         let criteria = stack.pop().unwrap_or_else(|| Criteria::field("0").is(true));
-        if kept.is_empty() {
-            kept.push(0);
+        if applied.is_empty() {
+            applied.push(0);
         }
-        (criteria, kept)
+        (criteria, applied)
     })
 }
 

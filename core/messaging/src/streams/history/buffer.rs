@@ -127,7 +127,7 @@ impl StartAt {
     #[must_use]
     pub fn within_run(self, instance: ProducerInstance) -> Self {
         match self {
-            Self::At(place) if place.instance != instance => Self::Oldest,
+            Self::At(position) if position.instance != instance => Self::Oldest,
             start_at => start_at,
         }
     }
@@ -310,9 +310,9 @@ impl Buffer {
             StartAt::Last(messages) => last(messages),
             StartAt::Oldest => last(u64::MAX),
             // The limits do not apply to a resuming consumer, so that its gap is minimal.
-            StartAt::At(place) => {
+            StartAt::At(position) => {
                 let oldest = self.segments.front().map_or(next, |front| front.first);
-                place.next.clamp(oldest, next)
+                position.next.clamp(oldest, next)
             }
         }
     }

@@ -10,7 +10,7 @@ use smalti_base::time::{Duration, WallTime};
 use super::History;
 use super::record::{Content, MessageType, Record, Run, RunTable};
 use crate::streams::segment::{Header, without_messages};
-use crate::streams::{Place, ProducerInstance, StartAt};
+use crate::streams::{ProducerInstance, ProducerPosition, StartAt};
 
 /// A file is full at a quarter of the history's size limit, but within these bounds in bytes.
 const FILE_LEN_MIN: u64 = 64 << 10;
@@ -36,15 +36,18 @@ pub struct FileInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     /// The position at which the producer accepts the subscription.
-    pub place: Place,
-    /// The number of messages after `place` that are no longer retained, if the first retained
+    pub position: ProducerPosition,
+    /// The number of messages after `position` that are no longer retained, if the first retained
     /// message belongs to a later run.
     pub missing: u64,
 }
 
-impl From<Place> for Origin {
-    fn from(place: Place) -> Self {
-        Self { place, missing: 0 }
+impl From<ProducerPosition> for Origin {
+    fn from(position: ProducerPosition) -> Self {
+        Self {
+            position,
+            missing: 0,
+        }
     }
 }
 
@@ -122,12 +125,12 @@ impl Index {
         self.next_file_offset(offset).max(offset + 1)
     }
 
-    /// Returns the offset of `place`, or `None` if its run has expired. A position among messages
-    /// that were lost in a crash maps to the start of the next run.
+    /// Returns the offset of `position`, or `None` if its run has expired. A position among
+    /// messages that were lost in a crash maps to the start of the next run.
     #[must_use]
-    pub fn offset(&self, place: &Place) -> Option<u64> {
-        let run = (self.runs.iter()).position(|run| run.instance == place.instance)?;
-        let offset = self.runs[run].first.saturating_add(place.next);
+    pub fn offset(&self, position: &ProducerPosition) -> Option<u64> {
+        let run = (self.runs.iter()).position(|run| run.instance == position.instance)?;
+        let offset = self.runs[run].first.saturating_add(position.next);
         let next = self.runs.get(run + 1);
         Some(next.map_or(offset, |next| offset.min(next.first)))
     }
@@ -151,7 +154,7 @@ impl Index {
             StartAt::Now | StartAt::State(_) => end,
             StartAt::Last(messages) => last(*messages),
             StartAt::Oldest => last(u64::MAX),
-            StartAt::At(place) => self.offset(place).unwrap_or_else(|| last(u64::MAX)),
+            StartAt::At(position) => self.offset(position).unwrap_or_else(|| last(u64::MAX)),
         };
         offset.clamp(self.first().min(end), end)
     }
@@ -161,22 +164,22 @@ impl Index {
     #[must_use]
     pub fn origin(&self, start_at: &StartAt, offset: u64) -> Option<Origin> {
         let run = self.run_at(offset)?;
-        let place = Place {
+        let position = ProducerPosition {
             instance: run.instance,
             next: offset - run.first,
         };
         // Accepting in the requested run tells the consumer that its position is still valid. The
         // replay then announces the run that contains `offset`.
         if let StartAt::At(requested) = *start_at
-            && requested.instance != place.instance
+            && requested.instance != position.instance
             && let Some(requested_offset) = self.offset(&requested)
         {
             return Some(Origin {
-                place: requested,
+                position: requested,
                 missing: offset.saturating_sub(requested_offset),
             });
         }
-        Some(place.into())
+        Some(position.into())
     }
 }
 

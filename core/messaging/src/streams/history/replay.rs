@@ -5,7 +5,7 @@ use smalti_base::schema::Schema;
 
 use super::{MessageType, Origin, Run, ScanResult};
 use crate::streams::segment::{DatumTooLarge, SegmentWriter, marker, segments};
-use crate::streams::{Criteria, Marker, Place, ProducerInstance};
+use crate::streams::{Criteria, Marker, ProducerInstance, ProducerPosition};
 
 /// Evaluates criteria on an encoded message. The schema is passed if the message has another type
 /// than the producer's current one.
@@ -51,7 +51,7 @@ impl Replay {
         selects: Selects,
     ) -> Self {
         // Only a run marker can carry an earlier run's schema or the number of missing messages.
-        let needs_marker = origin.place.instance != current || origin.missing > 0;
+        let needs_marker = origin.position.instance != current || origin.missing > 0;
         Self {
             announced: (!needs_marker).then_some(current),
             message_type,
@@ -134,7 +134,7 @@ impl Replay {
         let instance = run.instance;
         self.announced = Some(instance);
         let entered = Marker::Run {
-            place: Place { instance, next },
+            position: ProducerPosition { instance, next },
             missing: missing + std::mem::take(&mut self.skipped),
             schema: run.message_type.schema,
             description: run.message_type.description.clone(),

@@ -15,9 +15,9 @@ const fn instance(run: u8) -> ProducerInstance {
     ProducerInstance::from_bytes([run; 32])
 }
 
-const fn place(run: u8, next: u64) -> Place {
+const fn producer_position(run: u8, next: u64) -> ProducerPosition {
     let instance = instance(run);
-    Place { instance, next }
+    ProducerPosition { instance, next }
 }
 
 fn at(seconds: u64) -> WallTime {
@@ -63,7 +63,7 @@ fn fill(buffer: &mut Buffer, numbers: Range<u64>) {
 enum Observed {
     Messages(Vec<u64>),
     Missing(u64),
-    Run(Place),
+    Run(ProducerPosition),
     Live,
 }
 
@@ -78,9 +78,16 @@ fn observe(frames: Vec<Bytes>, next: u64, has_criteria: bool) -> Vec<Observed> {
                 progress.skip(first, end).unwrap(),
                 is_live.then_some(Observed::Live),
             ),
-            Some((_, Marker::Run { place, missing, .. })) => {
-                progress = Progress::new(place.next);
-                (missing, Some(Observed::Run(place)))
+            Some((
+                _,
+                Marker::Run {
+                    position: producer_position,
+                    missing,
+                    ..
+                },
+            )) => {
+                progress = Progress::new(producer_position.next);
+                (missing, Some(Observed::Run(producer_position)))
             }
             Some((_, Marker::State { .. })) => panic!("a replay contains no state"),
             None => {
@@ -126,9 +133,9 @@ fn the_limits_apply_to_new_consumers_but_not_to_resuming_ones() {
         (StartAt::Oldest, 9, 75),
         (StartAt::Oldest, 19, 90),
         (StartAt::Oldest, 20, 100),
-        (StartAt::At(place(0, 3)), 20, 3),
-        (StartAt::At(place(0, 500)), 9, 100),
-        (StartAt::At(place(1, 3)), 9, 75),
+        (StartAt::At(producer_position(0, 3)), 20, 3),
+        (StartAt::At(producer_position(0, 500)), 9, 100),
+        (StartAt::At(producer_position(1, 3)), 9, 75),
     ] {
         let adapted = start_at.within_run(instance(0));
         assert_eq!(buffer.first(&adapted, 100, at(now)), first, "{start_at:?}");
@@ -221,7 +228,7 @@ fn a_cursor_reads_from_disk_only_after_the_messages_have_left_memory() {
 
 #[test]
 fn filtered_messages_are_not_missing_but_evicted_messages_are() {
-    let mut replay = replay(place(0, 0), 0, true);
+    let mut replay = replay(producer_position(0, 0), 0, true);
     let mut frames = vec![frame(0..10, at(0)), frame(20..30, at(0))];
     assert_eq!(
         replay.convert_buffered(None, 0, Some(30), 20, &mut frames),
@@ -316,7 +323,7 @@ impl Stored {
 
     /// Returns the events that a consumer observes if it subscribes with `start_at` and reads to
     /// the end.
-    fn subscribe(&self, start_at: StartAt, current: u8) -> (Place, Vec<Observed>) {
+    fn subscribe(&self, start_at: StartAt, current: u8) -> (ProducerPosition, Vec<Observed>) {
         let (index, limits) = (&self.index, History::durable("test"));
         let mut offset = index.start_at(&start_at, &limits, index.end(), at(0));
         let origin = index.origin(&start_at, offset).unwrap();
@@ -330,23 +337,26 @@ impl Stored {
             }
             (_, offset) = replay.push_stored(offset, scan.finish(), &mut frames);
         }
-        (origin.place, observe(frames, origin.place.next, false))
+        (
+            origin.position,
+            observe(frames, origin.position.next, false),
+        )
     }
 }
 
 #[test]
 fn a_replay_announces_each_run_once() {
     let (start, observed) = Stored::with_three_runs().subscribe(StartAt::Last(15), 2);
-    assert_eq!(start, place(0, 7));
+    assert_eq!(start, producer_position(0, 7));
     assert_eq!(
         observed,
         [
-            Observed::Run(place(0, 7)),
+            Observed::Run(producer_position(0, 7)),
             messages(7..10),
-            Observed::Run(place(1, 0)),
+            Observed::Run(producer_position(1, 0)),
             messages(0..5),
             messages(5..8),
-            Observed::Run(place(2, 0)),
+            Observed::Run(producer_position(2, 0)),
             messages(0..4),
         ]
     );
@@ -356,10 +366,10 @@ fn a_replay_announces_each_run_once() {
 fn a_position_among_messages_lost_in_a_crash_resumes_at_the_next_run() {
     let stored = Stored::with_three_runs();
     assert_eq!(
-        stored.subscribe(StartAt::At(place(1, 20)), 2),
+        stored.subscribe(StartAt::At(producer_position(1, 20)), 2),
         (
-            place(1, 20),
-            vec![Observed::Run(place(2, 0)), messages(0..4)]
+            producer_position(1, 20),
+            vec![Observed::Run(producer_position(2, 0)), messages(0..4)]
         )
     );
 }
@@ -372,13 +382,13 @@ fn expired_messages_of_earlier_runs_are_reported_as_missing() {
     assert_eq!(stored.index.expired_file(&limits(7), at(0)), Some(0));
     assert_eq!(stored.index.remove_oldest_file(), Some(1));
     assert_eq!(stored.index.expired_file(&limits(1), at(0)), None);
-    let (start, observed) = stored.subscribe(StartAt::At(place(0, 6)), 2);
-    assert_eq!(start, place(0, 6));
+    let (start, observed) = stored.subscribe(StartAt::At(producer_position(0, 6)), 2);
+    assert_eq!(start, producer_position(0, 6));
     assert_eq!(
         observed[..3],
         [
             Observed::Missing(9),
-            Observed::Run(place(1, 5)),
+            Observed::Run(producer_position(1, 5)),
             messages(5..8)
         ]
     );
@@ -409,7 +419,7 @@ fn a_run_with_an_unknown_type_is_reported_as_missing() {
         observed,
         [
             Observed::Missing(5),
-            Observed::Run(place(1, 0)),
+            Observed::Run(producer_position(1, 0)),
             messages(0..2)
         ]
     );
@@ -448,7 +458,7 @@ fn a_run_whose_tables_are_lost_is_reported_as_missing() {
     stored.begin_run(2, 0);
     stored.append(0..1);
     let (_, observed) = stored.subscribe(StartAt::Oldest, 2);
-    let next_run = Observed::Run(place(2, 0));
+    let next_run = Observed::Run(producer_position(2, 0));
     assert_eq!(
         observed[1..],
         [

@@ -68,9 +68,9 @@ fn malformed_snapshots_are_rejected() {
     );
     let good = machine.freeze().chunks(1);
     assert_eq!(good.len(), 4);
-    let without = |place: usize| {
+    let without = |index: usize| {
         let mut chunks = good.clone();
-        chunks.remove(place);
+        chunks.remove(index);
         chunks
     };
     let mut twice = good.clone();
@@ -284,9 +284,9 @@ fn history_accounts_for_the_size_of_changes() {
     let insert = QueueOperation::Insert(0, 1_u8, text.clone());
     let update = (1..100).map(|priority| QueueOperation::UpdatePriority(1_u8, priority));
     let machine = all::<u8, String>([insert].into_iter().chain(update));
-    let kept = |since| machine.history().above(Index(since)).is_some();
+    let is_retained = |since| machine.history().above(Index(since)).is_some();
     assert!(
-        kept(90) && !kept(50),
+        is_retained(90) && !is_retained(50),
         "each change should count the size of the large value"
     );
 
@@ -305,9 +305,9 @@ fn history_accounts_for_the_size_of_changes() {
     let insert = (0..30).map(|n| QueueOperation::Insert(n, key(n), ()));
     let pop = (0..30).map(|_| QueueOperation::PopMin);
     let machine = all::<String, ()>(insert.chain(pop));
-    let kept = |since| machine.history().above(Index(since)).is_some();
+    let is_retained = |since| machine.history().above(Index(since)).is_some();
     assert!(
-        kept(50) && !kept(30),
+        is_retained(50) && !is_retained(30),
         "each change should count the size of the large key"
     );
 }

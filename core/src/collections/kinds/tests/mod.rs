@@ -202,14 +202,14 @@ fn check<M: Model>(steps: Vec<Step<M>>) -> Result<(), TestCaseError> {
         let mut after = model.clone();
         let replies: Result<Vec<_>, _> = (0..)
             .zip(operations)
-            .map(|(place, it)| after.apply(it).map_err(|failure| (place, failure)))
+            .map(|(position, it)| after.apply(it).map_err(|failure| (position, failure)))
             .collect();
         let expected = match replies {
             Ok(replies) => {
                 model = after;
                 Outcome::Applied(replies)
             }
-            Err((place, failure)) => failure.at(place),
+            Err((position, failure)) => failure.at(position),
         };
         for machine in &mut machines {
             prop_assert_eq!(machine.apply(index, &command), expected.clone());

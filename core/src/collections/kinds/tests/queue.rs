@@ -119,8 +119,8 @@ impl Model for QueueModel {
             Operation::Clear => self.remove_all(|_, _| true),
             Operation::InsertIfAbsent(priority, key, value) => match self.entries.entry(key) {
                 btree_map::Entry::Occupied(present) => reply(Err::<(), _>(*present.get())),
-                btree_map::Entry::Vacant(place) => {
-                    place.insert((priority, value));
+                btree_map::Entry::Vacant(slot) => {
+                    slot.insert((priority, value));
                     reply(Ok::<_, ()>(self.evict()))
                 }
             },

@@ -35,13 +35,13 @@ impl Model for VecModel {
             Operation::PopBack => reply(self.0.pop()),
             Operation::PopFront => reply((len > 0).then(|| self.0.remove(0))),
             Operation::Insert(index, item) => {
-                let place = self.check(index, len + 1)?;
-                self.0.insert(place, item);
+                let position = self.check(index, len + 1)?;
+                self.0.insert(position, item);
                 reply(())
             }
             Operation::Remove(index) => {
-                let place = self.check(index, len)?;
-                reply(self.0.remove(place))
+                let position = self.check(index, len)?;
+                reply(self.0.remove(position))
             }
             Operation::Swap(a, b) => {
                 let (a, b) = (self.check(a, len)?, self.check(b, len)?);

@@ -224,7 +224,7 @@ type Projections<A, B, C, D, S> = (
     Projection<D, S>,
 );
 
-fn ask_map<V: Version>(batch: &mut Batch<Map<String, V>>, rng: &mut ChaCha8Rng) {
+fn add_map_op<V: Version>(batch: &mut Batch<Map<String, V>>, rng: &mut ChaCha8Rng) {
     let maybe = |rng: &mut ChaCha8Rng| rng.random_bool(0.7).then(|| V::of(random_below(rng, 6)));
     match random_below(rng, 14) {
         12.. => batch.require(key(rng), maybe(rng)),
@@ -246,7 +246,7 @@ fn ask_map<V: Version>(batch: &mut Batch<Map<String, V>>, rng: &mut ChaCha8Rng) 
     }
 }
 
-fn ask_queue<V: Version>(batch: &mut Batch<PriorityQueue<u8, String, V>>, rng: &mut ChaCha8Rng) {
+fn add_queue_op<V: Version>(batch: &mut Batch<PriorityQueue<u8, String, V>>, rng: &mut ChaCha8Rng) {
     let (priority, value) = (random_below(rng, 4), V::of(random_below(rng, 6)));
     match random_below(rng, 14) {
         0..4 => {
@@ -280,7 +280,7 @@ fn ask_queue<V: Version>(batch: &mut Batch<PriorityQueue<u8, String, V>>, rng: &
     }
 }
 
-fn ask_vec<V: Version>(batch: &mut Batch<Items<V>>, rng: &mut ChaCha8Rng) {
+fn add_vec_op<V: Version>(batch: &mut Batch<Items<V>>, rng: &mut ChaCha8Rng) {
     let (index, item) = (
         usize::from(random_below(rng, 9)),
         V::of(random_below(rng, 6)),
@@ -310,7 +310,7 @@ fn ask_vec<V: Version>(batch: &mut Batch<Items<V>>, rng: &mut ChaCha8Rng) {
     }
 }
 
-fn ask_cell<V: Version>(batch: &mut Batch<Cell<V>>, rng: &mut ChaCha8Rng) {
+fn add_cell_op<V: Version>(batch: &mut Batch<Cell<V>>, rng: &mut ChaCha8Rng) {
     let maybe = |rng: &mut ChaCha8Rng| rng.random_bool(0.8).then(|| V::of(random_below(rng, 3)));
     match random_below(rng, 3) {
         0 => {
@@ -322,7 +322,7 @@ fn ask_cell<V: Version>(batch: &mut Batch<Cell<V>>, rng: &mut ChaCha8Rng) {
     }
 }
 
-fn ask_once<V: Version>(batch: &mut Batch<Once<V>>, rng: &mut ChaCha8Rng) {
+fn add_once_op<V: Version>(batch: &mut Batch<Once<V>>, rng: &mut ChaCha8Rng) {
     {
         batch.write(V::of(random_below(rng, 6)));
     };
@@ -331,7 +331,7 @@ fn ask_once<V: Version>(batch: &mut Batch<Once<V>>, rng: &mut ChaCha8Rng) {
 /// Applies random writes of two versions on members of four versions, and compares their `counts`.
 fn check<A: Collection, B: Collection, C: Collection, D: Collection, S: PartialEq + Debug>(
     seed: u64,
-    (ask_a, ask_b): (AddOperation<A>, AddOperation<B>),
+    (add_a, add_b): (AddOperation<A>, AddOperation<B>),
     counts: Projections<A, B, C, D, S>,
 ) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -350,11 +350,11 @@ fn check<A: Collection, B: Collection, C: Collection, D: Collection, S: PartialE
         // `OutOfBounds` is a valid outcome.
         let _ = if rng.random_bool(0.5) {
             let mut batch = Batch::new();
-            (0..operations).for_each(|_| ask_a(&mut batch, &mut rng));
+            (0..operations).for_each(|_| add_a(&mut batch, &mut rng));
             members.commit(0, batch)
         } else {
             let mut batch = Batch::new();
-            (0..operations).for_each(|_| ask_b(&mut batch, &mut rng));
+            (0..operations).for_each(|_| add_b(&mut batch, &mut rng));
             members.commit(1, batch)
         };
         if rng.random_bool(0.1) {
@@ -385,8 +385,8 @@ proptest! {
         fn counts<V: Version>(map: &Map<String, V>) -> Vec<(String, u64)> {
             map.iter().map(|(key, value)| (key.clone(), value.count())).collect()
         }
-        let ask = (ask_map::<first::Order> as AddOperation<_>, ask_map::<second::Order> as AddOperation<_>);
-        check(seed, ask, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
+        let add_ops = (add_map_op::<first::Order> as AddOperation<_>, add_map_op::<second::Order> as AddOperation<_>);
+        check(seed, add_ops, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
     #[test]
@@ -395,8 +395,8 @@ proptest! {
             let entries = queue.iter_asc();
             entries.map(|(priority, key, value)| (*priority, key.clone(), value.count())).collect()
         }
-        let ask = (ask_queue::<first::Order> as AddOperation<_>, ask_queue::<second::Order> as AddOperation<_>);
-        check(seed, ask, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
+        let add_ops = (add_queue_op::<first::Order> as AddOperation<_>, add_queue_op::<second::Order> as AddOperation<_>);
+        check(seed, add_ops, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
     #[test]
@@ -404,8 +404,8 @@ proptest! {
         fn counts<V: Version>(items: &Items<V>) -> Vec<u64> {
             items.iter().map(V::count).collect()
         }
-        let ask = (ask_vec::<first::Order> as AddOperation<_>, ask_vec::<second::Order> as AddOperation<_>);
-        check(seed, ask, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
+        let add_ops = (add_vec_op::<first::Order> as AddOperation<_>, add_vec_op::<second::Order> as AddOperation<_>);
+        check(seed, add_ops, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
     #[test]
@@ -413,13 +413,13 @@ proptest! {
         fn of_cell<V: Version>(cell: &Cell<V>) -> Option<u64> {
             cell.read().map(V::count)
         }
-        let ask = (ask_cell::<first::Order> as AddOperation<_>, ask_cell::<second::Order> as AddOperation<_>);
-        check(seed, ask, (of_cell, of_cell, of_cell::<third::Order>, of_cell::<fourth::Order>));
+        let add_ops = (add_cell_op::<first::Order> as AddOperation<_>, add_cell_op::<second::Order> as AddOperation<_>);
+        check(seed, add_ops, (of_cell, of_cell, of_cell::<third::Order>, of_cell::<fourth::Order>));
         fn of_once<V: Version>(once: &Once<V>) -> Option<u64> {
             once.read().map(V::count)
         }
-        let ask = (ask_once::<first::Order> as AddOperation<_>, ask_once::<second::Order> as AddOperation<_>);
-        check(seed, ask, (of_once, of_once, of_once::<third::Order>, of_once::<fourth::Order>));
+        let add_ops = (add_once_op::<first::Order> as AddOperation<_>, add_once_op::<second::Order> as AddOperation<_>);
+        check(seed, add_ops, (of_once, of_once, of_once::<third::Order>, of_once::<fourth::Order>));
     }
 
     #[test]
@@ -457,9 +457,9 @@ fn order(count: u64, note: Option<&str>) -> second::Order {
     }
 }
 
-fn one<C: Collection, R>(ask: impl FnOnce(&mut Batch<C>) -> R) -> (Batch<C>, R) {
+fn one<C: Collection, R>(add_ops: impl FnOnce(&mut Batch<C>) -> R) -> (Batch<C>, R) {
     let mut batch = Batch::new();
-    let index = ask(&mut batch);
+    let index = add_ops(&mut batch);
     (batch, index)
 }
 
@@ -517,8 +517,8 @@ fn undecodable_value_stops_only_the_affected_version() {
     assert!(first.is_hidden() && first.conflict().is_none());
     first.validate();
     let message = first.conflict().unwrap().to_string();
-    let place = "`Order.kind::Stop`: a variant there, unknown here";
-    assert!(message.contains(place), "{message}");
+    let difference = "`Order.kind::Stop`: a variant there, unknown here";
+    assert!(message.contains(difference), "{message}");
     assert_eq!(second.conflict(), None);
     // The value is not visible there, and a snapshot has the same effect.
     let seen: Orders<first::Order> = first.visible().into_collection();
@@ -529,7 +529,7 @@ fn undecodable_value_stops_only_the_affected_version() {
     restored.validate();
     assert_eq!(restored.conflict(), first.conflict());
     let discarded = smalti_collections::collection::<Orders<first::Order>>(&chunks);
-    assert!(discarded.unwrap_err().0.contains(place));
+    assert!(discarded.unwrap_err().0.contains(difference));
 }
 
 #[test]
@@ -548,7 +548,7 @@ fn different_key_types_are_rejected_and_described() {
             pub(super) number: String,
         }
     }
-    fn refused<A: Collection, B: Collection>(place: &str) {
+    fn refused<A: Collection, B: Collection>(difference: &str) {
         let [ours, theirs] = [raw::<A>(0, &[]), raw::<B>(0, &[])];
         let mut first = Any::new::<A>();
         assert_eq!(first.apply(Index(1), &ours), Outcome::Applied(Vec::new()));
@@ -557,16 +557,16 @@ fn different_key_types_are_rejected_and_described() {
         let mut second = Any::new::<B>();
         second.apply(Index(1), &ours);
         let message = second.conflict().unwrap().to_string();
-        assert!(message.contains(place), "{message}");
+        assert!(message.contains(difference), "{message}");
         let mut restored = Any::new::<B>();
         restored.restore(&first.freeze().chunks(1)).unwrap();
         assert_eq!(restored.conflict(), second.conflict());
     }
-    let place = "`Id.number`: u32 there, String here";
-    refused::<Map<ours::Id, u8>, Map<theirs::Id, u8>>(place);
-    refused::<Set<ours::Id>, Set<theirs::Id>>(place);
-    refused::<PriorityQueue<ours::Id, u8, u8>, PriorityQueue<theirs::Id, u8, u8>>(place);
-    refused::<PriorityQueue<u8, ours::Id, u8>, PriorityQueue<u8, theirs::Id, u8>>(place);
+    let difference = "`Id.number`: u32 there, String here";
+    refused::<Map<ours::Id, u8>, Map<theirs::Id, u8>>(difference);
+    refused::<Set<ours::Id>, Set<theirs::Id>>(difference);
+    refused::<PriorityQueue<ours::Id, u8, u8>, PriorityQueue<theirs::Id, u8, u8>>(difference);
+    refused::<PriorityQueue<u8, ours::Id, u8>, PriorityQueue<u8, theirs::Id, u8>>(difference);
     refused::<Map<u8, u8>, Map<u16, u8>>("`key`: u8 there, u16 here");
 }
 

@@ -28,12 +28,12 @@ fn snapshot_requests_have_their_own_timeout() {
         first: Index(1),
         last: Index(9),
     };
-    for (asked, timeout) in [(entries, 2_000), (FetchTarget::Manifest, 7_000)] {
-        sources.record_request(at(100), peer(1), asked);
+    for (requested, timeout) in [(entries, 2_000), (FetchTarget::Manifest, 7_000)] {
+        sources.record_request(at(100), peer(1), requested);
         assert_eq!(sources.deadline(), Some(at(100 + timeout)));
         assert_eq!(
-            sources.complete_request(peer(1), |it| *it == asked),
-            Some(asked)
+            sources.complete_request(peer(1), |it| *it == requested),
+            Some(requested)
         );
         assert_eq!(sources.deadline(), None);
     }
@@ -51,8 +51,8 @@ fn followers_serve_the_gap_instead_of_the_leader() {
         "the leader received a request"
     );
     for number in 2..=4 {
-        let pieces = world.source(number).firsts().len();
-        assert!(pieces >= 8, "{number} served {pieces} of 40 ranges");
+        let served = world.source(number).firsts().len();
+        assert!(served >= 8, "{number} served {served} of 40 ranges");
     }
     assert!(world.peak_requests <= REQUESTS_MAX);
     assert_eq!(world.restored, []);
@@ -182,13 +182,13 @@ fn ranges_of_a_stalled_source_are_reassigned() {
 #[test]
 fn unresponsive_source_causes_only_a_short_delay() {
     let truth = committed_log(100_000);
-    let silent = Faults {
+    let unresponsive = Faults {
         stalls: Some((at(0), at(1_000_000))),
         ..Faults::default()
     };
     let sources = vec![
         SimSource::new(1, &truth, 1, 100_000),
-        SimSource::new(2, &truth, 1, 100_000).with_faults(silent),
+        SimSource::new(2, &truth, 1, 100_000).with_faults(unresponsive),
     ];
     let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     assert!(world.run(Duration::from_secs(10)), "at {}", world.now);
@@ -325,7 +325,7 @@ const LIES: [Lie; 11] = [
 
 #[test]
 fn dishonest_source_is_not_used_again() {
-    for (what, lie) in LIES {
+    for (description, lie) in LIES {
         let truth = committed_log(400);
         let lies = Faults {
             lie: Some(lie),
@@ -336,9 +336,9 @@ fn dishonest_source_is_not_used_again() {
             SimSource::new(2, &truth, 1, 400).with_faults(lies),
         ];
         let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
-        assert!(world.run(LIMIT), "{what}");
-        assert_eq!(world.source(2).requests.len(), 1, "{what}");
-        assert!(!world.source(1).requests.is_empty(), "{what}");
+        assert!(world.run(LIMIT), "{description}");
+        assert_eq!(world.source(2).requests.len(), 1, "{description}");
+        assert!(!world.source(1).requests.is_empty(), "{description}");
     }
 }
 
@@ -352,11 +352,11 @@ fn decreasing_terms_across_ranges_drop_the_source() {
     };
     let sources: Vec<_> = [1, 2, 3].map(|number| (member(number), Index::ZERO)).into();
     let mut catch_up = CatchUp::new(at(0), &config(), &gap, &sources, peer(1), Index(1));
-    let asked: Vec<_> = std::iter::from_fn(|| catch_up.poll_message()).collect();
+    let requested: Vec<_> = std::iter::from_fn(|| catch_up.poll_message()).collect();
     let source_of = |first| {
         let is_match =
             |message: &Message| matches!(message, Message::Fetch { first: of, .. } if *of == first);
-        let found = asked.iter().find(|(_, message)| is_match(message));
+        let found = requested.iter().find(|(_, message)| is_match(message));
         found.map(|(peer, _)| *peer).unwrap()
     };
     let (honest, liar) = (source_of(Index(1_100)), source_of(Index(1_612)));
@@ -375,13 +375,16 @@ fn decreasing_terms_across_ranges_drop_the_source() {
         "only the valid entries are yielded"
     );
     assert_eq!(catch_up.poll_output(), None);
-    let asked: Vec<_> = std::iter::from_fn(|| catch_up.poll_message()).collect();
+    let requested: Vec<_> = std::iter::from_fn(|| catch_up.poll_message()).collect();
     assert!(
-        asked.iter().any(
+        requested.iter().any(
             |(_, message)| matches!(message, Message::Fetch { first, .. } if first.0 == 1_612)
         )
     );
-    assert!(asked.iter().all(|(peer, _)| *peer != liar), "{asked:?}");
+    assert!(
+        requested.iter().all(|(peer, _)| *peer != liar),
+        "{requested:?}"
+    );
 }
 
 #[test]
@@ -405,12 +408,12 @@ fn unsolicited_responses_are_ignored() {
             commit: Index(5_000),
         };
         world.deliver(peer(from), fetched);
-        let gone = Message::EntriesUnavailable {
+        let unavailable = Message::EntriesUnavailable {
             first: Index(first),
             first_retained: Index(9_999),
             commit: Index(9_999),
         };
-        world.deliver(peer(from), gone);
+        world.deliver(peer(from), unavailable);
         world.deliver(peer(from), Message::Manifest(None));
         world.deliver(
             peer(from),

@@ -13,8 +13,8 @@ fn cache() -> SnapshotCache {
 /// Returns the first pinned index.
 fn pinned_from(cache: &SnapshotCache, now: Instant) -> Option<Index> {
     const WANTED: Index = Index(30_000);
-    let kept = cache.retain_from(now, WANTED, |_| Some(0));
-    Some(kept).filter(|kept| *kept < WANTED)
+    let retained = cache.retain_from(now, WANTED, |_| Some(0));
+    Some(retained).filter(|retained| *retained < WANTED)
 }
 
 fn position_of(answer: &Message) -> u64 {
@@ -24,8 +24,8 @@ fn position_of(answer: &Message) -> u64 {
     }
 }
 
-fn has_chunk(cache: &mut SnapshotCache, now: Instant, asker: u8, index: u64) -> bool {
-    match cache.chunk(now, peer(asker), entry(index).position(), 0) {
+fn has_chunk(cache: &mut SnapshotCache, now: Instant, requester: u8, index: u64) -> bool {
+    match cache.chunk(now, peer(requester), entry(index).position(), 0) {
         Message::Chunk {
             bytes: Some(bytes), ..
         } => {
@@ -52,12 +52,12 @@ fn only_committed_entries_are_served() {
     assert_eq!((first, commit), (Index(80), Index(90)));
     assert_eq!(entries, (80..=90).map(entry).collect::<Vec<_>>());
     let answer = fetch(&config(), &source, Index(91), Index(100));
-    let gone = Message::EntriesUnavailable {
+    let unavailable = Message::EntriesUnavailable {
         first: Index(91),
         first_retained: Index(1),
         commit: Index(90),
     };
-    assert_eq!(answer, gone);
+    assert_eq!(answer, unavailable);
 }
 
 #[cfg(feature = "testing")]
@@ -80,12 +80,12 @@ fn compacted_entries_are_reported_as_unavailable() {
     let source = SimSource::new(1, &committed_log(100), 50, 100);
     for first in [0, 1, 49] {
         let answer = fetch(&config(), &source, Index(first), Index(100));
-        let gone = Message::EntriesUnavailable {
+        let unavailable = Message::EntriesUnavailable {
             first: Index(first),
             first_retained: Index(50),
             commit: Index(100),
         };
-        assert_eq!(answer, gone);
+        assert_eq!(answer, unavailable);
     }
 }
 
@@ -240,6 +240,6 @@ fn a_pin_keeps_the_log_up_to_a_limit_of_bytes() {
     let later = cache.retain_from(at(30_000), Index(1_001), size(1));
     assert_eq!(later, Index(1_001));
     // Compacted entries cannot be pinned.
-    let kept = cache.retain_from(at(10), Index(1_001), |index| (index.0 > 500).then_some(1));
-    assert_eq!(kept, Index(901));
+    let retained = cache.retain_from(at(10), Index(1_001), |index| (index.0 > 500).then_some(1));
+    assert_eq!(retained, Index(901));
 }

@@ -190,17 +190,21 @@ fn invalid_manifest_drops_its_source() {
             }
         }),
     ];
-    for (what, lie) in lies {
+    for (description, lie) in lies {
         let sources = vec![
             compacted(1, 5_000, None),
             compacted(2, 6_000, None).with_faults(lying(lie)),
         ];
         let mut world = world(true, sources);
-        assert!(world.run(LIMIT), "{what}");
-        assert_eq!(world.restored, [snapshot(5_000, CHUNKS, None)], "{what}");
+        assert!(world.run(LIMIT), "{description}");
+        assert_eq!(
+            world.restored,
+            [snapshot(5_000, CHUNKS, None)],
+            "{description}"
+        );
         let after = world.source(2).requests.iter().rev();
         let after = after.take_while(|message| **message != Message::FetchManifest);
-        assert_eq!(after.count(), 0, "{what}");
+        assert_eq!(after.count(), 0, "{description}");
     }
 }
 
@@ -255,13 +259,13 @@ fn another_snapshot_is_fetched_if_the_only_holder_disconnects() {
 
 #[test]
 fn another_snapshot_is_fetched_if_the_only_holder_stalls() {
-    let silent = Faults {
+    let unresponsive = Faults {
         stalls: Some((at(35), at(1_000_000))),
         ..Faults::default()
     };
     let sources = vec![
         compacted(1, 5_000, Some(1)),
-        compacted(2, 6_000, Some(2)).with_faults(silent),
+        compacted(2, 6_000, Some(2)).with_faults(unresponsive),
     ];
     let mut world = world(false, sources);
     assert!(world.run(Duration::from_secs(60)), "at {}", world.now);
@@ -273,8 +277,11 @@ fn manifest_request_is_retried_until_a_snapshot_exists() {
     let truth = committed_log(8_000);
     let mut world = world(true, vec![SimSource::new(1, &truth, 5_001, 8_000)]);
     assert!(!world.run(Duration::from_secs(10)));
-    let asked = world.source(1).requests.len();
-    assert!((5..=15).contains(&asked), "{asked} in ten seconds");
+    let request_count = world.source(1).requests.len();
+    assert!(
+        (5..=15).contains(&request_count),
+        "{request_count} in ten seconds"
+    );
     if let Some(source) = world.sources.get_mut(&peer(1)) {
         let snapshot = snapshot(5_000, CHUNKS, None);
         source.cache.put(world.now, Arc::new(snapshot));

@@ -192,8 +192,8 @@ impl LogView for SimSource {
 }
 
 impl SimSource {
-    /// Creates member `number`, whose log has the entries of `committed_log` from `first_retained` to
-    /// `commit`, followed by entries that no other member has.
+    /// Creates member `number`, whose log has the entries of `committed_log` from `first_retained`
+    /// to `commit`, followed by entries that no other member has.
     pub(crate) fn new(
         number: u8,
         committed_log: &Rc<Vec<Entry>>,
@@ -475,11 +475,11 @@ impl CatchUpSim {
                 let Some(source) = self.sources.get_mut(&to.peer) else {
                     return;
                 };
-                let is_silent = source
+                let is_unresponsive = source
                     .faults
                     .stalls
                     .is_some_and(|(from, to)| (from..to).contains(&now));
-                if source.member != to || !source.is_connected || is_silent {
+                if source.member != to || !source.is_connected || is_unresponsive {
                     return;
                 }
                 let faults = source.faults.clone();
@@ -495,8 +495,8 @@ impl CatchUpSim {
             }
             SimEvent::Bonds => {
                 for source in self.sources.values_mut() {
-                    let gone = source.faults.disconnects;
-                    let is_connected = gone.is_none_or(|(from, to)| !(from..to).contains(&now));
+                    let outage = source.faults.disconnects;
+                    let is_connected = outage.is_none_or(|(from, to)| !(from..to).contains(&now));
                     if is_connected && !source.is_connected {
                         source.member.incarnation = Incarnation::from_bytes([200; 16]);
                     }

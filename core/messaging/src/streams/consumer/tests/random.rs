@@ -95,7 +95,7 @@ proptest! {
                     }
                 }
                 Step::Accept(n, first) => {
-                    let accepted = Place { instance: RUN, next: first };
+                    let accepted = ProducerPosition { instance: RUN, next: first };
                     if let Some(attempt) = pick(n)
                         && !reported.contains(&open[&attempt])
                     {

@@ -162,7 +162,7 @@ fn an_out_of_range_producer_is_left_but_a_closing_one_is_not() {
     // The producer is in range again.
     assert_eq!(
         listed(&mut machine, now, &[candidate(2)]),
-        [subscribe_at(2, 2, StartAt::At(place(4)))]
+        [subscribe_at(2, 2, StartAt::At(position(4)))]
     );
 }
 
