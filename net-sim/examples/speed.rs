@@ -190,7 +190,7 @@ fn warm_start() {
     let filled = filled.expect("the simulation should succeed");
     let from_scratch = writing(Simulation::new(1), 0..10_001);
     let warm = writing(Simulation::from_warm_start(&filled, 1), 10_000..10_001);
-    for (how, simulation) in [("anew", from_scratch), ("from a warm start", warm)] {
+    for (how, simulation) in [("from scratch", from_scratch), ("from a warm start", warm)] {
         let begin = real_time();
         simulation.run().expect("the simulation should succeed");
         println!(

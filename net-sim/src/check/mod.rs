@@ -271,7 +271,7 @@ mod tests {
                 let meets = catalog.wait_for(|catalog| catalog.peers_count() == 2);
                 match tokio::time::timeout(Duration::from_secs(5), meets).await {
                     Ok(_) => Ok(()),
-                    Err(_) => Err("nobody is there".into()),
+                    Err(_) => Err("no peer is reachable".into()),
                 }
             })
             .service("bob", |_| std::future::pending())
@@ -303,7 +303,7 @@ mod tests {
         let output = explain(&error, || fails_late(seed), Duration::MAX, &folder, &test);
         let lines: Vec<&str> = output.lines().collect();
         assert!(lines[0].starts_with("seed 3 failed at 5"), "{output}");
-        assert!(lines[0].ends_with("host alice failed: nobody is there"));
+        assert!(lines[0].ends_with("host alice failed: no peer is reachable"));
         assert_eq!(
             lines[1],
             "shrunk to 0 of 2 faults, 1 of 9 operations, 1 of 3 hosts:"

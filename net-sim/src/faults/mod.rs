@@ -260,11 +260,13 @@ impl Fault {
             names.join(",")
         };
         match self {
-            Self::PartitionOneWay(from, to) => format!("cut {} -> {}", list(from), list(to)),
+            Self::PartitionOneWay(from, to) => format!("partition {} -> {}", list(from), list(to)),
             Self::Partition(left, right) => format!("partition {} | {}", list(left), list(right)),
-            Self::RepairOneWay(from, to) => format!("mend {} -> {}", list(from), list(to)),
+            Self::RepairOneWay(from, to) => format!("repair {} -> {}", list(from), list(to)),
             Self::Repair(left, right) => format!("repair {} | {}", list(left), list(right)),
-            Self::EndPartitionOneWay(from, to) => format!("end cut {} -> {}", list(from), list(to)),
+            Self::EndPartitionOneWay(from, to) => {
+                format!("end partition {} -> {}", list(from), list(to))
+            }
             Self::EndPartition(left, right) => {
                 format!("end partition {} | {}", list(left), list(right))
             }
@@ -280,15 +282,12 @@ impl Fault {
             Self::Restart(node) => format!("restart {}", name(*node)),
             Self::Pause(node) => format!("pause {}", name(*node)),
             Self::Resume(node) => format!("resume {}", name(*node)),
-            Self::SlowNode(node, Duration::ZERO) => format!("{} is fast again", name(*node)),
+            Self::SlowNode(node, Duration::ZERO) => format!("restore the speed of {}", name(*node)),
             Self::SlowNode(node, cost) => {
-                format!(
-                    "slow {} down to {cost:?} for each piece of work",
-                    name(*node)
-                )
+                format!("slow {} to {cost:?} per step", name(*node))
             }
-            Self::Drift(node, ppm) => format!("drift {} by {ppm} ppm", name(*node)),
-            Self::Jump(node, micros) => format!("jump {} by {micros} us", name(*node)),
+            Self::Drift(node, ppm) => format!("drift the clock of {} by {ppm} ppm", name(*node)),
+            Self::Jump(node, micros) => format!("step the clock of {} by {micros} us", name(*node)),
             Self::FailSync(node) => format!("fail the next sync of {}", name(*node)),
             Self::FailWrite(node) => format!("fail the next write of {}", name(*node)),
             Self::FailRead(node) => format!("fail the next read of {}", name(*node)),
@@ -296,11 +295,11 @@ impl Fault {
                 format!("flip {bits} bits of each file of {}", name(*node))
             }
             Self::SlowDisk(node, times) => {
-                format!("slow the disk of {} down {times} times", name(*node))
+                format!("slow the disk of {} by a factor of {times}", name(*node))
             }
             Self::FillDisk(node) => format!("fill the disk of {}", name(*node)),
             Self::FreeDisk(node) => format!("free the disk of {}", name(*node)),
-            Self::ForgetMappings(node) => format!("the router of {} forgets", name(*node)),
+            Self::ForgetMappings(node) => format!("reset the NAT of {}", name(*node)),
             Self::Relocate(node) => format!("move {} to another network", name(*node)),
         }
     }

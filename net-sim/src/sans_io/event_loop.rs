@@ -296,7 +296,7 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         let boot = status.boot;
         self.context
             .trace(node, EventKind::Start, u64::from(boot), || {
-                format!("life {boot}")
+                format!("boot {boot}")
             });
         let machine = self.environment.start(node, boot, &mut self.context);
         self.nodes[node.0 as usize].machine = Some(machine);
