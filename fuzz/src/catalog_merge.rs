@@ -29,7 +29,8 @@ use crate::script::Script;
 const NODES: usize = 3;
 /// The maximum number of actions of one script. The rest of the input is ignored.
 const ACTIONS_MAX: usize = 64;
-/// The maximum transit time of an entry, which its age does not include.
+/// The maximum transit time of an entry. The age that gossip reports for an entry excludes this
+/// time.
 const TRANSIT_MAX: Duration = Duration::from_secs(10);
 /// The maximum number of entries in one gossip message.
 const BATCH_MAX: usize = 4;
@@ -201,7 +202,8 @@ impl CatalogCluster {
     /// itself.
     fn deliver_invalid_entries(&mut self, node: usize, script: &mut Script<'_>) {
         let done = self.nodes[node].request(Command::Feed(POOL.refused.clone()));
-        // If the entry is also outranked, it may be rejected for that reason.
+        // Accept any reason for the rejection. The entry belongs to another network, but it may be
+        // rejected first because a known entry has higher precedence.
         assert!(matches!(done, Err(RequestError::Refused(_))), "{done:?}");
         let own = &POOL.own[node][script.below(POOL.own[node].len())];
         self.nodes[node].receive_own_entry(own);
@@ -223,7 +225,8 @@ impl CatalogCluster {
         }
         self.synchronise(0, 1);
         self.check();
-        // By then, a node that received a higher entry under its own id has published a newer one.
+        // A node may have received an entry under its own id that has higher precedence than its
+        // current entry. Wait long enough for the node to publish an entry that supersedes it.
         self.advance(nodes::RAISE_TIME_MAX);
         self.check();
         self.nodes
@@ -265,8 +268,8 @@ pub(crate) fn session() -> Vec<SyncMessage> {
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     // Each row is one action: its kind, the node, and its arguments. An entry is identified by its
-    // peer and its index among that peer's entries. There are two entries per version, and 6 and 7
-    // are departures.
+    // peer and its index among that peer's entries. Each version has two entries. The entries at
+    // indexes 6 and 7 announce the peer's departure.
     let scripts: [(&str, &[&[u8]]); 6] = [
         (
             "deliver",

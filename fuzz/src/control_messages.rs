@@ -57,7 +57,7 @@ fn assert_one_line(text: &impl ToString) {
 }
 
 fn admin(message: &[u8]) {
-    // The error follows the tags of the message and of its result.
+    // Skip the two enum tags, of the message and of its result, that precede an encoded error.
     if let Some(Ok(error)) = message.get(2..).map(decode::<BackupError>) {
         assert_one_line(&error);
     }
@@ -79,7 +79,8 @@ fn inspection(message: &[u8]) {
     if let Ok(unread) = decode::<IncompatibleConsumer>(report) {
         assert_one_line(&unread.difference);
     }
-    // The names of tags and voters follow an id. The transcoder has already decoded them once.
+    // In the variants for tags (1) and voters (7), a name follows a 32-byte id. Check the name,
+    // which the transcoder has already decoded once.
     if let Ok((1 | 7, _, name)) = decode::<(u8, [u8; 32], String)>(message) {
         assert_printable(&name);
     }
@@ -159,7 +160,7 @@ fn relay_packets(mut script: Script<'_>) {
             PacketAction::Forward(to, _) => assert!(ends.contains(&to)),
             PacketAction::Done => {}
         }
-        // A packet cannot direct traffic at a third party.
+        // Replies go only to the sender, so that a packet cannot direct traffic at a third party.
         let replies = &in_flight[before..];
         assert!(replies.len() <= 2 && replies.iter().all(|(to, ..)| *to == from));
     }

@@ -58,7 +58,8 @@ fn walk_one(schema: &Schema, data: &[u8]) {
         let copied = Copier::new().copy(&mut Values::new(data), 0, schema, &mut copy);
         copied.ok().map(|()| copy)
     };
-    // A copy can be shorter than the original, and then has a smaller budget of empty elements.
+    // Copying the copy may fail. The limit on empty elements depends on the length of the input,
+    // and a copy can be shorter than the original.
     if let Some(once) = copy(data)
         && let Some(twice) = copy(&once)
     {

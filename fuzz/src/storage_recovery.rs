@@ -142,8 +142,9 @@ fn read(file: Vec<u8>) -> Result<Contents, StorageError> {
     contents(&mut open(&disk)?)
 }
 
-/// Builds a store of two groups with logs and a snapshot. At least the first rounds are in the
-/// database.
+/// Builds a store of two groups with logs and a snapshot, in eight rounds of writes. The store is
+/// reopened after round 4, so at least the first four rounds are in the database and not only in
+/// the journal.
 fn intact(is_closed: bool) -> IntactFile {
     const SOUND: &str = "the disk has no faults";
     let disk = SimDisk::new(&Streams::new(1));

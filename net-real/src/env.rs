@@ -144,7 +144,8 @@ struct Variables(BTreeMap<OsString, OsString>);
 
 impl Variables {
     fn builder(&self) -> Result<NetworkBuilder, EnvError> {
-        // Ignoring the former name would start a node without the secret that the user has set.
+        // `SMALTI_SECRET` is an obsolete name. Reject it, because ignoring it would start the node
+        // without the secret that the user has set.
         if self.text("SMALTI_SECRET")?.is_some() {
             let reason = "not supported; use SMALTI_NETWORK_SECRET or SMALTI_NODE_KEY";
             return Err(EnvError::new("SMALTI_SECRET", reason));
@@ -263,7 +264,8 @@ pub fn read_secret_file(path: &str) -> Result<String, String> {
     if secret.trim().is_empty() {
         return Err(invalid("is empty"));
     }
-    // Otherwise the whole output of `smalti id` would be hashed to a different key.
+    // A file with several lines may be the whole output of `smalti id`. Accepting it would hash
+    // that output to a different key than the one that it contains.
     if secret.contains('\n') {
         return Err(invalid("has more than one line"));
     }

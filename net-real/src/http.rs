@@ -21,8 +21,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
-/// The maximum number of open connections. A further connection evicts the oldest one, because a
-/// liveness probe that had to wait behind slow clients would get a healthy node restarted.
+/// The maximum number of open connections. At the limit, a new connection evicts the oldest one
+/// instead of waiting. Otherwise slow clients could delay a liveness probe, and the orchestrator
+/// would restart a healthy node.
 const CONNECTIONS_MAX: usize = 64;
 
 /// The maximum size of the headers of a request, and of each buffer of a connection, in bytes.
@@ -94,7 +95,8 @@ pub async fn serve(
             oldest.abort();
         }
         oldest_first.push_back(tasks.spawn(serve_connection(stream, answer.clone())));
-        // Otherwise a burst of connections could evict a request before its task has run.
+        // Let the new connection's task run. Otherwise a burst of further connections could evict
+        // this connection before its request is read.
         tokio::task::yield_now().await;
     }
 }

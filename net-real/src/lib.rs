@@ -1,10 +1,10 @@
 //! Embeddable clusters: gossip discovery, typed pub/sub, RPC, Raft groups and replicated
 //! collections.
 //!
-//! Smalti provides inside your processes what you would otherwise run etcd and NATS for. Each
-//! process starts a node, represented by a [`Network`]. Nodes with the same network id discover
-//! each other by gossip and communicate over QUIC. There is no broker or coordination server to
-//! operate.
+//! Smalti runs inside your processes and provides the features for which you would otherwise deploy
+//! etcd and NATS. Each process starts a node, represented by a [`Network`]. Nodes with the same
+//! network id discover each other by gossip and communicate over QUIC. There is no broker or
+//! coordination server to operate.
 //!
 //! Smalti is designed for clusters of up to a few hundred Rust processes that you operate yourself.
 //! Nodes run on tokio. The `smalti-sim` crate runs the same application in a deterministic
@@ -137,8 +137,9 @@ mod storage;
 pub mod tickets;
 mod transport;
 
-// Applications import `smalti::*`, so the root must not contain the name of a common crate, such as
-// `time` or `metrics`, or of a type in the standard library other than `Error`.
+// Applications import `smalti::*`, so names in the crate root can collide with their other imports.
+// Do not export the name of a common crate, such as `time` or `metrics`. Do not export the name of
+// a standard library type either, except for `Error`.
 pub use random::Random;
 pub use smalti_core::{
     CollectionReader, CollectionWriter, Consistency, Consumer, ConsumerOf, Criteria, Datum, Digest,

@@ -110,8 +110,9 @@ impl InterruptMessage {
 fn listen() -> std::io::Result<()> {
     use signal_hook::consts::{SIGINT, SIGTERM};
 
-    // Register the signals only after the thread has started. Otherwise a failure to start the
-    // thread would leave no way to terminate the process.
+    // Register the signals only after the thread has started. If they were registered first and the
+    // thread failed to start, nothing would handle them, and they could no longer terminate the
+    // process.
     let mut signals = signal_hook::iterator::Signals::new([0; 0])?;
     let handle = signals.handle();
     let thread = std::thread::Builder::new().name("interrupts".to_owned());

@@ -2,8 +2,20 @@
 //!
 //! Shrinking requires that removing one fault does not change the random values of another. Each
 //! purpose therefore has its own labelled stream, and each node has its own branch of streams. All
-//! sampling uses integer arithmetic, so the results are identical on every platform. See
-//! [`Streams`] for an example.
+//! sampling uses integer arithmetic, so the results are identical on every platform.
+//!
+//! # Examples
+//! ```
+//! use smalti_sim::rng::{Streams, below};
+//!
+//! let roll = |seed: u64| {
+//!     let mut rng = Streams::new(seed).branch("alice").stream("dice");
+//!     1 + below(&mut rng, 6)
+//! };
+//! // The same seed and labels always produce the same value.
+//! assert_eq!(roll(7), roll(7));
+//! assert!((1..=6).contains(&roll(7)));
+//! ```
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

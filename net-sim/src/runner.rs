@@ -59,7 +59,8 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    /// Adds one run. `effects` has the number of packets, disk calls or tasks each fault affected.
+    /// Adds one run. For each fault, `effects` contains the number of packets, disk calls or tasks
+    /// that the fault affected.
     pub(crate) fn add(&mut self, coverage: &Coverage, faults: &[FaultEvent], effects: &[u64]) {
         self.coverage.add(coverage);
         let known = faults.iter().zip(effects);

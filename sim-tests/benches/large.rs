@@ -213,7 +213,8 @@ async fn measure(control: Control, nodes: usize, milestones: Rc<Milestones>, mem
     .await;
 }
 
-/// Formats the mean and maximum traffic per node, in kB divided by `per`.
+/// Formats the mean and the maximum of the nodes' traffic. Each value is converted to kB and
+/// divided by `per`.
 fn spread(bytes: Vec<u64>, per: f64, unit: &str) -> String {
     let mean = bytes.iter().sum::<u64>() as f64 / bytes.len() as f64 / 1e3 / per;
     let most = bytes.into_iter().max().unwrap_or(0) as f64 / 1e3 / per;

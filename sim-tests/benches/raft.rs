@@ -210,7 +210,8 @@ fn main() {
     );
     println!("in flight      memory");
     for in_flight in ["1", "1024"] {
-        // Use a new process, because memory reused by the allocator would not be counted.
+        // Measure in a new process. In this process, the allocator would reuse freed memory, which
+        // the measurement would miss.
         let program = std::env::current_exe().expect("failed to locate this binary");
         let child = std::process::Command::new(program)
             .arg(in_flight)

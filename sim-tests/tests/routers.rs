@@ -225,7 +225,8 @@ fn hosts_that_start_together_connect_at_the_first_attempt() {
             async move { control.wait_until(|| answers.get() == 2).await }
         })
     };
-    // Only with some seeds does a host announce its relays after it is first dialled through them.
+    // Run many seeds, because only some produce the race under test: a host is dialled through its
+    // relays before it has announced them.
     check(40, simulation);
     check(1, |seed| simulation(seed).over_quic());
 }

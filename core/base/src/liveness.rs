@@ -2,9 +2,10 @@
 //!
 //! The detector samples the packet counters of the connections to each watched peer twice per
 //! heartbeat interval. Any received packet counts as a heartbeat. A peer is *suspected* after 2.5
-//! intervals without a packet, or after 2.5 times the longest gap of the last one to two minutes.
-//! The margin trades detection time for false alarms (Chen, Toueg and Aguilera, *On the Quality of
-//! Service of Failure Detectors*, 2002).
+//! intervals without a packet. If the link has had gaps of more than one interval in the last one
+//! to two minutes, the threshold rises to 2.5 times the longest gap, up to 10 intervals. The margin
+//! trades detection time for false alarms (Chen, Toueg and Aguilera, *On the Quality of Service of
+//! Failure Detectors*, 2002).
 //!
 //! The detector counts samples instead of measuring time, so a node that was paused itself does not
 //! suspect its peers. A suspicion is only a hint: no safety property may depend on it.
@@ -148,7 +149,8 @@ impl Detector {
         self.suspects.remove(&peer);
         if let Some(state) = self.peers.get_mut(&peer) {
             state.gap = 0;
-            // The downtime of a restart must not delay the detection of the next crash.
+            // Forget the gaps of a restarted peer. Its downtime would otherwise raise the threshold
+            // and delay the detection of the next crash.
             if state.incarnation.replace(incarnation) != Some(incarnation) {
                 state.longest = [0, 0];
             }

@@ -15,8 +15,8 @@ const ELLIPSIS: &str = "...";
 /// Returns `text` as one printable line of at most [`LEN_MAX`] bytes.
 ///
 /// Control characters, line separators, bidirectional controls and invisible characters are
-/// replaced with Rust escapes. Escaping the result again does not change it, so backslashes are
-/// not escaped.
+/// replaced with Rust escapes. Backslashes are not escaped, so that escaping the result again does
+/// not change it.
 ///
 /// # Examples
 /// ```

@@ -68,9 +68,9 @@ impl CommandCaller {
 
     /// Returns whether `present` has the same encoding as the value that the caller expects.
     ///
-    /// If `present` has a different schema, only the caller can compare the values. Until the
-    /// caller has supplied the result, the values count as different and a pending comparison is
-    /// recorded.
+    /// If `present` was written with a different schema than the expected value, only the caller
+    /// can compare the two. This method then records a pending comparison, and returns `false`
+    /// until the caller resubmits the command with the result.
     pub(super) fn expects(&mut self, expected: &ExpectedValue, present: &AnyValue) -> bool {
         let ExpectedValue::Encoded { bytes, number } = expected else {
             return false;
@@ -107,8 +107,9 @@ impl CommandCaller {
 
     /// Returns whether a condition holds or depends on a pending comparison.
     ///
-    /// Pending comparisons count as a match, so that the caller receives all of them in one round
-    /// trip, up to `RESULTS_LEN_MAX` bytes.
+    /// A pending comparison counts as a match, so that the batch continues and the caller receives
+    /// all pending comparisons in one round trip. This applies until their total size reaches
+    /// `RESULTS_LEN_MAX` bytes.
     pub(super) fn may_hold(
         &mut self,
         expected: Option<&ExpectedValue>,

@@ -18,8 +18,11 @@ use super::types::ElementTypes;
 /// by the names of fields and variants. A node that cannot decode a stored value stops
 /// participating in the collection, so deploy a new variant to all nodes before any node writes it.
 ///
-/// The encoding must round-trip: a decoded value must encode to the same bytes, or the write fails.
-/// This rules out maps with the default hasher, such as `HashMap`.
+/// The encoding must be deterministic, and a decoded value must encode to the same bytes again. A
+/// value must therefore not contain a `HashMap` or a `HashSet`, whose iteration order is random.
+/// Use `BTreeMap` or `BTreeSet` instead. A write fails if the writer detects that a value does not
+/// round-trip. Conditional writes such as `compare_exchange` compare encodings, and do not use
+/// `PartialEq`.
 ///
 /// A value can be nested about 250 levels deep. Each sequence, map, tuple, struct, enum, option and
 /// newtype counts as one level. Members reject deeper values, and the write fails.

@@ -32,7 +32,8 @@ pub struct Command {
 /// The optional parts of a command, which most commands omit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandMetadata {
-    /// The schemas, if the writer does not know that the collection has them.
+    /// The writer's schemas. They are included until the writer has seen that the collection has
+    /// registered them.
     pub(super) registration: Option<SchemaRegistration>,
     /// The schema of the writer's own value type, if the command's values use a different schema.
     pub(super) reader: Option<Fingerprint>,

@@ -75,8 +75,8 @@ impl<T: Key> OrderedElement for T {
     }
 }
 
-/// Returns whether `T` is known to round-trip, which skips the check for most strings and large
-/// values.
+/// Returns whether every value of `T` is known to round-trip, so that the check can be skipped.
+/// This holds for strings and byte buffers, which are the most common large values.
 fn always_round_trips<T: 'static>() -> bool {
     let id = TypeId::of::<T>();
     id == TypeId::of::<String>() || id == TypeId::of::<Vec<u8>>() || id == TypeId::of::<Bytes>()

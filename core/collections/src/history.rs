@@ -25,8 +25,8 @@ pub struct HistoryEntry<T> {
 
 /// Collects the changes of one command, up to the limits of the history.
 ///
-/// Changes beyond the limits are never constructed. A short command can move a large value so many
-/// times that a copy for each change would exhaust memory.
+/// Changes beyond the limits are never constructed. Each change holds a copy of its value, so a
+/// short command that moves a large value many times could otherwise exhaust memory.
 #[derive(Debug)]
 pub struct ChangeCollector<T> {
     changes: Vec<T>,

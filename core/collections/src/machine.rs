@@ -32,8 +32,8 @@ const COMMAND_OVERHEAD: usize = 128;
 ///
 /// A value that the local type cannot decode is not a conflict yet, because a later entry of the
 /// log may replace it. The state machine stores the bytes and applies commands exactly like every
-/// other member, but [hides](Self::is_hidden) the contents until the caller has caught up and
-/// [validates](Self::validate) them.
+/// other member. It [hides](Self::is_hidden) the contents from the application until this node has
+/// caught up and [validates](Self::validate) them.
 pub struct CollectionMachine {
     contents: Box<dyn Contents>,
     /// Creates empty contents.
@@ -43,7 +43,8 @@ pub struct CollectionMachine {
     /// The replicated schemas of the collection.
     schemas: Arc<Schemas>,
     conflict: Option<SchemaConflict>,
-    /// The last contents that were entirely decodable, while the current ones may not be.
+    /// The most recent contents in which every value was decodable. They are shown to the
+    /// application while the current contents are hidden.
     last_decodable: Option<FrozenContents>,
     history: History<AnyChange>,
 }
@@ -133,7 +134,8 @@ impl CollectionMachine {
     /// If there is a [conflict](Self::conflict) afterwards, other members may have reached a
     /// different outcome.
     pub fn apply(&mut self, index: Index, command: &Command) -> Outcome {
-        // This member has missed a command that others applied. Later outcomes are never reported.
+        // After a conflict, this member's contents differ from those of the other members. The
+        // outcome is a placeholder, because the member stops and never reports it.
         if self.conflict.is_some() {
             return Outcome::Malformed;
         }

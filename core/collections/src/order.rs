@@ -2,14 +2,16 @@
 //!
 //! The application implements `Ord`, which may panic. For example, an implementation that unwraps
 //! `partial_cmp` panics on `NaN`. The writer and every member therefore compare each key with
-//! itself. That is not sufficient, because two kinds of keys can each be ordered without being
-//! comparable with each other. Before anything is changed, each key is also compared with a stored
-//! key, or with the first key of the batch if the collection is empty.
+//! itself. That check misses keys that are comparable with themselves but not with each other, such
+//! as two variants of an enum. Before anything is changed, each key is therefore also compared with
+//! a *reference key*.
 //!
-//! The stored key is the lowest one, which is identical on all members. The other keys that an
-//! operation is compared with depend on the shape of the tree, which differs between a member that
-//! applied all commands and a member that restored a snapshot. If one of those comparisons panics,
-//! members cannot agree on an outcome, so the member stops as it does after any other panic.
+//! The reference key is the lowest stored key, or the first key of the batch if the collection is
+//! empty. It is identical on all members, so they all reach the same result. Applying an operation
+//! also compares its key with other stored keys. Those depend on the shape of the tree, which
+//! differs between a member that applied all commands and a member that restored a snapshot. If
+//! such a comparison panics, the members cannot agree on an outcome, so the member stops as it does
+//! after any other panic.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

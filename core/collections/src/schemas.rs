@@ -19,8 +19,9 @@ const VALUES_MAX: usize = 256;
 
 /// The number of value schemas at which unused schemas are evicted.
 ///
-/// A node that still uses an evicted schema registers it again. Below this limit, unused schemas
-/// are retained so that a few alternating application versions do not have to.
+/// A node that still uses an evicted schema must register it again. Below this limit, unused
+/// schemas are retained, so that a few application versions can take turns writing without repeated
+/// registrations.
 const EVICTION_THRESHOLD: usize = 8;
 
 /// The maximum total size of the value schemas, in bytes.
@@ -206,8 +207,9 @@ impl Schemas {
         if self.by_fingerprint(values).is_some() {
             return Ok(schemas);
         }
-        // The writer must have applied the registrations of all other types. An application with
-        // the wrong type then finds their values and stops before it has written anything.
+        // A writer may register a schema only if it has seen all registered schemas. This forces it
+        // to catch up first. An application with the wrong value type then finds values that it
+        // cannot decode, and stops before it has written anything.
         let known = &registration.known[..registration.known.len().min(VALUES_MAX)];
         if !self.values.iter().all(|it| known.contains(&it.fingerprint)) {
             return Err(Outcome::UnknownSchema);

@@ -37,9 +37,9 @@ impl FrozenContents {
     /// Encodes the snapshot as chunks of about `len` bytes. A chunk exceeds `len` by at most one
     /// item.
     ///
-    /// An item that is larger than a command gets its own chunk, because members accept chunks only
-    /// up to the size of two commands. A queue entry that two commands have written can be that
-    /// large.
+    /// An item that is larger than a command gets its own chunk, because members reject chunks that
+    /// exceed twice the maximum command size. A queue entry can be that large if two commands have
+    /// each written a part of it.
     #[must_use]
     pub fn chunks(&self, len: usize) -> Vec<Bytes> {
         let schemas = wire::encode(&self.schemas.encoded());

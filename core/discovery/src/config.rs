@@ -235,7 +235,8 @@ macro_rules! builder {
             $($field: Option<$type>,)*
         }
 
-        /// Sets every setting, except that mDNS is not enabled again if it was disabled.
+        /// Copies every setting into the builder. `auto_bootstrap` is copied only if it is `false`,
+        /// so that merging this builder never enables mDNS again.
         impl From<Config> for ConfigBuilder {
             fn from(config: Config) -> Self {
                 let mut builder = Self {

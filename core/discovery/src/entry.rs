@@ -44,17 +44,18 @@ pub const EXTENSIONS_MAX: usize = 16;
 
 /// The version of a peer's entry. An entry replaces any entry of the peer with a lower version.
 ///
-/// Only the peer assigns its versions, and it increases its version beyond any that it receives for
-/// its own key. The order therefore does not depend on clocks. The wall clock only provides the
-/// initial `run`, because that is usually higher than the previous run's.
+/// Only the peer itself assigns its versions. If it receives a higher version for its own key, for
+/// example from an earlier run, it raises its version above that one. The order therefore does not
+/// depend on clocks. The wall clock only provides the initial value of `run`, which is then usually
+/// higher than that of the previous run.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct EntryVersion {
     /// The number of the node's run, which is higher for later runs.
     ///
-    /// This is the wall time at startup in microseconds, or one more than a higher run number that
-    /// the node has received for its own key.
+    /// Initially, this is the wall time at startup in microseconds. If the node receives a higher
+    /// run number for its own key, it continues with that number plus one.
     pub run: u64,
     /// The sequence number of the entry within the run.
     pub sequence: u64,
@@ -307,8 +308,8 @@ impl PeerEntry {
     /// Returns the time at which the peer started, according to the peer's clock.
     ///
     /// The result is never later than [`updated_at`](Self::updated_at). If the peer's clock was
-    /// ahead in this or an earlier run and has been corrected, the start time is unknown and the
-    /// method returns `updated_at`.
+    /// ahead, in this or an earlier run, and has since been corrected, the start time is unknown.
+    /// The method then returns `updated_at`.
     #[must_use]
     pub fn started_at(&self) -> WallTime {
         WallTime::from_micros(self.version.run).min(self.updated_at)

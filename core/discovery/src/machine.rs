@@ -28,10 +28,12 @@ use super::sync::{OUTGOING_MAX, SessionOutcome, Sessions, is_missed};
 
 /// Changes to this node's entry within this interval are coalesced into one announcement.
 const ANNOUNCE_GAP: Duration = Duration::from_millis(50);
-/// The maximum number of new entries from one session that are announced to neighbours
-/// individually. Neighbours probably have the rest, and otherwise receive them by a catalog sync.
+/// The maximum number of new entries from one sync session that this node announces to its
+/// neighbours. The neighbours probably have any further entries already, and otherwise receive them
+/// in their own syncs.
 const ANNOUNCED_PER_SESSION_MAX: u32 = 128;
-/// The number of missed entries that indicates that broadcasts do not flow between two nodes.
+/// If a sync finds this many entries that a broadcast should have delivered, broadcasts are assumed
+/// not to flow between the two nodes.
 const MISSED_MIN: u32 = 3;
 /// The time within which a broadcast is expected to reach all nodes, including tree repairs.
 const BROADCAST_MAX: Duration = Duration::from_secs(3);
@@ -620,9 +622,9 @@ impl Discovery {
                     self.broadcast.neighbour_up(peer);
                     self.is_known = true;
                     self.first_contacts.remove(&peer);
-                    // The first neighbour is probably the first node to learn of this node. During
-                    // a departure, any neighbour may be the last chance to deliver the leave
-                    // message.
+                    // Push this node's entry to the new neighbour in two cases. The first neighbour
+                    // probably does not know this node yet. During a departure, any neighbour may
+                    // be the last chance to deliver the leave message.
                     if (self.views.active().len() == 1 || self.leaving.is_some())
                         && let Some(own) = self.records.aged_of(now, &self.own.id())
                     {

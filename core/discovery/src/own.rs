@@ -17,8 +17,8 @@ use super::io::{Identity, LocalChange};
 const BUMP_BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The maximum backoff. Two live nodes with the same key create at most two entries in this time.
 const BUMP_BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// The number of successively newer entries after which another incarnation is considered to be
-/// running.
+/// Another incarnation with this node's key is considered to be running once this many successively
+/// newer entries have been received from it.
 const DUPLICATE_AFTER: u32 = 3;
 /// The minimum interval between two reports of a duplicate identity.
 const DUPLICATE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
@@ -160,8 +160,8 @@ impl LocalEntryState {
         content: Content,
     ) -> Result<VerifiedEntry, EntryError> {
         let version = if self.floor >= self.entry.version {
-            // Start a new run, so that peers that saw the previous run fail can distinguish this
-            // one.
+            // Start a new run number, so that peers that saw the previous run fail can tell the two
+            // runs apart.
             self.floor.next_run()
         } else {
             self.entry.version.next()

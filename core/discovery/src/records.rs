@@ -4,9 +4,9 @@
 //! advances using its monotonic clock. The entry of a dead peer therefore reaches `purge_after` at
 //! about the same time on all nodes, regardless of wall clocks and of the number of hops.
 //!
-//! No entry is rejected because of its timestamp. A node does not forward rejected entries, and a
-//! restarted node exceeds the version of its previous run only after it has received that version.
-//! If its clock was set back and other nodes withheld the old entry, it could never do so.
+//! No entry is rejected because of its timestamp. Such a rule would lock out a node that restarts
+//! after its clock was set back. That node can exceed the version of its previous run only after a
+//! peer has sent it the old entry, and peers do not forward entries that they have rejected.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,18 +24,19 @@ use super::messages::{Aged, EntryId};
 
 /// The maximum number of peers in a catalog, including tombstones.
 pub(super) const PEERS_MAX: usize = 65_536;
-/// The maximum encoded size of all entries, in bytes. Any member can generate keys, and the count
-/// alone would let it store 4 GB on every node.
+/// The maximum encoded size of all entries, in bytes. Any member can generate keys, so with only a
+/// limit on the number of entries, one member could store 4 GB on every node.
 const BYTES_MAX: usize = 64 << 20;
-/// The size by which a known entry may grow in a full catalog, up to twice the limit. A renewal can
-/// be a few bytes longer, and rejecting it would let the entry of a live peer expire.
+/// The number of bytes by which a known entry may grow even if the catalog is full. The catalog can
+/// reach twice its size limit in this way. A renewal can be a few bytes longer than the entry that
+/// it replaces, and rejecting it would let the entry of a live peer expire.
 const RENEWAL_GROWTH_MAX: usize = 32;
 /// The maximum number of unsigned entries.
 pub(super) const UNSIGNED_MAX: usize = 1_024;
 /// The maximum number of purged entries that are remembered. The oldest is evicted first.
 const PURGED_MAX: usize = 8_192;
-/// The maximum by which an age can be underestimated. Ages exclude the time in transit, and links
-/// time out after this duration.
+/// The maximum error of an entry's age. Ages exclude the time in transit, which is bounded because
+/// links time out after this duration.
 const TRANSIT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The outcome of merging an entry into the catalog.
@@ -82,9 +83,10 @@ struct PurgedEntry {
 impl PurgedEntry {
     /// Returns whether `entry`, which expires at `expires`, is no newer than the purged entry.
     ///
-    /// A node that restarts after it was purged, with a clock that was set back, announces a lower
-    /// version, and no node has the higher version to send back to it. Entries of different
-    /// incarnations are therefore ordered by age.
+    /// Entries of different incarnations are compared by age as well as by version. A node may
+    /// restart with a clock that was set back, and then announce a lower version. If its old entry
+    /// has been purged everywhere, no peer can send it the higher version, so comparing only
+    /// versions would keep rejecting the node.
     fn rejects(&self, entry: &VerifiedEntry, expires: Instant) -> bool {
         let is_later_run =
             entry.incarnation != self.incarnation && expires > self.expires + TRANSIT_TIME_MAX;

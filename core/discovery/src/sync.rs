@@ -27,12 +27,12 @@ use super::records::PEERS_MAX;
 const LISTED_MAX: u32 = 8;
 /// The maximum number of outgoing sessions.
 pub(super) const OUTGOING_MAX: usize = 16;
-/// The maximum number of outgoing sessions at which a background sync can no longer start.
+/// A background sync starts only while fewer than this many outgoing sessions are open.
 const BACKGROUND_MAX: usize = 4;
 /// The maximum number of incoming sessions.
 pub(super) const INCOMING_MAX: usize = 64;
-/// The maximum number of incoming sessions per peer. This equals the peer's own limit, and leaves
-/// room for other peers.
+/// The maximum number of incoming sessions from one peer. It equals the peer's limit of outgoing
+/// sessions, and leaves room for other peers.
 const INCOMING_PER_PEER_MAX: usize = OUTGOING_MAX;
 /// A session fails if the peer sends nothing for this long.
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -355,9 +355,9 @@ impl Turn {
                 RangeQuery::List { range, items } => self.compare_list(ctx, range, &items)?,
             }
         }
-        // Each query and each request covers at least one distinct entry that the peer claims to
-        // have, and a catalog has a bounded number of entries. The limit is needed because a turn
-        // can span thousands of messages, and the response is buffered until the turn ends.
+        // Limit the buffered response, which grows until the turn ends. A turn can span thousands
+        // of messages. A correct peer stays within the limit, because each query and each request
+        // covers at least one distinct entry of the peer's catalog, whose size is bounded.
         if self.queries.len().max(self.wants.len()) > PEERS_MAX + 1 {
             return Err(ProtocolViolation);
         }

@@ -45,7 +45,7 @@ impl Protocol for Inspections {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum InspectionMessage {
     /// The request, which the node that opens the link sends once. The response is a sequence of
-    /// the other variants, and ends with the stream.
+    /// the other variants, and is complete when the stream ends.
     Request,
     /// The name of a tag of the node.
     Tag(
@@ -100,8 +100,8 @@ pub struct Inspection {
     pub functions: Vec<FunctionReport>,
     /// The retained histories of the streams that the node produces.
     pub histories: Vec<HistoryReport>,
-    /// The names under which it knew voters that have left the catalog, as [`PeerId::short`]
-    /// returns them on that node.
+    /// The names of voters that have left the catalog, as [`PeerId::short`] returns them on the
+    /// inspected node.
     pub departed_voters: BTreeMap<PeerId, Box<str>>,
 }
 

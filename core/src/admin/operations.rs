@@ -1,7 +1,8 @@
 //! The protocol for admin commands, backups and restores.
 //!
-//! The operator sends one request with its proof. The node authorizes the request and answers with
-//! its own proof. The parts of a backup follow only after both proofs are verified.
+//! The operator sends one request, with a proof that it has the group's keys. The node authorizes
+//! the request and answers with its own proof. The parts of a backup follow only after both proofs
+//! are verified.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,7 +32,8 @@ const PART_LEN: usize = 64 << 10;
 /// The maximum size of a received backup, in bytes.
 const BACKUP_LEN_MAX: usize = 4 << 30;
 
-/// The time after which a transfer without progress fails. It includes taking a large backup.
+/// The time after which a transfer without progress fails. It is long enough for the node to take a
+/// large backup before it sends the first part.
 const PART_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The protocol between operators and nodes.
@@ -52,7 +54,8 @@ pub(crate) enum AdminMessage {
     Answer(Result<AdminAccepted, OperationRefused>),
     /// The next bytes of a backup.
     Part(Bytes),
-    /// Reports that all parts of a backup were sent or that it was restored, or reports the error.
+    /// Ends a backup or a restore. `Ok` means that all parts were sent, or that the backup was
+    /// restored.
     End(Result<(), BackupError>),
 }
 
@@ -75,8 +78,9 @@ enum Command {
 }
 
 impl Command {
-    /// Returns whether only a writer may run the command. A reader's state is not trusted, but a
-    /// reader must be able to skip an entry at which it has stopped.
+    /// Returns whether the node that runs the command must be a writer of the group. A reader's
+    /// state is not trusted, so this holds for all commands except a skip. A reader must be able to
+    /// skip an entry at which it has stopped.
     const fn requires_writer(self) -> bool {
         !matches!(self, Self::Operate(Operation::Skip(_)))
     }
@@ -129,7 +133,8 @@ pub enum OperationError {
     Link(#[from] LinkError),
 }
 
-/// The operators that a node names, or `None` if it accepts the credentials of a writer instead.
+/// The operators that the node is configured to accept. If this is `None`, the node accepts any
+/// peer that has the credentials of a writer.
 pub(crate) type Operators = Option<Arc<BTreeSet<PeerId>>>;
 
 /// Serves admin commands until the node shuts down.
@@ -190,7 +195,7 @@ async fn run_request(
     };
     let (tasks, operator, name) = (groups.tasks(), peer.short(), groups.name_of(group));
     match &answer {
-        // These are a normal part of every `smalti group` command.
+        // Do not log these results, because they are a normal part of every `smalti group` command.
         Ok(_) | Err(OperationRefused::ReadOnly) if command == Command::Verify => {}
         Ok(_) => tracing::info!(%operator, group = %name, ?command, "admin command accepted"),
         Err(reason) => {
@@ -212,7 +217,8 @@ async fn run_request(
         }
         Command::Restore if is_accepted => {
             let received = recv_parts(groups.tasks(), link, &mut |_| {}).await;
-            // The operator controls how long the upload takes, and its ticket may have expired.
+            // Authorize the operator again. It controls how long the upload takes, and its ticket
+            // may have expired in the meantime.
             if let Err(reason) = authorized().await {
                 warn_limited!(
                     tasks,
@@ -421,7 +427,8 @@ impl<'a> AdminClient<'a> {
             proof,
             requires_tickets,
         } = answer?;
-        // Otherwise any peer could collect a backup, forge one, or pretend to have run a command.
+        // The peer must prove that it is a writer. Otherwise any peer could collect a backup, forge
+        // one, or pretend to have run a command.
         if command.requires_writer() {
             let has_keys = proof.is_some_and(|proof| proof.is_valid(&session, &self.keys));
             if !has_keys || !self.groups.has_tickets(self.gate.as_ref(), peer).await {

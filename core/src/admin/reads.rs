@@ -30,7 +30,8 @@ use crate::tickets::{Gate, while_admitted};
 /// The label of the TLS exporter that binds the proofs to their connection.
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-read";
 
-/// The maximum size of a response in bytes. An entry of a queue can be built by two commands.
+/// The maximum size of a response in bytes. It allows for two commands, because two commands can
+/// each write a part of one queue entry.
 const RESPONSE_LEN_MAX: usize = 2 * COMMAND_LEN_MAX + 4 * SCHEMA_LEN_MAX;
 
 /// The bytes that each read is charged in addition to its current response. This limits a peer to
@@ -40,13 +41,15 @@ const READ_COST: usize = 256 << 10;
 /// The interval at which the member reports its status while there are no changes.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time after which the client considers the member lost. It exceeds the ticket timeout.
+/// The time after which the client considers the member lost. It is longer than the member waits
+/// for the client's tickets.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time after which the member drops a client that does not accept a response.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The maximum time for sending the contents, during which the member retains their old version.
+/// The maximum time for sending the contents. It limits how long the member retains the old version
+/// that it is sending.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The protocol between remote readers and members.
@@ -140,7 +143,8 @@ async fn respond(
     Ok(())
 }
 
-/// Requires the proofs of a reader from `peer`. Named operators have no privileges here.
+/// Checks that `peer` has the credentials that a reader of the collection needs. The node's named
+/// operators are not exempt.
 async fn authorize(
     groups: &Groups,
     peer: PeerId,

@@ -79,7 +79,7 @@ exchanges!([T: Value] Cell<T> {
     /// Replaces the value with `new` if it equals `expected`. `None` stands for an empty cell.
     ///
     /// The result contains the previous value. The result is `Ok` if the value was replaced, and
-    /// `Err` otherwise. O(1).
+    /// `Err` otherwise. Values are compared by their encodings, not with `PartialEq`. O(1).
     ///
     /// # Examples
     /// ```no_run

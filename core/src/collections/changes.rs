@@ -224,8 +224,9 @@ impl<T: Clone> ChangeCursor<T> {
         let Some(now) = now else {
             return Advance::CaughtUp;
         };
-        // A different generation has a different log. If it began with the same state, the history
-        // has no gap, but its indexes are still not comparable with the stream's position.
+        // A different generation has a different log, so its indexes are not comparable with the
+        // stream's position. This needs its own check, because the history has no gap if the new
+        // generation began with the same state.
         if self
             .generation
             .is_some_and(|generation| generation != now.generation)
@@ -322,8 +323,9 @@ mod tests {
 
     #[test]
     fn indexes_are_not_compared_across_generations() {
-        // A snapshot without commands arrives at index 5, in a generation that is discarded before
-        // it has any. The next generation begins with the same empty state.
+        // This node installs an empty snapshot at index 5 of generation 1, which is discarded
+        // before it applies any command. Generation 2 begins with the same empty state, so the
+        // history records no gap between them.
         let mut history = History::new();
         history.restart();
         history.begin(Index(5));

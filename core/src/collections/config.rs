@@ -14,9 +14,9 @@ use crate::tickets::{TicketValidator, Validators};
 /// Most settings may differ between nodes, and can be changed with a rolling restart. Two must
 /// match:
 ///
-/// - Nodes with different secrets open different collections. The verifier can stand in for the
-///   write secret.
-/// - A node with a different storage setting is rejected, and reports the mismatch.
+/// - The secrets. Nodes with different secrets open different collections. A node may set the write
+///   verifier instead of the write secret.
+/// - The storage. A node with a different storage setting is rejected, and reports the mismatch.
 ///
 /// # Examples
 /// ```
@@ -182,14 +182,14 @@ impl CollectionConfig {
     /// [verifier](Self::with_write_verifier). Members reject all their modifications. By default,
     /// every node that can open the collection can write to it.
     ///
-    /// A reader that also knows the secret helps other nodes catch up. No node accepts data from a
-    /// reader that does not, so the writers then have to serve all readers.
+    /// A reader that also knows the secret helps other nodes catch up. Nodes never accept data from
+    /// a reader that lacks the secret, so if no reader has it, the writers must serve all readers.
     ///
     /// If all writers of an in-memory collection have stopped, the next writer restores the
-    /// contents from the readers. The readers are not trusted, because the writers have certified
-    /// the contents with the secret. However, writes are lost if every reachable reader withholds
-    /// them or has not received them. All contents are lost if no reader is reachable when the
-    /// writer starts.
+    /// contents from the readers. This does not require trust in the readers, because the writers
+    /// have certified the contents with the secret. However, a write is lost if every reachable
+    /// reader withholds it or has not received it. All contents are lost if no reader is reachable
+    /// when the writer starts.
     ///
     /// # Examples
     /// ```

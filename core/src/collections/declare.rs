@@ -242,8 +242,9 @@ macro_rules! collection {
 ///
 /// A prefix selects the builder, as in `consumer buffer_size: N`.
 ///
-/// For `require` and `require_ticket`, the prefix instead names the nodes that must meet the
-/// requirement, and the other side checks it. A node must meet all requirements that apply to it.
+/// For `require` and `require_ticket`, the prefix instead names the side that must meet the
+/// requirement. For example, `consumer require_ticket` makes producers check the tickets of
+/// consumers. A node must meet all requirements that apply to it.
 ///
 /// | Option | Nodes that must meet the requirement |
 /// | --- | --- |

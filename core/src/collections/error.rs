@@ -85,8 +85,9 @@ impl<C> WriteError<C> {
 
     /// Returns whether the write has certainly not been applied and never will be.
     ///
-    /// This guarantee extends to discarded generations of the group, except for a generation that
-    /// [forked](CommandError::is_rejected).
+    /// A rejected write was not applied in a discarded generation either. The only
+    /// [exception](CommandError::is_rejected) is a recovery that was forced while the other voters
+    /// were still alive.
     #[must_use]
     pub fn is_rejected(&self) -> bool {
         match self {

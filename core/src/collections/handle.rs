@@ -40,8 +40,10 @@ pub type Exchanged<C, R, F> = Result<Result<Executed<R>, Executed<F>>, WriteErro
 /// it costs the writers only bandwidth. Reads use the local replica and may be stale.
 /// [`strong`](Self::strong) provides linearizable reads.
 ///
-/// Clones share the replica. The node leaves the collection when the last clone is dropped. The
-/// collection can be opened again immediately, which waits until the node has left.
+/// Clones share the replica. When the last clone is dropped, the node leaves an in-memory
+/// collection. In a durable collection, the node stops as it would for a restart, and remains a
+/// member until it calls [`leave`](Self::leave). In both cases the collection can be opened again
+/// immediately, and opening waits until the previous replica has stopped.
 ///
 /// # Examples
 /// ```no_run
@@ -104,8 +106,9 @@ impl<C: Collection> Reader<C> {
     /// Returns a snapshot of the local replica.
     ///
     /// The snapshot is never older than an earlier result of [`strong`](Self::strong) on this node.
-    /// This method is O(1), but blocks while this node is applying writes if no view has been
-    /// created since the preceding writes.
+    /// This method is O(1). If this node is applying writes, the method returns the view of the
+    /// preceding state if one was already created, and otherwise blocks until the writes are
+    /// applied.
     ///
     /// # Examples
     /// ```no_run

@@ -151,7 +151,8 @@ impl<K: Key, V: Value> Batch<Map<K, V>> {
     ///
     /// If the condition does not hold, nothing is changed and [`commit`](Writer::commit) fails with
     /// [`ConditionFailed`](crate::collections::WriteError::ConditionFailed). A condition sees the
-    /// effects of earlier operations in the batch, so conditions usually come first. O(log n).
+    /// effects of earlier operations in the batch, so conditions usually come first. Values are
+    /// compared by their encodings, not with `PartialEq`. O(log n).
     ///
     /// # Examples
     /// ```
@@ -199,7 +200,7 @@ exchanges!([K: Key, V: Value] Map<K, V> {
     /// key.
     ///
     /// The result contains the previous value. The result is `Ok` if the value was replaced, and
-    /// `Err` otherwise. O(log n).
+    /// `Err` otherwise. Values are compared by their encodings, not with `PartialEq`. O(log n).
     ///
     /// # Examples
     /// ```

@@ -16,8 +16,9 @@ use crate::groups::{Snapshot, StateMachine};
 
 /// The command size from which a view is created before the command is applied, in bytes.
 ///
-/// Reads then do not wait for the command, unless other commands immediately precede it. Such a
-/// command has so many elements that copying the shared structure costs little per element.
+/// Reads use that view instead of waiting for the command, unless other commands immediately
+/// precede it. The view forces the command to copy the shared parts of the contents. A command of
+/// this size has so many elements that the cost per element is small.
 const LONG_COMMAND: usize = 64 << 10;
 
 /// The state that a member shares with the handles on its node.
@@ -129,8 +130,9 @@ impl StateMachine for CollectionMember {
     /// Commands carry the fingerprints of their element types.
     const COMMANDS_DESCRIBE_THEMSELVES: bool = true;
 
-    /// Omits the element types. Nodes with different value types share one group, and nodes with
-    /// different key types must meet to detect the conflict.
+    /// Returns a signature that omits the element types. Nodes with different value types must be
+    /// able to share one group. Nodes with different key types must also join the same group, so
+    /// that they detect the conflict.
     fn signature(&self) -> UniqueId {
         UniqueId::from(self.kind)
     }

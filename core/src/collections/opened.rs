@@ -47,7 +47,8 @@ pub(super) enum OpenMode {
 /// The type-erased result of committing a batch.
 pub(super) type CommitResult = Result<Executed<Results>, WriteError<()>>;
 
-/// An open collection. The node leaves the collection when the last reference is dropped.
+/// An open collection. The collection stops on this node when the last reference is dropped. The
+/// node then leaves an in-memory collection, but remains a member of a durable one.
 pub(super) struct OpenCollection {
     pub(super) id: StoreId,
     /// The local element types.
@@ -210,8 +211,8 @@ impl OpenCollection {
             if self.shared.snapshot.schemas().has_key_types() {
                 return Ok(());
             }
-            // The first command fixes the key types. The next iteration checks whether it was
-            // applied.
+            // The first applied command fixes the key types, so submit an empty one. The next
+            // iteration checks whether it was applied.
             let settled = self.execute(Operations::default()).await;
             if let Err(WriteError::Schema(conflict)) = settled {
                 return Err(OpenError::Schema(conflict));
@@ -311,8 +312,9 @@ impl OpenCollection {
 
     /// Returns whether the collection has always had different key types than this node.
     ///
-    /// The first applied write fixes the key types. No write of this node can therefore have been
-    /// applied, even if it was in flight when the node detected the conflict.
+    /// The first applied write fixes the key types permanently. If they differ from this node's,
+    /// the members have rejected every write of this node, including writes that were in flight
+    /// when it detected the conflict.
     fn never_had_keys(&self, conflict: &SchemaConflict) -> bool {
         matches!(conflict, SchemaConflict::Keys(_))
             && !self.shared.snapshot.schemas().has_key_types()

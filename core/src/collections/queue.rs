@@ -215,7 +215,8 @@ exchanges!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
     /// Replaces the value of `key` with `new` if it equals `expected`. If `new` is `None`, the key
     /// is removed.
     ///
-    /// On a mismatch, `Err` contains the current value, or `None` if the key is absent. O(log n).
+    /// On a mismatch, `Err` contains the current value, or `None` if the key is absent. Values are
+    /// compared by their encodings, not with `PartialEq`. O(log n).
     fn compare_exchange_value(key: K, expected: V, new: Option<V>) -> Result<(), Option<V>> =
         Operation::CompareExchangeValue {
             key: AnyKey::new(key),

@@ -244,8 +244,9 @@ impl<T: Value> Writer<Vec<T>> {
     /// Appends the [discarded](super::GenerationChange::discarded) items that are missing, in
     /// order, and returns their number.
     ///
-    /// An item is not missing if it occurs at least as often as in the discarded contents,
-    /// regardless of which node inserted it.
+    /// Items are compared by count. If an item occurs three times in the discarded contents and
+    /// once in the vec, it is appended twice. It does not matter which node inserted the existing
+    /// occurrences.
     ///
     /// Call this method on only one node, because concurrent calls may both append an item. The
     /// method can be retried after an error. O(n log n).

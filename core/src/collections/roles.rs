@@ -50,8 +50,8 @@ macro_rules! roles {
     };
 }
 
-/// Defines each operation as a method of `Batch`, which adds it, and of `Writer`, which commits it
-/// alone.
+/// Defines two methods for each operation. The `Batch` method adds the operation to a batch, and
+/// the `Writer` method commits the operation on its own.
 ///
 /// `as` is followed by the writer method's return type and the function in `handle` that produces
 /// it.

@@ -104,9 +104,9 @@ impl SharedSnapshot {
 
     /// Takes back the state machine of a member that has failed.
     ///
-    /// If a view from before the failure exists, reads continue to use it. Otherwise reads use the
-    /// state machine's contents, including any partial effects of the failed command, because they
-    /// would miss acknowledged writes without them.
+    /// If a view from before the failure exists, reads continue to use it. Otherwise, reads use the
+    /// state machine's contents, which may include partial effects of the failed command. No other
+    /// copy contains all acknowledged writes.
     pub(super) fn return_after_failure(&self, machine: Box<CollectionMachine>) {
         let mut state = self.lock();
         let unused = match state.view {

@@ -142,9 +142,9 @@ impl Liveness {
                      connections,
                  }| {
                     for peer in detector.tick(runtime.now(), |peer| sample(connections.get(peer))) {
-                        // The peer's transport acknowledges the datagram. If sending fails, the
-                        // connection has closed and the missing acknowledgement is the right
-                        // result.
+                        // The datagram is a probe, which the peer's transport acknowledges. A send
+                        // error can be ignored: it means that the connection has closed, and the
+                        // detector then correctly sees no acknowledgement.
                         if let Some(newest) = connections.get(&peer).and_then(|all| all.last()) {
                             let _ = newest.send_datagram(Bytes::new());
                         }

@@ -77,7 +77,8 @@ impl Connections {
         hosts: &[HostAddr],
     ) -> (Vec<SocketAddr>, Option<DialError>) {
         let (mut found, failure) = self.look_up(hosts).await;
-        // Resolvers sort a node's own address first, so the node would only ever reach itself.
+        // If any responder is acceptable, skip this node's own addresses unless there are no
+        // others. Resolvers sort them first, so the node would otherwise only ever reach itself.
         let own = self.0.endpoint.addresses();
         if peer.is_none() && found.iter().any(|address| !own.contains(address)) {
             found.retain(|address| !own.contains(address));

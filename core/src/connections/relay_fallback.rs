@@ -51,8 +51,9 @@ impl Connections {
 
     /// Dials `peer` at its known addresses, and also at the first ones that become known meanwhile.
     ///
-    /// All callers share one dial. Without the second part, a peer that has restarted at a new
-    /// address would be unreachable until the dial to its old address has timed out.
+    /// The new addresses matter because all callers share one dial. If the peer has restarted at a
+    /// new address, no caller could otherwise reach it until the dial to its old address has timed
+    /// out.
     pub(super) async fn connect_to_current_address(
         &self,
         peer: PeerId,
@@ -109,7 +110,8 @@ impl Connections {
             let mut relayed = pin!(self.connect_by_relay(peer, protocol));
             crate::select! {
                 connected = direct.as_mut() => return match connected {
-                    // Only the first relay attempt may extend the dial.
+                    // If the direct dial fails, wait for the relay attempt only if it is the first
+                    // one.
                     Err(error) if !has_tried_relay => relayed.await.ok_or(error),
                     connected => connected,
                 },

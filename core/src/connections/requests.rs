@@ -45,7 +45,8 @@ impl Default for Limits {
 /// Charges a request to the budget of its peer.
 ///
 /// While the permit exists, the handler is cancelled if the request is evicted or takes longer than
-/// 30 s. A handler drops the permit once another limit covers the request.
+/// 30 s. A handler drops the permit once the request counts towards another limit, such as the
+/// concurrency limit of a function.
 pub(crate) struct Permit(Arc<Reservation<PeerId>>);
 
 impl Permit {

@@ -307,7 +307,7 @@ impl Discovery {
     /// Adds a ticket, which this node presents to every peer that requests it.
     ///
     /// A call, subscription or join that starts after this method has returned uses the new ticket.
-    /// If any node could use the ticket, restrict its audience with
+    /// If a peer that receives the ticket could reuse it as its own, restrict who receives it with
     /// [`add_ticket_for`](Self::add_ticket_for).
     ///
     /// # Errors
@@ -497,8 +497,8 @@ impl Discovery {
         &self.0.ticket_store
     }
 
-    /// Returns the version of this node's tickets, or `None` if it has none. A request carries the
-    /// version so that the receiver does not reject the request based on older tickets.
+    /// Returns the version of this node's tickets, or `None` if it has none. Requests carry this
+    /// version, so that the receiver validates the current tickets before it rejects a request.
     pub(crate) fn ticket_version(&self) -> Option<EntryVersion> {
         self.ticket_store().version()
     }
@@ -563,7 +563,8 @@ impl Discovery {
                 LocalChange::extension(TicketVersionTags::EXTENSION, version_tags.to_bytes());
             self.change(change)?;
             self.ticket_store().record_announcement(&self.me());
-            // Retry after a concurrent change, whose announcement this one may have overwritten.
+            // If the tickets have changed concurrently, announce them again. This call may have
+            // overwritten the newer announcement with outdated tags.
             if self.ticket_store().version_tags() == version_tags {
                 return Ok(());
             }

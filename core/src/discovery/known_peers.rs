@@ -119,9 +119,10 @@ impl KnownPeersWriter {
 
 /// Returns the peers to store: current peers first, followed by previously stored ones.
 ///
-/// In a large network, each node stores its successors on the ring of ids. If all nodes restart
-/// simultaneously, their dials then connect the whole network. That would not be the case if every
-/// node stored the same few peers and those had been removed.
+/// In a large network, each node stores the peers whose ids follow its own, wrapping around at the
+/// end. If all nodes restart simultaneously, their dials then connect the whole network. If every
+/// node stored the same few peers instead, removing those peers would leave the network
+/// disconnected.
 fn peers_to_store(known: &[PeerAddr], catalog: &Catalog, local: PeerId) -> Vec<PeerAddr> {
     let following = catalog.signed_peers().filter(|peer| *peer.id() > local);
     let others = catalog.signed_peers().filter(|peer| *peer.id() < local);

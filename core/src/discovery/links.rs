@@ -137,8 +137,8 @@ impl Links {
     /// Registers a new link, and returns whether it has become the current link to its peer.
     ///
     /// If both ends open a link simultaneously, the link opened by the lower peer id wins, so both
-    /// ends make the same choice. A second link opened by the same end means that this end has lost
-    /// the first.
+    /// ends make the same choice. If the same end opens a second link, that end has lost its first
+    /// link, and the second one replaces it.
     pub(super) fn adopt(&mut self, link: Link<Gossip>, opened_by_us: bool) -> bool {
         let peer = link.peer();
         let opened_by = if opened_by_us { self.local } else { peer };

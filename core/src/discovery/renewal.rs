@@ -106,13 +106,15 @@ async fn renew<E: fmt::Display>(
 
 /// Waits for two thirds of the time until `expires`, on whichever clock reaches that point first.
 ///
-/// Neither clock is sufficient. The monotonic clock stops while the machine is suspended, and the
-/// wall clock can be set back. `start` is an earlier reading of both clocks.
+/// Neither clock is sufficient alone. The monotonic clock stops while the machine is suspended, and
+/// the wall clock can be set back. `start` is an earlier reading of both clocks.
 async fn renewal_due(tasks: &Tasks, start: (Instant, WallTime), expires: WallTime) {
     let runtime = tasks.runtime();
     let (now, wall) = (runtime.now(), runtime.wall());
-    // If the wall clock was set back, it overstates the lifetime. If it was corrected instead,
-    // the extrapolated time can be past the expiry of every new ticket, and is ignored.
+    // A wall clock that was set back overstates the remaining lifetime, so also extrapolate the
+    // wall time from `start`, and use the later of the two times. Ignore the extrapolated time if
+    // it is past the expiry. That happens for every new ticket if the clock was ahead at `start`
+    // and has since been corrected.
     let extrapolated = Some(start.1 + now.since(start.0)).filter(|it| *it < expires);
     let lifetime = expires.since(extrapolated.map_or(wall, |it| it.max(wall)));
     // The lower bound prevents a busy loop.

@@ -126,7 +126,8 @@ impl LocalEntry {
         let now = state.runtime.now();
         let now = state.advance(now);
         state.machine.change_local(now, change)?;
-        // Other entries are published by the worker, after it has recorded their addresses.
+        // Publish only this node's entry. The worker publishes the entries of other peers, after it
+        // has recorded their addresses.
         let copy = |catalog: &mut Catalog| catalog.copy_local_from(state.machine.catalog());
         state.published.send_if_modified(copy);
         state.published_with_rtts.send_if_modified(copy);

@@ -35,8 +35,9 @@ pub(crate) type Audience = Arc<dyn Fn(&PeerId) -> bool + Send + Sync>;
 #[derive(Clone)]
 struct StoredTicket {
     ticket: Ticket,
-    /// A serial number that changes each time a ticket is added. Peers from which the ticket was
-    /// withheld therefore request it again.
+    /// A serial number, which is new each time a ticket is added and is part of the announced
+    /// version tag. Adding the same ticket again therefore makes peers fetch it again, including
+    /// peers that were not in its previous audience.
     number: u64,
     /// Identifies a ticket together with its renewals. The last ticket of a series is the newest.
     series: u64,
@@ -81,8 +82,9 @@ impl TicketStore {
 
     /// Adds a ticket. If the ticket is a renewal, `renews` is its predecessor.
     ///
-    /// Safety: a peer may reject a renewed ticket because its clock is behind or because it lacks
-    /// the new key. The node cannot observe that, so it retains earlier tickets until they expire.
+    /// Safety: the node retains earlier tickets until they expire. A peer may reject the renewed
+    /// ticket because the peer's clock is behind or because it lacks the new key, and this node
+    /// cannot observe that rejection.
     pub(crate) fn put(
         &self,
         ticket: Ticket,
@@ -107,7 +109,8 @@ impl TicketStore {
         }
         let mut retained = tickets.get(&ticket.class).cloned().unwrap_or_default();
         retained.retain(|held| {
-            // The direct predecessor is always retained, because this node's clock may be ahead.
+            // Retain the direct predecessor even if it appears to have expired, because this node's
+            // clock may be ahead.
             let is_obsolete = held.series == series
                 && held.ticket.expires.is_expired(now)
                 && Some(&held.ticket) != renews;

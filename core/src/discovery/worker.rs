@@ -252,8 +252,9 @@ impl MachineHost for DiscoveryWorker {
             Event::LocalChanged => None,
             Event::Request { command, reply } => {
                 if let Command::Dial(peers) = &command {
-                    // The machine does not dial a peer twice, but a dial in progress can use the
-                    // address. An unsigned address must not replace those in the catalog.
+                    // Store the addresses now, so that a dial in progress can use them. The state
+                    // machine does not start a second dial to the same peer. Skip peers that are in
+                    // the catalog, because an unsigned address must not replace their addresses.
                     let catalog = self.catalog.borrow();
                     let unknown = peers.iter().filter(|peer| catalog.get(&peer.id).is_none());
                     unknown.for_each(|peer| self.connections.addresses().learn(peer));

@@ -46,7 +46,7 @@ pub(super) struct IncomingCall {
     pub(super) call: Call,
     pub(super) sender: LinkSender<FunctionProtocol>,
     pub(super) receiver: LinkReceiver<FunctionProtocol>,
-    /// Bounds the call until the limits of its handler cover it.
+    /// Charges the call to its peer's request budget until the handler's own limits apply.
     pub(super) permit: Option<Permit>,
     /// The slot that was reserved for the call.
     pub(super) slot: Option<OwnedSemaphorePermit>,

@@ -135,7 +135,8 @@ macro_rules! function {
     (@idempotent) => { false };
     (@idempotent [idempotent] $($rest:tt)*) => { true };
     (@idempotent $other:tt $($rest:tt)*) => { $crate::function!(@idempotent $($rest)*) };
-    // `$side` is the builder. A ticket is validated by the side opposite to its holder.
+    // `$side` names the builder that is being configured, `caller` or `handler`. The caller
+    // validates the handler's ticket, and the handler validates the caller's ticket.
     (@option $side:ident $builder:ident, require_ticket: $value:expr) => { $builder.require_ticket($value) };
     (@option caller $builder:ident, handler require_ticket: $value:expr) => { $builder.require_ticket($value) };
     (@option caller $builder:ident, caller require_ticket: $value:expr) => { $builder };

@@ -51,7 +51,7 @@ pub(super) struct FunctionsShared {
     registry: Mutex<FunctionRegistry>,
     /// Cancelled when the node starts to shut down. Running handlers may still make calls.
     pub(super) draining: CancellationToken,
-    /// Cancelled when the running calls and jobs have ended, or their grace period has.
+    /// Cancelled when the running calls and jobs have ended, or when their grace period is over.
     pub(super) shutdown: CancellationToken,
 }
 
@@ -91,8 +91,8 @@ impl FunctionRegistry {
         run: Incarnation,
     ) -> Arc<Mutex<Outcomes<PendingOutcome>>> {
         self.release_outcomes(now);
-        // Safety: the released outcomes may have been of this function, and a retry of one of those
-        // calls must not run again.
+        // Safety: a retried call must not run again. Outcomes of this function may have been
+        // released earlier, so a new table must know the time of the newest released outcome.
         let new = || {
             Arc::new(Mutex::new(
                 Outcomes::new(run).after_discarded(self.released_at),
@@ -179,7 +179,8 @@ impl Functions {
         if registry.served.len() >= FUNCTIONS_MAX {
             return Err(HandlerError::TooMany);
         }
-        // The entry changes under the registry's lock, so that both change in the same order.
+        // Update the catalog entry under the registry's lock, so that the entry and the registry
+        // change in the same order.
         let change = offer(registry.offered().chain([(function, schema)]));
         match self.0.discovery.change(change) {
             Ok(()) => {}

@@ -310,8 +310,8 @@ where
         if call.key.is_some() && self.settings.is_streaming {
             return Err(CallRefusal::KeyRefused);
         }
-        // Safety: the encoding contains no field names, so a request of a different type could be
-        // misinterpreted.
+        // Safety: a request of a different type is decoded only with its schema. The encoding
+        // contains no field names, so the request could otherwise be misinterpreted.
         if call.schema != self.schema && call.request.is_none() {
             return Err(CallRefusal::SchemaRequired);
         }
@@ -391,8 +391,9 @@ where
             if output.is_some() {
                 return output;
             }
-            // The caller may have added a ticket before the call that this node has not validated
-            // yet. The call is paused until that is known.
+            // The caller may have added a ticket before the call, and this node may not have
+            // validated it yet. Pause the call until the caller's current tickets have been
+            // validated.
             self.authorize(&call.caller, call.tickets).await.ok()?;
         }
     }

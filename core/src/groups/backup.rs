@@ -316,7 +316,8 @@ impl Groups {
             readable.map_err(|RestoreError(reason)| BackupError::Undecodable(text::escape(&reason)))
         })
         .await?;
-        // If the group exists, the steps wait until the node has joined it.
+        // Create the group if it does not exist. If it exists, this fails, and the restore steps
+        // wait until the node has joined the group.
         let _ = self.force_creation(group, true);
         let bytes = RestoreStep::encode_state(&backup.state);
         let mut guard = RestoreGuard(Some((self, group)));
@@ -347,7 +348,8 @@ impl Groups {
         let Some(part) = part else { return Ok(()) };
         match outcome(part.await.unwrap_or_default()) {
             Ok(_) => Ok(()),
-            // The state does not change until the last step is applied.
+            // The restore has certainly not taken effect, because only the final commit step
+            // changes the state.
             Err(BackupError::Unknown) => Err(BackupError::Interrupted),
             Err(error) => Err(error),
         }
@@ -399,8 +401,9 @@ struct RestoreGuard<'a>(Option<(&'a Groups, GroupId)>);
 impl Drop for RestoreGuard<'_> {
     fn drop(&mut self) {
         if let Some((groups, group)) = self.0.take() {
-            // No state has this digest. If the node has left the group, its session ends, which
-            // also discards the parts.
+            // Send a commit step with a digest that matches no state, which makes the members
+            // discard the parts. If the node has left the group, the step cannot be sent, but the
+            // end of the node's session discards the parts too.
             let digest = Digest::from_bytes([0; 32]);
             drop(groups.send(group, &RestoreStep::Commit { digest }));
         }

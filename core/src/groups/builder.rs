@@ -247,7 +247,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// creates the group or becomes a member. Use [`When::online`](super::When::online) to wait for
     /// that.
     ///
-    /// If this node is still leaving the group, because the last handle was dropped or
+    /// If the group is still stopping on this node, because the last handle was dropped or
     /// [`leave`](Group::leave) was called, this method first waits for that to finish. The wait
     /// usually takes a few round trips, and is limited by the [graceful departure
     /// window](crate::discovery::Config::graceful_departure_window).

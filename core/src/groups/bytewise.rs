@@ -194,8 +194,8 @@ impl<M: StateMachine> Bytewise for TypedMachine<M> {
         self.commands.restore(commands)?;
         self.machine.restore(state);
         self.latest = None;
-        // Ignore digests that earlier snapshots compute from now on. They describe a replaced
-        // state, such as that of a discarded generation.
+        // Replace the digest queue, so that digests which earlier snapshots compute later are
+        // ignored. They describe the replaced state, such as that of a discarded generation.
         self.digests = Arc::default();
         Ok(())
     }
@@ -274,7 +274,8 @@ fn digest(state: &[Bytes]) -> Digest {
 /// test-decoded only when the snapshot is requested.
 const EAGER_VERIFY_LEN_MAX: usize = 1 << 20;
 
-/// Larger states keep the usual chunk length, because the number of chunks is limited.
+/// The maximum number of chunks when a simulation shortens the chunk length. A state that would
+/// need more keeps the usual length, because the number of chunks in a snapshot is limited.
 const SHORT_CHUNKS_MAX: usize = 64;
 
 impl<S: Snapshot> FrozenState for FrozenSnapshot<S> {

@@ -7,7 +7,8 @@ use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{CallId, Outcome, Version};
 use tokio::sync::{Semaphore, oneshot};
 
-/// The outcomes of the calls of one request. Calls that the group did not decide in time have none.
+/// The outcomes of the calls of one request. A call that the group did not decide in time has no
+/// outcome.
 #[derive(Debug, Default)]
 pub(super) struct Outcomes(Vec<OutcomeRun>);
 
@@ -183,8 +184,8 @@ impl PendingCalls {
 
     /// Returns the next instant at which [`handle_timeout`](Self::handle_timeout) must be called.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        // All requests have the same timeout, so the oldest is due first. The second timeout starts
-        // when the first one expires.
+        // All requests have the same timeout, so the oldest is due first. A request that has timed
+        // out waits for one more timeout before it is answered without an outcome.
         let overdue = self.requests.front().filter(|_| self.timed_out > 0);
         let overdue = overdue.map(|request| request.deadline + self.timeout);
         let waiting = self.requests.get(self.timed_out);

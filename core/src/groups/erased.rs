@@ -264,7 +264,8 @@ impl consensus::StateMachine for ErasedMachine {
         if let Some(Err(error)) =
             guard_with(&self.failed, poisoned, || machine.restore_backup(chunks))
         {
-            // Another build may be able to decode the backup, so this member could diverge.
+            // Stop this member. Members with another build may have restored the backup, so this
+            // member's state could diverge from theirs.
             let _ = self.failed.set(poisoned(error.0));
         }
         self.check_refusal();

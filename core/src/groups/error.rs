@@ -177,11 +177,12 @@ pub enum CommandError<C> {
     /// This node is read-only, because it has the write verifier but not the write key. The command
     /// was not sent.
     ReadOnly(C),
-    /// The command was [bound to a term](super::Group::execute_in_term) that this node does not
-    /// lead, or that ended before the command was replicated. Never applied.
+    /// The command was [bound to a term](super::Group::execute_in_term), and this node is not the
+    /// leader of that term, or the term ended before the command was replicated. The command will
+    /// never be applied.
     NotLeader(C),
     /// This node's generation is sealed until an operator [resolves](super::Group::resolve) a
-    /// conflict. Not sent.
+    /// conflict. The command was not sent.
     Conflict {
         /// The command.
         command: C,
@@ -243,9 +244,10 @@ impl<C> CommandError<C> {
     /// Returns whether the command was certainly not applied and never will be, not even in a
     /// [discarded](Self::Discarded) generation.
     ///
-    /// The exception is a forced [recovery](super::GroupEvent::Recovered), by an operator or after
-    /// a timeout, while the other voters are still alive. The recovered generation retains the
-    /// undecided commands in its log, regardless of the outcome that the other voters decide.
+    /// There is one exception. If an operator or a timeout forces a
+    /// [recovery](super::GroupEvent::Recovered) while the other voters are still alive, two
+    /// generations exist. The recovered generation retains the undecided commands in its log, so it
+    /// may apply a command that the other voters have rejected.
     #[must_use]
     pub const fn is_rejected(&self) -> bool {
         !matches!(

@@ -27,8 +27,8 @@ pub enum GroupEvent {
     Refused(PeerId, BondRefusal),
     /// The node has joined this generation of the group.
     Joined(Generation),
-    /// The node has left a generation that was deleted while the node was down, or that has lost
-    /// its quorum before the node received any entry.
+    /// The node has left this generation. Either the generation was deleted while the node was
+    /// down, or it lost its quorum before the node received any entry.
     LeftGeneration(Generation),
     /// The leader has changed, possibly to this node. `None` means that the node knows no leader.
     Leader(Option<PeerId>),
@@ -68,8 +68,9 @@ pub enum GroupEvent {
     /// A member's state differs from this node's, although both have applied the same entries up to
     /// this index.
     ///
-    /// Neither state is known to match a majority of the voters. Otherwise, the node with the other
-    /// state would stop. Check the memory, the disks and the application versions of the two nodes.
+    /// This event is reported only if neither state is known to match a majority of the voters. If
+    /// one state does, the node whose state differs from the majority stops instead. Check the
+    /// memory, the disks and the application versions of the two nodes.
     Diverged(PeerId, Index),
     /// The group has stopped on this node.
     Stopped(Stopped),

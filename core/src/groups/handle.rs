@@ -215,9 +215,9 @@ impl<M: StateMachine> Group<M> {
     /// once, even if it is retried internally.
     ///
     /// The commands of one handle are applied in the order in which their futures were first
-    /// polled. The exception is commands that must wait before they are sent, each of which is sent
-    /// when its future is polled again. A command that is executed after [`feed`](Self::feed) has
-    /// returned is always applied after the fed command.
+    /// polled. The exception is a command that must wait before it is sent. Such a command is sent
+    /// when its future is polled again, so later commands may overtake it. A command that is
+    /// executed after [`feed`](Self::feed) has returned is always applied after the fed command.
     ///
     /// The method applies backpressure while 65,536 commands or 64 MiB are pending on this node. It
     /// then waits for at most twice the [command
@@ -463,9 +463,11 @@ impl<M: StateMachine> Group<M> {
     /// Transfers leadership from this node to another voter, and returns the new leader.
     ///
     /// If `target` is `None`, the leader selects the reachable voter with the best
-    /// [preference](Self::set_leadership_preference), even if its own preference is better. A named
-    /// target may be reluctant. Commands wait during the transfer, which usually takes two round
-    /// trips and at most two [election timeouts](Config::election_timeout).
+    /// [preference](Self::set_leadership_preference). A leader with the normal preference transfers
+    /// even to a reluctant voter. A reluctant leader transfers only to a voter with a strictly
+    /// better preference than its own, and otherwise fails with [`TransferError::NoCandidate`]. A
+    /// named target may be reluctant. Commands wait during the transfer, which usually takes two
+    /// round trips and at most two [election timeouts](Config::election_timeout).
     ///
     /// # Errors
     /// Fails without effect if this node is not the leader, if the target cannot lead, or if a
@@ -560,10 +562,11 @@ impl<M: StateMachine> Group<M> {
     ///
     /// # Errors
     /// Fails if this node has the last durable copy, or if the remaining voters would lack a
-    /// reachable majority. The call waits for that to change for up to the [graceful departure
-    /// window](crate::discovery::Config::graceful_departure_window), unless no other member could
-    /// take the data. After an error, nothing has been deleted and the node remains a member. Use
-    /// [`delete`](Self::delete) to remove the last copy.
+    /// reachable majority. Before it fails, the call waits up to the [graceful departure
+    /// window](crate::discovery::Config::graceful_departure_window) for the situation to change. It
+    /// fails without waiting if no other member could take the data. After an error, nothing has
+    /// been deleted and the node remains a member. Use [`delete`](Self::delete) to remove the last
+    /// copy.
     ///
     /// # Cancel safety
     /// The request continues if the future is dropped after its first poll. Another call of `leave`
@@ -607,8 +610,9 @@ impl<M: StateMachine> Group<M> {
         self.membership.delete().await
     }
 
-    /// Returns a guard for a wrapper whose background tasks hold handles. Once the guard is
-    /// dropped, a new join waits for the remaining handles instead of failing.
+    /// Returns a guard that marks the application's use of the group. It is for a wrapper, such as
+    /// leases, whose background tasks hold their own handles. Once the guard is dropped, a new join
+    /// waits until those handles are dropped, instead of failing.
     pub(crate) fn release_guard(&self) -> DropGuard {
         self.membership.departure.released.clone().drop_guard()
     }

@@ -101,7 +101,9 @@ impl JoinOptions {
         let node = &self.groups.0;
         let disk = node.skipped.disk().await;
 
-        // There must be no `await` below, because only the worker leaves the bond multiplexer.
+        // There must be no `await` below. Only the worker removes the group from the bond
+        // multiplexer, so a join that is cancelled before the worker starts would leave the group
+        // registered there.
         let announcement =
             Announcement::new(node.discovery.clone(), group, registration.name.clone())?;
         let (key, multiplexer) = (self.key.clone(), node.multiplexer.clone());
@@ -347,7 +349,8 @@ impl JoinOptions {
         let done = Box::new(move |result| mailbox.stored(result));
         match store.open(group, done).await {
             Ok((store, recovered)) if is_durable => Ok((Some(store), recovered)),
-            // In memory, the node would forget its votes and the entries that it has acknowledged.
+            // Refuse to run a stored group in memory. The node would forget its votes and the
+            // entries that it has acknowledged.
             Ok((_, Some(_))) => Err(JoinError::StorageMismatch(group)),
             Ok((_, None)) => Ok((None, None)),
             Err(error) => Err(JoinError::Storage { group, error }),

@@ -83,8 +83,9 @@ struct FrameQueue(Mutex<FrameQueueState>);
 struct FrameQueueState {
     send: Box<dyn SendStream>,
     /// The chunks of the frames that the transport has not accepted yet. The first frame may be
-    /// partly written. The state machine bounds the queue to two frames in flight, plus the frames
-    /// that it has queued internally when it sends its leave message.
+    /// partly written. The queue is bounded, because the state machine allows only two frames in
+    /// flight. The exception is its leave message, with which it also flushes the frames that it
+    /// has queued internally.
     frames: VecDeque<Vec<Bytes>>,
     /// Wakes the writer task.
     waker: Waker,

@@ -50,12 +50,12 @@ pub(super) struct Membership {
     pub(super) local: PeerId,
     pub(super) tasks: Tasks,
     pub(super) command_timeout: Duration,
-    /// Whether commands can be encoded for the voters, which are unknown until the node has been
-    /// online.
+    /// Whether this node knows the voters' command types, which it needs to encode commands. They
+    /// are unknown until the node has been online once.
     pub(super) knows_voters: AtomicBool,
 }
 
-/// Shows a new join whether an existing membership is about to end.
+/// The state from which a new join determines whether an existing membership is about to end.
 #[derive(Clone)]
 pub(super) struct Departure {
     /// Cancelled when the application has no handle left, or the node shuts down.
@@ -165,9 +165,11 @@ impl Membership {
     /// See [`Group::delete`](super::Group::delete).
     pub(super) async fn delete(&self) -> Result<(), DeleteError> {
         let creation = self.creation.as_ref().ok_or(DeleteError::ReadOnly)?;
-        // The node may have joined the group again, and this handle must not delete that group.
+        // A handle of a stopped group deletes nothing. The node may have joined the group again
+        // since, and an old handle must not delete that group.
         if self.status.get().stopped.is_none() {
-            // The other members would ignore the deletion.
+            // Check this node's own ticket, because the other members ignore a deletion from a node
+            // without a valid one.
             if let Some(gate) = &self.gate
                 && !gate.authorize(&self.local, None).await
             {

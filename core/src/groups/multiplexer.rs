@@ -46,11 +46,11 @@ const DEPARTED_MESSAGE_LEN_MAX: usize = 64 << 10;
 
 /// The receiver of a group's bond events and messages.
 ///
-/// The methods are called in event order, at the latest from the return of
-/// [`BondMultiplexer::join`] and until the return of [`BondMultiplexer::leave`]. They run under the
-/// multiplexer's lock, so they must not block, call the multiplexer, or take a lock that a caller
-/// of the multiplexer holds. An implementation should only enqueue the event and wake a task. A
-/// full queue may drop messages, as links do, but must not drop other events.
+/// The methods are called in event order. Calls can begin before [`BondMultiplexer::join`] returns,
+/// and end when [`BondMultiplexer::leave`] returns. They run under the multiplexer's lock, so they
+/// must not block, call the multiplexer, or take a lock that a caller of the multiplexer holds. An
+/// implementation should only enqueue the event and wake a task. A full queue may drop messages, as
+/// links do, but must not drop other events.
 pub(super) trait BondInbox: Send + Sync + 'static {
     /// Called when a bond with `peer` is established.
     fn bonded(&self, peer: PeerId, may_write: bool);

@@ -177,8 +177,8 @@ impl Groups {
     /// method returns once the creation has begun; wait for [`online`](super::When::online).
     ///
     /// # Errors
-    /// [`OperationRefused::Exists`] if the node belongs to a generation or a member was alive in
-    /// the last 60 s, and [`OperationRefused::NotAMember`] if the node has not joined the group.
+    /// [`OperationRefused::Exists`] if the node belongs to a generation, or if a member was alive
+    /// in the last 60 s. [`OperationRefused::NotAMember`] if the node has not joined the group.
     ///
     /// # Examples
     /// ```no_run
@@ -264,13 +264,15 @@ impl Groups {
     ) -> Result<(), OperationRefused> {
         let skips = self.dispatch_operation(group, operation)?;
         if operation == Operation::Delete {
-            // The members would ignore the deletion.
+            // Check this node's own ticket, because the members ignore a deletion from a node
+            // without a valid one.
             let gate = self.keyring(group).and_then(|it| it.gate);
             if !self.has_tickets(gate.as_ref(), self.0.local).await {
                 return Err(OperationRefused::NotAMember);
             }
-            // The operator picks an arbitrary node. If that node is only waiting for the group, it
-            // must continue like the other waiting nodes.
+            // The operator can send the command to any node. If this node has no generation and is
+            // only waiting for the group, it must keep waiting after the deletion, like the other
+            // waiting nodes.
             let generation = self
                 .status_and_access(group)
                 .and_then(|(it, _)| it.generation);
@@ -325,8 +327,9 @@ impl Groups {
                 Event::Resolve(keep)
             }
             Operation::Skip(wanted) => {
-                // Any other entry may hold an acknowledged write, which a skip would delete at the
-                // next restart.
+                // Only the entry at which the state machine panicked may be skipped. Any other
+                // entry may hold an acknowledged write, which a skip would delete at the next
+                // restart.
                 let has_failed = matches!(
                     status.stopped,
                     Some(Stopped::Poisoned { entry, .. }) if entry == wanted
@@ -395,7 +398,8 @@ impl Groups {
         let Some((departure, status, mut ended)) = previous else {
             return true;
         };
-        // A worker that ends publishes its status before it drops the requests.
+        // The status is up to date after this wait, because a worker that ends publishes its status
+        // before it drops the requests to leave.
         departure.requests.ended().await;
         if !departure.released.is_cancelled() && status.get().stopped.is_none() {
             return false;
@@ -469,8 +473,8 @@ impl Groups {
     /// node.
     fn report_advertised(&self, catalog: &Catalog, co_members: &mut Selection) {
         let mut members = self.members();
-        // A newly joined group must learn of all existing members immediately, or it may be created
-        // a second time.
+        // Clear the cache if a group was newly joined, so that the whole catalog is scanned. The
+        // group must learn of all existing members immediately, or it may be created a second time.
         if members
             .values()
             .any(|membership| membership.is_advertised.is_none())
@@ -483,7 +487,8 @@ impl Groups {
                 .keys()
                 .any(|group| members.contains_key(group))
         });
-        // A peer in the catalog is in few groups, but this node may be in many.
+        // Iterate over the groups of each peer, not over this node's groups. A peer in the catalog
+        // is in few groups, but this node may be in many.
         let groups = co_members.peers().flat_map(PeerEntry::groups);
         let advertised = groups.filter_map(|(group, info)| info.generation.map(|_| *group));
         let advertised: BTreeSet<GroupId> = advertised.collect();

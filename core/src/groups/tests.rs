@@ -155,7 +155,7 @@ fn maximum_size_commands_that_fill_the_queue_wait_for_budget() {
         runtime.run(group.execute(String::new())).map(|it| *it),
         Ok(0)
     );
-    // The length prefix takes four bytes.
+    // The label (8 bytes) and the string's length prefix (4 bytes) count towards the limit.
     let longest = "0".repeat(COMMAND_LEN_MAX - 12);
     let count = BUDGET * COST_UNIT / COMMAND_LEN_MAX;
     let executed = join_all((0..count).map(|_| group.execute(longest.clone())));
@@ -413,7 +413,8 @@ fn restarted_member_is_online_with_all_that_was_acknowledged(config: Config) {
         let published;
         (group, published) = join();
         runtime.run(group.when().online()).expect("still running");
-        // A query would wait until the node has applied the remaining entries.
+        // Read the published value directly. A query would wait until the node has applied the
+        // remaining entries, and so could not detect that it came online too early.
         assert_eq!(published.load(Ordering::Relaxed), acknowledged);
     }
 }

@@ -49,7 +49,7 @@ pub struct GroupStatus {
     /// that have applied the same entries.
     pub commands: u64,
     /// Whether the node knows the leader and has applied all writes that were acknowledged before
-    /// it found that leader. A node first becomes online only once it no longer [awaits a
+    /// it found that leader. A node that has just joined stays offline while it [awaits a
     /// vote](Self::awaits_vote).
     pub is_online: bool,
     /// Whether the node is caught up, but not online yet because the group may need it as a voter.
@@ -180,7 +180,8 @@ impl GroupStatus {
         } else if self.generation.is_none() || self.stopped.is_some() {
             Err(OperationRefused::NotAMember)
         } else if self.has_quorum() && self.waiting.is_none() {
-            // An automatic recovery that waits for confirmation has a leader, and can be forced.
+            // A leader alone is no reason to refuse. An automatic recovery that is waiting for
+            // confirmation also has a leader, and an operator may force that recovery.
             Err(OperationRefused::HasQuorum)
         } else {
             Ok(())

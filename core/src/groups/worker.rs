@@ -176,8 +176,8 @@ impl GroupWorker {
                 _ = timer.until(deadline) => self.handle_timeout(),
                 result = parts.backups.finished() => self.backed_up(result),
                 taken = parts.events.recv_many(&mut batch, EVENTS_PER_TURN_MAX) => {
-                    // The senders of the handles and the bonds are dropped only after `closing` is
-                    // cancelled.
+                    // The queue has no senders left. The handles and the bonds drop their senders
+                    // only after `closing` is cancelled, so the group is already stopping.
                     if taken == 0 {
                         return self.end(Stopped::Left);
                     }
@@ -213,7 +213,8 @@ impl GroupWorker {
         self.parts.machine.handle_timeout(now);
         for call in self.calls.handle_timeout(now) {
             self.parts.machine.handle(now, Input::Cancel(call));
-            // The command may have been sent, so only the group can decide that it timed out.
+            // Do not report the timeout yet. The command may have been sent, so only the group can
+            // decide that it will never be applied.
             if mutant!(self.config(), TimedOutUndecided) {
                 self.calls.ended(call, Outcome::Cancelled);
             }
@@ -438,7 +439,8 @@ impl GroupWorker {
         let waiting = self.wait.update(now, &self.parts.name, is_forming);
         let mut status = self.published.updated(&status, waiting);
         if self.is_unvalidated {
-            // Conditions on the applied index promise that reads see those entries.
+            // Do not advance the published applied index. Reads cannot see an unvalidated state,
+            // but conditions on that index promise that reads see all entries up to it.
             let is_same = status.generation == self.published.generation;
             status.applied = if is_same {
                 self.published.applied
@@ -535,7 +537,8 @@ impl GroupWorker {
     }
 
     fn persist(&mut self, id: WriteId, write: Box<Write>) {
-        // This write may remove the state that the backup is meant to preserve.
+        // Hold the write until the backup is durable, because the write may remove the state that
+        // the backup is meant to preserve.
         if self.parts.backups.is_pending() && !mutant!(self.config(), BackupNotAwaited) {
             self.parts.backups.hold(id, write);
             return;
@@ -652,7 +655,8 @@ impl GroupWorker {
 
     fn end(&mut self, reason: Stopped) -> WorkerExit {
         self.has_ended = true;
-        // A node leaves its in-memory groups when it shuts down, but the cause is the shutdown.
+        // A node leaves its in-memory groups when it shuts down. Report the shutdown as the reason
+        // in that case.
         let is_volatile = self.config().storage == consensus::StorageClass::Volatile;
         let reason = match reason {
             Stopped::Left if is_volatile && self.parts.shutdown.is_cancelled() => Stopped::ShutDown,
@@ -661,7 +665,8 @@ impl GroupWorker {
         self.log.stopped(&reason);
         self.leadership.end(observer::Outcome::Ok);
         if !matches!(reason, Stopped::Storage(_)) {
-            // The store completes the submitted writes before it closes.
+            // Release the events that wait for submitted writes, because the store completes those
+            // writes before it closes.
             for event in self.parts.machine.take_held_events(self.written) {
                 self.event(event);
             }
@@ -706,10 +711,10 @@ impl GroupWorker {
 }
 
 impl Drop for GroupWorker {
-    /// Cleans up after a worker that ends early, because it panicked or because its task was
-    /// cancelled during a shutdown whose departure took too long. Pending callers must not wait
-    /// forever, and the other members must not consider the worker alive. The node may join the
-    /// group again.
+    /// Cleans up after a worker that ends early. This happens if the worker panics, or if a
+    /// shutdown cancels its task because leaving the group took too long. Pending callers must not
+    /// wait forever, and the other members must not consider the worker alive. The node may join
+    /// the group again.
     fn drop(&mut self) {
         if self.has_ended {
             return;

@@ -66,6 +66,7 @@ impl LeaseTasks {
             deadline: task.deadline.clone(),
             requests: BTreeMap::new(),
             leases: BTreeMap::new(),
+            close_waiters: Vec::new(),
             error: stopped(Stopped::ShutDown),
         };
         self.tasks
@@ -93,6 +94,8 @@ enum Input {
     /// A request with its encoded size.
     Acquire(LeaseRequest, usize, AcquireReply),
     Release(ClaimId),
+    /// Releases all leases. The sender is dropped when that is complete.
+    Close(oneshot::Sender<()>),
 }
 
 /// Connects the application's handles and leases to the task.
@@ -107,6 +110,13 @@ pub(super) struct LeaseTaskHandle {
 }
 
 impl LeaseTaskHandle {
+    /// Ends all leases and requests, and waits until their keys have been released.
+    pub(super) async fn close(&self) {
+        let (sender, closed) = oneshot::channel();
+        let _ = self.inputs.send(Input::Close(sender));
+        let _ = closed.await;
+    }
+
     /// Requests a key, and withdraws the request if the future is dropped.
     pub(super) async fn acquire(
         self: &Arc<Self>,
@@ -186,6 +196,7 @@ struct LeaseDriver<K: Key, V: Value> {
     deadline: Arc<Mutex<Moment>>,
     requests: BTreeMap<ClaimId, AcquireReply>,
     leases: BTreeMap<ClaimId, (watch::Sender<LeaseState>, u64, Span)>,
+    close_waiters: Vec<oneshot::Sender<()>>,
     /// The error for requests that fail.
     error: LeaseError,
 }
@@ -244,7 +255,7 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
                         while let Ok(input) = inputs.try_recv() {
                             self.handle(input);
                         }
-                        None
+                        (!self.close_waiters.is_empty()).then_some(Stopped::Left)
                     }
                     None => Some(Stopped::Left),
                 },
@@ -285,6 +296,7 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
                 }
                 self.client.release(claim);
             }
+            Input::Close(waiter) => self.close_waiters.push(waiter),
         }
     }
 

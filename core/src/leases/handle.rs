@@ -16,14 +16,15 @@ use super::lease::Lease;
 use crate::Network;
 use crate::collections::kinds::TypedLeases;
 use crate::collections::{CollectionBuilder, CollectionConfig, OpenError, WriteError, Writer};
-use crate::groups::{CommandError, GroupStatus, Stopped, When};
+use crate::groups::{CommandError, GroupStatus, LeaveError, Stopped, When};
 
 const TTL_MIN: Duration = Duration::from_millis(100);
 
 /// A set of keys, each of which is held by at most one node at a time. See the [module](super).
 ///
-/// Clones share their state. The node leaves the underlying group when the last clone and the last
-/// lease have been dropped. The leases can then be opened again immediately.
+/// Clones share their state. The leases are closed when the last clone and the last lease have been
+/// dropped, and can then be opened again immediately. A node remains a member of durable leases
+/// until it calls [`leave`](Self::leave).
 ///
 /// # Examples
 /// ```no_run
@@ -318,6 +319,30 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// ```
     pub fn updated(&self) -> impl Future<Output = Result<(), Stopped>> + Clone + use<K, V> {
         self.table.when().updated()
+    }
+
+    /// Releases this node's leases, leaves the underlying group permanently, and deletes this node's
+    /// copy. All handles on this node stop working.
+    ///
+    /// # Errors
+    /// Fails if this node has the last durable copy, or if the remaining voters would lack a
+    /// reachable majority. The leases are released in any case, and the call can be repeated.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the leases are still released. Call `leave` again to make sure
+    /// that the node leaves the group.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Leases;
+    /// # async fn example(locks: Leases<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// // This node is being decommissioned.
+    /// locks.leave().await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn leave(&self) -> Result<(), LeaveError> {
+        self.task.close().await;
+        self.table.leave().await
     }
 
     /// Returns the status of the underlying group, such as its leader and whether it has a quorum.

@@ -43,7 +43,8 @@ impl<K> Lease<K> {
         &self.key
     }
 
-    /// Returns the fencing token, which is higher than that of every earlier holder of the key.
+    /// Returns the fencing token, which is higher than that of every earlier holder of the key in
+    /// the same [generation](crate::groups::Generation) of the group.
     ///
     /// # Examples
     /// ```no_run
@@ -63,7 +64,8 @@ impl<K> Lease<K> {
     ///
     /// This method checks both the monotonic clock and the wall clock, so it is correct after the
     /// machine has been suspended. A lease can therefore be lost if the wall clock jumps forward by
-    /// more than two thirds of the TTL.
+    /// more than two thirds of the TTL. After a forced recovery or a split brain, a node in another
+    /// [generation](crate::groups::Generation) of the group may hold the same key.
     ///
     /// # Examples
     /// ```no_run

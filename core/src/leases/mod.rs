@@ -25,11 +25,15 @@
 //!
 //! # Guarantees
 //! - **Mutual exclusion.** At most one lease for a key [is held](Lease::is_held) at a time, unless
-//!   one clock runs 25 % faster than another or a forced recovery has lost acknowledged writes.
+//!   one clock runs 25 % faster than another.
 //! - **Fairness.** Waiters receive a key in the order in which the group committed their requests.
 //! - **Fencing.** Each holder of a key has a higher [token](Lease::token) than all earlier holders.
 //!   A process can be paused between checking `is_held` and writing, so pass the token with each
 //!   write and let the storage system reject lower ones.
+//!
+//! These guarantees hold within one [generation](crate::groups::Generation) of the group. A forced
+//! recovery or a split brain creates another generation, which may grant a key that is still held
+//! in the first. Across generations, the order of tokens depends on the nodes' wall clocks.
 //!
 //! Restoring a backup into a running group changes no holder and never lowers a token. If all state
 //! has been lost, new tokens start at the wall clock in microseconds, or at the [configured

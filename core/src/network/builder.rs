@@ -149,8 +149,8 @@ impl NetworkBuilder {
     /// Sets the node's private key like [`with_secret_key`](Self::with_secret_key), and declares
     /// that no node has used the key before.
     ///
-    /// No other node can have listed a new key, so the node may skip the [bootstrap
-    /// wait](Self::with_bootstrap_wait).
+    /// A new key cannot be in the bootstrap list of any other node, so this node may skip the
+    /// [bootstrap wait](Self::with_bootstrap_wait).
     pub fn with_new_secret_key(mut self, key: impl Into<SecretKey>) -> Self {
         self = self.with_secret_key(key);
         self.is_key_new = true;
@@ -248,12 +248,14 @@ impl NetworkBuilder {
         self
     }
 
-    /// Sets how long bootstrap peers that all start without stored state wait for the members of
-    /// existing groups to reconnect, before they allow a group to be created.
+    /// Sets the bootstrap wait. If all bootstrap peers start without stored state, they wait this
+    /// long before they allow a group to be created, so that the members of existing groups can
+    /// reconnect.
     ///
     /// The default is 15 s, or 45 s if the node is listed by a DNS name, or 2 s if the node listens
-    /// only on loopback. A node does not wait by default if no member can have listed it before,
-    /// which requires a generated key and either an ephemeral port or a network without a secret.
+    /// only on loopback. By default, a node does not wait if it cannot be in the bootstrap list of
+    /// an existing member. That is the case if its key is newly generated and, in addition, its
+    /// port is ephemeral or the network has no secret.
     ///
     /// Set the wait to zero if the bootstrap list covers every member. Otherwise, a wait that is
     /// too short can create a second generation of a group after all bootstrap peers have
@@ -286,8 +288,8 @@ impl NetworkBuilder {
 
     /// Disables local discovery using multicast DNS (mDNS).
     ///
-    /// By default, a node uses mDNS if it has no bootstrap peers, or one without an address. It
-    /// advertises its id and addresses only on the networks of its [listen
+    /// By default, a node uses mDNS if it has no bootstrap peers, or if one of them has no address.
+    /// The node advertises its id and addresses only on the networks of its [listen
     /// addresses](Self::with_addresses), and treats responses only as hints of which nodes to dial.
     ///
     /// A node without bootstrap peers searches for 2 s before it creates a group, so that nodes
@@ -303,8 +305,8 @@ impl NetworkBuilder {
     /// Nodes can then find each other across the internet using only the network name and secret.
     /// The node publishes an encrypted record under a key that is derived from both. Without a
     /// [secret](Self::with_network_secret), any host that knows the name can read and write the
-    /// record. The record contains the node's addresses, and the public IP address that DHT nodes
-    /// observe combined with the node's listen port.
+    /// record. The record contains the node's addresses. It also contains the node's public IP
+    /// address, as DHT nodes observe it, with the node's listen port.
     ///
     /// Discovery through the DHT takes several seconds, so a node without bootstrap peers searches
     /// for 16 s before it creates a group. The node participates in the DHT using a dedicated UDP

@@ -365,8 +365,8 @@ impl Network {
     ///
     /// This node must be a [named operator](NetworkBuilder::with_operators) of the peer. If the
     /// peer names no operators, this node must have the [credentials](GroupCredentials) of a
-    /// writer. `group` is either a `GroupCredentials` or a group id, which uses this node's own
-    /// keys if it has joined the group.
+    /// writer. `group` is either a `GroupCredentials` or a group id. With a group id, this node
+    /// uses its own keys for the group if it has joined the group.
     ///
     /// The method returns once the peer has started the operation. Use [`inspect`](Self::inspect)
     /// to observe the result.
@@ -440,8 +440,8 @@ impl Network {
     /// sent so far.
     ///
     /// # Errors
-    /// The errors of [`verify_member`](Self::verify_member), and [`OperationError::Backup`] if the
-    /// restore fails. After [`OperationError::Link`], the restore may have taken effect.
+    /// Returns the errors of [`verify_member`](Self::verify_member), and [`OperationError::Backup`]
+    /// if the restore fails. After [`OperationError::Link`], the restore may have taken effect.
     ///
     /// # Cancel safety
     /// If the future is dropped, the restore may still take effect.
@@ -461,15 +461,15 @@ impl Network {
     /// The reader receives the peer's current contents. If `watch` is set, it then receives every
     /// change. The read is local to the peer, so it is not linearizable.
     ///
-    /// This node must prove what any reader proves: the group key and the group's tickets. It needs
-    /// no write key, and being a named operator has no effect. The peer must prove that it could
-    /// write to the collection. [`inspect`](Self::inspect) returns the groups of a peer.
+    /// This node needs the same credentials as any reader: the group key and the group's tickets.
+    /// It needs no write key, and being a named operator has no effect. The peer must prove that it
+    /// could write to the collection. [`inspect`](Self::inspect) returns the groups of a peer.
     ///
     /// # Errors
-    /// [`OperationError::Refused`] if a credential is missing, the group is not a collection or the
-    /// peer lacks the write key. [`OperationError::Unauthenticated`] if the peer's proof is
-    /// invalid, and [`OperationError::Link`] if the connection fails or the peer does not answer
-    /// within 10 s.
+    /// Returns [`OperationError::Refused`] if a credential is missing, the group is not a
+    /// collection or the peer lacks the write key. Returns [`OperationError::Unauthenticated`] if
+    /// the peer's proof is invalid, and [`OperationError::Link`] if the connection fails or the
+    /// peer does not answer within 10 s.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
@@ -577,9 +577,9 @@ struct Supervisor {
 
 impl Supervisor {
     async fn shut_down(self) {
-        // Streams and calls end first, because their consumers must receive everything before they
-        // learn of the departure, and running calls may still use leases and groups. Each step has
-        // a deadline, so that an unresponsive peer cannot prevent the later steps.
+        // Streams and calls end first. Consumers must receive all queued messages before they learn
+        // of the departure, and running calls may still use leases and groups. Each step has a
+        // deadline, so that an unresponsive peer cannot prevent the later steps.
         let begun = self.tasks.runtime().now();
         let at = |fifteenths| begun + self.departure_window * fifteenths / 15;
         let after =

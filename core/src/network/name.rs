@@ -40,7 +40,8 @@ impl Naming {
             Self::Default => {
                 let mut ports = bound.iter().map(SocketAddr::port);
                 let port = ports.find(|port| requested.iter().any(|it| it.port() == *port))?;
-                // A shared name would make unrelated processes look like restarts of each other.
+                // Ignore placeholder host names, which many machines share. Unrelated processes
+                // with the same name would look like restarts of each other.
                 let host = host_name.filter(|host| !is_placeholder(host))?;
                 let name = format!("{host}:{port}");
                 is_valid_node_name(&name).then(|| name.into())

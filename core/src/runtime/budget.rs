@@ -11,8 +11,8 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 ///
 /// A reservation always succeeds. If it exceeds the limit of its owner, the oldest reservations of
 /// that owner are evicted. If it exceeds the total limit, the owner with the highest cost loses its
-/// oldest reservations. An attacker therefore displaces mostly itself, and cannot lock others out
-/// by filling the budget first.
+/// oldest reservations. An attacker therefore mostly evicts its own reservations, and cannot lock
+/// others out by filling the budget first.
 #[derive(Clone, Debug)]
 #[doc(hidden)]
 pub struct Budget<K>(Arc<Mutex<BudgetState<K>>>);

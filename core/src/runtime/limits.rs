@@ -2,6 +2,14 @@
 //!
 //! The QUIC transport and the simulator's transport both read these values, so that an application
 //! meets the same limits in a simulation as in production.
+//!
+//! # Examples
+//! ```
+//! use smalti::backend::runtime::limits::{STREAM_WINDOW, connection_window_for};
+//!
+//! // The connection window covers 16 unread streams of 1 MiB twice.
+//! assert_eq!(connection_window_for(16, STREAM_WINDOW), 32 << 20);
+//! ```
 
 use smalti_base::time::Duration;
 
@@ -34,10 +42,11 @@ pub const SEND_WINDOW: u32 = 1 << 20;
 
 /// Returns the connection window that a receiver requires while it has opened `streams` streams.
 ///
-/// An application may leave any number of its replies or subscriptions unread. The window covers
-/// all of them, so that they cannot stall another stream. It covers them twice, because a receiver
-/// returns credit only in batches. Streams that the peer opens do not raise the window, so a peer
-/// cannot make a node buffer more by opening streams.
+/// An application may leave any number of its replies or subscriptions unread. The connection
+/// window includes the stream window of each of them, so that unread streams cannot stall another
+/// stream. Each stream window is counted twice, because a receiver returns flow-control credit only
+/// in batches. Streams that the peer opens do not raise the window, so a peer cannot make a node
+/// buffer more by opening streams.
 #[must_use]
 pub const fn connection_window_for(streams: usize, stream_window: u32) -> u64 {
     2 * streams.next_power_of_two() as u64 * stream_window as u64

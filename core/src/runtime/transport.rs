@@ -39,9 +39,9 @@ pub trait Endpoint: Send + Sync + 'static {
     /// that responds is accepted.
     ///
     /// Success means that the peer has proved its key and supports the protocol. It does not mean
-    /// that the peer has admitted this node, because the dialer completes a TLS 1.3 handshake
-    /// first. If `peer` is `None`, the caller must verify by other means that the peer belongs to
-    /// its network.
+    /// that the peer has admitted this node, because in TLS 1.3 the dialer completes the handshake
+    /// before the acceptor does. If `peer` is `None`, the caller must verify by other means that
+    /// the peer belongs to its network.
     ///
     /// # Errors
     /// Returns a [`DialError`] if the peer is unreachable, has another id or rejects the handshake.

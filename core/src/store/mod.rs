@@ -27,9 +27,9 @@ use self::write_queue::{StoreRequest, WriteQueue};
 use super::meters::HistogramSnapshot;
 use crate::task::Tasks;
 
-/// A callback that receives a group's last durable write after each sync, which implies that all
-/// earlier writes are durable. If the store fails, it is called once with the error. It must not
-/// block or call the store.
+/// A callback that receives the id of a group's last durable write after each sync. All earlier
+/// writes of the group are then durable too. If the store fails, the callback is called once with
+/// the error. It must not block or call the store.
 pub(crate) type DurabilityCallback = Box<dyn Fn(Result<WriteId, StorageError>) + Send + Sync>;
 
 /// A cloneable handle to the node's store.
@@ -65,8 +65,9 @@ impl Store {
     /// more for writes that are in flight at that time.
     ///
     /// # Errors
-    /// Fails if the state cannot be read, which closes the store, or if the group is already open,
-    /// which does not. Returns [`StorageError::Closed`] if the store is closed.
+    /// Fails if the state cannot be read, which also closes the store. Fails if the group is
+    /// already open, in which case the store stays open. Returns [`StorageError::Closed`] if the
+    /// store is closed.
     ///
     /// # Cancel safety
     /// This method is cancel safe. If the future is dropped, the group is closed again.

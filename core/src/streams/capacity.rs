@@ -16,7 +16,8 @@ pub(super) const SMALL_MESSAGE_LEN: usize = 1_024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Capacity {
     messages: u64,
-    /// The size below which the queue accepts more messages than `messages`.
+    /// While the queue holds fewer bytes than this, it accepts messages beyond the `messages`
+    /// limit.
     bytes: usize,
 }
 

@@ -279,7 +279,8 @@ impl Streams {
             let (opened, reason) = (archive.opened(), "history files to open");
             let opened = self.0.tasks.timeout(ADMISSION_TIMEOUT, reason, opened);
             if opened.await.is_none() {
-                // Make the consumer retry, so that it does not miss the history.
+                // The files are not open yet. Reset the stream so that the consumer retries,
+                // because accepting it now would skip the history.
                 request.reply_writer.send.reset(CloseCode::TIMED_OUT);
                 return;
             }

@@ -50,9 +50,9 @@ const SEND_BATCH_LEN: usize = 256;
 ///
 /// A producer implements [`Sink`]. Sending waits while the producer is
 /// [offline](ProducerBuilder::online_when) or its queue is full, whereas
-/// [`try_send`](Self::try_send) returns an error. If the producer is offline and the only known
-/// consumers have an incompatible type, both fail with an error that describes the difference, and
-/// can be retried.
+/// [`try_send`](Self::try_send) returns an error. There is one exception: if the producer is
+/// offline and all known consumers have an incompatible type, sending also fails instead of
+/// waiting. The error describes the schema difference, and the send can be retried.
 ///
 /// Clones are handles to the same producer. Messages sent through one handle arrive in order. They
 /// are transmitted automatically, so flushing has no effect.
@@ -761,8 +761,8 @@ impl Streams {
         let generation = registry.generations;
         registry.generations += 1;
         let stored = self.stored::<D>(history.as_ref(), &registry)?;
-        // Update the catalog entry under the registry's lock, so that both change in the same
-        // order.
+        // Update the catalog entry under the registry's lock, so that the entry and the registry
+        // change in the same order.
         let change = LocalChange::SetStream(stream, StreamInfo { schema });
         match self.0.discovery.change(change) {
             Ok(()) => {}

@@ -380,11 +380,13 @@ impl ProducerWorker {
     /// Returns the bytes that the transport has accepted for each node, excluding consumers that
     /// are reading from the history.
     ///
-    /// Progress is measured in bytes instead of segments, because a batch is taken immediately but
-    /// may take a long time to write. It is measured per node, because a node's consumers share a
-    /// connection and QUIC gives the send window to the first writer that asks. One consumer can
-    /// therefore receive nothing for seconds while the others use the whole window. If that
-    /// consumer really blocks the queue, the others run out of messages.
+    /// Lag detection uses these counts as its measure of progress. It counts bytes instead of
+    /// segments, because a writer takes a batch immediately but may need a long time to write it.
+    /// It counts per node, because a node's consumers share a connection, and QUIC gives the send
+    /// window to the first writer that asks. A healthy consumer can therefore receive nothing for
+    /// seconds while the node's other consumers use the whole window. A consumer that really blocks
+    /// the queue is still detected: the other consumers run out of messages, and the node's count
+    /// stops growing.
     fn bytes_sent_by_node(&self) -> BTreeMap<PeerId, u64> {
         let mut bytes_sent = BTreeMap::new();
         for id in self.core.fanout.queued() {

@@ -34,8 +34,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The approximate ratio of a decoded schema's memory use to its encoded size.
 const SCHEMA_COST: usize = 8;
 
-/// The maximum number of buffered bytes that still reference their network packets. Packets may
-/// also contain much data of other streams, so further segments are copied out of them.
+/// The maximum number of buffered bytes that may still reference the network packets in which they
+/// arrived. Further segments are copied, because a reference keeps the whole packet in memory,
+/// including the data of other streams.
 const IN_PACKETS_MAX: usize = 2 << 20;
 
 /// The maximum plausible latency of a message.
@@ -331,7 +332,8 @@ impl SubscriptionReader {
     }
 
     /// Checks the producer's schema and sends the result. If the schema is incompatible, the
-    /// producer replies again only when it ends or already tracks too many incompatible consumers.
+    /// producer normally sends no further reply. It replies only when it ends, or if it already
+    /// tracks too many incompatible consumers.
     async fn check_schema(
         &self,
         schema: &[u8],

@@ -282,7 +282,8 @@ async fn follow<D: Datum, S: Fold<D>>(
         } else if delivery.segment.is_empty() {
             continue;
         }
-        // The snapshot already includes the messages of earlier subscriptions.
+        // Fold only the messages of the subscription that delivered the current snapshot. The
+        // snapshot already includes the messages of earlier subscriptions.
         if begun
             .get(&from.peer)
             .is_some_and(|it| Arc::ptr_eq(it, from))

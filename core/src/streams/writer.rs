@@ -163,8 +163,9 @@ pub(super) async fn serve(request: SubscriptionRequest, subscription: AcceptedSu
         },
     }
     if !is_acknowledged {
-        // The producer does not wait for this consumer. Hold the connection, which would otherwise
-        // be closed as unused and lose the buffered data.
+        // The consumer has not acknowledged all data, but the producer does not wait for it. Hold
+        // the connection in a separate task. Otherwise the connection would be closed as unused,
+        // and the buffered data would be lost.
         let tasks = subscription.tasks.clone();
         subscription.tasks.spawn("stream linger", async move {
             let taken = poll_fn(|cx| reply_writer.send.poll_stopped(cx));
@@ -303,7 +304,8 @@ impl SubscriptionSender<'_> {
                     .poll_take(cx, subscription.id, limit, &mut chunks)
                 {
                     Poll::Ready(taken) => Poll::Ready(Ok(taken)),
-                    // An idle writer can detect only in this way that the consumer has left.
+                    // An idle writer has no write that could fail, so it polls the stream to detect
+                    // that the consumer has left.
                     Poll::Pending => self.send.poll_stopped(cx).map(|it| Err(left(it))),
                 }
             });

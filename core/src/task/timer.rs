@@ -6,7 +6,8 @@ use smalti_base::time::Instant;
 
 use crate::runtime::{BoxFuture, Clock};
 
-/// A timer that re-arms the runtime's timer early only if the deadline moves to an earlier time.
+/// A timer whose deadline is cheap to postpone. It re-arms the runtime's timer only if the deadline
+/// moves to an earlier time, or if the runtime's timer fires before the current deadline.
 ///
 /// Most messages postpone a deadline. Re-arming for each message would cost an allocation and a
 /// lock, and could wake the timer thread.

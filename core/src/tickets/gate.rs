@@ -130,7 +130,8 @@ impl Gate {
         self.decision(peer) == Some(true)
     }
 
-    /// Returns whether `peer` is admitted, given the `version` of its tickets from its request
+    /// Returns whether `peer` is admitted. `version` is the version of the peer's tickets, which
+    /// the peer sent with its request
     /// ([`Discovery::ticket_version`](crate::discovery::Discovery::ticket_version)).
     ///
     /// A ticket is announced by gossip, so a request can overtake the announcement. This method

@@ -159,7 +159,9 @@ impl MachineHost for TicketWorker {
                 Input::Closed(gate)
             }
             Event::Wanted(gate, peer) => {
-                // The request can overtake the notification of a ticket that was added before it.
+                // If this node has just added a ticket, its own request can arrive before the
+                // catalog notification. Refresh the catalog so that the decision uses the new
+                // ticket.
                 if peer == self.discovery.local_id() {
                     self.refresh_catalog();
                 }

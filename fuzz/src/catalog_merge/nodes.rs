@@ -19,7 +19,8 @@ use super::pool::{PURGE_AFTER, WALL};
 
 /// The name of the network that all nodes join.
 pub(super) const NETWORK: &str = "fuzz";
-/// The time within which a node outranks a higher entry that it has received under its own id.
+/// The time that a node may take to supersede an entry that it has received under its own id, if
+/// that entry has higher precedence than its current one.
 pub(super) const RAISE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The peer that all gossip comes from.
@@ -73,7 +74,8 @@ pub(super) fn synchronise(
 ) -> Vec<SyncMessage> {
     let peer = PeerAddr::new(acceptor.id, [([10, 0, 0, 1], 4433).into()]);
     let (request, command) = (RequestId(0), Command::SyncWith(peer));
-    // This session must stay open, although `offline` closes all others.
+    // The `offline` responder closes every session. Disable it for this input, so that the new
+    // session stays open.
     dialer.driver.responder = |_| None;
     let outputs = dialer.driver.input(Input::Request { request, command });
     dialer.driver.responder = offline;

@@ -73,7 +73,8 @@ pub(super) fn decoded(
 pub(super) fn mutated(packet: &Packet, script: &mut Script<'_>) -> Option<Packet> {
     let mut bytes = encode(&packet.envelope).expect("the envelope can be encoded");
     for _ in 0..=script.below(3) {
-        // The ids at the start make up most of an envelope, and the message is at the end.
+        // Count the offset from the end, where the message is. Most of an envelope consists of the
+        // ids at its start.
         let back = 1 + usize::from(script.byte());
         let at = bytes.len().saturating_sub(back);
         bytes[at] ^= script.byte();

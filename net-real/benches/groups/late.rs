@@ -15,7 +15,8 @@ const COMMANDS: u64 = 1_000_000;
 /// The number of late members. Each member leaves before the next one joins.
 const LATE: usize = 20;
 
-/// Returns each late member's time from node start until it reaches the prior commit index.
+/// Returns the time that each late member takes to catch up. It is measured from the start of the
+/// member's node until the member reaches the commit index that the leader had at that start.
 pub(crate) fn members() -> Vec<Duration> {
     let scratch = Scratch::new();
     runtime(2).block_on(async {

@@ -34,7 +34,8 @@ pub(crate) struct Arguments {
     #[command(subcommand)]
     pub(crate) command: Command,
 
-    // The previous names of two options. They are declared so that their variables are not ignored.
+    // The previous names of two options. They are still declared, so that setting their environment
+    // variables causes an error instead of being ignored.
     #[arg(long, short, env = "SMALTI_SECRET", global = true, hide = true)]
     secret: Option<OsString>,
     #[arg(long, env = "SMALTI_OPERATOR_SECRET", global = true, hide = true)]

@@ -60,8 +60,9 @@ impl Engine {
         for record in self.check_disk(read, OPENING)? {
             // Records with lower numbers were already checkpointed.
             if record.number > self.commits {
-                // The journal restarts only after a checkpoint is durable, so a gap means
-                // corruption.
+                // Commit numbers must be consecutive. The journal is overwritten only after a
+                // checkpoint has made its records durable in the database, so a missing commit
+                // means corruption.
                 if record.number > self.commits + 1 {
                     return Err(self.file.damaged(format!(
                         "its journal continues with commit {}, but its database ends at commit {}",
@@ -79,7 +80,7 @@ impl Engine {
         let database = guard(&file.description, OPENING, backend.first_error(), || {
             let mut builder = Database::builder();
             builder.set_cache_size(CACHE_BYTES);
-            // redb does not verify pages on later reads.
+            // Verify all pages now, because redb does not verify them on later reads.
             builder.set_check_integrity_on_open(true);
             Ok(builder.create_with_backend(backend.clone())?)
         })?;

@@ -169,8 +169,8 @@ impl StoreFile {
     /// Reads the whole file, writes it back and syncs it.
     ///
     /// After a failed fsync, the operating system keeps returning the unwritten data from its
-    /// cache, and no later fsync writes it. No new write may depend on that data before the file is
-    /// rewritten.
+    /// cache, and no later fsync writes that data to disk. Rewriting the file makes the data
+    /// durable. This must happen before any new write that depends on the data.
     pub(super) fn rewrite(&self) -> io::Result<()> {
         let mut left = self.file.len()?;
         let mut at = 0;

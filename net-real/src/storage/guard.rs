@@ -28,8 +28,9 @@ impl FirstError {
 /// Runs `call`, which calls redb, and catches any panic. `subject` and `doing` provide context for
 /// errors.
 ///
-/// Values owned by `call` are dropped if it panics. A transaction must therefore be borrowed.
-/// Otherwise its destructor could panic during unwinding, which aborts the process.
+/// `call` must borrow a transaction and never own it. If `call` panics, the values that it owns are
+/// dropped during unwinding. A transaction's destructor could then panic too, which would abort the
+/// process.
 pub(super) fn guard<T>(
     subject: &str,
     doing: &'static str,

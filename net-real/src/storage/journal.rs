@@ -20,8 +20,8 @@ use smalti_core::runtime::DiskFile;
 
 use super::rows::{Step, TableId};
 
-/// The size of the journal, in bytes. It holds more than a hundred small commits, and is small
-/// enough that a load, which replays all pending steps, stays fast.
+/// The size of the journal, in bytes. It holds more than a hundred small commits. A larger journal
+/// would slow down loading a group, because each load replays all pending steps.
 pub(super) const JOURNAL_LEN: u64 = 256 << 10;
 /// The maximum size of a record. A larger commit is not worth writing twice, and goes directly to
 /// the database.

@@ -7,8 +7,8 @@
 //!
 //! - The header identifies the file as a store and contains the format version.
 //! - The journal contains the commits that are not yet in the database (`journal.rs`). The first
-//!   invalid record ends the journal. Either that commit was never durable, or the commit marker
-//!   reveals that it was.
+//!   invalid record ends the journal. That record is either a commit that never became durable, or
+//!   a durable commit that was corrupted later. The commit marker distinguishes the two cases.
 //! - A commit marker records the number of durable commits. It is written after each fsync and is
 //!   not synced separately. If the last commit fails its checksums, both redb and the journal
 //!   assume a torn write and roll back to the previous commit. Without the marker, they would
@@ -16,10 +16,10 @@
 //!   for Consensus-Based Storage, FAST 2018). With the marker, such corruption is detected and
 //!   reported. The only undetectable case is a corrupt last commit whose marker was also lost in a
 //!   power failure.
-//! - The marker also records whether the store was closed cleanly. A store that was not may have
-//!   ended with a failed fsync, after which the operating system returns data that will never reach
-//!   the disk (Rebello et al., Can Applications Recover from fsync Failures?, ATC 2020). Such a
-//!   file is therefore rewritten completely before it is used.
+//! - The marker also records whether the store was closed cleanly. If it was not, its last fsync
+//!   may have failed. After such a failure, the operating system returns data that will never reach
+//!   the disk (Rebello et al., Can Applications Recover from fsync Failures?, ATC 2020). The file
+//!   is therefore rewritten completely before it is used.
 //! - When the store is opened, redb verifies the checksums of all pages and recovers from any
 //!   crash. Its writes are buffered until the whole store has been validated (`backend.rs`), so a
 //!   corrupt file is not modified.
@@ -65,8 +65,9 @@ pub fn open_directory(
     fresh: impl FnOnce() -> SecretKey,
 ) -> Result<OpenStore, StorageError> {
     let has_network_file = network_file::belongs_to(&**disk, network)?;
-    // The network file is written after the store is created, so the store has been lost. A node
-    // that created a new store would forget its votes.
+    // The network file is written only after the store has been created. If the network file exists
+    // without a store, the store has been lost. Do not create a new store, because the node would
+    // forget its Raft votes.
     if has_network_file && file::StoreFile::open(&**disk)?.is_none() {
         return Err(StorageError::Missing {
             subject: format!("{} in {}", file::NAME, disk.describe()),

@@ -147,8 +147,8 @@ impl RedbStorage {
     fn buffer_write(&mut self, group: &GroupId, write: &Write) -> Result<(), StorageError> {
         let known = self.groups.get(group).map(|known| known.head.hard_state);
         let Some(hard_state) = write.hard_state.or(known) else {
-            // The first write of a group must have a hard state. The log metadata reports the
-            // error.
+            // The first write of a group must have a hard state, and this write has none. Applying
+            // it to empty log metadata returns the appropriate error.
             return LogMetadata::default().apply(write);
         };
         let StoredGroup { head, log_metadata } =

@@ -88,7 +88,8 @@ pub(super) struct GroupHead {
     pub(super) log: Option<(Index, Index)>,
     /// The index of the snapshot, whose chunks are in `slot`.
     pub(super) snapshot: Option<Index>,
-    /// The slot, out of two, that holds the snapshot's chunks. Staged chunks go to the other slot.
+    /// Which of the two slots holds the chunks of the current snapshot. The chunks of the next
+    /// snapshot are staged in the other slot.
     pub(super) slot: bool,
 }
 

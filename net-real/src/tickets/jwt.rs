@@ -18,9 +18,10 @@ use super::token::{Claims, Token, time};
 /// By default, a token is accepted if it is signed by a trusted key, has an expiration time that
 /// has not passed, has no audience, and is bound to the node that presents it.
 ///
-/// A token is bound to a node if its confirmation claim (`cnf: {"kid": ..}`, RFC 7800) contains the
-/// node's id or, without that claim, if its subject (`sub`) is the node's id. Other nodes therefore
-/// cannot use a copy. [`JwtTicketBuilder`](super::JwtTicketBuilder) issues bound tokens.
+/// A token is bound to the node whose id is in its confirmation claim (`cnf: {"kid": ..}`, RFC
+/// 7800). A token without that claim is bound to the node whose id is its subject (`sub`). Other
+/// nodes therefore cannot use a copy. [`JwtTicketBuilder`](super::JwtTicketBuilder) issues bound
+/// tokens.
 ///
 /// # Examples
 /// ```no_run

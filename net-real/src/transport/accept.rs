@@ -18,8 +18,9 @@ pub(super) const INCOMING_MAX: usize = 1_024;
 /// The maximum number of bytes buffered for each of these dialers.
 pub(super) const INCOMING_BYTES_MAX: u64 = 8 * 1_024;
 
-/// The number of concurrent handshakes from which a dialer must first validate its address with a
-/// Retry packet (RFC 9000, section 8.1). A forged address can therefore never evict a handshake.
+/// Once this many handshakes are in progress, a new dialer must first validate its address with a
+/// Retry packet (RFC 9000, section 8.1). A dialer with a forged address cannot do so, and can
+/// therefore never cause the eviction of a handshake.
 const UNVALIDATED_MAX: usize = 64;
 
 /// A handshake in progress, which resolves to `None` if it fails.
@@ -28,7 +29,8 @@ type Handshake = BoxFuture<'static, Option<(quinn::Connection, Alpn)>>;
 /// The handshakes in progress. Quinn drives them, and the acceptor only awaits their results.
 pub(super) struct Acceptor {
     handshakes: tokio::sync::Mutex<FuturesUnordered<Handshake>>,
-    /// The handshakes of each validated source. All others count as the source `None`.
+    /// Tracks the handshakes of each validated source address. All handshakes from unvalidated
+    /// addresses share the source `None`.
     budget: Budget<Option<SourceIp>>,
     evicted: Arc<AtomicU64>,
 }

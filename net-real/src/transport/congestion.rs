@@ -2,8 +2,9 @@
 //!
 //! Quinn holds back even the `CONNECTION_CLOSE` frame while the congestion window is full and data
 //! is queued. Once a connection is closed, acknowledgements no longer open the window. A sender at
-//! full speed could therefore never notify its peer that it is closing, or why. Closing opens the
-//! window first, after which only one more packet is sent.
+//! full speed could therefore never notify its peer that it is closing, or why. To prevent this,
+//! the controller opens the window just before the connection closes. Only one more packet is sent
+//! after that.
 
 use std::any::Any;
 use std::sync::Arc;

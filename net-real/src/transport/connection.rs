@@ -34,7 +34,8 @@ pub(super) struct QuicConnection {
     accepted: Arc<HalfCounter>,
     /// Counts the receiving halves of the streams that this end has opened.
     opened: Arc<HalfCounter>,
-    /// The peer's current limit of open streams, or zero before its admission.
+    /// The number of streams that the peer may currently have open. It is zero until the peer is
+    /// admitted.
     streams_permitted: AtomicU32,
     initial_streams: u32,
     streams_max: u32,
@@ -162,7 +163,8 @@ impl Connection for QuicConnection {
     }
 
     fn drain_time(&self) -> Duration {
-        // Quinn frees buffer space only when a whole write is acknowledged, and sends the writes of
+        // A blocked write may have to wait until the whole send window has been delivered. Quinn
+        // frees buffer space only when a whole write is acknowledged, and it sends the writes of
         // all streams round-robin.
         let path = self.inner.stats().path;
         let round_trips = u64::from(self.send_window).div_ceil(path.cwnd.max(1));

@@ -53,7 +53,8 @@ pub(super) async fn dial(
     let mut attempts: FuturesUnordered<Attempt> = FuturesUnordered::new();
     let mut timeout = pin!(endpoint.sleep(endpoint.tuning.handshake_timeout));
     loop {
-        // Each iteration starts one attempt, initially and after each failure or stagger delay.
+        // Each iteration starts one attempt. The next iteration begins when an attempt fails or the
+        // stagger delay has passed.
         while let Some(address) = waiting.pop_front() {
             match endpoint.connect(&quinn, &client, address, &name) {
                 Ok(connecting) => {
@@ -63,7 +64,8 @@ pub(super) async fn dial(
                 Err(quinn::ConnectError::EndpointStopping) => {
                     return Err(DialError::EndpointClosed);
                 }
-                // For example, an IPv6 address on an IPv4-only socket. Treat it as unreachable.
+                // The attempt cannot start, for example for an IPv6 address on an IPv4-only socket.
+                // Treat the address as unreachable.
                 Err(error) => tracing::debug!(?peer, %address, %error, "address skipped"),
             }
         }

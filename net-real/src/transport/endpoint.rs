@@ -71,15 +71,16 @@ pub struct QuicEndpoint {
     /// `None` once the endpoint is closed. The socket is freed when its last reference is dropped.
     quinn: Mutex<Option<quinn::Endpoint>>,
     pub(super) socket: Arc<SharedSocket>,
-    /// The socket beneath `socket`, which keeps it alive while the endpoint is open.
+    /// The layer beneath `socket` that routes packets over relayed and hole-punched paths. `socket`
+    /// holds the strong reference while the endpoint is open.
     paths: Weak<PathSocket>,
     pub(super) runtime: Arc<dyn quinn::Runtime>,
     pub(super) interfaces: Arc<dyn Fn() -> Vec<IpAddr> + Send + Sync>,
     pub(super) watch: Mutex<AddressWatch>,
     pub(super) tuning: Tuning,
     pub(super) tls: Tls,
-    /// The transport settings by peer location and by whether connections are restricted until
-    /// admission.
+    /// The transport settings. The key is the peer's location, and whether a connection is
+    /// restricted until the peer is admitted.
     transports: BTreeMap<(PeerLocation, bool), Arc<quinn::TransportConfig>>,
     /// The server settings, with the same keys as `transports`. Empty if the endpoint only dials.
     servers: BTreeMap<(PeerLocation, bool), Arc<quinn::ServerConfig>>,
@@ -428,9 +429,9 @@ fn endpoint_config(
     tls: &Tls,
     secret_key: &SecretKey,
 ) -> Result<quinn::EndpointConfig, quinn::ConfigError> {
-    // The key is derived from the node's identity, so a restarted node can reset the connections of
-    // its previous run. Its peers then detect the restart immediately instead of at the idle
-    // timeout.
+    // The stateless reset key is derived from the node's identity, so a restarted node can reset
+    // the connections of its previous run. Its peers then detect the restart immediately instead of
+    // at the idle timeout.
     let reset_key = Digest::of("quic stateless reset", &[secret_key.as_bytes()]);
     let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, reset_key.as_bytes());
     let random = tls.crypto.secure_random;

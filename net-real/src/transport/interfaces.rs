@@ -89,8 +89,8 @@ pub(super) fn reachable(
         .collect()
 }
 
-/// Removes the last address of the more common address family. The only address of the other family
-/// may be the only reachable one.
+/// Removes the last address of the family (IPv4 or IPv6) that has more addresses. This preserves
+/// the addresses of the rarer family, which may be the only ones that a peer can reach.
 fn remove_least_useful(ranked: &mut Vec<(u8, IpAddr)>) {
     let ipv4 = ranked.iter().filter(|(_, ip)| ip.is_ipv4()).count();
     let is_ipv4 = 2 * ipv4 > ranked.len();

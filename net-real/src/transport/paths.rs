@@ -105,8 +105,10 @@ impl PathSocket {
 
     fn random_number(&self) -> u64 {
         let mut bytes = [0; 8];
-        // Ignoring the error is acceptable. A predictable number only lets others terminate the
-        // path, and the accompanying proof still holds.
+        // The number is the nonce of a hole punching probe. If the generator fails, the nonce is
+        // predictable, which is acceptable. An attacker still cannot forge a probe response,
+        // because the response carries an HMAC keyed with the path's secret. At worst, the attacker
+        // replays a recorded response and disrupts the path.
         let _ = self.random.fill(&mut bytes);
         u64::from_be_bytes(bytes)
     }

@@ -105,8 +105,8 @@ impl SendStream for QuicSendStream {
 
 impl Drop for QuicSendStream {
     fn drop(&mut self) {
-        // Quinn would finish the stream, and the peer would mistake the truncated data for a
-        // complete stream.
+        // By default, quinn finishes a stream that is dropped. Reset it instead, so that the peer
+        // does not mistake the truncated data for a complete stream.
         if self.state == SendState::Open {
             self.abandon(CloseCode::NONE);
         }
@@ -120,8 +120,8 @@ const CHUNKS_MAX: usize = 32;
 pub(super) struct QuicRecvStream {
     inner: quinn::RecvStream,
     close: Arc<LocalClose>,
-    /// The size of the largest chunk so far, in bytes, used to convert a read's limit to a number
-    /// of chunks. Initially the minimum MTU.
+    /// The size of the largest chunk so far, in bytes, starting at the minimum MTU. A read divides
+    /// its byte limit by this size to determine how many chunks to request.
     chunk_len_max: usize,
     /// The error that ended the stream. Quinn reports an error only once, and reports a normal end
     /// afterwards.

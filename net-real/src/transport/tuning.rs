@@ -32,9 +32,10 @@ impl PeerLocation {
     ///
     /// The loopback interface accepts up to 64 KiB. Packets of 6,500 bytes achieve 2.6 times the
     /// throughput of 1,452 bytes, and ten of them still fit in one segmentation offload message of
-    /// 65,507 bytes. For other hosts, the limit is the Ethernet payload with IPv6. MTU discovery is
-    /// a binary search, which would lose a dozen probes starting from 6,500 and then miss 1,452.
-    /// Jumbo frames are therefore not used.
+    /// 65,507 bytes. For other hosts, the limit is 1,452 bytes, the UDP payload of an Ethernet
+    /// frame with IPv6. Jumbo frames are not used, because MTU discovery is a binary search. With a
+    /// limit of 6,500 on ordinary Ethernet, the search would lose a dozen probes and still not
+    /// arrive at 1,452.
     const fn mtu_max(self) -> u16 {
         match self {
             Self::Local => 6_500,
@@ -48,8 +49,8 @@ impl PeerLocation {
 ///
 /// Each probe is a full packet of padding, which the receiver parses byte by byte, so an exact
 /// search would dominate the cost of a short connection. Ethernet allows 252 bytes more than the
-/// initial 1,200. This value is below that difference and above half of it, so the first probe has
-/// the maximum size and is also the last.
+/// initial MTU of 1,200. This constant lies between half of that gain (126) and the whole gain
+/// (252). The search therefore skips the midpoint and sends a single probe of the maximum size.
 const MTU_CHANGE_MIN: u16 = 200;
 
 /// The size of the datagram buffers, in bytes, which is enough for a few hundred small datagrams.
@@ -59,8 +60,9 @@ const DATAGRAM_BUFFER_LEN: usize = 256 * 1_024;
 /// The bytes that a peer may send before it is admitted, which is enough for a hello.
 const UNADMITTED_WINDOW: u32 = 4 * 1_024;
 
-/// The datagram buffer of a node's connections, in bytes. Nodes send only empty datagrams, as
-/// pings, and quinn cannot enlarge the buffer after the admission.
+/// The size of the datagram buffer of a node's connections, in bytes. The buffer must be small
+/// before the peer is admitted, and quinn cannot enlarge it afterwards. A small buffer suffices,
+/// because nodes send only empty datagrams, as pings.
 const PING_BUFFER_LEN: usize = 1_024;
 
 /// The limits and timeouts of a QUIC endpoint.
@@ -196,7 +198,8 @@ impl Tuning {
             // Discovery raises the MTU from the 1,200 bytes that every path supports.
             .mtu_discovery_config(Some(discovery));
         if requires_admission {
-            // The connection's window also bounds the window of its only stream.
+            // The stream window needs no separate limit, because the connection's window also
+            // bounds its only stream.
             transport
                 .max_concurrent_bidi_streams(VarInt::from_u32(1))
                 .receive_window(VarInt::from_u32(UNADMITTED_WINDOW))

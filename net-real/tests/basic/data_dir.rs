@@ -209,7 +209,8 @@ async fn a_consumer_is_notified_of_a_message_in_a_corrupt_history() {
         let text = message(corrupt);
         let mut windows = bytes.windows(text.len());
         let at = windows.position(|it| it == text.as_bytes()).unwrap();
-        // The length of a record is 81 bytes before the text of its first message.
+        // Corrupt the record's length field, which starts 81 bytes before the text of the record's
+        // first message.
         assert_eq!(usize::from(bytes[at - 81]), 77 + text.len());
         bytes[at - 81] ^= 2;
         std::fs::write(&file, bytes).unwrap();

@@ -40,7 +40,8 @@ async fn nodes_with_the_same_network_secret_discover_each_other_using_the_dht() 
     }
 }
 
-/// Aborts the process unless the Cargo profile optimises `mainline`.
+/// The parser of `mainline` recurses without a depth limit. Unless the Cargo profile optimises
+/// `mainline`, this test overflows the stack and aborts the process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deeply_nested_datagram_is_dropped() {
     let next = UdpSocket::bind("127.0.0.1:0").await.unwrap();

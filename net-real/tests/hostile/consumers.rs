@@ -1,5 +1,5 @@
-//! Tests the close codes with which a producer refuses or ends subscriptions in cases that a
-//! regular consumer triggers only in a race, or never. A test peer sends raw requests over QUIC on
+//! Tests the close codes with which a producer refuses or ends subscriptions. A regular consumer
+//! triggers these cases only in a race, or never, so a test peer sends raw requests over QUIC on
 //! loopback. The stream tests in `basic` cover the other codes.
 
 use std::future::poll_fn;

@@ -1,6 +1,7 @@
-//! Tests group members against peers that know the group's id but not its key, know the key but
-//! violate the protocol, or know the key but not the write key. Each attacker receives a close
-//! code, and the bonds between the other members are unaffected.
+//! Tests group members against three kinds of attacker. The first knows the group's id but not its
+//! key. The second knows the key but violates the protocol. The third knows the key but not the
+//! write key. Each attacker receives a close code, and the bonds between the other members are
+//! unaffected.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -99,7 +100,8 @@ struct Attacker {
 
 impl Attacker {
     async fn new(target: &Member) -> Self {
-        // The node with the smaller id dials.
+        // The peer with the smaller id dials. Choose a larger id than the target's, so that the
+        // target is the dialer.
         let node = target.network.local().id();
         let keys = (0..).map(|i| SecretKey::from(format!("attacker {i}").as_str()));
         let mut above = keys.filter(|key| key.peer_id() > node);

@@ -65,7 +65,7 @@ fn check_scenario(
         },
         |finished| {
             let (seed, (failure, difference)) = (finished.seed, finished.result);
-            // Report a seed only once if it fails both times.
+            // If a seed fails in both runs, report it only once.
             if let Some(cause) = failure
                 && failed.insert(seed)
             {

@@ -21,7 +21,8 @@ impl Progress {
     pub fn new(name: &'static str, seeds: u64) -> Self {
         let bar = ProgressBar::with_draw_target(Some(seeds), ProgressDrawTarget::stderr());
         let style = "{prefix} [{bar:40}] {pos}/{len} seeds, {msg} failures, {eta} left";
-        // Fall back to the default style. An invalid template would be noticed in any run.
+        // If the template is invalid, use the default style. The mistake would be visible in every
+        // run, so it needs no error.
         if let Ok(style) = ProgressStyle::with_template(style) {
             bar.set_style(style.progress_chars("=> "));
         }

@@ -15,7 +15,8 @@ use crate::faults::FaultSchedule;
 use crate::reduced::Reduced;
 use crate::shrink::{FailedRun, Runner, kind_of, search};
 
-/// Shrinks the failure of one seed. Returns `false` on success, because the seed has failed.
+/// Shrinks the failure of one seed. Returns `false` even if shrinking succeeds, because the result
+/// reports whether the seed passed.
 pub(super) fn shrink(
     arguments: &ShrinkArguments,
     selected: &[&dyn Scenario],

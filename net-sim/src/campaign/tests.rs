@@ -342,7 +342,7 @@ fn campaign_fails_if_too_many_runs_are_exempt() {
     let (code, text) = run(few, "campaign run excused --seeds 0..1000");
     assert_eq!(code, 1, "{text}");
     assert!(text.contains("too often"), "{text}");
-    // With this few seeds, the excess may be due to chance.
+    // A campaign of fewer than 1,000 seeds may exceed the limit by chance, so it passes.
     let (code, text) = run(few, "campaign run excused --seeds 0..900");
     assert_eq!(code, 0, "{text}");
 }

@@ -36,7 +36,8 @@ pub(super) fn explain(
 ) -> String {
     let (seed, names) = (error.report.seed, simulation().names());
     let mut text = format!("seed {seed} {}\n", describe_failure(error));
-    // Shrinking and replay commands would mislead if the failure does not reproduce.
+    // Check that the failure reproduces. If it does not, a shrunk run and a replay command would be
+    // misleading.
     if let Err(repeated) = quietly(|| determinism::compare(&error.report, &simulation)) {
         return names.replace_ids(&format!("{text}{}\n", repeated.cause));
     }

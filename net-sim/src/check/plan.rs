@@ -14,8 +14,8 @@ pub(super) struct CheckPlan {
     pub(super) seeds: Range<u64>,
     /// The real time after which no further run starts.
     pub(super) limit: Option<Duration>,
-    /// The log filter, which is set when a single seed is replayed. If it is `None`, the first seed
-    /// runs twice.
+    /// The log filter, which is set only when a single seed is replayed. Without a filter, the
+    /// first seed runs twice to check determinism.
     pub(super) log: Option<String>,
     /// The shrunk run to replay.
     pub(super) reduced: Option<Reduced>,

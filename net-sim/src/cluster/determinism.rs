@@ -11,7 +11,8 @@ use crate::trace::{CHECKPOINT_EVERY, Trace};
 /// The number of additional runs that may be used to locate a divergence.
 const ATTEMPTS: usize = 6;
 
-/// The events that the first run of a seed should record, so that it need not be repeated.
+/// The events that the first run of a seed should record as text. A divergence among these events
+/// can be located without additional runs.
 pub(crate) const RECORDED: Range<u64> = 0..CHECKPOINT_EVERY;
 
 const CAUSES: &str = "\
@@ -78,7 +79,8 @@ pub(crate) fn compare<S: Borrow<Simulation>>(
     let Some(first_divergence) = first.trace.first_divergence(&report.trace) else {
         return Ok(());
     };
-    // A run that has ended earlier than the other differs in the event after its last one.
+    // Record one more event. If one run ends before the other, the first difference is the event
+    // that follows the end of the shorter run.
     let recorded = first_divergence.start..first_divergence.end + 1;
     let search = || {
         let base = run(recorded.clone());
@@ -97,7 +99,8 @@ pub(crate) fn compare<S: Borrow<Simulation>>(
 fn locate(one: &Trace, other: &Trace, hosts: &[String]) -> Option<Divergence> {
     let len = one.lines().len().max(other.lines().len());
     let index = (0..len).find(|index| one.lines().get(*index) != other.lines().get(*index))?;
-    // The earlier event is missing from the other run, so its host has behaved differently.
+    // Of the two differing events, the earlier one is missing from the other run. Its host is
+    // therefore the first that behaved differently.
     let (time, node) = [one, other]
         .iter()
         .filter_map(|it| it.origin(index))

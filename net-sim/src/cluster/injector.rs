@@ -1,9 +1,10 @@
-//! Decides when the scheduled faults of a run are injected, and aims crashes.
+//! Decides when the scheduled faults of a run are injected, and aims crashes at critical moments.
 //!
 //! Many bugs require a crash within a few milliseconds of an acknowledgement or an election, and a
-//! crash at a random time rarely hits that window. The injector therefore moves each
-//! [`Fault::CrashAfter`] of a plan forward to such a moment. Moving a crash instead of adding one
-//! preserves the plan's number of crashes, their downtime, and the rule that they do not overlap.
+//! crash at a random time rarely hits that window. The injector therefore *aims* each
+//! [`Fault::CrashAfter`] of a plan, which means that it moves the crash to such a moment, earlier
+//! than scheduled. Because no crash is added, the run has the planned number of crashes and the
+//! planned downtime, and crashes still do not overlap.
 //!
 //! The run records an aimed crash as a plain timed fault, so replay and shrinking need no aiming.
 
@@ -42,7 +43,7 @@ pub(super) struct Injector {
 /// Selects the trigger for the next aimed crash.
 struct Aim {
     rng: ChaCha8Rng,
-    /// The number of hosts, from the first, that never crash.
+    /// The number of hosts that never crash. These are the hosts with the lowest indices.
     spared: u32,
     /// The time that the cluster has to recover after a restart.
     recovery: Duration,
@@ -116,7 +117,8 @@ impl Injector {
         Some(fault)
     }
 
-    /// Moves the next crash forward if one of the `triggers` of the last step is selected.
+    /// Moves the next crash to an earlier time if one of the `triggers` of the last step is
+    /// selected.
     ///
     /// Only Smalti nodes report triggers, so a client host is never a target.
     pub(super) fn aim(&mut self, now: SimTime, triggers: &[(NodeIndex, Trigger)]) {

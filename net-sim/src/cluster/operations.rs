@@ -100,7 +100,7 @@ pub fn operation_enabled(operation: impl fmt::Display) -> bool {
         let text = text.clone();
         state.operations.done.push(Operation { id, at, text });
     }
-    // The run must be unlocked here, because the log reads its time and host.
+    // The run must be unlocked here, because the logger reads the time and the host from the run.
     tracing::info!("{text}");
     true
 }

@@ -1,8 +1,9 @@
 //! Attributes each panic to the run in which it occurs.
 //!
-//! Normally, only the task that awaits a join handle notices that a spawned task has panicked. A
-//! process-wide hook, which runs before the previous hook, therefore records each panic for the
-//! current run of its thread. Runs on other threads are unaffected.
+//! Normally, a panic in a spawned task is noticed only by a task that awaits its join handle. A
+//! process-wide panic hook therefore records each panic for the run that is active on the panicking
+//! thread, and does so before the previously installed hook runs. Runs on other threads are
+//! unaffected.
 
 use std::cell::{Cell, RefCell};
 use std::panic::PanicHookInfo;

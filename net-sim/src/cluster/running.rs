@@ -38,9 +38,10 @@ use crate::{Coverage, NodeIndex};
 /// The maximum length of a step. In each step, the hosts run sequentially for that length of
 /// time.
 ///
-/// Longer steps are cheaper, because every step has a cost for idle hosts. A step must not exceed
-/// the minimum packet latency, so that no packet arrives in the past of its receiver (Chandy and
-/// Misra, Distributed Simulation, 1979). Timers within a step keep their millisecond resolution.
+/// Longer steps are cheaper, because every step has a cost for idle hosts. However, a step must not
+/// exceed the minimum packet latency. Otherwise a packet could be due at a time that its receiver
+/// has already simulated (Chandy and Misra, Distributed Simulation, 1979). Timers within a step
+/// keep their millisecond resolution.
 const STEP_MAX: Duration = Duration::from_millis(10);
 /// The minimum length of a step, because executors count whole milliseconds. Packets with a lower
 /// latency may arrive late.
@@ -355,7 +356,8 @@ impl<'a> ActiveRun<'a> {
 
     fn inject(&mut self, fault: &Fault) {
         let fault = &match fault {
-            // Only sans-IO state machines count outputs, so a host crashes immediately.
+            // `CrashAfter` counts the outputs of a sans-IO state machine. A host has no such
+            // outputs, so it crashes immediately.
             Fault::CrashAfter(node, _) => Fault::Crash(*node),
             other => other.clone(),
         };
@@ -427,7 +429,8 @@ impl<'a> ActiveRun<'a> {
         Control(self.run.clone()).note(&text);
         match action {
             HostAction::Start => {
-                // A fault plan may have restarted the host without a process.
+                // Crash the host first, because a fault plan may already have restarted it without
+                // starting its process.
                 self.crash(node);
                 self.restart(node);
             }

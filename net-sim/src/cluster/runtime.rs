@@ -29,8 +29,8 @@ use crate::trace::{EventKind, digest};
 
 /// The runtime of one boot of a host.
 ///
-/// All calls are fenced. Once the host has crashed, its former tasks and their destructors have no
-/// effect.
+/// All calls are fenced, which means that they have no effect once the host has crashed. This
+/// includes calls from the destructors of its tasks.
 pub(super) struct SimRuntime {
     run: Run,
     boot: BootId,

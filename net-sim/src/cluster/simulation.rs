@@ -706,9 +706,9 @@ impl Simulation {
 
     /// Runs the simulation twice and compares the traces.
     ///
-    /// The second run sees any changes that the first run has made to state that the closures of
-    /// the hosts capture. If the test has such state, use [`check`](crate::check()), which builds a
-    /// new simulation for each run.
+    /// If the closures of the hosts capture shared state, the second run sees the changes that the
+    /// first run made to it. In that case, use [`check`](crate::check()), which builds a new
+    /// simulation for each run.
     ///
     /// # Errors
     /// Fails if the first run fails, or with [`Cause::NotReplayable`] if the traces differ.

@@ -20,7 +20,8 @@ pub(super) fn generate(streams: &Streams) -> Variation {
     variation.fetch_batch_size = pick([None, None, Some(16), Some(128)]);
     variation.chunk_len = pick([None, None, Some(16), Some(1_024)]).map(|len| len as usize);
     variation.queue_len = pick([None, None, Some(2), Some(32)]).map(|len| len as usize);
-    // A durable history promises to start a write within 100 ms.
+    // The delay is at most 100 ms, because a durable stream history guarantees to start each write
+    // within that time.
     let millis = pick([None, Some(50), Some(100), Some(100)]);
     variation.write_delay = millis.map(|millis| Duration::from_millis(millis.into()));
     variation

@@ -32,8 +32,8 @@ struct Port {
     is_open: bool,
     /// The packets, sorted by arrival time and then by send order.
     packets: VecDeque<(SimTime, (SocketAddr, Bytes))>,
-    /// Wakes the task that waits for the next packet. Senders adjust the alarm, so that the task
-    /// does not have to run to do so.
+    /// Wakes the task that waits for the next packet. A sender moves the alarm to the arrival time
+    /// of its packet, so the waiting task does not have to run before then.
     alarm: Alarm,
     /// The waker of that task while the alarm is not armed.
     reader: Option<Waker>,

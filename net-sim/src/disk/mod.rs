@@ -1,8 +1,25 @@
 //! A simulated disk with lost writes, torn writes, I/O errors and corruption.
 //!
 //! A [`SimDisk`] belongs to one host and persists across its boots. Each boot accesses the disk
-//! through a [`Mount`], which implements [`Disk`](smalti_core::runtime::Disk). See [`SimDisk`] for
-//! an example.
+//! through a [`Mount`], which implements [`Disk`](smalti_core::runtime::Disk).
+//!
+//! # Examples
+//! ```
+//! use smalti::backend::runtime::Disk;
+//! use smalti_sim::disk::SimDisk;
+//! use smalti_sim::rng::Streams;
+//!
+//! let disk = SimDisk::new(&Streams::new(7));
+//! let mount = disk.mount();
+//! let file = mount.create("state")?;
+//! file.write_at(0, b"vote")?;
+//! file.sync()?;
+//!
+//! // Synced data survives a crash.
+//! disk.crash();
+//! assert_eq!(disk.contents("state"), Some(b"vote".to_vec()));
+//! # std::io::Result::Ok(())
+//! ```
 //!
 //! # Crashes
 //!

@@ -52,10 +52,11 @@ pub struct FaultPlan {
     pub flapping: Option<Churn>,
     /// Crashes of one node at a time, each followed by a restart.
     ///
-    /// A [`Simulation`](crate::Simulation) aims half of these crashes. An aimed crash is brought
-    /// forward to hit a host at most 50 ms after the host has become a leader or has seen a write,
-    /// a stream send or a call succeed. The first crash can therefore happen at any time after the
-    /// start. Later crashes still leave at least half of `every` after the previous restart.
+    /// A [`Simulation`](crate::Simulation) *aims* half of these crashes at critical moments. An
+    /// aimed crash happens earlier than scheduled, at most 50 ms after a host has become a leader
+    /// or has completed a write, a stream send or a call. The first crash can therefore happen at
+    /// any time after the start. Each later crash still happens at least half of `every` after the
+    /// previous restart.
     pub crashes: Option<Churn>,
     /// Crashes of enough nodes in quick succession to lose the majority, each followed by a
     /// restart.
@@ -90,8 +91,8 @@ pub struct FaultPlan {
     /// One in four partitions, one-way partitions, crashes and pauses is prolonged to a duration
     /// between its normal duration and this bound. Each order of magnitude is equally likely.
     pub prolonged_max: Duration,
-    /// The number of nodes, from the first, that are exempt from crashes, pauses, slowdowns and
-    /// disk faults. Use this to protect a bootstrap node, for example.
+    /// The number of nodes that are exempt from crashes, pauses, slowdowns and disk faults. These
+    /// are the nodes that were added first. Use this to protect a bootstrap node, for example.
     pub spared: u32,
 }
 
@@ -121,8 +122,8 @@ impl FaultPlan {
 /// intervals.
 const EVENTS_MAX: usize = 100_000;
 
-/// The longest fault of a swarm plan. It exceeds Smalti's timeouts of 60 s by enough that a fair
-/// share of the prolonged faults outlasts them.
+/// The longest fault of a swarm plan. It is well above Smalti's 60 s timeouts, so that a fair share
+/// of the prolonged faults triggers those timeouts.
 const SWARM_PROLONGED_MAX: Duration = Duration::from_secs(90);
 
 /// The share of faults that are prolonged, in parts per million.

@@ -103,8 +103,9 @@ impl<M: Model> Checker<M> {
         if !matches!(found, SearchResult::Undecided) {
             return found;
         }
-        // Retry with the expensive operations treated as unknown. If the remaining operations have
-        // no linearization regardless of those outcomes, the whole history has none.
+        // Retry with a relaxed history, in which the outcomes of the expensive operations (see
+        // `ENABLERS_MAX`) are unknown. That only allows more linearizations. If the relaxed history
+        // has none, the original history has none either.
         let mut is_easier = false;
         for (op, known) in known.iter_mut().enumerate() {
             if *known && helpers.enablers_of(part, op, true).len() > ENABLERS_MAX {

@@ -25,8 +25,8 @@ pub struct CounterExample<M: Model> {
     pub key: M::Key,
     /// The operations that have no linearization, sorted by call time.
     ///
-    /// They conflict regardless of the other operations on the key, even if each of those took
-    /// effect at any time after its call, or never, and returned any output.
+    /// The conflict does not depend on the other operations on the key. It remains even if each of
+    /// those may return any output, and may take effect at any time after its call or never.
     pub conflict: Vec<Entry<M>>,
     /// Whether every operation in `conflict` is necessary. `false` means that the step budget was
     /// exhausted before this was established.
@@ -36,8 +36,9 @@ pub struct CounterExample<M: Model> {
     /// The first operation whose return no linearization can explain. This may be a later operation
     /// if the step budget was exhausted.
     pub blocked: Entry<M>,
-    /// A linearization of all operations that returned before `blocked`, which may include other
-    /// operations that had been called by then. Empty if none was found within the step budget.
+    /// A linearization of all operations that returned before `blocked`. It may also include other
+    /// operations that had been called by then. Empty if no linearization was found within the step
+    /// budget.
     pub order: Vec<Entry<M>>,
     /// The states in which such linearizations end. None of them explains the return of `blocked`.
     ///

@@ -56,7 +56,8 @@
 //! multiplying the work:
 //!
 //! - They are tried only after all other choices have failed.
-//! - A configuration is skipped if it was already reached using a subset of the same operations.
+//! - A configuration (a set of linearized operations and the resulting state) is skipped if the
+//!   search has already reached it using only a subset of its unknown operations.
 //! - Equal operations are indistinguishable, so they are used in call order.
 //! - An operation is tried only if it [can affect](Model::can_affect) a possible next operation.
 

@@ -44,9 +44,9 @@ pub(super) struct OrderConstraints {
     /// The known operations, sorted by return time. The index in this list is the operation's
     /// *number*.
     pub(super) known: Vec<usize>,
-    /// The concatenated candidate lists. The list for number `n` contains the numbers, from `n` up,
-    /// of the operations called before `n` returned. These may be linearized while `n` is the
-    /// lowest number that is not linearized.
+    /// The candidate lists of all numbers, concatenated. The list for `n` contains each number from
+    /// `n` up whose operation was called before operation `n` returned. These operations may be
+    /// linearized next while `n` is the lowest number that is not linearized.
     open: Vec<u32>,
     /// The end offset in `open` of each number's list.
     open_ends: Vec<usize>,
@@ -154,13 +154,14 @@ pub(super) fn index(position: usize) -> u32 {
     u32::try_from(position).expect("a history in memory has fewer than 2^32 operations")
 }
 
-/// The number of enabling kinds above which an operation is considered expensive. Such an operation
-/// is slow to search and unlikely to need any one enabler, so conflicts are sought among the other
-/// operations first.
+/// An operation is considered expensive if more than this many kinds of unknown operations can
+/// affect it. Such an operation is slow to search and is unlikely to depend on any particular one
+/// of them. The checker therefore looks for conflicts among the other operations first.
 pub(super) const ENABLERS_MAX: usize = 64;
 
-/// A cache of the kinds of unknown operations that [can affect](Model::can_matter) each operation,
-/// called its *enablers*. The search queries many pairs.
+/// A cache of the *enablers* of each operation, which are the kinds of unknown operations that [can
+/// affect](Model::can_affect) it. The cache pays off because the search queries many pairs of
+/// operations.
 pub(super) struct EnablerCache<'a, M: Model> {
     model: &'a M,
     /// The candidate kinds in ascending order, each with a representative operation.

@@ -1,15 +1,17 @@
 //! The backtracking search for a linearization.
 //!
 //! A configuration consists of the set of linearized operations and the resulting state. Known
-//! operations are numbered in return order. All numbers below `first` are linearized, and the
-//! higher linearized numbers cannot exceed the number of operations that were pending
-//! simultaneously. Configurations are therefore small, regardless of the length of the history.
+//! operations are numbered in return order. A configuration stores `first`, the lowest number that
+//! is not linearized, and a list of the higher numbers that are. That list cannot be longer than
+//! the number of operations that were pending simultaneously. Configurations are therefore small,
+//! regardless of the length of the history.
 //!
 //! # Why pruning is safe
 //!
-//! Suppose that a failed search visited configurations that could be completed. Among those that do
-//! not restrict the next operation, choose one whose completion needs the fewest further
-//! operations.
+//! The proof is by contradiction. Suppose that a search failed although it visited configurations
+//! that can be completed to a linearization. Consider those that are *unrestricted*, which means
+//! that their last operation does not limit the choice of the next one. Among them, choose the
+//! configuration whose completion needs the fewest further operations.
 //!
 //! 1. Each unknown operation in that completion affects its successor. Otherwise it could be
 //!    dropped, which contradicts minimality.
@@ -17,10 +19,10 @@
 //!    be swapped. The search therefore tries the steps of the completion up to the next known
 //!    operation.
 //! 3. Each step leads to a configuration that was visited, or that is dominated by a visited one. A
-//!    dominating configuration has the same state, uses no other unknown operations and has no
-//!    other restriction, so the same steps complete it.
-//! 4. After the known operation, that configuration is unrestricted and needs fewer operations,
-//!    which contradicts minimality.
+//!    dominating configuration has the same state, uses a subset of the unknown operations and has
+//!    no additional restriction, so the same steps complete it.
+//! 4. The configuration that follows the known operation is unrestricted and needs fewer further
+//!    operations than the chosen one, which contradicts minimality.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -52,8 +54,8 @@ pub(super) struct Linearizations<State> {
 pub(super) enum SearchGoal {
     /// Stop at the first linearization.
     One,
-    /// Find as many as the step budget allows, except those that use more unknown operations than
-    /// another with the same final state.
+    /// Find as many linearizations as the step budget allows. Skip a linearization if another one
+    /// reaches the same final state with fewer unknown operations.
     All,
 }
 
@@ -67,7 +69,8 @@ struct Configuration {
     /// The linearized unknown operations, sorted.
     used: Vec<u32>,
     /// The last linearized operation, if it is unknown and restricts the search. The next operation
-    /// must be one that it can affect. `None` if it can affect all candidates.
+    /// must then be one that this operation can affect. `None` if there is no restriction, for
+    /// example because the last operation can affect all candidates.
     last: Option<usize>,
 }
 
@@ -252,8 +255,8 @@ impl<'s, 'a, M: Model> LinearizationSearch<'s, 'a, M> {
         }
     }
 
-    /// Linearizes every read that is currently possible. An earlier read never rules out a
-    /// linearization. Returns `None` if the step budget is exhausted.
+    /// Linearizes every read that is currently possible. This is safe, because moving a read
+    /// earlier never rules out a linearization. Returns `None` if the step budget is exhausted.
     fn linearize_reads(
         &mut self,
         mut configuration: Configuration,

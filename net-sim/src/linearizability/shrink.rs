@@ -31,8 +31,8 @@ pub(super) struct ConflictExplanation<State> {
     pub(super) before: Option<Linearizations<State>>,
 }
 
-/// Explains why `part` is not linearizable, given that the first `good` operations to return are.
-/// Uses at most `steps` steps.
+/// Explains why `part` is not linearizable, using at most `steps` steps. The first `good`
+/// operations, in return order, are known to be linearizable.
 pub(super) fn shrink<'a, M: Model>(
     model: &'a M,
     part: &KeyPartition<'a, M>,

@@ -25,6 +25,24 @@
 //!    expires, or call a method such as [`Endpoint::dial`].
 //! 2. Drain [`Endpoint::poll_event`] and [`Endpoint::poll_transmit`].
 //! 3. Wait for the next input or for the deadline from [`Endpoint::poll_timeout`].
+//!
+//! # Examples
+//! ```
+//! use std::net::SocketAddr;
+//!
+//! use smalti::primitives::{Instant, SecretKey};
+//! use smalti_sim::link::Endpoint;
+//! use smalti_sim::rng::Streams;
+//!
+//! let id = SecretKey::from("alice").peer_id();
+//! let mut alice = Endpoint::new(id, Vec::new(), Streams::new(7).stream("link"));
+//! let bob = SocketAddr::from(([10, 0, 0, 2], 4433));
+//! alice.dial(Instant::ZERO, None, vec![bob], "echo".into());
+//!
+//! // The endpoint performs no I/O. The caller delivers each packet to its destination.
+//! let packet = alice.poll_transmit(Instant::ZERO).expect("a dial sends a packet");
+//! assert_eq!(packet.to, bob);
+//! ```
 
 mod connection;
 mod endpoint;

@@ -428,8 +428,8 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
             status.boot,
         );
         let node = &mut self.nodes[index.0 as usize];
-        // An early wake-up reschedules itself. Postponing a deadline, which is the common case,
-        // therefore needs no queue operation.
+        // Queue a wake-up only if the deadline has moved earlier. If it was postponed, which is the
+        // common case, the existing wake-up fires early and reschedules itself.
         if at < node.wake_at {
             node.wake_at = at;
             self.context.queue.push(at, Scheduled::Timer(index, boot));

@@ -51,7 +51,8 @@ pub fn minimize<T: Clone>(mut all: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) 
             }
         }
         len = if all.len() < before {
-            // The run has changed, so a large chunk that was needed before may now be removable.
+            // The run has changed, so retry larger chunks. A chunk that was needed before may now
+            // be removable.
             (2 * len).min(all.len().div_ceil(2))
         } else if len > 1 {
             len.div_ceil(2)

@@ -14,8 +14,9 @@ use crate::cluster::OperationId;
 use crate::faults::{Fault, FaultEvent, LinkFaults};
 use crate::reduced::Reduced;
 
-/// The initial number of consecutive passing runs after which the search moves to the next pass.
-/// The number doubles whenever a whole round makes no progress.
+/// The initial limit on consecutive runs that do not reproduce the failure. At the limit, the
+/// search moves on to its next reduction. The limit doubles whenever a whole round of reductions
+/// makes no progress.
 const PASS_LIMIT_INITIAL: usize = 12;
 
 /// A run that reproduced the failure.
@@ -35,8 +36,9 @@ pub(crate) trait Runner {
     /// Returns whether the budget for further runs is exhausted.
     fn is_exhausted(&self) -> bool;
 
-    /// Returns whether a fault may be retained without its end. A permanent fault also blocks a
-    /// correct application, so it would replace the real cause of a timeout.
+    /// Returns whether the search may remove the repair of a fault and retain the fault. This is
+    /// not suitable for a timeout. A permanent fault blocks even a correct application, so it would
+    /// replace the real cause of the timeout.
     fn allows_permanent_faults(&self) -> bool {
         true
     }
@@ -69,7 +71,8 @@ pub(crate) fn search(
         }
         search.remove_hosts(hosts);
         if search.size(hosts) == before {
-            // Trying the chunks of all sizes requires about twice as many runs as there are items.
+            // Stop once the limit no longer cuts a reduction short. Trying the chunks of all sizes
+            // requires about twice as many runs as there are items.
             if search.pass_limit > 3 * before {
                 break;
             }

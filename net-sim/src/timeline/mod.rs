@@ -71,7 +71,8 @@ impl Timeline {
             Err(SimulationError { cause, report }) => (report, Some(cause)),
         };
         let recording = report.recording.take().unwrap_or_default();
-        // A report has the time at which the last step started, and events can be later.
+        // The time in the report is the start of the last step. Events within that step are later,
+        // so include their times.
         let times = report.operations.iter().map(|operation| operation.at);
         let times = times.chain(log.last().map(|line| line.time));
         let end = times

@@ -11,7 +11,7 @@ use crate::time::SimTime;
 /// The maximum number of requests and messages on a page. Older ones are omitted.
 const FREQUENT_MAX: usize = 50_000;
 
-/// The category of an [`TimelineItem`], which selects its row and its colour.
+/// The category of a [`TimelineItem`], which selects its row and its colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum TimelineItemKind {

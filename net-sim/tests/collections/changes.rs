@@ -24,7 +24,8 @@ fn follow(map: &mut BTreeMap<u32, u32>, change: &MapChange<u32, u32>) {
 
 #[test]
 fn replaying_changes_reproduces_contents() {
-    // A reader that catches up from a snapshot would lag.
+    // Use the production settings. With a short log, a reader could catch up from a snapshot, and
+    // its change feed would lag.
     let simulation = Simulation::new(121)
         .with_production_settings()
         .service("a", |network| async move {

@@ -96,7 +96,7 @@ fn transfers_preserve_total_while_tellers_crash() {
         let counted = committed.clone();
         let mut simulation = Simulation::new(seed)
             .host("auditor", move |network| {
-                // Each seed runs twice.
+                // Reset the count, because a seed can run twice.
                 counted.set(0);
                 auditor(network, counted.clone())
             })

@@ -41,7 +41,8 @@ async fn wait_for_value(map: &MapReader<u32, u32>, key: u32, value: u32) {
 fn readers_follow_through_loss_of_all_writers() {
     let boots: Rc<RefCell<u32>> = Rc::default();
     let (of_writer, of_script) = (boots.clone(), boots.clone());
-    // The name of each reader with each boot of the writer whose writes it has seen.
+    // Pairs of a reader's name and a boot of the writer. A pair is added when the reader sees the
+    // writes of that boot.
     let seen: Rc<RefCell<Vec<(&str, u32)>>> = Rc::default();
     let mut simulation = Simulation::new(161).service("writer", move |network| {
         let boots = of_writer.clone();

@@ -25,8 +25,8 @@ pub(crate) fn warnings(run: impl FnOnce()) -> String {
 
 /// Returns the lines up to `level` that `run` logs on this thread, with their time and host.
 pub(crate) fn capture(level: tracing::Level, run: impl FnOnce()) -> String {
-    // While only one subscriber exists, `tracing` caches a callsite as disabled if a thread
-    // without a subscriber reaches it first. A second subscriber prevents that.
+    // Register a second subscriber. If only one exists and a thread without a subscriber reaches a
+    // callsite first, `tracing` caches that callsite as disabled for all threads.
     let _second = tracing::Dispatch::new(tracing_subscriber::registry());
     let buffer = Buffer::default();
     let writer = buffer.clone();

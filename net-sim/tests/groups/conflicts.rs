@@ -227,7 +227,8 @@ fn the_younger_generation_is_sealed_until_an_operator_discards_it() {
             nodes.request(control, "b", keep).await.unwrap();
             nodes.converge(control, &all, 0..100).await;
 
-            // The backup holds the discarded writes, and restoring it backs up the winner's writes.
+            // The backup holds the discarded writes. Restoring it first creates another backup,
+            // which holds the writes of the winning generation.
             let [discarded] = nodes.restart(control, "a").await.try_into().unwrap();
             nodes.converge(control, &all, 0..100).await;
             let restore = ScriptRequest::Restore(discarded);
@@ -276,8 +277,9 @@ fn keeps_its_state_if_the_backup_fails(consensus: ConsensusConfig) -> bool {
     run(&["old", "a"], consensus, async move |control, nodes| {
         split_brain(control, nodes, &["a"]).await;
         let sealed = nodes.generation("a");
-        // The failure must hit the backup, so the test delays the switch until "a" has stored the
-        // entry that allows it.
+        // The injected write failure must hit the backup, which "a" writes when it switches
+        // generation. The test therefore delays the switch until "a" has stored the log entry that
+        // allows the switch.
         control.links(LinkFaults::constant(Duration::from_millis(200)));
         let applied = || nodes.get("a").status.as_ref().map(|it| it.applied);
         let before = applied();
@@ -317,8 +319,8 @@ fn a_backup_that_is_not_awaited_is_detected() {
     ));
 }
 
-/// The nodes "a" and "b" store the `late` keys after they have lost contact with "c", and fail. An
-/// operator recovers "c", which stores keys 10 and 11. Then "a" and "b" return.
+/// The nodes "a" and "b" lose contact with "c", store the `late` keys, and then fail. An operator
+/// forces a recovery on "c", which stores keys 10 and 11. Then "a" and "b" return.
 async fn old_disks_return(control: &Control, nodes: &Nodes, late: Range<u32>) {
     nodes.insert(control, "a", 0..10).await;
     nodes.converge(control, &NEW, 0..10).await;

@@ -219,7 +219,7 @@ async fn service_user(host: IdleHost) -> AppResult {
         let caller = Echo::caller(network).build();
         let consumer = network.streams().consumer::<Raw>();
         let mut consumer = consumer.with_stream_id(stream).build()?;
-        // The second measurement replaces the first.
+        // Each request is measured twice, and only the second measurement is retained.
         for at in times {
             host.sleep_until(at).await;
             let (message, reply, lock) = futures_util::future::join3(

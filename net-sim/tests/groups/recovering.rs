@@ -18,7 +18,7 @@ const LINES: u32 = 5;
 #[derive(Clone, Default)]
 struct RecoveryState {
     notes: Observations,
-    /// The hosts that observed a recovery, each with whether the loss of the voters was proved.
+    /// The hosts that observed a recovery. The flag is `true` if the loss of the voters was proved.
     recovered: Rc<RefCell<Vec<(&'static str, bool)>>>,
     quorum_lost: Rc<RefCell<Vec<&'static str>>>,
     /// The host on which to force a recovery.

@@ -76,7 +76,7 @@ fn workers(seed: u64, faults: FaultPlan) -> Simulation {
         .host("judge", move |network| {
             let observed = observed.clone();
             async move {
-                // Each seed runs twice.
+                // Reset the shared state, because a seed can run twice.
                 observed.latest.set(0);
                 observed.done.set(0);
                 network.clock().sleep(Duration::from_secs(60)).await;

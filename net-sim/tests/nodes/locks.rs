@@ -222,3 +222,25 @@ fn tokens_start_at_the_configured_minimum() {
     });
     simulation.run().unwrap();
 }
+
+#[test]
+fn leaving_releases_the_lock_and_gives_up_the_vote() {
+    let (simulation, voters) = cluster::<usize, _>(|_, host, locks, voters| async move {
+        sleep((3 + host as u32) * SECOND).await;
+        if host == 0 {
+            let lease = lock(&locks).await;
+            sleep(3 * SECOND).await;
+            locks.leave().await?;
+            assert!(!lease.is_held());
+            assert!(locks.try_acquire(1, String::new()).await.is_err());
+        } else if host == 1 {
+            // The TTL is 10 s, so the lease has not expired.
+            let _lease = timeout(4 * SECOND, lock(&locks)).await.unwrap();
+            sleep(3 * SECOND).await;
+            *voters.lock().unwrap() = locks.status().voters.len();
+        }
+        Ok(())
+    });
+    simulation.duration(15 * SECOND).run().unwrap();
+    assert!((1..=2).contains(&*voters.lock().unwrap()));
+}

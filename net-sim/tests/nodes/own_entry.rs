@@ -90,7 +90,8 @@ async fn join(network: &Network, key: u8) -> Result<Group, JoinError> {
 #[test]
 fn a_join_directly_after_add_ticket_does_not_warn() {
     let simulation = Simulation::new(0).host("a", |network| async move {
-        // The first join starts the validation of this node's tickets, and warns correctly.
+        // The first join starts the validation of this node's tickets. The node has no ticket yet,
+        // so this join logs the one expected warning.
         let without_ticket = join(&network, 1).await?;
         sleep(Duration::from_secs(1)).await;
         let ticket = pass(&network, network.local().id(), HOUR);

@@ -113,7 +113,8 @@ fn named_peer(octet: u8) -> NetworkBuilder {
 
 #[test]
 fn bootstrap_peer_is_found_after_its_dns_name_moves() {
-    // Detecting that the peer has failed requires ten seconds.
+    // `away` is in seconds. It starts at 10, because detecting that the peer has failed requires
+    // ten seconds.
     for (seed, away) in [(1, 10), (2, 13), (3, 40), (4, 400)] {
         let known = PeerCounts::default();
         let seen = known.clone();

@@ -37,7 +37,8 @@ const CATALOG: Alpn = Alpn::new("/smalti/catalog/1");
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An upper bound on one round trip, including the node's processing time.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
-/// A number of replies with the node's entry that far exceeds all windows, buffers and queues.
+/// A number of replies that far exceeds the capacity of all windows, buffers and queues. Each reply
+/// contains the node's entry.
 const FLOOD: usize = 1_800;
 /// A number of replies that fills the windows and buffers, but not the send queue.
 const BUFFER_FILL_COUNT: usize = 250;

@@ -1,7 +1,7 @@
 //! A producer that ends immediately after sending loses no messages.
 //!
-//! The runs have no faults. The seeds vary the latency of each packet, which decides whether the
-//! catalog update that removes the producer overtakes the reply to a subscription.
+//! The runs have no faults, but the seeds vary the latency of each packet. This exercises a race
+//! between the reply to a subscription and the catalog update that removes the producer.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -162,8 +162,8 @@ impl Fold<u64> for Sum {
 
 #[test]
 fn every_view_receives_the_final_state() {
-    // A producer sends 16 snapshots at a time, and the rate limit stretches each to more than a
-    // second. The last view therefore needs a new snapshot after the producer has closed.
+    // A producer sends at most 16 snapshots at a time, and the rate limit makes each take more than
+    // a second. The 17th view therefore needs a new snapshot after the producer has closed.
     const VIEWS: usize = 17;
     check(|simulation| {
         let producer = simulation.peer_id("producer");

@@ -388,7 +388,8 @@ fn permissions_of_each_party_match_threat_model() {
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 
-    // Each protocol is in the table, and denies a member exactly if it declares a further check.
+    // Each protocol must be in the table. The table must allow an ordinary member if the protocol
+    // declares `Access::Network`, and must deny that member otherwise.
     let member = header.iter().position(|it| *it == "Member").unwrap();
     assert!(!protocols.is_empty());
     for (protocol, access) in protocols {

@@ -184,8 +184,9 @@ fn a_call_uses_a_ticket_that_was_just_added() {
                 let added = clock.now();
                 assert_eq!(caller.call(0).await, Ok(0), "after an expiry");
 
-                // The old ticket admits this call, and expires before the new one is validated:
-                // the handler fetches tickets at most once per second.
+                // The old ticket admits the next call, but expires before the handler has validated
+                // the new ticket. The validation is late because the handler fetches tickets at
+                // most once per second, and the invalid ticket has just caused a fetch.
                 clock
                     .sleep_until(added + Duration::from_millis(4_300))
                     .await;

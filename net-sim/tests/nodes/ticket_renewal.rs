@@ -128,7 +128,8 @@ fn the_old_ticket_stays_in_use_while_its_successors_are_rejected() {
             let (node, mut requests) = (network.clone(), 0_u8);
             let fetch = move || {
                 requests += 1;
-                // Two of these tickets do not fit alongside the old ticket.
+                // The invalid tickets are so large that the node cannot hold two of them in
+                // addition to the old ticket.
                 let invalid = Ticket::new(PASS, vec![requests; TICKET_BYTES_MAX / 2]);
                 ready(Ok::<_, String>(match requests {
                     2..=5 => invalid.expiring_at(node.clock().wall() + secs(9)),

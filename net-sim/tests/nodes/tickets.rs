@@ -97,7 +97,8 @@ fn stream_accepts_only_tickets_issued_to_their_holder() {
 #[test]
 fn renewal_keeps_subscription_and_expiry_ends_it() {
     check(10, |seed| {
-        // The end of the subscription follows 50 unread messages, which must fit into the queue.
+        // Use the production settings, because the queue must hold the 50 unread messages that
+        // precede the end of the subscription.
         Simulation::new(seed)
             .with_production_settings()
             .service("producer", produce)

@@ -45,7 +45,7 @@ struct HostState {
     node: Option<NodeHandle>,
     /// Whether the host has been instructed to leave.
     leaving: bool,
-    /// The incarnation that has left, until the checker records its departure.
+    /// The incarnation that has just left. This is cleared when the checker records the departure.
     has_left: Option<Incarnation>,
 }
 
@@ -79,7 +79,7 @@ enum Removal {
     No,
     /// The peer may have been purged, because its entry was old.
     Purged,
-    /// The entry was so recent that only a departure can have removed it.
+    /// The peer must have departed, because its entry was too recent to be purged.
     Departed,
 }
 

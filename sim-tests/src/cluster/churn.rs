@@ -159,8 +159,8 @@ async fn script(
     control.repair_all();
     let faults_ended = control.elapsed();
     let limit = faults_ended + convergence_timeout(config);
-    // The time since which the catalogs have agreed. A node that was partitioned can still be
-    // purged before its next announcement arrives.
+    // The time since which the catalogs have agreed. An early agreement may not last, because a
+    // node that was partitioned can still be purged before its next announcement arrives.
     let mut agreed = None;
     loop {
         catalogs.check_departures(control, findings)?;

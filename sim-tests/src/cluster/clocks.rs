@@ -31,8 +31,8 @@ const AHEAD: [Duration; 3] = [
     Duration::from_secs(60 * 60),
     Duration::from_secs(24 * 60 * 60),
 ];
-/// The minimum valid value for the default interval, so that purged entries are forgotten within a
-/// run.
+/// The smallest `purge_after` that is valid with the default announcement interval. With this
+/// value, nodes forget purged entries before the run ends.
 const PURGE_AFTER: Duration = Duration::from_secs(45);
 /// The time limit for initial discovery.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -130,7 +130,8 @@ impl Scenario for Clocks {
         );
         let limit =
             STARTUP_TIMEOUT + SKEW_DURATION_MAX + CORRECTION_PERIOD + DOWN_MAX + STABLE_PERIOD;
-        // After a restart, the entry of a node must replace one that the same key has signed.
+        // Hosts retain their keys, so that a restarted node has to replace the entry of its
+        // previous run.
         let simulation = Simulation::new(seed)
             .without_tokio_timers()
             .with_stable_keys()

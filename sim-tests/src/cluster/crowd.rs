@@ -41,7 +41,8 @@ const FAST_MODE: CrowdSize = CrowdSize {
     limit: Duration::from_secs(120),
 };
 
-/// QUIC is slow if packets are reordered.
+/// The size of a run with the full stack. It is smaller, because QUIC is slow if packets are
+/// reordered.
 const FULL_STACK: CrowdSize = CrowdSize {
     hosts: Nodes {
         default: HOSTS.min,

@@ -1,13 +1,14 @@
 //! Checks that the losses reported to a consumer match the readings that it missed from one
 //! producer.
 //!
-//! A loss is reported before the reading that follows the gap, but readings that precede the gap
-//! may still be queued at that instant. Losses reported before the consumer last drained its queue
-//! must all belong to the next gap. Losses reported since then may belong to a later gap.
+//! A loss is reported before the reading that follows the gap, but the report can overtake readings
+//! that are still in the consumer's queue. The checker therefore distinguishes two kinds of
+//! reports. A report from before the consumer last drained its queue must belong to the next gap. A
+//! more recent report may belong to a later gap.
 //!
-//! After a producer restarts, any number of these readings may be reported as lost: the last
-//! readings of the previous boot, and the readings of the new boot before the first one that
-//! arrives.
+//! After a producer restarts, the count is not exact. The consumer may miss the last readings of
+//! the previous boot and the first readings of the new boot, and may report any number of them as
+//! lost.
 
 /// The readings and loss reports that one consumer has received from one producer. `L` identifies a
 /// boot of the producer.
@@ -18,8 +19,8 @@ pub(super) struct GapChecker<L> {
     due: u64,
     /// Losses reported since the queue was last drained.
     fresh: u64,
-    /// Losses reported since the last drain but before the first reading of a new boot. They may
-    /// refer to the restart.
+    /// Losses that were reported after the queue was last drained and before the first reading of a
+    /// new boot. These losses may be caused by the restart instead of a gap.
     ambiguous: u64,
 }
 
@@ -33,9 +34,9 @@ struct ReceivePosition<L> {
     contiguous_from: u64,
 }
 
-/// Returns the number of readings that boots before `boot` sent after the position `next`, which
-/// consists of a boot and its next expected number. `boots` lists all boots in order, each with its
-/// next number.
+/// Returns the number of readings from boots before `boot` that the consumer has not received.
+/// `next` is the consumer's position: a boot, and the next number that it expects from that boot.
+/// `boots` lists all boots in order, each with the next number that it would have sent.
 pub(super) fn unreceived<L: Copy + PartialEq>(
     boots: &[(L, u64)],
     next: Option<(L, u64)>,
@@ -106,8 +107,8 @@ impl<L: Copy + PartialEq> GapChecker<L> {
         self.due + self.fresh
     }
 
-    /// Checks and records a reading. At most `unreceived` readings of earlier boots have not been
-    /// received.
+    /// Checks and records a reading. `unreceived` is an upper bound of the number of readings that
+    /// the consumer has missed from earlier boots.
     pub(super) fn receive(
         &mut self,
         boot: L,

@@ -93,7 +93,7 @@ pub(crate) fn name(host: usize) -> String {
 pub(crate) fn random_faults(streams: &Streams) -> FaultPlan {
     let mut plan = FaultPlan::swarm(&mut streams.stream("plan"));
     plan.offset_max = plan.offset_max.min(OFFSET_MAX);
-    // Accumulated jumps would exceed that skew.
+    // Disable clock jumps, which could add up to more skew than nodes tolerate.
     plan.jumps = None;
     plan
 }

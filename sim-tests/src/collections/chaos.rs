@@ -128,7 +128,7 @@ fn random_kinds(rng: &mut ChaCha8Rng) -> Vec<WorkloadFactory> {
     kinds
 }
 
-/// Generates faults that leave a majority of each collection's incarnations alive.
+/// Generates faults that leave a majority of each collection's members alive.
 ///
 /// A writer without a disk returns from a crash as a new member, so too many crashes would
 /// permanently lose the quorum. If the collections are in memory, only readers are therefore

@@ -46,7 +46,7 @@ impl<C: Modelled> Follower<C> {
     ///
     /// # Errors
     ///
-    /// Fails if no change can have been missed.
+    /// Fails if the lag is impossible, because the follower cannot have missed any change.
     pub(super) fn lag(&mut self, lagged: &Lagged<C>) -> Result<(), String> {
         self.replace(lagged.view.version(), lagged.view.plain())
     }
@@ -84,7 +84,8 @@ impl<C: Modelled> Follower<C> {
 ///
 /// # Errors
 ///
-/// Fails if the versions belong to different generations, because the switch was not reported.
+/// Fails if the versions belong to different generations, which means that the feed did not report
+/// a generation change.
 fn is_after(version: Version, at: Version) -> Result<bool, String> {
     if version.generation == at.generation {
         return Ok(version.index > at.index);

@@ -176,8 +176,8 @@ impl<C: Kind> CollectionClient<C> {
         self.check_has_all(&before)
     }
 
-    /// Checks that whenever the host comes online, it has all writes that were acknowledged before
-    /// it learned of its leader.
+    /// Checks the host each time it comes online. The host must have all writes that were
+    /// acknowledged before it learned of its leader.
     async fn watch_online(&self) -> Result<Infallible, String> {
         let when = self.reader.when();
         loop {
@@ -186,8 +186,8 @@ impl<C: Kind> CollectionClient<C> {
             if when.online().await.is_err() {
                 return std::future::pending().await;
             }
-            // If a leader was already known, the host may have queried it before `before` was
-            // captured.
+            // Skip the check if the host already knew a leader. The host may have queried that
+            // leader before `before` was captured, and could then lack some of those writes.
             if !has_leader {
                 self.check_has_all(&before)?;
             }

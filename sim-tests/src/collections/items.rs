@@ -336,8 +336,8 @@ impl ItemHistory {
         ))
     }
 
-    /// Checks that the items that one client appended are in insertion order, unless items were
-    /// swapped. Also checks that each client's insertions were acknowledged in order.
+    /// Checks that the items appended by each client are stored in insertion order, unless items
+    /// were swapped. Also checks that each client's insertions were acknowledged in order.
     fn check_order(&self, version: Version, contents: &[u64]) -> Result<(), String> {
         let mut last_of: BTreeMap<ClientId, u64> = BTreeMap::new();
         let is_exchanged = self
@@ -546,8 +546,8 @@ impl ItemHistory {
         self.swapped.len()
     }
 
-    /// Returns the number of items whose removal a change feed reported, which allows checking the
-    /// end from which they were removed.
+    /// Returns the number of items whose removal a change feed reported. Only for these items can
+    /// the checker verify that they were removed from the requested end.
     pub(super) fn observed_removals(&self) -> usize {
         let removal = |observation: &&ItemObservation| observation.removal.is_some();
         self.observations.values().filter(removal).count()

@@ -20,8 +20,9 @@ pub(super) struct CollectionHistory<C: Modelled> {
     pub(super) slots: SlotHistory,
     pub(super) items: ItemHistory,
     pub(super) acknowledged: Acknowledged,
-    /// The value of `acknowledged` at the end of the previous step. Within a step, hosts run
-    /// sequentially although their clocks show the same time.
+    /// The value of `acknowledged` at the end of the previous step. Hosts run one after another
+    /// within a step, but at the same simulated time. Only the writes of earlier steps therefore
+    /// count as acknowledged before the current time.
     pub(super) acknowledged_before: Acknowledged,
     /// The version of each host's final strong read.
     pub(super) settled: BTreeMap<usize, Version>,

@@ -103,8 +103,8 @@ impl Model for SlotSpec {
         *op == SlotOp::Read || output.is_some_and(|seen| !seen.done)
     }
 
-    /// A result reveals the immediately preceding value, so an operation that writes a different
-    /// value cannot have enabled it.
+    /// A result reveals the value that the slot held just before the operation. An earlier
+    /// operation can therefore explain the result only if it writes that value.
     fn can_affect(
         &self,
         (_, unknown): &(Slot, SlotOp),

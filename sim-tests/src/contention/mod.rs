@@ -75,8 +75,8 @@ impl Shared<Lifecycle> {
         Ok(())
     }
 
-    /// Gives the links unequal latencies, and then disturbs one host at a time. Only the hosts from
-    /// `first_restarted` on are crashed or deployed.
+    /// Gives the links unequal latencies, and then injects faults into one host at a time. Only
+    /// hosts with an index of at least `first_restarted` are crashed or redeployed.
     async fn disturb(&self, control: &Control, rng: &mut ChaCha8Rng, first_restarted: usize) {
         for (index, one) in HOSTS.into_iter().enumerate() {
             for other in &HOSTS[..index] {
@@ -127,7 +127,8 @@ impl Shared<Lifecycle> {
             .await;
     }
 
-    /// Pauses a host whose monotonic clock misses half of the pause.
+    /// Simulates a suspended machine. The host is paused, and its monotonic clock advances by only
+    /// half of the pause.
     async fn suspend(&self, control: &Control, host: usize, duration: Duration) {
         self.lock().suspended = Some(host);
         control.pause(HOSTS[host]);

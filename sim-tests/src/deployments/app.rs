@@ -56,7 +56,7 @@ pub(super) struct GroupWrites {
     pub(super) times: Vec<Duration>,
     /// The operator's latest backup, and the time at which the operator requested it.
     pub(super) backup: Option<(Duration, Backup)>,
-    /// The operator has replaced a generation whose disks may still exist.
+    /// Whether the operator has replaced a generation whose disks may still exist.
     pub(super) was_forced: bool,
 }
 

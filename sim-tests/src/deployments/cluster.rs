@@ -33,7 +33,8 @@ pub struct Limit {
     pub from: Duration,
     /// The maximum time without an acknowledged write.
     pub outage: Duration,
-    /// The command that the group may require. The outage is then measured from the command.
+    /// The operator command that the group may need in order to recover. If the command is run, the
+    /// outage is measured from that time.
     pub remedy: Option<Remedy>,
 }
 
@@ -58,7 +59,8 @@ impl From<Limit> for Limits {
 /// The effect of an operation on one group.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Measurement {
-    /// The number of acknowledged writes that were lost, all of them as the design permits.
+    /// The number of acknowledged writes that were lost. The checker has verified that the design
+    /// permits each loss.
     pub lost: usize,
     /// The longest time without an acknowledged write.
     pub outage: Duration,
@@ -149,8 +151,8 @@ impl DeploymentChecker {
         }
     }
 
-    /// Expects a split in which the current generations of the first replica win. Permits the loss
-    /// of the writes that other generations acknowledge from now on.
+    /// Declares that a split brain is expected, and that the current generations of the first
+    /// replica must win it. Writes that other generations acknowledge from now on may be lost.
     pub fn expect_first_replica_to_win(&self) {
         let first = &self.shop.replicas()[0];
         let board = &mut *self.board.get();
@@ -244,7 +246,7 @@ impl DeploymentChecker {
     }
 
     /// Returns whether all replicas are in one generation of `group`, and each has completed a
-    /// write with at least `first_key`. Each replica has then applied all earlier writes.
+    /// write whose key is at least `first_key`. Each replica has then applied all earlier writes.
     fn all_write(&self, group: usize, first_key: u64) -> bool {
         let board = self.board.get();
         let generation = |host: &String| {

@@ -20,19 +20,21 @@ const RESTART: Duration = Duration::from_secs(3);
 const RECOVERY: Duration = Duration::from_secs(13);
 /// The maximum time until stopped voters are removed from a set of five.
 const SHRINK: Duration = Duration::from_secs(8);
-/// The maximum time until a successor has replaced the registration of a failed node.
+/// The maximum time until a successor (a new process with the same node name) has replaced the
+/// registration of a failed node.
 const SUCCESSION: Duration = Duration::from_secs(9);
 /// The time after which the registration of an in-memory group expires.
 const EXPIRY: Duration = Duration::from_secs(60);
 
-/// An operation on a deployment. The durations are downtimes unless they have another name.
+/// An operation on a deployment. Unless documented otherwise, a `Duration` field is the downtime of
+/// the affected hosts.
 #[derive(Clone, Debug)]
 pub enum Operation {
     /// Starts all replicas for the first time.
     FirstStart,
     /// Starts one replica, and then three more that cannot reach it for a while.
     PartitionedStart,
-    /// Only writes for this long.
+    /// Injects no fault for the given duration, while the replicas continue to write.
     Idle(Duration),
     /// Restarts one replica at a time.
     RollingUpdate,
@@ -90,7 +92,8 @@ impl Operation {
                 victims
             };
             let (one, two, majority) = (victims(1), victims(2), victims(replicas.len() / 2 + 1));
-            // Without a wait, a group may split if all bootstrap peers lose their state (R1).
+            // If `bootstrap_wait` is zero and all bootstrap peers lose their state, the group may
+            // split. This is condition R1 in the book's chapter on group creation.
             let is_listed = |host: &String| majority.contains(host);
             let risks_split =
                 lists_replicas && setup.skips_wait && replicas[..3].iter().all(is_listed);
@@ -232,7 +235,7 @@ impl DeploymentChecker {
         self.check(limits).await
     }
 
-    /// Waits until no durable group has two voters more than there are replicas.
+    /// Waits until every durable group has at most one more voter than there are replicas.
     ///
     /// A group retains five voters for 5 s after two of them have stopped, because the stop may be
     /// the start of a full stop. The group tolerates no further failure in that time.
@@ -265,8 +268,9 @@ impl DeploymentChecker {
     /// at time `began`.
     fn recreation(&self, began: Duration, keys_survive: bool) -> Duration {
         let setup = self.setup();
-        // A name ends the registration of a lost key only if a bootstrap peer has seen the
-        // successor for long enough before it restarts.
+        // A replica that loses its disk returns with a new key, and its old key remains registered.
+        // That registration ends early only if the nodes have names, and the new process runs for
+        // `SUCCESSION` before it fails too.
         let is_registered = |lost_at| !setup.has_names || began < lost_at + SUCCESSION;
         let has_stale_key = self.board.get().lost_disks_at.is_some_and(is_registered);
         let expiry = match (setup.has_names || keys_survive) && !has_stale_key {
@@ -326,8 +330,8 @@ impl DeploymentChecker {
         Limits { memory, durable }
     }
 
-    /// Returns whether half of the voters of `group` are victims or have already stopped, as any
-    /// replica sees the voters.
+    /// Returns whether `group` may lose its quorum. This is the case if, in the view of any
+    /// replica, at least half of the voters are in `victims` or have already stopped.
     fn may_lose_quorum(&self, group: usize, victims: &[String]) -> bool {
         let id = |host| self.board.get().processes[host].network.local().id();
         let replicas = self.shop.replicas();

@@ -57,7 +57,8 @@ impl DeploymentChecker {
         }
     }
 
-    /// Returns the command that the status of `group` calls for, if `permitted` covers it.
+    /// Returns the operator command that `group` needs according to its status, provided that
+    /// `permitted` allows that command.
     pub(super) fn required(&self, group: usize, permitted: Remedy) -> Option<Remedy> {
         let statuses = self.statuses(group);
         let statuses = || statuses.iter().map(|(_, status)| status);
@@ -69,7 +70,8 @@ impl DeploymentChecker {
         let is_required = match permitted {
             Remedy::Recover => statuses().any(|status| status.quorum_lost.is_some()),
             Remedy::Create | Remedy::Restore => statuses().all(|status| status.waiting.is_some()),
-            // Too few old disks have returned to elect the leader that a conflict requires.
+            // A conflict can be resolved only if both generations have a leader. Here, too few of
+            // the old disks have returned for the old generation to elect one.
             Remedy::Resolve if statuses().any(is_stranded) => return Some(Remedy::Recover),
             Remedy::Resolve => statuses().any(|status| status.conflict.is_some()),
         };

@@ -120,7 +120,7 @@ impl GroupClients {
     }
 
     /// Returns whether a generation has lost its quorum and none of the `hosts` hosts has a log.
-    /// The members then cannot know that no other node has a log either.
+    /// The members then wait, because they cannot rule out that some other node still has a log.
     pub(super) fn has_no_surviving_log(&self, hosts: usize) -> bool {
         let statuses = self.statuses.borrow();
         let mut all = statuses.values();
@@ -377,8 +377,8 @@ impl Listener {
         }
     }
 
-    /// Processes the pending generation changes. The change that caused an event is always
-    /// available, possibly together with later changes.
+    /// Processes the pending generation changes. When an event reports a change, that change is
+    /// already in the queue, and later changes may be too.
     async fn take_generation_changes(&mut self) {
         for (number, change) in self.group.take_generation_changes() {
             self.generation_changes += 1;

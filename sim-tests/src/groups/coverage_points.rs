@@ -67,7 +67,7 @@ pub(super) const ALL: &[&str] = &[
 pub(super) const EXCUSES: &[(&str, u32)] = &[(NO_SURVIVING_LOG, 60_000), (UNCHECKED, 30_000)];
 
 /// Returns the coverage point for a group that has stopped because of `error`. The production store
-/// also writes during a sync.
+/// also writes during a sync, so the error itself determines whether a write or a sync failed.
 pub(super) fn stopped_by(error: &StorageError) -> &'static str {
     match error {
         StorageError::Full { .. } => DISK_FULL,

@@ -2,8 +2,9 @@
 //! late, is paused, is partitioned in one direction, or restarts. Exactly one generation must form,
 //! and no acknowledged write may be lost.
 //!
-//! Faults affect one host at a time, and after a restart the members have the bootstrap wait to
-//! reconnect. The run therefore never meets a condition under which two generations may form.
+//! The run avoids every condition under which two generations may form. Faults affect one host at a
+//! time, and a restarted bootstrap peer waits for `bootstrap_wait`, which gives the members time to
+//! reconnect.
 
 use std::time::Duration;
 
@@ -167,8 +168,8 @@ async fn run(
             Disruption::Late(_) | Disruption::Restarted(_) | Disruption::OtherRestarted(..)
         );
         if is_crash {
-            // A crash loses data that only this host has in memory, and another host may still be
-            // catching up after a pause.
+            // Let all hosts catch up before the crash. A host that was paused may still be behind,
+            // and the crash would lose any data that only the crashed host has in memory.
             script.advance(CATCH_UP_TIME).await?;
             script
                 .wait(RECONNECT_TIME, GroupClients::is_replicated)

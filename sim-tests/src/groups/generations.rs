@@ -46,8 +46,9 @@ struct GenerationInfo {
     /// The generations from which this one was recovered, with the index at which each log ended.
     /// There can be several, because a late member can skip intermediate generations.
     origins: BTreeMap<Generation, u64>,
-    /// The index up to which this generation inherited a log without proof that it was complete.
-    /// The previous generation may have continued without the tail of that log.
+    /// The index up to which this generation inherited its log in a recovery without proof. The
+    /// previous generation may still be running, and may have discarded the last of the inherited
+    /// entries.
     forked_at: u64,
     /// The most advanced state that was observed, with its index.
     seen: Option<(u64, Contents)>,
@@ -146,9 +147,10 @@ impl Generations {
         Some((*through, &*contents.applied))
     }
 
-    /// Returns the index up to which `generation` shares its log with `with`. A generation shares
-    /// everything with itself. Otherwise, the result is the lowest recovery index along a chain of
-    /// at most `depth` recoveries.
+    /// Returns the index up to which `generation` shares its log with the generation `with`. A
+    /// generation shares its whole log with itself. Otherwise, the function follows a chain of at
+    /// most `depth` recoveries between the two, and returns the lowest index at which one of them
+    /// took place.
     fn shares(&self, generation: &Generation, with: &Generation, depth: usize) -> u64 {
         if generation == with {
             return u64::MAX;
@@ -175,9 +177,9 @@ impl Generations {
             || origins.any(|(parent, _)| self.is_forked_within(parent, index, depth - 1))
     }
 
-    /// Returns the commands that a generation inherited, which are none if it was newly created.
-    /// Returns `None` if no observed state reveals them. `acknowledged` holds the version at which
-    /// each command was acknowledged.
+    /// Returns the commands that a generation inherited. The list is empty if the generation was
+    /// newly created. Returns `None` if no observed state reveals the inherited commands.
+    /// `acknowledged` holds the version at which each command was acknowledged.
     pub(super) fn inherited(
         &self,
         of: &Generation,
@@ -202,8 +204,9 @@ impl Generations {
         (!own.iter().any(is_of_another)).then_some(inherited)
     }
 
-    /// Checks that every acknowledged command that a host had applied before a switch is in the new
-    /// generation or in the previous state that the host received.
+    /// Checks that no generation switch lost a write silently. If a host had applied an
+    /// acknowledged command before the switch, the command must be in the new generation or in the
+    /// previous state that the host received.
     ///
     /// # Errors
     ///
@@ -347,7 +350,9 @@ mod tests {
             .record_switch(switch(at(1, 4), 2, Some(4), None))
             .unwrap();
         assert_eq!(ids(&known, 2, &none), None, "no state has been observed");
-        // Generation 3 inherits nothing from 2, and 4 inherits more than the initial state of 2.
+        // Generation 3 is recovered from generation 2 at index 0, so its state reveals nothing
+        // about what generation 2 inherited. Generation 4 is recovered at index 6, so its state
+        // contains the inherited commands of generation 2 and one later command.
         known
             .record_switch(switch(at(2, 0), 3, Some(0), None))
             .unwrap();
@@ -361,8 +366,8 @@ mod tests {
             .unwrap();
         assert_eq!(ids(&known, 2, &none), Some(vec![1]));
         assert_eq!(ids(&known, 4, &none), Some(vec![1, 2]));
-        // A command that another generation acknowledged shows that more was inherited than is
-        // known.
+        // Generation 4 contains command 40, which generation 9 acknowledged. Generation 4 must
+        // therefore have inherited more than the checker knows of.
         let elsewhere = acknowledged(&[(40, at(9, 8))]);
         assert_eq!(ids(&known, 4, &elsewhere), None);
     }

@@ -30,9 +30,10 @@ const BY_SNAPSHOT: &str = "the late node caught up from a snapshot and the subse
 const INITIAL_HOSTS: usize = 3;
 /// The number of concurrent commands per initial host.
 const WRITERS: usize = 2;
-/// A seed of at least this value is also the number of entries by which the node is behind.
+/// The threshold from which the seed sets the backlog. With a seed of at least this value, the late
+/// node starts that many entries behind.
 const SEED_IS_ENTRIES: u64 = 1_000;
-/// The range of the number of entries for smaller seeds.
+/// The range from which the backlog, in entries, is picked for smaller seeds.
 const ENTRIES: (u64, u64) = (4_000, 20_000);
 /// The slowdown factor of the late node's disk, with which a sync takes 20 to 400 ms.
 const DISK_SLOWDOWN: u32 = 200;

@@ -229,8 +229,8 @@ impl GroupHistory {
     /// Checks that acknowledged commands are present, rejected commands are absent, and no command
     /// is applied twice.
     ///
-    /// A recovery without proof is an exception for rejected commands. The original generation may
-    /// have continued and rejected a command that was uncommitted in the inherited log.
+    /// There is one exception. A recovery without proof may apply a command that was uncommitted in
+    /// the inherited log, while the original generation continues and rejects that command.
     fn check_commands(
         &self,
         generation: Generation,

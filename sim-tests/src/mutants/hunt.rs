@@ -36,7 +36,8 @@ const DETECTED_OF_TEN: u64 = 9;
 const FAULTS_MAX: usize = 10;
 const OPERATIONS_MAX: usize = 20;
 /// The number of runs for the first attempt to shrink a failure. If more than `PROMISING_MAX`
-/// faults and operations remain, the next failing seed is more likely to succeed.
+/// faults and operations remain afterwards, the search continues with the next failing seed, which
+/// is more likely to shrink well.
 const FIRST_RUNS: u32 = 120;
 const PROMISING_MAX: usize = 100;
 /// The number of runs for further shrinking of a promising failure.
@@ -121,7 +122,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::PreferenceNotAnnounced
         | Mutant::TransferIgnoresPreference
         | Mutant::CommandRetriedInLaterTerm
-        // A member that submits a request detects the failed leader soon anyway.
+        // This rule only saves time. Without it, a member that submits a request still detects the
+        // failed leader soon.
         | Mutant::SuspectedLeaderIgnored
         | Mutant::ReaderStateNotVerified
         | Mutant::ReaderRelays
@@ -137,8 +139,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DurableRegistrationExpires
         | Mutant::SuccessorUptimeNotChecked
         | Mutant::ClaimNotVerified
-        // A member of the other generation must fail or lag while one message is in flight. This
-        // did not happen in 1,500 runs.
+        // To trigger these mutants, a member of the other generation must fail or lag while one
+        // particular message is in flight. This did not happen in 1,500 runs.
         | Mutant::SealNeverReopened
         | Mutant::LeavesAfterReopening
         | Mutant::LeavesWithLosingState
@@ -154,9 +156,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::BackupNotAwaited
         // Only two in 20,000 runs reach this case.
         | Mutant::LearnerNeverStartsElection
-        // This rule matters if only the leader can detect a rollback, from the short log of the
-        // member. If that leader fails, the other members misbehave even with the rule, so no
-        // scenario may cause this.
+        // This rule matters only if the leader alone can detect a rollback, by noticing that the
+        // member's log is too short. If that leader then fails, the other members misbehave even
+        // with the rule. Scenarios must therefore avoid this situation.
         | Mutant::SuspicionEndsWithTerm => None,
         _ => Some(CONSENSUS),
     }
@@ -378,8 +380,8 @@ fn small_failure(scenario: &dyn Scenario, seed: u64, options: &Options) -> Optio
     if !is_small((faults, operations)) {
         return None;
     }
-    // The mutant must cause the failure, rather than a restart or repair that shrinking has
-    // removed.
+    // Check that the shrunk run passes without the mutant. Shrinking can also make a run fail by
+    // removing a restart or a repair.
     let unmutated = Options {
         mutant: None,
         ..replaying(&found)
@@ -394,8 +396,8 @@ fn small_failure(scenario: &dyn Scenario, seed: u64, options: &Options) -> Optio
     })
 }
 
-/// Returns whether the same seeds pass without a mutant. Otherwise, their failures prove nothing
-/// about the mutants.
+/// Returns whether the seeds that detected mutants pass without a mutant. A seed that fails either
+/// way proves nothing about the mutant.
 fn unmutated_passes(
     scenario: &dyn Scenario,
     arguments: &Mutants,

@@ -36,9 +36,9 @@ const EXIT_DELAY: Duration = Duration::from_secs(1);
 /// The maximum initial clock offset, small enough that no entry is rejected for being in the
 /// future.
 const OFFSET_MAX: Duration = Duration::from_secs(2);
-/// Exceeds the maximum delay of a link. A record that is delayed for longer than `purge_after` can
-/// be purged and forgotten while in flight, and then reappear for the lifetime that it had left
-/// when it was sent.
+/// The minimum `purge_after`, which exceeds the maximum delay of a link. If an entry were in flight
+/// for longer than `purge_after`, the receiver could purge and forget the peer in the meantime. The
+/// entry would then bring the peer back for the lifetime that it had left when it was sent.
 const PURGE_AFTER_MIN: Duration = Duration::from_secs(15);
 /// The number of bootstrap nodes.
 const BOOTSTRAP: u32 = 3;
@@ -132,8 +132,8 @@ fn await_convergence(
             (Err(cause), _) if is_late => {
                 return Err(format!("{limit:?} after the last fault: {cause}"));
             }
-            // Until then, a node that was partitioned can still be purged before its next
-            // announcement arrives.
+            // A divergence counts only if the catalogs agreed after the grace period. Before that,
+            // a node that was partitioned can still be purged before its next announcement arrives.
             (Err(cause), Some(since)) if since > faults_ended + GRACE_PERIOD => {
                 return Err(format!("the catalogs diverged after converging: {cause}"));
             }
@@ -143,8 +143,9 @@ fn await_convergence(
             Ok(()) => (connected, disconnected) = (connected.or(Some(now)), None),
             Err(cause) => {
                 let since = *disconnected.get_or_insert(now);
-                // A node can lose its only neighbour to another node at any time, but it finds a
-                // new neighbour immediately.
+                // A brief disconnection is permitted. A node's only neighbour can evict it at any
+                // time to make room for another node, but the evicted node finds a new neighbour
+                // immediately.
                 let is_after_grace_period = since > faults_ended + GRACE_PERIOD;
                 if is_late || is_after_grace_period && now > since + RECONNECT_TIMEOUT {
                     let lasted = now.since(since);
@@ -198,8 +199,8 @@ impl ChurnPlan {
         let mut rng = streams.stream("plan");
         let mut faults = FaultPlan::swarm(&mut rng);
         faults.offset_max = faults.offset_max.min(OFFSET_MAX);
-        // Accumulated jumps would exceed the clock skew that nodes tolerate, so steps set clocks
-        // back instead.
+        // Disable random clock jumps, which could add up to more skew than nodes tolerate.
+        // `NodeStep::RolledBack` sets clocks back instead.
         faults.jumps = None;
         faults.spared = below(&mut rng, 2) as u32;
         let config = random_config(&mut rng);
@@ -286,8 +287,9 @@ fn random_steps(rng: &mut ChaCha8Rng, nodes: u32) -> Vec<(SimTime, NodeStep)> {
 }
 
 impl NodeStep {
-    /// Returns the node that the step disrupts, if the step can be skipped during shrinking. A step
-    /// that ends a disruption has no effect if the disruption was skipped.
+    /// Returns the node that the step disrupts, or `None` if shrinking must not skip the step. A
+    /// step that ends a disruption is never skipped, because it has no effect without the
+    /// disruption.
     const fn subject(self) -> Option<NodeIndex> {
         match self {
             Self::Leave(node) | Self::Crash(node) | Self::RolledBack(node, _) => Some(node),

@@ -172,9 +172,10 @@ impl TrafficMeter {
         }
     }
 
-    /// Counts the bytes of `message` that the announcement causes: the parts that refer to it, plus
-    /// the full frame and message headers, even if other records share them. A `Prune` does not
-    /// identify an announcement and is always counted.
+    /// Counts the bytes of `message` that are caused by the measured announcement. These are the
+    /// parts that refer to the announcement, plus the frame and message headers. The headers count
+    /// in full, even if other records share them. A `Prune` does not identify an announcement and
+    /// is always counted.
     pub(super) fn gossip(&mut self, node: NodeIndex, message: &Message) {
         let Some((peer, version)) = &self.announcement else {
             return;

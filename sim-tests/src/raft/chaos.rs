@@ -274,8 +274,8 @@ fn check_recovery(
     }
     let (environment, _) = sim.environment_mut();
     environment.close(&available);
-    // Occasionally, the linearizability checker also verifies a history that the log order
-    // explains, because each method may find bugs in the other.
+    // A history that the log order explains needs no search. Some runs pass it to the
+    // linearizability checker anyway, because each method may find bugs in the other.
     let cross_check = streams
         .stream("history")
         .next_u64()

@@ -222,7 +222,8 @@ impl RaftClients {
         }
         let is_administered = chance(&mut client.rng, workload.transfer_ppm);
         if is_administered && !leads && configured == LeadershipPreference::Normal {
-            // A factor of 1 affects transfers, but not the time limits of the checks.
+            // With a factor of 1, the preference affects leadership transfers but does not lengthen
+            // the election timeout, so the time limits of the checks still hold.
             let preference = match client.acts.is_multiple_of(2) {
                 true => LeadershipPreference::Reluctant { factor: 1 },
                 false => configured,

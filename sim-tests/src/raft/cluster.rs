@@ -274,7 +274,8 @@ impl RaftCluster {
         ctx.deliver(node, Input::Resolve(keep));
     }
 
-    /// Stands in for the bootstrap quorum, but lets both sides of a partition create the group.
+    /// Answers a request to create the group, in place of the bootstrap quorum. Unlike a real
+    /// quorum, this lets both sides of a partition create the group.
     fn answer_claim(&mut self, node: NodeIndex, ctx: &mut RaftContext) {
         if let Some(generation) = self.node(node).unconfirmed() {
             ctx.deliver(node, Input::Confirm(generation));

@@ -7,8 +7,8 @@
 //! - A message has no effect if it is for another incarnation, from an outdated incarnation, or
 //!   from another generation.
 //!
-//! A violation causes harm only in rare schedules, but the missing evidence is detected
-//! immediately.
+//! A violation of these rules causes visible harm only in rare schedules. Checking the messages
+//! detects the violation as soon as it occurs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,8 +31,9 @@ use super::watch::Watch;
 pub(super) struct Evidence {
     /// The incarnation that each peer last announced on its current bond.
     known: [Option<Incarnation>; NODES_MAX],
-    /// Whether a relayed hello has announced a different incarnation of each peer. The member
-    /// ignores such a hello if it is stale.
+    /// For each peer, whether a relayed hello has announced an incarnation other than the one in
+    /// `known`. The member ignores such a hello if it is stale, so the checker cannot tell which
+    /// incarnation the member expects.
     doubted: [bool; NODES_MAX],
     /// The last known run of each peer.
     runs: [Option<Run>; NODES_MAX],
@@ -44,13 +45,13 @@ pub(super) struct Evidence {
     acknowledged: Vec<(Term, Index)>,
     /// For a leader, the highest index and the latest round that each member has acknowledged.
     progress: BTreeMap<Member, (Index, u64)>,
-    /// The incarnation and the term in which the member last sent appends. The next two fields are
-    /// the latest round of those appends, now and before the current step.
+    /// The incarnation and the term in which the member last sent appends. `round` is the latest
+    /// round of those appends, and `round_before` is its value before the current step.
     leading: Option<(Incarnation, Term)>,
     round: u64,
     round_before: u64,
-    /// The reads that arrived while the member was the leader, each with the latest round before
-    /// it.
+    /// The reads that arrived while the member was the leader, each with the latest round that had
+    /// been sent when the read arrived.
     pending_reads: BTreeMap<(Member, u64), u64>,
     /// The reads that were answered in this step.
     answered_reads: Vec<(Member, u64)>,
@@ -129,8 +130,9 @@ impl Evidence {
         }
     }
 
-    /// Returns whether the member must ignore a message, because it is for another incarnation,
-    /// from an incarnation that the peer has not announced, or from another generation.
+    /// Returns whether the member must ignore a message. This is the case if the message is
+    /// addressed to another incarnation, comes from an incarnation that the peer has not announced,
+    /// or belongs to another generation.
     fn must_ignore(
         &self,
         letter: &ReceivedMessage,

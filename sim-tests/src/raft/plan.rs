@@ -78,8 +78,8 @@ impl RaftPlan {
     pub(super) fn generate_small(streams: &Streams, options: &Options) -> Self {
         let rng = &mut streams.stream("plan/kind");
         let (sampled, kind) = ([3, 3, 5][below(rng, 3) as usize], below(rng, 5));
-        // With three voters, losing the majority leaves a single member, which cannot disagree with
-        // any other.
+        // Runs that lose a majority use five voters. With three, only one member would survive, and
+        // survivors could never disagree.
         let voters = if kind == 3 { 5 } else { sampled };
         let options = &Options {
             nodes: options.nodes.or(Some(voters)),
@@ -487,8 +487,8 @@ fn generate_bonds(rng: &mut ChaCha8Rng, config: &Config) -> BondRules {
         DeliveryMode::Streams
     };
     let idle_timeout = between(rng, unit / 2, unit * 10);
-    // This is set in half of the runs. It consumes no random number, so that existing seeds keep
-    // their meaning.
+    // Enable reachability reports in half of the runs. The choice is derived from `idle_timeout`
+    // instead of a new random number, so that existing seeds still produce the same plans.
     let reports_reachability = idle_timeout.subsec_nanos().is_multiple_of(2);
     BondRules {
         delivery,

@@ -34,7 +34,7 @@ pub(super) struct RecoveredOrigin {
 
 impl RecoveredOrigin {
     /// Derives the inherited state from the creator's `state`. The creator may have applied more
-    /// commands since the recovery, so its effects from `seen` on are undone.
+    /// commands since the recovery, so this undoes all effects from position `seen` on.
     fn record_inherited(&mut self, state: &Registers, seen: usize) {
         let (mut values, mut clients) = (state.values().clone(), state.clients().clone());
         let effects = state.effects();
@@ -92,8 +92,9 @@ impl Successors {
         inherited.map_or_else(BTreeMap::new, |(values, _)| values.clone())
     }
 
-    /// Returns the participants in the recovery of the child of `parent` that is `of` or an
-    /// ancestor of `of`. Returns `None` if that recovery was not proved.
+    /// Follows the ancestry of the generation `of` back to `parent`, and returns the participants
+    /// of the recovery that started from `parent`. Returns `None` if there is no such recovery, or
+    /// if it was not proved.
     fn participants_of_child(
         &self,
         parent: &Generation,
@@ -109,9 +110,9 @@ impl Successors {
         }
     }
 
-    /// Returns whether the generation of `version` has proved successors, and all of them have
-    /// inherited the commands at `version`. A non-voter may learn late of a commit that preceded
-    /// the recovery.
+    /// Returns whether the generation of `version` was recovered with a proof, and every generation
+    /// that was recovered in this way has inherited the commands at `version`. The caller needs
+    /// this because a non-voter may learn of a commit only after the recovery.
     pub(super) fn have_inherited(&self, version: &Version, ledger: &Ledger) -> bool {
         let Some(agreed) = ledger.find(&version.generation) else {
             return false;
@@ -316,8 +317,9 @@ fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
             "{creator} has proved that {of} has ended, but its voter {voter} is only down"
         );
     }
-    // Other members neither elect a member whose store was rolled back nor count its vote. If they
-    // do, the ledger detects the leader's acknowledgements.
+    // A member whose store was rolled back does not count, because the other members neither elect
+    // it nor count its vote. If they wrongly do, the ledger detects the writes that the resulting
+    // leader acknowledges.
     let counts = |me: &Member, configuration: &Configuration| {
         configuration.voters.contains(me) && !harness.ledger.was_rolled_back(me)
     };

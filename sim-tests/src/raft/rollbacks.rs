@@ -1,11 +1,11 @@
 //! Rolls back stores. A node starts with a copy of its store from an earlier boot, such as an
 //! operator's backup or a VM snapshot.
 //!
-//! The member loses the promises that it made after the copy, and cannot detect this itself. The
-//! other members detect the rollback because the store does not contain the last run that they know
-//! of. The group is therefore safe only if all other members know of the last run, which began
-//! after the copy was made, and remember it until the member is demoted. A scenario must stay
-//! within these conditions.
+//! The member loses the votes and acknowledgements that it sent after the copy was made, and cannot
+//! detect this itself. The other members detect the rollback because the store does not contain the
+//! last run that they know of. A scenario must therefore meet three conditions for the group to be
+//! safe. The member's last run began after the copy was made. All other members know of that run.
+//! They remember the run until the member is demoted.
 
 use std::time::Duration;
 
@@ -23,8 +23,9 @@ use super::{peers, rare};
 /// The minimum number of voters for a rollback. With two voters, both are required.
 const VOTERS_MIN: usize = 3;
 
-/// The maximum number of unobserved starts after a rollback. With a few more, the other members
-/// could no longer tell whether the store contains the run that they know of.
+/// The maximum number of restarts after a rollback that no other member observes. A member reports
+/// only its most recent runs. After a few more restarts, the other members could no longer tell
+/// whether its store contains the run that they know of.
 const UNOBSERVED_MAX: u64 = 4;
 
 /// The rollbacks of one node's store.
@@ -233,8 +234,8 @@ impl RaftCluster {
     }
 
     /// Returns whether all other nodes are running and know of the last run of `node`, and that run
-    /// is later than `boot`. A copy from the same run may precede or follow a promise, and no node
-    /// can tell which.
+    /// is later than `boot`. The run must be later because nodes detect a rollback only by a
+    /// missing run. They cannot detect a rollback to an earlier point of the same run.
     fn all_know_a_run_since(&self, boot: u64, node: NodeIndex, ctx: &RaftContext) -> bool {
         let run = self.stores.runs[node.0 as usize].filter(|run| run.boot > boot);
         let mut others = (0..self.setup.nodes)

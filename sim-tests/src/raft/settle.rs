@@ -19,11 +19,11 @@ use super::driven::MemberDriver;
 use super::plan::healthy_links;
 use super::{peers, rare};
 
-/// The number of election timeouts within which a write must be acknowledged, and again within
-/// which all members must converge.
+/// The time limit, in election timeouts, for a write to be acknowledged. The members then have the
+/// same time again to converge.
 const TIMEOUTS: u32 = 10;
-/// The number of election timeouts for which generations may back off after a failed merge attempt,
-/// and then wait for a response.
+/// The time, in election timeouts, that generations may need after a failed merge attempt to back
+/// off and then wait for a response.
 const MERGE_TIMEOUTS: u32 = 2 * (2 + 2) * 8;
 /// The interval at which the checks poll the group.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -154,8 +154,9 @@ fn survivors(sim: &RaftSim, broken: &BTreeSet<NodeIndex>) -> Vec<LiveGeneration>
                 let of = alive.get(voter);
                 of.is_some_and(|of| of.map_or(all_join, |of| of == generation))
             };
-            // A faulty member may be promoted before its leader detects the fault, even if its
-            // earlier incarnation is still a voter.
+            // Count each faulty member that is not a voter as a possible voter, because the leader
+            // may promote it before detecting the fault. This applies even if an earlier
+            // incarnation of the member is still a voter.
             let is_other = |node: &&NodeIndex| {
                 let me = sim.machine(**node).map(|machine| machine.status().me);
                 let mut voters = configuration.voters.iter();
@@ -172,7 +173,8 @@ fn survivors(sim: &RaftSim, broken: &BTreeSet<NodeIndex>) -> Vec<LiveGeneration>
         let may_have = |configuration: &Configuration| {
             [is_only_one, true].map(|all_join| has_majority(configuration, all_join))
         };
-        // A configuration that only a faulty member uses may still be in flight to other members.
+        // Include the configurations of faulty members. Even if no live member has such a
+        // configuration yet, it may be in flight to one.
         let statuses = all
             .iter()
             .filter_map(|node| Some(sim.machine(*node)?.status()));
@@ -310,8 +312,9 @@ fn has_another(sim: &RaftSim, survivor: &LiveGeneration, broken: &BTreeSet<NodeI
     survivors(sim, broken).iter().any(is_other)
 }
 
-/// Returns whether a leader demoted a voter that was unreachable just before the faults ended, and
-/// the remaining voters depend on nodes that stay faulty.
+/// Returns whether the group is unavailable because of a configuration change. This happens if a
+/// voter was unreachable just before the faults ended, the leader demoted it, and the remaining
+/// voters have no majority without the nodes that stay faulty.
 ///
 /// A configuration takes effect when it is appended, so the group is then unavailable although a
 /// majority of the previous voters is alive.
@@ -443,8 +446,9 @@ fn is_proved(sim: &RaftSim, survivor: &LiveGeneration, broken: &BTreeSet<NodeInd
         && named.all(|voter| answers(&peers::node(&voter.peer)))
 }
 
-/// Returns the voters of the member's committed configuration and of all later ones. After a
-/// restart, the member no longer knows that the removal of a departed voter was committed.
+/// Returns the voters of the member's committed configuration and of all later ones. This can
+/// include a voter that has left, because a restarted member no longer knows that the voter's
+/// removal was committed.
 fn named(machine: &MemberDriver) -> BTreeSet<Member> {
     let status = machine.status();
     let mut committed = BTreeSet::new();
@@ -496,7 +500,8 @@ fn wait_for_merge(
         sim.run_until(sim.now() + POLL_INTERVAL);
         live_generations = survivors(sim, broken);
     }
-    // A loser has no quorum once its voters have switched, but its other members still follow.
+    // Wait for the remaining members of a losing generation. That generation has no quorum once its
+    // voters have switched, but its other members must still switch too.
     let deadline = sim.now() + sim.environment().config().election_timeout * TIMEOUTS;
     while live_generations.len() > 1 && sim.now() < deadline {
         sim.run_until(sim.now() + POLL_INTERVAL);

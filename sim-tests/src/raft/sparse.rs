@@ -173,8 +173,8 @@ fn may_lead(sim: &RaftSim, node: NodeIndex) -> bool {
         })
 }
 
-/// Returns whether a node directly reaches a quorum that would vote for its log, if the pairs in
-/// `disconnected` are disconnected.
+/// Returns whether `node` can win an election while the pairs in `disconnected` are disconnected.
+/// The node must directly reach a quorum that would vote for its log.
 ///
 /// Votes are not relayed, and some voters may have failed permanently. A voter whose store was
 /// rolled back does not count until the others have readmitted it.

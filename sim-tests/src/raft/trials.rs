@@ -133,7 +133,8 @@ impl ExtraFaults {
             _ => None,
         };
         extra.creation = creation;
-        // Some members that have a seal may crash before they see it committed.
+        // Crash majorities in some runs, so that members may crash after they have appended a
+        // `Sealed` entry and before they learn that it has committed.
         extra.majorities = chance(rng, 600_000).then(|| generate_majorities(rng, unit));
         extra.slow_creator = None;
         extra
@@ -262,8 +263,8 @@ const DOWN_MAX: Duration = Duration::from_millis(300);
 
 /// Slows down the paths from or to `node`.
 ///
-/// These paths lose no packets. A stream would retransmit only after several of these latencies,
-/// and head-of-line blocking would then exceed every timeout.
+/// These paths lose no packets. A retransmission would take several times the high latency, and
+/// would block the stream for longer than any timeout.
 pub(super) fn slow_paths(
     rng: &mut ChaCha8Rng,
     node: NodeIndex,

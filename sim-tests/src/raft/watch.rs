@@ -1,4 +1,4 @@
-//! The checks and coverage points of a step that only campaigns have.
+//! The per-step checks and coverage points that campaigns add to those of the test harness.
 
 use std::collections::BTreeSet;
 

@@ -57,7 +57,9 @@ pub async fn close_fails_pending_operations(world: TransportEnv) {
     );
 }
 
-/// A node that shuts down waits for acknowledgements, but not until its peers have read the data.
+/// Acknowledged data can still be read after the sender has closed the connection. A node that
+/// shuts down relies on this, because it waits for acknowledgements but not for its peers to read
+/// the data.
 pub async fn an_acknowledged_stream_can_be_read_after_the_close(world: TransportEnv) {
     let pair = ConnectedPair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;

@@ -1,4 +1,5 @@
-//! Deployments that once lost writes or stopped permanently, with the default `bootstrap_wait`.
+//! Regression tests for deployments that lost writes or stopped permanently in earlier versions.
+//! They use the default `bootstrap_wait`.
 
 use std::time::Duration;
 

@@ -93,8 +93,8 @@ impl StoreRun {
         self.durable.contents()
     }
 
-    /// Opens the store, and asserts that its contents result from a prefix of the changes that
-    /// includes all durable ones. These contents become the new durable state.
+    /// Opens the store, and asserts that its contents match a prefix of the changes. The prefix
+    /// must include all durable changes. The recovered contents become the new durable state.
     pub(crate) fn recover(&mut self) -> Result<RedbStorage, StorageError> {
         let mut store = open(&self.disk)?;
         let found = contents(&mut store)?;

@@ -84,7 +84,7 @@ fn foreign_file_is_not_modified() {
         disk.put(FILE, bytes.to_vec());
         let refused = open(&disk).map(drop);
         let is_refused = match name {
-            // An empty file could be a truncated store.
+            // An empty file is rejected as corrupt, because it could be a truncated store.
             "nothing" => matches!(refused, Err(StorageError::Corrupt { .. })),
             _ => matches!(refused, Err(StorageError::Foreign { .. })),
         };

@@ -11,8 +11,8 @@ use super::shape::{Body, Schema, Shape, Type};
 /// the sizes of both schemas.
 const COPIED_MAX: usize = 1 << 16;
 
-/// Returns `schema` without the fields that are missing from `other` and are listed in `filled`,
-/// the fields that have defaults.
+/// Returns `schema` without the fields that have a default and are missing from `other`. `filled`
+/// lists the fields that have a default.
 ///
 /// A value that is encoded with the result contains every field that the type of `schema` requires.
 pub fn common(schema: &Schema, filled: &[Field], other: &Schema) -> Schema {

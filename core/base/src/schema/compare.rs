@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use super::difference::{Difference, PathSegment, ReadError, ResolveError};
 use super::shape::{Body, Name, Schema, Shape};
 
-/// The maximum number of nested shapes that are compared. Two recursive types whose cycles have
-/// different lengths unfold to the product of these lengths, however shallow each schema is.
+/// The maximum number of nested shapes that are compared. Even shallow schemas need this limit. If
+/// two recursive types have cycles of different lengths, the comparison can reach a depth of the
+/// product of these lengths.
 const DEPTH_MAX: usize = 128;
 
 /// Returns the first difference between two schemas. `fallback_name` is the root of the path if the

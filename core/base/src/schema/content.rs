@@ -52,8 +52,9 @@ impl Schema {
         mut depth: u32,
     ) -> Result<(Content<'s>, u32), ResolveError> {
         loop {
-            // A recursive type has values of any depth. Levels are counted as in `decode_bounded`,
-            // so that every value that its own type can decode can also be decoded by name.
+            // Limit the depth, because a recursive type has values of any depth. Levels are counted
+            // as in `decode_bounded`, so a value that can be decoded directly can also be decoded
+            // by name.
             if depth > DEPTH_MAX {
                 return Err(ResolveError::malformed(DecodeError::Unbounded));
             }

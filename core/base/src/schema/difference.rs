@@ -144,9 +144,9 @@ enum ResolveErrorKind {
 enum MismatchCause {
     /// The types are incompatible, but the description of the encoded type has not been added yet.
     Unnamed,
-    /// The number or the names of the elements differ. The enclosing deserializer decides whether
-    /// they depend on the type or on the value. If the error propagates without that decision, a
-    /// type has rejected a value after decoding it, and may accept other values.
+    /// The number or the names of the elements differ. The enclosing deserializer reclassifies this
+    /// as `Types` or `Value`. If it remains `Parts`, the type has rejected a value after decoding
+    /// it, and may accept other values.
     Parts,
     Types,
     /// Another value of the same type could be decoded.
@@ -190,8 +190,8 @@ impl ResolveError {
         self
     }
 
-    /// Returns whether the types are incompatible, so that no value that contains this path can be
-    /// decoded.
+    /// Returns whether the types are incompatible, so that decoding fails for every value that
+    /// contains this path.
     pub(super) fn is_type_mismatch(&self) -> bool {
         let is_type_mismatch =
             |cause| matches!(cause, MismatchCause::Unnamed | MismatchCause::Types);

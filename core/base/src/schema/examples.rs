@@ -95,8 +95,8 @@ pub(super) struct Examples<'s> {
 impl<'s> Examples<'s> {
     pub(super) fn new(schema: &'s Schema) -> Self {
         let mut smallest = vec![Vec::new(); schema.types.len()];
-        // Each round finds the types that nest one level more. Inner types usually come later in
-        // the list.
+        // Each round finds the types whose smallest values need one more level of nesting. Inner
+        // types usually come later in the list.
         for _ in 0..wire::DEPTH_MAX {
             let mut has_found = false;
             for at in (0..smallest.len()).rev() {

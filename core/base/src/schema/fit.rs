@@ -18,8 +18,8 @@ const DIFFERENCES_MAX: usize = 8;
 /// The extent to which a type can decode the values of another type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compatibility {
-    /// Whether at least some values can be decoded, if only those with an empty sequence or a
-    /// `None`.
+    /// Whether at least some values can be decoded. This may be limited to values in which the
+    /// incompatible part is an empty sequence or a `None`.
     pub is_readable: bool,
     /// The first differences that prevent some values from being decoded.
     ///

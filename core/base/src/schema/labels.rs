@@ -155,7 +155,8 @@ impl<'a> NameRecorder<'a> {
         };
         let mut found = self.context.found.borrow_mut();
         let read_by = node.variants.unwrap_or_default();
-        // Each variant has at least one name, so aliases can only move a name to a later position.
+        // Aliases can only move a name to a later position in the list of accepted names. A
+        // position below the serialized index therefore shows that an earlier variant is skipped.
         if read_by.iter().position(|it| *it == name) < Some(index) {
             let of = node.name;
             found.shifted = Some(ShiftedVariant { of, variant: name });

@@ -65,8 +65,8 @@ impl<'de, 's> ValueDeserializer<'_, 'de, 's> {
         }
     }
 
-    /// Fails during a compatibility check, because decoding depends on the length, keys or string
-    /// of the individual value.
+    /// Marks a conversion that succeeds only for some lengths, keys or strings. Returns an error
+    /// during a compatibility check, and `Ok` otherwise.
     fn depends_on_value(&self, here: &dyn Expected) -> Result<(), ResolveError> {
         match self.source.compares_types {
             false => Ok(()),

@@ -20,8 +20,8 @@ const TYPES_MAX: usize = 4_096;
 const NAME_LEN_MAX: usize = 256;
 /// The maximum number of nested shapes in one named type. `Vec<Option<u8>>` has three.
 const NESTING_MAX: u32 = 32;
-/// The levels that the decoder allows, which suffice for [`NESTING_MAX`]: a shape takes up to three
-/// levels, and the list of types takes six.
+/// The nesting depth that is allowed when a schema is decoded. It suffices for [`NESTING_MAX`],
+/// because a shape takes up to three levels and the list of types takes six.
 const DECODED_LEVELS: u32 = 3 * NESTING_MAX + 8;
 
 /// The serde name of a type, a field or a variant.
@@ -144,8 +144,9 @@ impl Schema {
 
     /// Returns the default stream id for values of this type.
     ///
-    /// The id is derived from the structure down to the outermost named types, and from only the
-    /// names of those types. A type therefore keeps its stream id if its fields or variants change.
+    /// The id is derived from the names of the outermost structs or enums, and from the containers
+    /// around them, such as `Vec` or `Option`. A type therefore keeps its stream id if its fields
+    /// or variants change.
     #[must_use]
     pub fn stream_id(&self) -> StreamId {
         let names: Vec<Digest> = self
@@ -451,10 +452,10 @@ fn is_well_formed(root: &Shape, types: &[Type]) -> bool {
 
 /// Returns whether a [well-formed](is_well_formed) schema is within the depth limits.
 ///
-/// [`NESTING_MAX`] bounds the stack of all code that stays within one type. The depth of a named
-/// type is the length of its shortest path from the root, because no value can contain a type that
-/// is deeper than [`DEPTH_MAX`]. Recursive types have paths of any length, so code that follows
-/// named types must also count its depth or use a queue.
+/// [`NESTING_MAX`] bounds the stack of all code that stays within one type. In addition, the
+/// shortest path from the root to each named type must be within [`DEPTH_MAX`], because no value
+/// could contain a deeper type. Recursive types still have paths of any length, so code that
+/// follows named types must also count its depth or use a queue.
 fn is_shallow(root: &Shape, types: &[Type]) -> bool {
     fn nesting(shape: &Shape) -> u32 {
         1 + shape.children().into_iter().map(nesting).max().unwrap_or(0)

@@ -65,7 +65,8 @@ pub enum EncodeError {
     },
     /// Decoding the encoded value produces a different value.
     #[error(
-        "`{type_name}` is read back as another value: its `Serialize` and `Deserialize` do not match"
+        "`{type_name}` changes when it is decoded and encoded again; replace any `HashMap` or \
+         `HashSet` with `BTreeMap` or `BTreeSet`, and check that `Serialize` and `Deserialize` match"
     )]
     RoundTripMismatch {
         /// The name of the type.

@@ -45,8 +45,9 @@ impl VersionRange {
 
 /// The first message in each direction, which proves that the sender belongs to the network.
 ///
-/// A hello never contains the network id, because the id alone admits a peer to a network without a
-/// secret. The layout must not change, so that nodes of any two versions can report the mismatch.
+/// A hello never contains the network id, because the id is the only credential of a network that
+/// has no secret. The layout must not change, so that nodes of any two versions can report a
+/// version mismatch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The versions that the sender supports.

@@ -27,8 +27,8 @@ pub trait Contents: Any + Send + Sync {
     /// Applies a command atomically and records its changes.
     ///
     /// # Errors
-    /// Fails without a change if the local element types reject a command that other types may
-    /// accept.
+    /// Fails without a change if the local element types reject the command. Members with other
+    /// types may have applied it.
     fn apply(
         &mut self,
         command: &Command,
@@ -163,7 +163,8 @@ impl<K: ContentsKind> Contents for K {
         if caller.pending_comparisons.is_empty() {
             return Ok(Outcome::Applied(replies));
         }
-        // A single operation needs no rollback, because a pending comparison counts as a mismatch.
+        // A single operation needs no rollback. Its pending comparison counted as a mismatch, so it
+        // has changed nothing.
         if let Some(before) = before {
             *self = before;
         }

@@ -30,8 +30,9 @@ pub struct Moment {
 impl Moment {
     /// Returns whether either clock has reached `deadline`.
     ///
-    /// Safety: the monotonic clock stops while the machine is suspended, and the wall clock can be
-    /// set back. A lease is valid only if both agree.
+    /// Safety: neither clock is sufficient alone. The monotonic clock stops while the machine is
+    /// suspended, and the wall clock can be set back. A lease is therefore valid only while both
+    /// clocks are before its deadline.
     #[must_use]
     pub fn has_reached(self, deadline: Self) -> bool {
         self.monotonic >= deadline.monotonic || self.wall >= deadline.wall
@@ -197,7 +198,8 @@ impl Client {
         if self.has_lapsed(now) {
             self.lose_leases();
         } else if let Some(session) = self.session {
-            // Only this client or an expiry can revoke a grant, so a lagging replica is sufficient.
+            // It is safe to read grants from a replica that lags. A grant ends only if this client
+            // releases it or the session expires, and a lapsed session was handled above.
             self.waiting.retain(|id, _| {
                 let token = table.granted(session, *id);
                 self.events
@@ -266,7 +268,9 @@ impl Client {
         if !is_open {
             return self.end_session();
         }
-        // Safety: other nodes may have observed the renewal as soon as it was sent.
+        // Safety: the lease is timed from when the renewal was sent, not from the reply. Other
+        // nodes may have observed the renewal and restarted their expiry timers at any time after
+        // it was sent.
         let start = if mutant!(self, LeaseTimedFromReply) {
             now
         } else {
@@ -287,12 +291,14 @@ impl Client {
                 self.releases.insert(id);
             }
         }
-        // Liveness: renewals would keep a claim that was never released alive indefinitely.
+        // Liveness: retry the releases of the failed update. Otherwise their claims would stay in
+        // the table for as long as this node renews its session.
         if !mutant!(self, FailedReleaseForgotten) {
             self.releases.extend(header.releases);
         }
-        // Safety: a delayed opening update could recreate the session after its expiry, so the
-        // session is abandoned. If it exists, it expires.
+        // Safety: abandon the session if the failed update was meant to open it. That update may
+        // still be applied later, and could then recreate the session after it has expired. If the
+        // abandoned session exists in the table, it expires.
         if header.opens.is_some() || self.is_closed {
             self.end_session();
         }
@@ -345,7 +351,8 @@ impl Client {
             releases: releases.take(RELEASES_MAX).collect(),
         };
         let (mut requests, mut bytes) = (Vec::new(), 0);
-        // Liveness: requests that the group rejects must not fail every renewal.
+        // Liveness: after a failed update, renew the session without any requests. Otherwise, a
+        // request that the group always rejects would make every renewal fail.
         let is_renewal_only = self.has_failed && opens.is_none();
         while let Some(next) = self.unsent.first_entry().filter(|_| !is_renewal_only) {
             bytes += next.get().1;

@@ -10,9 +10,10 @@
 //!
 //! # Safety argument
 //! A client considers its leases valid until one TTL after it *sent* its last successful renewal.
-//! Other nodes wait for 1.25 TTL after they *observed* that renewal, which is later, and their
-//! expiry applies only if the session has not been renewed since. The holder thus stops first,
-//! unless one clock runs 25 % faster than another (Gray and Cheriton, *Leases*, 1989).
+//! Other nodes expire the session 1.25 TTL after they *observed* that renewal, which cannot be
+//! before it was sent. The table ignores the expiry if the session has been renewed since. The
+//! holder therefore stops using a lease before the key passes to another node, unless one clock
+//! runs 25 % faster than another (Gray and Cheriton, *Leases*, 1989).
 
 mod client;
 mod codec;

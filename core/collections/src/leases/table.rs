@@ -15,7 +15,7 @@ use crate::history::ChangeCollector;
 use crate::value::{AnyValue, ValueType};
 use crate::{AnyChange, QueueChange};
 
-/// The highest minimum that a writer can set, which leaves enough tokens for any workload.
+/// The upper limit of an update's `min_token`. It leaves enough higher tokens for any workload.
 const MIN_TOKEN_MAX: u64 = 1 << 63;
 
 /// A random identifier, which a client never uses for a second session.
@@ -59,7 +59,8 @@ pub(super) struct Header {
     pub(super) opens: Option<(PeerId, u64)>,
     /// Whether all claims of the session are released.
     pub(super) closes: bool,
-    /// The minimum of later tokens. It keeps tokens increasing if the table has been lost.
+    /// A lower bound for all tokens that are assigned from now on. It keeps tokens increasing even
+    /// if the table has been lost.
     pub(super) min_token: u64,
     pub(super) releases: Vec<ClaimId>,
 }
@@ -171,9 +172,9 @@ impl LeaseTable {
 
     /// Restores a backup, which only raises the tokens.
     ///
-    /// Safety: the holders in a backup have long since lost their leases, and the current holders
-    /// do not know of the restore. Replacing the claims would grant a held key a second time, and
-    /// lowering `last_token` would defeat fencing.
+    /// Safety: the claims in the backup are ignored. Their holders lost their leases long ago, and
+    /// the current holders do not learn of the restore. Replacing the claims would therefore grant
+    /// a held key a second time. `last_token` never decreases, because that would defeat fencing.
     pub(crate) fn restore_backup(&mut self, backup: &Self) {
         self.last_token = match mutant!(self, RestoreLowersToken) {
             true => backup.last_token,
@@ -190,7 +191,8 @@ impl LeaseTable {
             LeaseOperation::Update(update) => self.update(update, changes),
             LeaseOperation::Expire(sessions) => {
                 for (id, sequence) in sessions {
-                    // Safety: the sender's replica may lag behind a renewal.
+                    // Safety: expire the session only if it has not been updated since the sender
+                    // observed it. The sender's replica may not include the latest renewal.
                     let is_unchanged = self
                         .sessions
                         .get(&id)
@@ -220,8 +222,9 @@ impl LeaseTable {
             self.sessions.entry(id).or_insert(session);
         }
         let session = self.sessions.get_mut(&id)?;
-        // Safety: an update whose outcome was unknown can be applied after a later one. Its
-        // requests have been released by then, and nothing would release them again.
+        // Safety: ignore a stale update. An update whose outcome was unknown can be applied after a
+        // later update, which has already released its requests. If those requests were queued now,
+        // nothing would ever release them.
         if header.sequence <= session.sequence && !mutant!(self, StaleUpdateApplied) {
             return None;
         }

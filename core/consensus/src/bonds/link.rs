@@ -30,9 +30,9 @@ pub(super) struct BondLink {
     pub(super) candidate: Candidate,
     peer: PeerId,
     ends: ChannelBinding,
-    /// The state of each group in which either end has offered a bond. An entry outlasts the
-    /// membership, so that messages which the peer sent before it learned of the end are not
-    /// treated as violations.
+    /// The state of each group in which either end has offered a bond. An entry is retained after
+    /// this node leaves the group. The peer may send messages until it learns of that, and they
+    /// must not be treated as protocol violations.
     bonds: BTreeMap<GroupId, Bond>,
     /// The peer's offers that wait for the validation of its tickets.
     held: BTreeMap<GroupId, (Proof, Option<Signature>)>,
@@ -78,7 +78,7 @@ enum BondPhase {
     Left,
 }
 
-/// The state of this node's proof on the peer, once all queued items have arrived.
+/// The state in which the peer will see this node's proof, once all queued items have arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OwnProof {
     /// The proof was never sent on this link.
@@ -349,7 +349,7 @@ impl BondLink {
     ) -> Result<(), LinkClosure> {
         let Some(keys) = shared.groups.get(&group) else {
             shared.stats.not_member += 1;
-            // A reply comes from a peer that does not know yet that this node has left.
+            // Do not refuse a reply. Its sender just has not learned yet that this node has left.
             if !reply {
                 self.enqueue(
                     group,
@@ -363,8 +363,8 @@ impl BondLink {
             Side::Dialer => Side::Acceptor,
             Side::Acceptor => Side::Dialer,
         };
-        // Reject a reflection of this node's own proof, which only shows that the peer has received
-        // it.
+        // Reject this node's own proof if the peer sends it back. A reflected proof does not show
+        // that the peer knows the key.
         let accepts_reflected = mutant!(shared.config, ProofOfEitherEnd);
         let is_proved = keys.key.verify(peer_side, group, &self.ends, proof)
             || (accepts_reflected
@@ -409,9 +409,9 @@ impl BondLink {
             None => (BondPhase::Left, OwnProof::Unsent, None),
         };
         if let BondPhase::Bonded { .. } = phase {
-            // The write access of a bond is fixed. A peer that gains write access departs first and
-            // offers a new bond. The signature, which is much more expensive than the proof of the
-            // group key, is therefore verified only once for each bond.
+            // Verify the write signature only once for each bond, because it is much more expensive
+            // than the proof of the group key. This is safe because a bond's write access never
+            // changes. A peer that gains write access departs first, and then offers a new bond.
             if write != known {
                 return Err(LinkClosure::violation(CloseCode::GROUP_WRITE_NOT_PROVED));
             }
@@ -430,8 +430,9 @@ impl BondLink {
                 return self.count_wasted_offer(now, 1, shared);
             }
             BondPhase::Backoff { .. } | BondPhase::Left if reply => {
-                // This is a late reply to an offer that has timed out. If the offer was withdrawn
-                // instead, the peer will learn of that.
+                // This is a late reply to this node's offer. If the offer has only timed out, it is
+                // still valid, so establish the bond. If the offer was withdrawn, the peer will
+                // receive the withdrawal.
                 if own == OwnProof::Active {
                     self.establish_bond(now, group, write, shared);
                 } else {
@@ -662,8 +663,8 @@ impl BondLink {
 
     /// Ends the bond in `group` and withdraws this node's offer, because this node has left.
     pub(super) fn leave(&mut self, group: GroupId, shared: &mut BondsContext) {
-        // Treat a held offer as if it arrived now. Without a refusal, the peer would assume that
-        // this node has its proof.
+        // Refuse an offer that still waits for ticket validation, as if it had arrived now.
+        // Otherwise, the peer would assume that this node still holds the peer's proof.
         if !shared.groups.contains_key(&group) && self.held.remove(&group).is_some() {
             self.enqueue(
                 group,

@@ -261,8 +261,9 @@ impl Bonds {
             }
         });
         if is_heartbeat {
-            // Other peers may have been pinged too. The node with the smaller id pings and the
-            // other one responds, so that their pings do not cross.
+            // The sender may have pinged this node's other peers too, so they may be about to ping
+            // as well. Ping only peers with a greater id, and let them respond, so that two pings
+            // do not cross on one link.
             let local = self.shared.local;
             self.synchronize_pings(now, |peer| local < peer);
         }

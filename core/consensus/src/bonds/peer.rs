@@ -237,8 +237,9 @@ impl BondPeer {
             self.offers_due = true;
             self.interest.update(group, shared);
         }
-        // A member whose catalog entry is late offers a new bond immediately, and a departed member
-        // offers none.
+        // End a bond that existed only because the peer was sought. If the peer is a current member
+        // whose catalog entry is late, it immediately offers a new bond. A departed member does
+        // not.
         if has_changed && !is_target && !self.interest.named.contains(&group) {
             self.end_bond(group, shared);
         }

@@ -8,12 +8,12 @@ use smalti_base::time::{Duration, Instant};
 
 use super::config::Config;
 
-/// A ping may always be sent early by the heartbeat interval divided by this number.
+/// Defines how early a ping may always be sent: the heartbeat interval divided by this number.
 const WINDOW_DIVISOR: u32 = 8;
 
-/// A larger shift is allowed only once in this many intervals. Otherwise, a ping that travels
-/// around a cycle of nodes could repeatedly trigger the next ping at its origin, and all nodes
-/// would ping twice as often.
+/// A ping may be sent earlier than that only once in this many intervals. Without the limit, early
+/// pings could trigger each other around a cycle of nodes indefinitely, and all nodes would ping
+/// twice as often.
 const SHIFT_COOLDOWN_INTERVALS: u32 = 8;
 
 /// Limits how early a node sends its pings.

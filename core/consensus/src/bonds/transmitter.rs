@@ -22,8 +22,8 @@ const PINGS_MAX: usize = 16;
 /// The interval at which pings are answered, so that the peer can measure the RTT.
 const PONG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A ping is also answered if nothing was sent for this long. A peer that pings more often than
-/// this node may have a shorter timeout.
+/// A ping is also answered if this node has sent nothing for this long. A peer that pings more
+/// often than this node may also have a shorter timeout, and would otherwise close the link.
 const QUIET_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]

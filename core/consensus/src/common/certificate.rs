@@ -6,7 +6,7 @@
 //! knows that key and can verify the state that a reader returns.
 //!
 //! A reader can withhold the latest certificate and present an older one. The writer cannot detect
-//! this, because it knows of no later certificate.
+//! this, because it has no record of later certificates.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -130,8 +130,9 @@ pub struct Config {
     #[serde(with = "humantime_serde")]
     pub snapshot_request_timeout: Duration,
     /// The time for which a snapshot and the log after it are retained for a member that is
-    /// fetching them, measured from that member's last request. If the member needs longer to
-    /// restore the snapshot, its next attempt gets four times as long. Default: 10 s.
+    /// fetching them, measured from that member's last request. If this time expires while the
+    /// member restores the snapshot, it is multiplied by four for the member's next attempt.
+    /// Default: 10 s.
     #[serde(with = "humantime_serde")]
     pub snapshot_ttl: Duration,
     /// The maximum number of voters, from 1 to 7. Additional members are learners. Default: 5.

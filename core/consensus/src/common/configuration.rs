@@ -20,8 +20,9 @@ pub struct Configuration {
     pub voters: BTreeSet<Member>,
     /// The change in progress. It is empty unless the configuration is joint.
     pub change: VoterChange,
-    /// The number of demotions of each peer, which determines its probation. Only the 64 peers with
-    /// the most demotions are retained, always including the last one demoted.
+    /// The number of times that each peer was demoted, which determines how long it waits to vote
+    /// again (its probation). At most 64 peers are recorded: the one that was demoted last, and
+    /// those with the most demotions.
     pub demotions: BTreeMap<PeerId, u32>,
 }
 
@@ -40,8 +41,8 @@ pub struct VoterChange {
 const DEMOTIONS_MAX: usize = 64;
 
 impl VoterChange {
-    /// Returns whether the members that `agrees` accepts include a majority of the old voters and a
-    /// majority of the new voters. `voters` contains both.
+    /// Returns whether the members for which `agrees` is true include a majority of the old voters
+    /// and a majority of the new voters. `voters` contains both sets.
     pub(crate) fn is_quorum<'a>(
         &self,
         voters: impl Iterator<Item = &'a Member> + Clone,
@@ -126,8 +127,9 @@ impl Configuration {
 
     /// Returns the configuration that completes the change in progress.
     ///
-    /// Demotions are counted here and not in the joint configuration. A committed demotion ends the
-    /// distrust of a rolled-back voter, which must last for as long as that member votes.
+    /// Demotions are counted here and not in the joint configuration, in which the demoted member
+    /// still votes. A rolled-back voter is trusted again as soon as its demotion is counted and
+    /// committed, and that must not happen while it votes.
     #[must_use]
     pub fn completed(&self) -> Self {
         let mut next = Self {

@@ -34,8 +34,9 @@ pub struct LastWrite {
 
 /// The properties of a generation that decide a conflict, at one position of its log.
 ///
-/// The rank and the set of writes only grow along a log. A decision that uses an outdated summary
-/// of the winner therefore remains correct, and two generations never yield to each other.
+/// As a log grows, its generation's rank never falls and its set of writes never shrinks. A
+/// decision that uses an outdated summary of the winner therefore remains correct, and two
+/// generations never yield to each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Summary {
     /// The generation.
@@ -100,13 +101,14 @@ impl Summary {
         let Some(theirs) = other.latest_write() else {
             return true;
         };
-        // The other generation was recovered from this one. Its inherited entries are either in
-        // this log too, or were never committed.
+        // `other` was recovered from this generation and has no writes of its own. Each entry that
+        // it has inherited is either in this log too, or was never committed.
         if theirs.generation == self.generation {
             return theirs.at.index <= self.last_write.index;
         }
-        // Inherited entries may never have been committed, so an index alone identifies no write.
-        // Two logs with entries of the same term are identical up to the lower of them.
+        // Otherwise, both must have inherited their writes from the same generation. Comparing
+        // indexes is not enough, because an inherited entry may never have been committed. The
+        // terms must be equal too, which proves that the logs are identical up to the lower index.
         self.inherited.is_some_and(|ours| {
             let is_prefix = theirs.at.term == ours.at.term && theirs.at.index <= ours.at.index;
             ours.generation == theirs.generation
@@ -116,8 +118,8 @@ impl Summary {
 
     /// Returns the key that orders generations. The greater key wins.
     fn rank(&self) -> impl Ord + use<> {
-        // A generation that still has a leader outranks one that was automatically recovered from
-        // it, because the recovery was a mistake.
+        // A generation outranks one that was automatically recovered from it. If the two meet, the
+        // original still has a leader, so the recovery was a mistake.
         let age = Reverse((self.created_at, self.recoveries));
         (self.epoch, self.is_established, age, self.generation)
     }
@@ -147,7 +149,7 @@ impl Summary {
     }
 }
 
-/// The end of a generation whose members switch to another one.
+/// The record that a generation has ended, and that its members switch to another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Seal {
     /// The summary of the generation at its end.
@@ -238,8 +240,8 @@ impl fmt::Display for Conflict {
 /// The number of seals that a member remembers.
 pub const SEALS: usize = 4;
 
-/// The seals under which a member has left its last generations, the latest first. The member
-/// reports them to members that have not switched yet. A durable member persists them.
+/// The seals of the last generations that a member has left, the latest first. The member reports
+/// them to members that have not switched yet. A durable member persists them.
 pub type Seals = [Option<Seal>; SEALS];
 
 #[cfg(test)]

@@ -30,7 +30,8 @@ pub struct Registration {
     pub generation: Generation,
     /// The generation's epoch, which operator commands increment.
     pub epoch: u32,
-    /// The generations from which this one was recovered, and those that the node has left for it.
+    /// The generations from which this one was recovered, and those that the node has left in order
+    /// to join this one.
     pub replaces: Vec<Generation>,
     /// Set if the generation rejects commands until it is [confirmed](crate::Input::Confirm).
     pub unconfirmed: Option<Unconfirmed>,

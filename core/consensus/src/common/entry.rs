@@ -72,8 +72,8 @@ pub enum Payload {
     Commands(Batch),
     /// Makes all members take a snapshot at this entry.
     SnapshotPoint,
-    /// Makes the generation yield to another one. It has no effect unless the generation loses the
-    /// conflict, according to the entries before this one.
+    /// Seals this generation, so that it yields to `target`. The entry takes effect only if this
+    /// generation loses the conflict, which is decided from the preceding entries.
     Sealed {
         /// The latest known summary of the other generation.
         target: Box<Summary>,

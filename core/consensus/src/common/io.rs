@@ -59,8 +59,9 @@ pub enum Input {
     Cancel(CallId),
     /// Starts a linearizable read.
     Read(ReadId),
-    /// Transfers leadership to this voter, or to the most preferred one. The result is reported by
-    /// [`Event::TransferEnded`]. Ignored until the result of the previous request is reported.
+    /// Transfers leadership to this voter, or to the most preferred voter if `None`. The result is
+    /// reported by [`Event::TransferEnded`]. Ignored until the result of the previous request is
+    /// reported.
     TransferLeadership(Option<PeerId>),
     /// Changes this member's leadership preference. Ignored by a read-only member.
     SetPreference(LeadershipPreference),
@@ -72,16 +73,17 @@ pub enum Input {
     Leave,
     /// Like [`Leave`](Self::Leave), but the request is also refused at this deadline.
     LeaveBy(Instant),
-    /// The member stops gracefully, at this deadline at the latest. A durable member transfers its
-    /// leadership, and its vote if a learner can take it. An in-memory member leaves the group.
+    /// Stops the member gracefully, no later than this deadline. A durable member transfers its
+    /// leadership, and a learner replaces it as a voter if possible. An in-memory member leaves the
+    /// group.
     ShutDownBy(Instant),
     /// Requests [permission to stop](crate::Status::may_stop) from the leader.
     RequestStop,
     /// The node is exiting and will never return as the same member. This is the last input.
     Depart,
     /// An operator forces the recovery of a group that [has lost its quorum](Event::QuorumLost),
-    /// without proof that the missing voters have failed. Ignored if the group is available or
-    /// recovers automatically, and by a read-only member.
+    /// without proof that the missing voters have failed. Ignored if the group is available, if it
+    /// recovers automatically, or if this member is read-only.
     Recover,
     /// An operator keeps this generation of a [conflict](crate::Status::conflict) and discards the
     /// other. Ignored at a reader, and if the generation to keep has no reachable leader.
@@ -335,8 +337,8 @@ pub enum Event {
     /// The member has discarded its generation and joined another one. Its application state is
     /// reset to the initial state, and pending calls and reads end as discarded.
     ///
-    /// A read-only member also discards a generation that is not known to have ended, if all
-    /// writers belong to another one.
+    /// A read-only member also discards its generation if all writers belong to another one, even
+    /// without proof that its generation has ended.
     Discarded(Box<Discarded>),
     /// The group has lost its quorum. Too many voters are unreachable to elect a leader, and there
     /// is no proof that they have failed permanently. Reported once, although the set of missing

@@ -39,7 +39,7 @@ pub struct Envelope {
     pub message: Message,
 }
 
-/// The remote endpoint of a relayed message, as specified on one hop.
+/// The final destination or the original sender of a relayed message.
 ///
 /// A message carries at most one of these, so it is relayed at most once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -69,7 +69,8 @@ impl Envelope {
         match &self.message {
             Message::Append(append) => append.can_wait,
             Message::AppendReply(reply) => reply.can_wait,
-            // These two accompany an append. An urgent append flushes the messages before it.
+            // `Quiesce` and `Certificate` accompany an append, and may be delayed with it. If that
+            // append is urgent, it flushes the delayed messages before it.
             Message::Quiesce { .. } => true,
             Message::Certified(certified) => {
                 matches!(**certified, CertifiedMessage::Certificate(_))
@@ -190,14 +191,14 @@ pub enum Message {
     /// Requests the manifest of a snapshot with which the sender can switch to the addressee's
     /// generation. Processed in any generation.
     FetchState {
-        /// The summary of the sender's sealed generation, which must yield to the snapshot. If it
-        /// is `None`, any snapshot is accepted.
+        /// The summary of the sender's sealed generation. The snapshot must win a conflict against
+        /// this summary. If it is `None`, any snapshot is accepted.
         above: Option<Box<Summary>>,
     },
     /// A recovery probe or its response. Processed in any generation.
     Recovery(Box<ProbeMessage>),
-    /// The voters no longer have to change before the addressee carries out this intent. Sent by
-    /// the leader, and repeated with each heartbeat.
+    /// The leader has made all voter changes that this intent requires, so the addressee may
+    /// proceed with it. Repeated with each heartbeat.
     Cleared(Intent),
     /// Requests the leader's permission to stop.
     RequestStop,
@@ -369,7 +370,7 @@ pub struct CommandSchema {
 pub enum Intent {
     /// The member waits to become ready for the first time.
     Starting,
-    /// The member does not wait for the leader.
+    /// The member is running normally, and waits for no voter change.
     #[default]
     Running,
     /// The member is durable and is shutting down. It may return with its log.
@@ -412,9 +413,10 @@ pub struct Hello {
     pub leader: Option<PeerId>,
     /// The sender's commit index.
     pub commit: Index,
-    /// The seal of the addressee's announced generation, if the sender knows of one.
+    /// The seal of the generation that the addressee has announced, if the sender knows of one.
     pub sealed: Option<Seal>,
-    /// The addressee's announced generation, if the sender's generation was recovered from it.
+    /// The generation that the addressee has announced, if the sender's generation was recovered
+    /// from it.
     pub succeeds: Option<Generation>,
     /// Set if the sender's generation has lost a conflict that waits for an operator.
     pub winner: Option<Winner>,
@@ -464,8 +466,8 @@ pub struct Append {
     /// confirms that it still followed the leader when that round began.
     pub round: u64,
     /// Whether this is a periodic heartbeat of an idle group, which may be delayed together with
-    /// its reply. A follower cannot infer this, because the round that confirms a strong read also
-    /// consists of empty appends.
+    /// its reply. A follower cannot infer this from an empty append, because the urgent appends
+    /// that confirm a strong read are empty too.
     pub can_wait: bool,
 }
 

@@ -33,7 +33,8 @@ const SHARED_MAX: usize = 64;
 pub(crate) struct SharedNames(Vec<NodeName>);
 
 impl SharedNames {
-    /// Returns whether `name` may have been shared. Once the list is full, every name may.
+    /// Returns whether `name` may have been shared. Once the list is full, this is true for every
+    /// name.
     pub(crate) fn contains(&self, name: &NodeName) -> bool {
         self.0.len() >= SHARED_MAX || self.0.contains(name)
     }

@@ -38,8 +38,8 @@ pub enum RestoreStep {
 pub enum RestoreOutcome {
     /// The step has succeeded.
     Done,
-    /// An earlier part is missing, because another restore has started or this one's session has
-    /// ended.
+    /// An earlier part is missing, because another restore has started or the session of this
+    /// restore has ended.
     Interrupted,
     /// The backup is not a valid state of this state machine. The state is unchanged.
     Refused(#[serde(deserialize_with = "text::deserialize")] String),

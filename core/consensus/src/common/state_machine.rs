@@ -131,7 +131,8 @@ pub trait FrozenState {
     fn chunks(&self, len: usize) -> Option<Vec<Bytes>>;
 
     /// Returns whether the state could be restored from chunks of about `len` bytes, according to a
-    /// cheap check. If not, the log below this state is not compacted. The default is `true`.
+    /// cheap check. If not, the log entries that produced this state are not compacted. The default
+    /// is `true`.
     fn is_restorable(&self, len: usize) -> bool {
         let _ = len;
         true

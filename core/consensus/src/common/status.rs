@@ -52,8 +52,9 @@ pub struct Status<'a> {
     /// Whether the member is fetching missing entries from other members.
     pub is_catching_up: bool,
     /// Whether the member has a leader and has applied all writes that were acknowledged before it
-    /// found that leader. A member that can vote first becomes ready only once it votes or the
-    /// group does not need its vote. Always `false` unless the readiness check is enabled.
+    /// found that leader. To become ready for the first time, a member that is eligible to vote
+    /// must also be a voter, unless the group does not need its vote. Always `false` unless the
+    /// readiness check is enabled.
     pub is_ready: bool,
     /// Whether the member is caught up, but not ready because the group may need its vote.
     pub awaits_vote: bool,
@@ -61,7 +62,8 @@ pub struct Status<'a> {
     pub release: u16,
     /// The generation's phase, according to the applied log.
     pub phase: GenerationPhase,
-    /// The conflict between its generation and another one that waits for an operator.
+    /// The conflict between the member's generation and another one, if an operator must resolve
+    /// it.
     pub conflict: Option<Conflict>,
     /// The reason for the loss of quorum, if the member has detected one.
     pub quorum_loss: Option<&'a QuorumLoss>,

@@ -11,8 +11,9 @@ use super::types::{Generation, Member, Position};
 pub struct QuorumLoss {
     /// The member's generation.
     pub generation: Generation,
-    /// The unresponsive incarnations that are not proved to have ended, and so could still continue
-    /// the generation. The list is empty if no surviving member has a log that names them.
+    /// The unresponsive members that could still continue the generation, because there is no proof
+    /// that their incarnations have ended. The list is empty if no surviving member has a log that
+    /// names them.
     pub missing: Vec<Member>,
 }
 
@@ -35,7 +36,7 @@ pub struct SurvivingState {
     pub bonded: Vec<Member>,
     /// The members that have sent a [leave message](crate::Message::Leave).
     pub departed: Vec<Member>,
-    /// The voters whose store the peer knows to be rolled back. It neither votes for them nor
+    /// The voters whose store the peer knows to be rolled back. The peer neither votes for them nor
     /// counts their votes.
     pub rolled_back: Vec<Member>,
 }

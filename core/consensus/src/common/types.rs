@@ -158,14 +158,14 @@ impl fmt::Display for Member {
 pub struct Run {
     /// The number of times that the member's store has been opened. Always 0 in memory.
     pub boot: u64,
-    /// A random id that is generated at startup and persisted. Two runs with the same boot number
-    /// but different ids show that the store was rolled back to a copy from before the first of
-    /// them.
+    /// A random id that is generated at startup and persisted. If two runs have the same boot
+    /// number but different ids, the store was rolled back to a copy that predates both runs.
     pub id: u64,
 }
 
 impl Run {
-    /// Returns whether this run can only follow `other` if the member's store was rolled back.
+    /// Returns whether the member's store must have been rolled back, given that this run started
+    /// after `other`.
     #[must_use]
     pub const fn is_rolled_back_from(self, other: Self) -> bool {
         self.boot < other.boot || (self.boot == other.boot && self.id != other.id)
@@ -177,9 +177,9 @@ const RUNS: usize = 8;
 
 /// The ids of the most recent runs of a member's store, the current one first. Unused slots are 0.
 ///
-/// Boot numbers alone do not reveal a rollback once the store has been reopened often enough to
-/// pass its previous number. The ids do, because every run that other members have seen must be in
-/// this list, unless it was rolled back or is too old.
+/// A boot number that decreases reveals a rollback, but further restarts raise the number again and
+/// hide it. The ids still reveal the rollback. If another member has seen a recent run that is
+/// missing from this list, the store was rolled back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Runs([u64; RUNS]);
 
@@ -248,8 +248,8 @@ impl fmt::Display for Version {
 pub struct Genesis {
     /// The group.
     pub group: GroupId,
-    /// Random bytes. Without them, a group that the same members create again would accept messages
-    /// from its earlier generation.
+    /// Random bytes that make the generation id unique. Without them, a group that the same members
+    /// create again would accept messages from its earlier generation.
     pub nonce: [u8; 32],
     /// The member that creates the group, and is its first voter and the leader of term 1.
     pub creator: Member,
@@ -267,7 +267,8 @@ impl Genesis {
     /// Returns the id of the generation that this entry starts.
     #[must_use]
     pub fn generation(&self) -> Generation {
-        // The incarnation is random too, so the deliberate bug must omit it.
+        // A zero nonce is a deliberate bug that makes generation ids repeat. The id must then omit
+        // the creator's incarnation, which is random too.
         #[cfg(feature = "testing")]
         if self.nonce == [0; 32] {
             return Generation(Digest::of("smalti generation", &[self.group.as_bytes()]));

@@ -18,7 +18,8 @@ use crate::{Claim, Generation, Registration, StorageClass, Unconfirmed};
 
 /// The upper limit of the random delay after concurrent attempts have refused each other.
 const RETRY: Backoff = Backoff::exponential(Duration::from_millis(40), Duration::from_secs(3));
-/// The time for the replies to an attempt, and again for writing the genesis entry.
+/// The timeout for the replies to an attempt. The same timeout then applies to writing the genesis
+/// entry.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a candidate tries to reach members that only the catalog lists.
 const ADVERTISED_TIMEOUT: Duration = Duration::from_secs(2);
@@ -63,7 +64,7 @@ pub(super) struct Creator {
     since: Instant,
     phase: CreatorPhase,
     failures: u32,
-    /// The sequence of the current statement, or `None` if the statement has yet to be sent.
+    /// The sequence number of the current statement, or `None` if the statement has yet to be sent.
     pub(super) sequence: Option<u64>,
     /// The latest reply of each registrar to the current statement.
     views: BTreeMap<PeerId, View>,
@@ -139,7 +140,8 @@ impl Creator {
         match input {
             GroupInput::Claim(claim) => {
                 let is_member = |claim: &Claim| matches!(claim, Claim::Member(_));
-                // A candidate is briefly unable to create the group whenever it queries a reader.
+                // Only a member's claim restarts the timeouts. A candidate's claim changes briefly
+                // whenever it queries a reader, which must not restart them.
                 if is_member(&claim) || is_member(&self.claim) {
                     self.since = now;
                 }
@@ -180,7 +182,8 @@ impl Creator {
         if Some(view.sequence) != self.sequence {
             return;
         }
-        // The member that deletes the group must keep running until a quorum has its tombstone.
+        // A member that is deleting the group ignores tombstones here. They would stop it, and it
+        // must keep running until a quorum has stored its own tombstone.
         if self.deletion.is_none() && self.tombstones.merge(self.group, &view.tombstones) {
             return self.report_deleted(now);
         }
@@ -237,8 +240,9 @@ impl Creator {
     }
 
     fn has_quorum(&self, now: Instant, peers: &Peers, agreeing: BTreeSet<PeerId>) -> bool {
-        // The fallback quorum need not intersect the real one, so it must not create a second
-        // generation of a group that has data.
+        // The fallback quorum, which a node uses after losing its only bootstrap peer, need not
+        // intersect the real quorum. It must therefore not create a second generation of a group
+        // that has data.
         let is_new = !self.was_registered || !matches!(self.claim, Claim::Candidate { .. });
         let allows_fallback = self.settings.storage == StorageClass::Volatile && is_new;
         peers.has_quorum(
@@ -322,9 +326,9 @@ impl Creator {
         if self.settings.has_readers && has_readers && !has_state && waited < READERS_TIMEOUT {
             return Some(Waiting::Readers);
         }
-        // The catalog may list a member whose registration has expired or is not in this quorum.
-        // The entry proves nothing, because it remains after its node fails and is not signed by a
-        // writer.
+        // The catalog may list a member that this quorum does not know, for example because its
+        // registration has expired. Such an entry only delays the attempt. It proves nothing,
+        // because it remains after its node fails and is not signed by a writer.
         if is_due && (!self.is_advertised || waited >= ADVERTISED_TIMEOUT) {
             let views = self.views.iter();
             let versions = views.filter_map(|(peer, view)| Some((*peer, view.version?)));
@@ -343,7 +347,8 @@ impl Creator {
         self.is_confirmed = match (self.forced, own.unconfirmed) {
             (Some(ForcedCreation::Restoring), _) => return Some(Waiting::Restore),
             (Some(ForcedCreation::Complete), _) => true,
-            // An existing group must stay available without its bootstrap peers.
+            // A recovered generation is confirmed after a timeout even without a quorum, because an
+            // existing group must stay available without its bootstrap peers.
             (None, Some(Unconfirmed::Recovered)) => {
                 rival.is_none() && (has_quorum || now.since(self.since) >= RECOVERY_TIMEOUT)
             }
@@ -390,7 +395,8 @@ impl Creator {
                 .registered()
                 .map(|(epoch, generations)| (epoch, generations.to_vec()))?,
         };
-        // The epoch makes this tombstone the most recent one, which is never evicted.
+        // Use an epoch above those of all known tombstones. The tombstone with the highest epoch is
+        // never evicted.
         let after_last = self.tombstones.epoch().map_or(0, |it| it.saturating_add(1));
         self.settings
             .prover

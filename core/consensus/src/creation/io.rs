@@ -86,7 +86,7 @@ pub struct GroupSettings {
 pub enum Input {
     /// The result of [`Output::Resolve`], which is empty if the lookup has failed.
     Resolved(Vec<HostAddr>, Vec<SocketAddr>),
-    /// This node answers at the addresses of an [`Output::Identify`].
+    /// The node that has answered at the addresses of an [`Output::Identify`].
     Identified(Vec<SocketAddr>, PeerId),
     /// The link that [`Output::Connect`] has requested is open.
     Connected(PeerId),
@@ -172,8 +172,8 @@ pub enum GroupOutput {
     },
     /// The generation may accept commands.
     Confirm(Generation),
-    /// Each of these nodes has deleted a generation. If the group requires tickets, a deletion must
-    /// take effect only if its author has them.
+    /// Deleted generations, each with the node that has deleted it. If the group requires tickets,
+    /// a deletion must take effect only if that node has valid tickets.
     Deleted(Vec<(PeerId, Generation)>),
     /// A quorum has stored the result of [`GroupInput::Delete`].
     DeleteCommitted,

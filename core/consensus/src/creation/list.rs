@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 
-/// The entries of a bootstrap list. An entry has one seat, or one for each address of a DNS name.
-/// An empty list has no quorum.
+/// The entries of a bootstrap list. A *seat* stands for one node. A DNS name has one seat per
+/// address, and any other entry has a single seat. An empty list has no quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BootstrapList {
     pub(super) entries: Vec<Vec<Seat>>,
@@ -37,8 +37,9 @@ impl BootstrapList {
 
     /// Returns whether the nodes in `agreeing` are a majority of the entries.
     ///
-    /// A DNS name requires all of its addresses, because majorities of a growing set need not
-    /// intersect. A majority suffices if the other addresses have failed, or if `is_overdue`.
+    /// A DNS name counts only if the nodes at all of its addresses agree, because majorities of a
+    /// growing set need not intersect. A majority of the addresses suffices if the remaining ones
+    /// have failed, or if `is_overdue` is set.
     pub(super) fn has_quorum(&self, agreeing: &BTreeSet<PeerId>, is_overdue: bool) -> bool {
         let agrees = |seat: &Seat| seat.peer.is_some_and(|peer| agreeing.contains(&peer));
         let entry_agrees = |seats: &&Vec<Seat>| {

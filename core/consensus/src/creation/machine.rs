@@ -32,7 +32,7 @@ pub struct Bootstrap {
     registrar: Registrar,
     sync: FirstSync,
     groups: BTreeMap<GroupId, Creator>,
-    /// The sequence of the last statement.
+    /// The sequence number of the last statement.
     sequence: u64,
     /// Whether the node has identified all nodes on its list at least once.
     knows_list: bool,
@@ -161,8 +161,9 @@ impl Bootstrap {
 
     /// Advances the first sync, and returns the registrar's stage.
     ///
-    /// A registrar that has lost its state may have been part of a quorum. Any other listed peer
-    /// may be the only one that still knows the group, so a majority of the tables is not enough.
+    /// A registrar that has lost its state must read the tables of all other listed peers, not only
+    /// of a majority. It may have been part of the quorum that registered a group, so a single
+    /// other peer may now be the only one that knows that group.
     fn stage(&mut self, now: Instant) -> RegistrarStage {
         if self.registrar.stage() == RegistrarStage::Serving || !self.is_listed() {
             return self.registrar.stage();
@@ -173,7 +174,8 @@ impl Bootstrap {
             let Some(status) = self.peers.status(&peer) else {
                 continue;
             };
-            // A peer that has finished its cold wait has rows that its first table lacked.
+            // Request the table again once the peer is serving. Members may have registered with it
+            // during its cold wait.
             let is_serving = status.stage == RegistrarStage::Serving;
             if self.sync.requested.get(&peer) < Some(&is_serving) {
                 self.sync.requested.insert(peer, is_serving);
@@ -185,7 +187,8 @@ impl Bootstrap {
         sync.is_complete |= !list.is_fallback && list.is_unanimous(|it| sync.received.contains(it));
         sync.is_complete |= mutant!(self.config, FirstSyncSkipped);
         sync.has_majority |= uptime >= FAILURE_TIMEOUT && list.has_quorum(&sync.received, true);
-        // If all listed peers have lost their state, only the members know of their groups.
+        // If all listed peers have lost their state, only the members know of their groups. The
+        // cold wait gives them time to reconnect and register again.
         let cold_wait = match is_by_name || self.registrar.is_listed_by_name {
             true => self.config.cold_wait_by_name,
             false => self.config.cold_wait,

@@ -9,8 +9,10 @@
 //! 3. **Confirm.** The node creates the group and registers it. The group accepts commands once a
 //!    quorum has stored the registration and knows of no rival.
 //!
-//! A registrar without stored state first reads the tables of all other listed peers, as in the
-//! recovery protocol of Viewstamped Replication (Liskov and Cowling 2012, section 4.3).
+//! A registrar without stored state first reads the tables of all other listed peers. This *first
+//! sync* follows the recovery protocol of Viewstamped Replication (Liskov and Cowling 2012, section
+//! 4.3). If none of those peers is serving yet, the registrar also waits for members to reconnect
+//! (the *cold wait*).
 //!
 //! | Module | Contents |
 //! | --- | --- |

@@ -21,9 +21,10 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(5);
 const ADDRESSES_MAX: usize = 32;
 /// The maximum number of registrars, including those on the lists of other registrars.
 const LINKS_MAX: usize = 128;
-/// The number of nodes that act as the list for nodes without one.
+/// The number of nodes that act as bootstrap peers for the nodes that have no bootstrap list.
 const UNLISTED_SEATS: usize = 3;
-/// A node without a list is skipped after it has been unreachable for this long.
+/// A node that acts as such a bootstrap peer is skipped after it has been unreachable for this
+/// long.
 const UNLISTED_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The retry state of a lookup, an address or a link that is down.
@@ -413,7 +414,8 @@ impl Peers {
         };
         list.deduplicate();
         let mut wanted: BTreeSet<PeerId> = list.peers().collect();
-        // Any node may be used as a bootstrap peer, and may leave permanently.
+        // The only listed peer may be an ordinary node that has left permanently. If it has failed,
+        // this node falls back to acting as a node without a list.
         let is_orphaned = matches!(&list.entries[..], [seats] if seats.iter().all(|it| it.has_failed))
             && self.has_catalog
             && self.config.expect.is_none();

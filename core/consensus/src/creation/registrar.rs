@@ -52,9 +52,9 @@ pub(super) struct Registrar {
     table: BTreeMap<GroupId, GroupRows>,
     /// The runs that have recently left the network. Their rows are not imported.
     departed: BTreeMap<PeerId, (Incarnation, Instant)>,
-    /// An upper bound of the number of rows, which each sweep makes exact.
+    /// An upper bound on the number of rows. Each sweep resets it to the exact number.
     rows: usize,
-    /// The source of versions.
+    /// The counter from which versions are taken.
     counter: u64,
     /// The value of the counter when this registrar last served a first sync.
     synced_at: u64,
@@ -74,7 +74,8 @@ pub(super) struct Registrar {
 struct TableStore {
     /// The table that the next save writes.
     groups: BTreeMap<GroupId, Export>,
-    /// The number of changes so far, in the save in progress, and in the last completed save.
+    /// The total number of changes. The next two fields count the changes that the save in progress
+    /// and the last completed save include.
     changes: u64,
     saving: u64,
     saved: u64,
@@ -161,7 +162,8 @@ impl Registrar {
             ToRegistrar::Leave(group, sequence) => {
                 session.groups.remove(&group);
                 let entry = self.table.get_mut(&group);
-                // The row stays until it expires, so that a sync cannot revive an older one.
+                // Clear the row but retain it until it expires. Otherwise, a sync could import an
+                // older row of the same node.
                 if let Some(slot) = entry.and_then(|entry| entry.slots.get_mut(&peer)) {
                     (slot.row.claim, slot.row.is_attempt) = (Claim::None, false);
                     slot.row.sequence = sequence;
@@ -215,16 +217,17 @@ impl Registrar {
         }
     }
 
-    /// Schedules a sweep for the time at which a successor can replace a row. A row that is still
-    /// on the disk at a restart expires only after the full failure timeout.
+    /// Schedules a sweep for the time at which a restarted node with the same name can replace a
+    /// row. The row should be removed promptly: if it is still on disk when this registrar
+    /// restarts, it expires only after the full failure timeout.
     fn sweep_soon(&mut self, last_contact: Instant) {
         self.sweep_at = self.sweep_at.min(last_contact + LINK_TIMEOUT);
     }
 
     /// Removes the rows of a run that has left the network.
     ///
-    /// A node sends leave messages only to its current registrars. A registrar that has imported
-    /// the rows in its first sync would otherwise retain them until they expire.
+    /// A node sends leave messages only to its current registrars. Without this method, a registrar
+    /// that has imported the rows in its first sync would retain them until they expire.
     pub(super) fn departed(&mut self, now: Instant, peer: PeerId, incarnation: Incarnation) {
         if self.departed.len() >= TABLE_MAX {
             self.departed.pop_first();
@@ -253,7 +256,8 @@ impl Registrar {
             return self.send(peer, ToClient::View(group, Box::new(view)));
         }
         let watch = session.groups.entry(group).or_default();
-        // Otherwise a reader could block a group's creation forever with one message.
+        // Only verified writers may register or attempt a creation. Otherwise, a reader could block
+        // a group's creation forever with one message.
         let mut credential = statement.credential.iter();
         watch.is_writer = watch.is_writer
             || credential.any(|it| it.proves(group, peer, session.incarnation))
@@ -268,8 +272,9 @@ impl Registrar {
         let entry = self.table.entry(group).or_default();
         entry.add_tombstones(group, &statement.tombstones);
         entry.expire(now, &self.config);
-        // An unchanged version proves that the registrar has learned nothing since the query. The
-        // absence of rows does not, because rows expire and registrars restart.
+        // Accept an attempt only if the version is unchanged, which proves that the registrar has
+        // learned nothing since the query. Finding no rows would not prove that, because rows
+        // expire and registrars restart.
         let version = entry.version.max(self.synced_at);
         let is_current =
             |it: Option<u64>| it == Some(version) || mutant!(self.config, VersionNotCompared);
@@ -327,8 +332,9 @@ impl Registrar {
     // ---- First sync ----
 
     fn send_table(&mut self, now: Instant, peer: PeerId) {
-        // The peer may have accepted an attempt before it lost its state. That acceptance must not
-        // form a quorum with one that this registrar grants after the peer has read its table.
+        // Invalidate all versions, so that attempts in flight are refused here. The peer may have
+        // accepted such an attempt before it lost its state. If this registrar accepted it after
+        // sending the table, the attempt would reach a quorum without the peer knowing of it.
         if !mutant!(self.config, VersionSurvivesSync) {
             self.counter += 1;
             self.synced_at = self.counter;
@@ -403,8 +409,9 @@ impl Registrar {
     ) -> bool {
         let has_restarted = match self.sessions.get(&peer) {
             _ if peer == self.config.local => row.incarnation != self.config.incarnation,
-            // A row that is loaded from a disk seems recent, so an open session takes precedence
-            // unless the session may be dead.
+            // The row and the open session belong to different runs of the node. A row that was
+            // loaded from disk looks more recent than it is, so the session wins unless it may be
+            // dead.
             Some(it) if it.incarnation != row.incarnation => {
                 now.since(it.last_contact) <= silence || it.started.age(now) < LINK_TIMEOUT
             }
@@ -470,8 +477,8 @@ impl Registrar {
                 groups: disk.groups.clone().into_iter().collect(),
             }));
         }
-        // A registrar with stored state skips the first sync, so it must not acknowledge a row that
-        // a crash can erase.
+        // Replies wait until their changes are durable. A registrar with stored state skips the
+        // first sync, so it would not recover an acknowledged row that a crash has erased.
         let is_early = mutant!(self.config, ReplyBeforeSave);
         let ready = disk
             .held

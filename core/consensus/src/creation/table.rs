@@ -76,7 +76,8 @@ impl GroupRows {
         self.slots.insert(peer, slot);
     }
 
-    /// Stores a durable registration. Of two unrelated generations in one epoch, the first stays.
+    /// Stores a durable registration. If two unrelated generations have the same epoch, the one
+    /// that was registered first is retained.
     pub(super) fn register(&mut self, record: DurableRegistration, replaces: bool) {
         let is_newer = self.record.is_none_or(|old| record.epoch > old.epoch);
         if (is_newer || replaces) && !self.is_deleted(record) {
@@ -156,7 +157,8 @@ impl GroupRows {
                 && epoch >= own.epoch
                 && !own.replaces.contains(&generation)
         };
-        // A recovered generation holds data, so it waits only for another recovery of that data.
+        // A recovered generation holds data, so its only rivals are other recoveries of the same
+        // data.
         let is_created = own.unconfirmed == Some(Unconfirmed::Created);
         let members = self.members().filter(|(_, other)| {
             let is_sibling = other.replaces.iter().any(|it| own.replaces.contains(it));
@@ -185,7 +187,8 @@ impl GroupRows {
         }
     }
 
-    /// Returns the state that must survive a restart. The record covers durable members.
+    /// Returns the state that must survive a restart. The rows of durable members are omitted,
+    /// because `record` already registers their generation.
     pub(super) fn stored(&self) -> Export {
         let mut export = self.export(|_, _| Duration::ZERO);
         let rows = &mut export.rows;

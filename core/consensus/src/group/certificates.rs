@@ -47,8 +47,9 @@ impl Certifier {
 
     /// Returns the digests of the log ranges that end at the committed index `at`.
     ///
-    /// One range starts at the first entry, unless that entry has been compacted. The other range
-    /// starts at `snapshot`, which is the latest snapshot. A reader may store either range.
+    /// There are up to two ranges, because a reader may store either one. The first range starts at
+    /// the first entry, and is omitted if that entry has been compacted. The second range starts at
+    /// `snapshot`, which is the latest snapshot.
     pub(super) fn ranges(
         &mut self,
         raft: &Raft,

@@ -1,7 +1,8 @@
 //! Reports conflicts between durable generations, and carries out an operator's `resolve`.
 //!
-//! The generation that the operator keeps appends [`Payload::Resolved`]. The other generation
-//! learns the decision from the next summary, and then yields like any other loser.
+//! The generation that the operator keeps appends [`Payload::Resolved`]. The discarded generation
+//! learns of the decision from the next summary that it receives. Its members then switch to the
+//! kept generation, as in any other merge.
 
 use smalti_base::time::Instant;
 
@@ -9,8 +10,8 @@ use super::state::Group;
 use crate::{Conflict, Generation, Merge, Message, Payload};
 
 impl Group {
-    /// Returns the conflict that involves this member's generation, and the highest epoch of the
-    /// winner that is known in the sealed generation.
+    /// Returns the conflict that involves this member's generation. Also returns the winner's
+    /// highest epoch, as far as the losing (sealed) generation knows it.
     pub(super) fn find_conflict(&self) -> Option<(Conflict, u32)> {
         let ours = self.raft.generation()?;
         let other_generation = |id| {

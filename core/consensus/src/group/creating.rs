@@ -1,8 +1,8 @@
 //! Creates a generation, and reports the node's [`Claim`] on the group.
 //!
 //! The bootstrap quorum decides which node creates a group. The creator starts as the only voter,
-//! and all other nodes join as learners. A new generation rejects commands until the quorum has
-//! confirmed it, because the creator's permission may have expired while the creator was paused.
+//! and all other nodes join as learners. The creator's permission may expire while the creator is
+//! paused, so a new generation rejects commands until the bootstrap quorum has confirmed it.
 
 use rand::Rng;
 use smalti_base::mutant;
@@ -62,8 +62,9 @@ impl Group {
             return;
         }
         let mut nonce = [0; 32];
-        // One node can create the group repeatedly, and must not mistake delayed messages of the
-        // earlier generation for messages of the new one (schedule H1).
+        // A random nonce makes each generation unique, even if one node creates the group
+        // repeatedly. Otherwise, the node could mistake delayed messages of an earlier generation
+        // for messages of the new one (schedule H1).
         if !mutant!(self.config, GenerationWithoutFreshBytes) {
             self.ctx.rng.fill_bytes(&mut nonce);
         }
@@ -91,8 +92,8 @@ impl Group {
     // ---- Confirmation ----
 
     /// Blocks commands until the bootstrap quorum has confirmed the generation that this member has
-    /// recovered. Two members that cannot reach each other may recover at the same time, and the
-    /// writes of one of them would be lost.
+    /// recovered. Without the confirmation, two members that cannot reach each other could both
+    /// recover the group and accept writes. The writes of one member would later be lost.
     pub(super) fn await_confirmation(&mut self) {
         self.creating.is_recovery_pending = !mutant!(self.config, RecoveryUnconfirmed);
     }
@@ -118,8 +119,8 @@ impl Group {
             || entries.any(|entry| entry.payload == Payload::Confirmed)
     }
 
-    /// Appends the confirmation if this member is the leader, so that later leaders need no
-    /// bootstrap peer.
+    /// Appends the confirmation if this member is the leader. Later leaders then find it in the
+    /// log, and do not have to contact a bootstrap peer.
     pub(super) fn log_confirmation(&mut self) {
         if self.creating.is_confirmed
             && self.raft.accepts_commands()
@@ -139,8 +140,9 @@ impl Group {
 
     /// Reports the node's claim if the claim has changed.
     pub(super) fn update_claim(&mut self) {
-        // A durable registration never expires, so it must not name a generation that a crash can
-        // still erase.
+        // Report the claim only once the generation is on disk. The bootstrap quorum's registration
+        // of a durable group never expires, so it must not name a generation that a crash can still
+        // erase.
         if !self.ctx.disk.is_durable(self.creating.stored_by) {
             return;
         }

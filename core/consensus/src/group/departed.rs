@@ -1,4 +1,4 @@
-//! Answers members that still wait for a node that has permanently left its group.
+//! Lets a node that has permanently left its group answer the members that still wait for it.
 //!
 //! A voter that was partitioned while the other members left has missed their leave messages, and
 //! would wait for them forever. The voter therefore [requests a bond](crate::bonds::Input::Seek)
@@ -57,16 +57,18 @@ impl Group {
         let me = self.raft.me();
         let mut voters = self.raft.log().voters_since(self.raft.commit());
         voters.retain(|it| it.peer != me.peer);
-        // A member that joined while the requester was away may store writes that were acknowledged
-        // in the meantime.
+        // Also name the connected writers. They may have joined while the requester was
+        // unreachable, and may store writes that were acknowledged in that time.
         voters.extend(self.writers().map(|(member, _)| member));
         if mutant!(self.config, DepartedOmitsVoters) {
             voters.clear();
         }
         let mut departed = BTreeSet::from([me]);
         if self.config.storage == StorageClass::Volatile {
-            // A member deletes its store only after it has sent its leave message. A durable member
-            // therefore reports its own departure, once the store is deleted.
+            // Only an in-memory member also reports the departures of other members. A durable
+            // member sends its leave message before it deletes its store, so the message does not
+            // prove that the store is deleted. That member reports its own departure after the
+            // deletion.
             departed.extend(&self.ctx.departed);
         }
         Some(DepartedMember {

@@ -24,7 +24,8 @@ impl Group {
         let Some(generation) = peer.and_then(|peer| peer.generation) else {
             return;
         };
-        // Members without a log must not draw each other back into a dead generation.
+        // Do not rejoin a generation that this node has left, unless the peer has a log. Otherwise,
+        // members without a log would keep drawing each other back into a dead generation.
         let has_log = hello.leader.is_some() || hello.commit.max(hello.recovered) > Index::ZERO;
         let is_dead =
             self.deleted.contains(&generation) || (self.left.contains(&generation) && !has_log);
@@ -38,8 +39,9 @@ impl Group {
         self.event(Event::Joined(generation));
     }
 
-    /// Leaves a generation that has lost its quorum before this member received any entry, if
-    /// `is_log_lost` or a peer has committed entries in another generation.
+    /// Leaves a generation that has lost its quorum, provided that this member's log is empty. In
+    /// addition, either `is_log_lost` must be set, or a peer must have committed entries in another
+    /// generation.
     ///
     /// The member has acknowledged nothing, so its departure is equivalent to a crash. Without this
     /// rule, a node that joined a dying generation would wait forever.
@@ -61,7 +63,8 @@ impl Group {
         let Some(left) = self.raft.generation() else {
             return;
         };
-        // The new incarnation is stored in the same write, so the votes of the old one stay valid
+        // The write that discards the log also stores a new incarnation. The node therefore never
+        // acts as the old incarnation again, and cannot contradict the votes that it has cast
         // (schedules A-ii and A-iii).
         let incarnation = self.next_incarnation();
         self.reincarnate(now, incarnation, None);

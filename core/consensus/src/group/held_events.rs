@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use crate::{Event, WriteId};
 
-/// The events that wait for a write, in order, each with its write.
+/// The held events in order, each with the write that it waits for.
 ///
 /// The queue stays short. A generation change waits for a single write, and the events behind it
 /// occur no more often than elections.
@@ -23,7 +23,8 @@ impl HeldEvents {
             | Event::LeftGeneration(_)
             | Event::Discarded(_)
             | Event::Recovered(_) => latest,
-            // These describe the current generation, so they must not overtake its announcement.
+            // These events need no write of their own. They are queued because they describe the
+            // current generation, and must not overtake the event that announces it.
             Event::Leader(..)
             | Event::Restored(_)
             | Event::Voting(_)

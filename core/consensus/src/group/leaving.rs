@@ -1,8 +1,8 @@
 //! Starts, shuts down and removes a member without endangering the quorum or the data.
 //!
-//! The member announces its [`Intent`] in its hello, and waits until the leader has changed the
-//! voters and cleared it. A member that never returns sends a leave message last, so that no other
-//! member waits for its vote.
+//! The member announces its [`Intent`] in its hello. It then waits until the leader has changed the
+//! voters and has *cleared* the member, which permits it to proceed. If the member will never
+//! return, its last message is a leave message, so that no other member waits for its vote.
 
 use smalti_base::mutant;
 use smalti_base::time::Instant;
@@ -52,8 +52,9 @@ impl Group {
         self.expect_leader_response(now);
     }
 
-    /// Ends the start once the leader has cleared this member. If a node reported that it is ready
-    /// before it votes, an orchestrator could stop another voter and break the quorum.
+    /// Completes the startup once the leader has cleared this member. The node must not report that
+    /// it is ready before it has its vote. Otherwise, an orchestrator could stop another voter and
+    /// break the quorum.
     pub(super) fn advance_start(&mut self, now: Instant) {
         if self.is_starting {
             let is_cleared = self.raft.intent() == Intent::Starting && self.raft.is_cleared();
@@ -121,17 +122,20 @@ impl Group {
     fn may_leave(&self) -> bool {
         let raft = &self.raft;
         let has_no_vote = !raft.is_voter() && raft.is_stable();
-        // A learner also waits for the leader, which may have appended its promotion.
+        // Even a learner must be cleared first, because the leader may already have appended the
+        // learner's promotion.
         if raft.generation().is_none() || (has_no_vote && raft.is_cleared()) {
             return true;
         }
-        // Only a leader can confirm that other members store the data.
+        // A durable member that has data must not leave without being cleared. Only a leader can
+        // confirm that other members store the data.
         let has_data = raft.last().index > Index::ZERO;
         if self.is_durable() && has_data && !mutant!(self.config, LastCopyDeleted) {
             return false;
         }
         match raft.leader_state() {
-            // Observers can restore the state, so they must first receive the whole log.
+            // The group can later be restored from its observers, so the leader stays until they
+            // have the whole log.
             Some(leading) => {
                 let has_log = |(member, peer): (Member, &RaftPeer)| {
                     let progress = leading.progress.get(&member);

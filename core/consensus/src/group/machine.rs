@@ -74,7 +74,8 @@ pub struct GroupMachine<S: StateMachine> {
     digests: StateDigests,
     readiness: Option<ReadinessCheck>,
     held_events: Option<HeldEvents>,
-    /// The state before any command, from a restart until the member is first ready.
+    /// The application's state before any command. It is retained from a restart until the member
+    /// is first ready.
     initial_state: Option<Vec<Bytes>>,
     is_deleted: bool,
     /// The inputs of the last log compaction: the lowest index to retain, and the change counter of
@@ -444,7 +445,8 @@ impl<S: StateMachine> GroupMachine<S> {
             Some(leader) if leader == self.group.raft.me() => {
                 !self.group.accepts_commands() || self.is_full()
             }
-            // The leader would reject the request, and the retry would take a forward timeout.
+            // Wait until the generation is confirmed. The leader would reject the request now, and
+            // the retry would come only after the forward timeout.
             Some(_) => !self.replica.conflict_state().is_confirmed(),
             None => false,
         };
@@ -482,12 +484,13 @@ impl<S: StateMachine> GroupMachine<S> {
 
     /// Returns the owner for which to open a session.
     ///
-    /// If the local store was rolled back, the session table may contain a run of this member with
-    /// a higher boot number than the current run. No session is opened for an earlier run, so the
-    /// owner takes the next boot number after the recorded one (schedule H26).
+    /// The leader opens no session for a run that is older than the one in the session table. After
+    /// a rollback of the local store, the current run can appear to be older, because the table may
+    /// record a higher boot number. In that case, the owner uses the recorded boot number plus one
+    /// (schedule H26).
     ///
-    /// Only sessions use the adjusted number. Other members detect from the lower, real number that
-    /// this member has forgotten its votes and acknowledgements.
+    /// Only sessions use the adjusted number. Other members must see the real, lower number, from
+    /// which they detect that this member has forgotten its votes and acknowledgements.
     fn session_owner(&mut self) -> SessionOwner {
         let owner = self.client.owner();
         let Some(boot) = self.replica.sessions().boot_after(owner) else {

@@ -1,8 +1,9 @@
 //! Merges two generations of one group.
 //!
-//! Each leader requests the other generation's [`Summary`], and the loser appends
-//! [`Payload::Sealed`]. [`ConflictState`] evaluates that entry, so safety depends neither on the
-//! leader's view nor on these messages. The members of a sealed generation switch to the winner
+//! Each leader requests the other generation's [`Summary`]. The leader of the losing generation
+//! then appends [`Payload::Sealed`], which *seals* that generation against further commands.
+//! [`ConflictState`] repeats the comparison when the entry is applied, so safety depends neither on
+//! the leader's view nor on these messages. The members of a sealed generation switch to the winner
 //! once they have its snapshot. If no generation accepts them, the leader lifts the seal.
 
 use smalti_base::id::PeerId;
@@ -48,8 +49,8 @@ impl Group {
         self.generation_status.is_open()
     }
 
-    /// Returns whether this member leads, and has applied every change of the generation's status
-    /// that it or an earlier leader has appended.
+    /// Returns whether this member is the leader and has applied all appended changes of the
+    /// generation's status, including those of earlier leaders.
     pub(super) fn may_propose(&self) -> bool {
         let leading = self.raft.leader_state();
         leading.is_some_and(|leading| leading.transfer.is_none())
@@ -76,7 +77,8 @@ impl Group {
             return;
         }
         if let Some(seal) = self.generation_status.seal() {
-            // The winner has failed or was sealed too, so the members might wait forever.
+            // Lift the seal. The winner has failed or was sealed too, so the members could
+            // otherwise wait forever.
             if now >= self.abandoned_at() && !mutant!(self.config, SealNeverReopened) {
                 self.propose(now, Payload::Reopened { seal: seal.at });
             }
@@ -214,14 +216,14 @@ impl Group {
         self.is_final(&latest).then_some(latest)
     }
 
-    /// Returns whether this member may leave under `seal`, although the generation may have been
-    /// reopened since.
+    /// Returns whether this member may still leave under `seal`. A later entry may have reopened
+    /// the generation.
     ///
     /// The member must stay once its log contains the entry that reopens the generation, even if
     /// that entry is uncommitted. The member has acknowledged the entry, and may belong to a quorum
-    /// that has acknowledged later commands. The exception is if so many voters have left under the
-    /// seal that the remaining ones form no quorum, which proves that the entry was never
-    /// committed.
+    /// that has acknowledged later commands. There is one exception. If so many voters have left
+    /// under the seal that the remaining voters form no quorum, the entry cannot have been
+    /// committed, and the member may leave.
     fn is_final(&self, seal: &Seal) -> bool {
         let reopens = |index| {
             let payload = self
@@ -267,13 +269,14 @@ impl Group {
         }
         self.merging.attempt_at = now + self.config.heartbeat_interval;
         let seal = self.seal_to_leave_by(now)?;
-        // Wait until the followers know that the seal is committed. They would also learn this from
-        // the members that have left, but later.
+        // A leader first waits until its followers know that the seal is committed. They could also
+        // learn this from the members that have left, but that takes longer.
         let deadline = self.merging.sealed_at + self.config.election_timeout;
         if now < deadline && !self.is_commit_announced(seal.at) {
             return None;
         }
-        // Any winning generation is acceptable, because the named one may have been sealed too.
+        // Any winning generation is acceptable, because the generation that the seal names may have
+        // been sealed too.
         let elsewhere = self.writers_of_other_generations().into_iter();
         let (named, others): (Vec<_>, Vec<_>) =
             elsewhere.partition(|(generation, _)| *generation == seal.into);

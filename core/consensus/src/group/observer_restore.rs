@@ -1,10 +1,10 @@
 //! Restores a group from its read-only members after all writers have failed.
 //!
-//! Read-only members are not trusted, but their state can be verified with a certificate, which
-//! only writers can issue. A writer that finds no generation to join queries all readers and
-//! fetches the latest certified state. The writer then creates a generation that continues the
-//! generation of that state. The bootstrap quorum selects one such writer. A reader can withhold
-//! its latest certificate, but cannot forge a state.
+//! Read-only members (*readers*) are not trusted, but their state can be verified with a
+//! certificate, which only writers can issue. A writer that finds no generation to join queries all
+//! readers and fetches the latest certified state. The writer then creates a new generation that
+//! continues from that state. If several writers try this, the bootstrap quorum selects one. A
+//! reader can withhold its latest certificate, but cannot forge a state.
 
 use std::collections::BTreeMap;
 

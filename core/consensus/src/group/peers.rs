@@ -137,8 +137,9 @@ impl Group {
             return;
         };
         let envelope = self.build_hello(now, peer, handshake);
-        // The hello must wait for the disk, because it promises that this incarnation helps to form
-        // no other generation.
+        // Send the hello only after earlier writes are durable. The hello promises that this
+        // incarnation will not help to form another generation, and a crash must not undo that
+        // promise.
         let outputs = &mut self.ctx.outputs;
         self.ctx.disk.send_durably(id, envelope, outputs);
     }
@@ -225,8 +226,8 @@ impl Group {
         }
         let is_certain = self.track_member(now, &received, is_new_run);
         if is_rolled_back || is_certain {
-            // The record outlasts the term of the leader that detected the rollback, because the
-            // lost data affects every later leader too.
+            // Record the rollback beyond the current term, because the lost data affects every
+            // later leader too.
             self.raft.record_rolled_back(received.sender);
         }
         let is_own = received.generation.is_some() && received.generation == self.raft.generation();
@@ -278,9 +279,9 @@ impl Group {
         }
     }
 
-    /// Returns whether a hello is older than one that was already received from the peer. If a
-    /// hello from an earlier run cannot be a delayed message, a leader records that the peer's
-    /// store was rolled back.
+    /// Returns whether a hello is older than one that was already received from the peer. A hello
+    /// from an earlier run is either a delayed message or the result of a rollback of the peer's
+    /// store. If a delay is ruled out, a leader records the rollback.
     fn is_late(&mut self, now: Instant, received: &ReceivedHello<'_>) -> bool {
         let sender = received.sender;
         let (Some(peer), Some(handshake)) = (
@@ -291,8 +292,9 @@ impl Group {
         };
         let is_same = peer.incarnation == Some(sender.incarnation);
         if is_same && received.run.is_rolled_back_from(peer.run) {
-            // The hello predates the restart, unless it acknowledges a hello that was sent after
-            // the restart. In that case, the store was rolled back.
+            // The hello names an earlier run, so it was usually sent before the peer's restart.
+            // However, if it acknowledges a hello that this member sent after that restart, it is
+            // not a delayed message, and the peer's store was rolled back.
             if received.pong < handshake.booted_at_ping {
                 if received.may_have_promised && self.ping < handshake.booted_at_ping {
                     self.broadcast_new_hello(now);
@@ -323,8 +325,9 @@ impl Group {
         if peer.incarnation != Some(sender.incarnation) || peer.run != received.run {
             handshake.pong = 0;
         }
-        // Boot numbers alone are not enough. A store that was rolled back and then opened
-        // repeatedly reaches a higher number than a run that it never recorded.
+        // Check whether the peer's store still records the last run that this member saw. Comparing
+        // boot numbers is not enough, because a store that was rolled back reaches a higher boot
+        // number again after enough restarts.
         let lacks = |before: &Run| {
             if mutant!(self.config, RunsComparedByNumberOnly) {
                 received.run.is_rolled_back_from(*before)
@@ -335,8 +338,9 @@ impl Group {
         if !self.runs.get(&sender).is_some_and(lacks) {
             return Some(false);
         }
-        // The hello may be a delayed message from before the peer's last start. Only the
-        // acknowledgement of a hello sent from now on certainly reflects the peer's current store.
+        // The hello may be a delayed message from before the peer's last start, so it does not
+        // prove a rollback yet. Send a new hello, and wait for its acknowledgement, which certainly
+        // reflects the peer's current store.
         match handshake.suspected_at_ping {
             None => {
                 handshake.suspected_at_ping = Some(self.ping + 1);
@@ -384,9 +388,9 @@ impl Group {
         handshake.winner = hello.winner;
         handshake.ping = hello.ping;
         handshake.pong = handshake.pong.max(received.pong);
-        // A repeated hello means that the reply was lost. Without this check, a member would never
-        // get a reply if it has changed its incarnation but had already acknowledged the latest
-        // hello.
+        // If the peer repeats its hello, this member's reply was lost and must be resent. Without
+        // this check, a peer that acknowledged the latest hello and then changed its incarnation
+        // would never get a reply.
         let repeats = !is_new && hello.awaits_ack && hello.pong == handshake.last_pong;
         handshake.last_pong = hello.pong;
         // The peer may also have received the hello on an earlier connection and forgotten it.
@@ -396,13 +400,14 @@ impl Group {
             handshake.hello_at = now;
         }
         if is_new_run {
-            // Only the acknowledgement of a hello sent from now on certainly comes from the peer's
-            // latest run. Messages from an earlier run may still be in flight on an earlier
-            // connection.
+            // Messages from an earlier run may still be in flight on an earlier connection. Record
+            // the next hello number, because an acknowledgement of that number certainly comes from
+            // the peer's latest run.
             handshake.booted_at_ping = our_ping + 1;
         }
-        // A peer whose generation has ended must be notified. The peer may have acknowledged the
-        // current hello number in a hello that lacked this information.
+        // A peer whose generation has ended must be notified with a new hello number. The peer may
+        // already have acknowledged the current number, at a time when the hello did not report the
+        // end.
         if received.may_have_promised && ((is_new_run && is_same) || (has_ended && is_elsewhere)) {
             self.broadcast_new_hello(now);
         }

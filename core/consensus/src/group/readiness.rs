@@ -1,10 +1,10 @@
-//! Decides when a member is ready: it has applied all writes that were acknowledged before it found
-//! its current leader.
+//! Decides when a member is ready. A member is ready once it has applied all writes that were
+//! acknowledged before it found its current leader.
 //!
-//! The commit index cannot show this. A follower's commit index never exceeds its own log, and a
-//! new leader's commit index may be far below the writes that its predecessors acknowledged. After
-//! a restart, it is the index of the latest snapshot. The member therefore performs one strong read
-//! for each leader that it follows.
+//! The commit index is not enough to decide this. A follower's commit index never exceeds its own
+//! log. A new leader's commit index may be far below the writes that its predecessors acknowledged.
+//! After a restart, the commit index falls back to the latest snapshot. The member therefore
+//! performs one strong read for each leader that it follows.
 
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};

@@ -306,8 +306,8 @@ impl Group {
             survivors.candidate == self.raft.me() || mutant!(self.config, RecoveryFromAnyLog);
         if is_proved {
             if has_successor {
-                // The proof shows that switching to the recovered generation loses no additional
-                // data.
+                // Quorum loss is proved, so this member loses no additional data by switching to
+                // the recovered generation.
                 self.recovering.may_switch = true;
             } else if is_ours {
                 self.advance_proven_recovery(now, of, promise, survivors);
@@ -356,15 +356,16 @@ impl Group {
     ) {
         let size = survivors.participants.len().max(survivors.ended.len());
         if size > NAMED_MAX {
-            // No member accepts a promise that names so many members, and answers without a promise
-            // may change.
+            // Recovery is not possible. No member accepts a promise that names so many members, and
+            // without a promise the participants' answers may change.
             self.report_quorum_loss(now, of, Vec::new());
             return;
         }
-        // The promise may have been revoked since, because of a member that is no longer connected.
+        // Check that this member's own promise still holds. A member that is no longer connected
+        // may have caused its revocation since the round began.
         let has_promised = self.recovering.has_promised() || mutant!(self.config, PromiseBroken);
-        // The promise must come from exactly the current participants. Another member that has made
-        // the promise may know of more members.
+        // The promise must list exactly the current participants. If it lists a member that did not
+        // answer in this round, that member may know of further members.
         let valid_promise = promise.filter(|promise| {
             survivors.participants == promise.participants
                 && survivors.ended.is_subset(&promise.ended)
@@ -390,9 +391,10 @@ impl Group {
         let before = self.recovering.quorum_loss.as_ref();
         let since = before.map_or(now, |(_, since)| *since);
         let is_new = before.is_none();
-        // A proof requires answers from all members in the same round. A departed node that has
-        // answered is no longer missing, but its connection must stay open. Otherwise, two such
-        // nodes could answer in alternating rounds forever.
+        // Accumulate the missing peers across rounds, so that their connections stay open even
+        // after they have answered. A proof requires answers from all members in the same round. If
+        // a departed node were disconnected once it had answered, two such nodes could answer in
+        // alternating rounds forever.
         let RecoveryState {
             missing_peers,
             known,
@@ -494,8 +496,8 @@ impl Group {
                         round,
                         surviving,
                     };
-                    // The answer must wait for the disk, because it binds this incarnation to its
-                    // generation.
+                    // Send the answer only after earlier writes are durable. The answer binds this
+                    // incarnation to its generation, and a crash must not undo that.
                     self.send_durably(from.peer, Message::Recovery(Box::new(answer)));
                 }
             }
@@ -519,9 +521,9 @@ impl Group {
     /// Promises to stop participating in the generation. The member no longer votes, acknowledges
     /// entries or advances its commit index.
     ///
-    /// The next generation continues from the state that the participants reported. If a delayed
-    /// message from a failed leader committed an entry afterwards, an acknowledged write could be
-    /// lost.
+    /// The next generation continues from the state that the participants reported, so that state
+    /// must not change. Without the promise, a delayed message from a failed leader could still
+    /// commit an entry, and an acknowledged write could be lost.
     fn promise(&mut self, now: Instant, promise: &RecoveryPromise) {
         if mutant!(self.config, PromiseBroken) {
             return;
@@ -576,8 +578,9 @@ impl Group {
     /// Returns a generation that was recovered from this one, if this member may switch to it.
     pub(super) fn successor_generation(&self, now: Instant) -> Option<SwitchTarget> {
         let ours = self.raft.generation()?;
-        // A member with an empty log has nothing to lose, and no quorum depends on it. No quorum
-        // depends on a read-only member either, which always follows the writers.
+        // Two kinds of members may switch without proof, because no quorum depends on them. A
+        // member with an empty log has nothing to lose, and a read-only member always follows the
+        // writers.
         let is_reader =
             !self.raft.may_write() && now.since(self.recovering.since) >= self.probe_delay();
         let may_go = self.recovering.may_switch || is_reader || self.raft.last() == Position::ZERO;

@@ -36,15 +36,16 @@ pub(crate) struct RecoveryProbe<'a> {
     pub(crate) me: Member,
     /// The local member's own answer.
     pub(crate) ours: &'a SurvivingState,
-    /// The log position that the probe queried.
+    /// The log position that the probe queried. Each participant reports whether it has this entry.
     pub(crate) floor: Position,
-    /// The incarnations that were named before the round began. An answer proves nothing about an
-    /// incarnation that was named later, because the answering incarnation may be the older one.
+    /// The incarnations that were known before the round began. An answer from another incarnation
+    /// of the same peer proves that a known incarnation has ended. It proves nothing about an
+    /// incarnation that became known later, because the answer may come from the older of the two.
     pub(crate) known: &'a BTreeSet<Member>,
     pub(crate) answers: &'a BTreeMap<PeerId, ProbeAnswer>,
     /// The members that were probed and have not answered.
     pub(crate) unresponsive: &'a BTreeSet<Member>,
-    /// The peers that another process has replaced under the same name, each with that process.
+    /// Maps each peer to the process that has replaced it under the same node name.
     pub(crate) successors: &'a BTreeMap<PeerId, PeerId>,
 }
 
@@ -98,9 +99,10 @@ impl RecoveryProbe<'_> {
         }
         let commits = parts.values().map(|part| part.commit);
         let highest = commits.max_by_key(|commit| commit.index);
-        // The member that knew the queried entry may have started a new incarnation since. If no
-        // member has the entry, no member would be eligible, and an empty log would be as good as
-        // any other.
+        // Retry with a new floor if no participant has the queried entry. This happens if the
+        // member that reported the entry has started a new incarnation since. With the old floor,
+        // no member would be eligible as the candidate, and an empty log would rank as high as any
+        // other.
         let is_lost = !parts.values().any(|part| part.has_floor);
         if let Some(highest) = highest.filter(|it| it.index > self.floor.index || is_lost) {
             return ProbeOutcome::RetryWithFloor(highest);
@@ -113,9 +115,10 @@ impl RecoveryProbe<'_> {
             mentioned.extend(surviving_state.log.iter().flat_map(|part| &part.named));
         }
         let absent: BTreeSet<Member> = mentioned.difference(&participants).copied().collect();
-        // A departed member names the members that it knew. A member that has restarted without its
-        // state has forgotten them, and may have known members that joined later. In that case, the
-        // answers of members that departed earlier prove nothing.
+        // The answer of a departed member lists only the members that it knew when it left. Members
+        // that joined later may be known only to a member that has since restarted without its
+        // state. If any member has lost its state in this way, the answers of departed members
+        // therefore prove nothing.
         let trusts_departed = !absent.iter().any(|it| self.has_forgotten(it))
             || mutant!(self.config, DepartedTrustedDespiteStateLoss);
         let (ended, missing) = absent
@@ -148,8 +151,8 @@ impl RecoveryProbe<'_> {
     /// Returns whether the peer of an ended incarnation has lost all knowledge of the group.
     ///
     /// Returns `false` if the peer has switched to a generation that was recovered from this one.
-    /// No member then creates another generation, so the proof only allows this member to switch
-    /// too.
+    /// This is safe because no member creates another generation in that case. The proof then only
+    /// allows this member to switch to the recovered generation too.
     fn has_forgotten(&self, incarnation: &Member) -> bool {
         let surviving_state = if incarnation.peer == self.me.peer {
             self.ours
@@ -208,14 +211,16 @@ impl RecoveryProbe<'_> {
 
     /// Returns the member from whose log the next generation continues.
     ///
-    /// The candidate has the most up-to-date log, by Raft's election rule, among the members that
-    /// have every entry known to be committed. The most up-to-date log overall may lack such an
-    /// entry, because its last entries may come from a leader that never committed anything.
+    /// Only members that have every entry known to be committed are eligible. Among them, the most
+    /// up-to-date log wins, by Raft's election rule. That rule alone is not enough. A log can end
+    /// with entries from a later leader that never committed anything, and still lack a committed
+    /// entry.
     fn candidate(&self, parts: &BTreeMap<Member, &SurvivingLog>) -> Member {
         let eligible = parts.iter().filter(|(_, part)| part.has_floor);
         let best = eligible.max_by_key(|(member, part)| {
-            // A learner may have received the log after the voters had failed. It has never met
-            // them, so it cannot recognize their successors by name.
+            // If two logs are equally up to date, prefer a voter to a learner. A learner may have
+            // received the log only after the other voters had failed. It has then never met them,
+            // and cannot recognize their successors by name.
             let is_voter = part.voters.contains(member) && !part.change.incoming.contains(member);
             (part.last, !part.is_observer, is_voter, Reverse(**member))
         });
@@ -225,10 +230,10 @@ impl RecoveryProbe<'_> {
 
 /// Returns the members that would campaign in an election.
 ///
-/// A learner may be the only member that has a configuration change under which the survivors would
-/// form a quorum. The voters lack that change, so no leader would ever be elected, and waiting for
-/// one would block forever. A learner campaigns only if a campaigning member needs its vote and has
-/// a less up-to-date log.
+/// A learner counts only if a campaigning member needs its vote and has a less up-to-date log.
+/// Counting every learner could block recovery forever. For example, a learner may be the only
+/// member whose log has a configuration in which the survivors form a quorum. The voters lack that
+/// configuration, so the group would appear to be available, but would never elect a leader.
 fn campaigners(parts: &BTreeMap<Member, &SurvivingLog>) -> BTreeSet<Member> {
     let mut by_log: Vec<(&Member, &&SurvivingLog)> = parts.iter().collect();
     by_log.sort_by_key(|(_, part)| part.last);
@@ -256,8 +261,9 @@ fn could_win(
     };
     let would_vote = |voter: &Member| {
         let part = parts.get(voter);
-        // Members that know of a rollback neither count the affected member's vote nor vote for it.
-        // Other members might, but waiting for them could block forever.
+        // Do not count a member whose store was rolled back. Members that know of the rollback
+        // neither count its vote nor vote for it. Members that do not know might still elect a
+        // leader, but waiting for that could block forever.
         part.is_some_and(|part| part.last <= own.last) && !rolled_back.contains(voter)
     };
     own.change.is_quorum(own.voters.iter(), would_vote) && !rolled_back.contains(candidate)
@@ -385,7 +391,7 @@ mod tests {
 
     #[test]
     fn departed_member_proves_nothing_if_another_member_lost_its_state() {
-        // After 2 left, 3 may have admitted other members, which store all later writes.
+        // After peer 2 left, peer 3 may have admitted other members, which store all later writes.
         assert!(!is_proved_with_departed_and_amnesiac_members(
             &Config::default()
         ));
@@ -404,7 +410,7 @@ mod tests {
             let survivors = survivors(evaluate(&ours, at(8, 2), &others));
             assert_eq!(survivors.missing, first(missing).into_iter().collect());
         }
-        // 3 has switched to a recovered generation, and 1 may follow.
+        // Peer 3 has switched to a recovered generation, and peer 1 may follow.
         let continues = SurvivingState {
             has_switched: true,
             ..nothing()
@@ -501,14 +507,16 @@ mod tests {
 
     #[test]
     fn generation_that_can_elect_a_leader_is_not_recovered() {
-        // Schedule D1b: only 4 knows of the voters 1 and 3, and 1 has started a new incarnation.
+        // Schedule D1b: only peer 4 knows that peers 1 and 3 are voters, and peer 1 has started a
+        // new incarnation.
         let ours = part(at(5, 1), at(4, 1), &[1, 2, 3]);
         let two = part(at(5, 1), at(4, 1), &[1, 2, 3]);
         assert_eq!(
             evaluate(&ours, at(4, 1), &[(member(2, 1), OF, two)]),
             ProbeOutcome::Available
         );
-        // Schedule D4: only 1 has the configuration change that removes 2, and 3 has failed.
+        // Schedule D4: only peer 1 has the configuration change that removes peer 2, and peer 3 has
+        // failed.
         let ours = part(at(6, 1), at(5, 1), &[1, 3]);
         let others = [
             (member(2, 1), OF, part(at(5, 1), at(5, 1), &[1, 2, 3])),
@@ -517,7 +525,7 @@ mod tests {
         let found = survivors(evaluate(&ours, at(5, 1), &others));
         assert!(found.is_proved());
         assert_eq!(found.candidate, member(1, 1));
-        // If the log of 1 were no longer than the log of 2, then 2 would be elected.
+        // If peer 1's log is no longer than peer 2's, peer 2 can be elected.
         let ours = part(at(5, 1), at(5, 1), &[1, 3]);
         assert_eq!(evaluate(&ours, at(5, 1), &others), ProbeOutcome::Available);
         let mut with_leader = part(at(5, 1), at(5, 1), &[1, 2, 3]);
@@ -546,8 +554,8 @@ mod tests {
 
     #[test]
     fn learner_that_never_campaigns_is_not_awaited() {
-        // In the configuration of 5, members 1 and 2 form a quorum. In their own configuration,
-        // they also need 3 or 4.
+        // In peer 5's configuration, peers 1 and 2 form a quorum. In their own configuration, they
+        // also need peer 3 or peer 4.
         let ours = part(at(5, 1), at(5, 1), &[1, 2, 3, 4]);
         let others = |voters| {
             [
@@ -565,8 +573,8 @@ mod tests {
 
     #[test]
     fn needed_learner_with_the_best_log_is_awaited() {
-        // 3 is unreachable. Only 1 has the change that promotes 4, and 4 has later entries from
-        // another leader.
+        // Peer 3 is unreachable. Only peer 1 has the change that promotes peer 4, and peer 4 has
+        // later entries from another leader.
         let ours = part(at(7, 1), at(5, 1), &[1, 2, 3, 4]);
         let others = |last| {
             [
@@ -587,7 +595,7 @@ mod tests {
 
     #[test]
     fn rolled_back_member_neither_votes_nor_is_elected() {
-        // 3 has failed. 1 knows that 2 was rolled back, but 2 does not.
+        // Peer 3 has failed. Peer 1 knows that peer 2's store was rolled back, but peer 2 does not.
         let mut ours = part(at(5, 1), at(5, 1), &[1, 2, 3]);
         let ended = (member(3, 2), 0, nothing());
         let others = [(member(2, 1), OF, ours.clone()), ended];
@@ -606,7 +614,8 @@ mod tests {
 
     #[test]
     fn candidate_has_all_entries_known_to_be_committed() {
-        // 4 has an uncommitted entry from a later term at an index that 1 knows to be committed.
+        // Peer 4 has an uncommitted entry from a later term, at an index that peer 1 knows to be
+        // committed.
         let ours = part(at(5, 1), at(5, 1), &[1, 2, 3]);
         let others = |has_floor| {
             let mut four = part(at(5, 2), at(4, 1), &[1, 2, 3]);
@@ -625,8 +634,8 @@ mod tests {
 
     #[test]
     fn lost_floor_entry_does_not_make_an_empty_log_eligible() {
-        // The member that knew of entry 9 has started a new incarnation. 4 has the best remaining
-        // log, and 1 has none.
+        // The member that knew of entry 9 has started a new incarnation. Peer 4 has the best
+        // remaining log, and peer 1 has no log.
         let mut empty = part(Position::ZERO, Position::ZERO, &[]);
         empty.log.as_mut().unwrap().has_floor = false;
         let mut four = part(at(5, 1), at(4, 1), &[2, 3, 4]);

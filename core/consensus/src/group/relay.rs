@@ -32,7 +32,8 @@ const fn is_relayable(message: &Message) -> bool {
         // An append names its previous entry and never truncates matching entries. The commit index
         // only increases.
         Message::Append(_) => true,
-        // Within a term, the highest index and the latest round count, and both remain valid.
+        // Within a term, the leader uses only the highest index and the latest round, and a delay
+        // invalidates neither.
         Message::AppendReply(_) => true,
         // Commands are numbered within their session. They are applied once and in order, even if
         // the log contains duplicates.

@@ -26,11 +26,12 @@ pub type Decoders = Vec<(PeerId, Option<Arc<CommandType>>)>;
 /// The messages that an announcement requires in response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SchemaResponse {
-    /// Send all known schemas to the sender. One end of a bond is established before the other, so
-    /// the sender may have dropped the announcements that it was sent on connection.
+    /// Whether to send all known schemas to the sender. They were already sent on connection, but
+    /// the sender may have dropped them, because one end of a bond is established before the other.
     pub(super) reply: bool,
-    /// Forward the announcement to the other peers. An upgraded member may be connected to only one
-    /// peer for a while, and the others must not submit commands that it cannot decode.
+    /// Whether to forward the announcement to the other peers. An upgraded member may be connected
+    /// to only one peer for a while. The remaining peers must still learn its schema, so that they
+    /// submit no command that it cannot decode.
     pub(super) forward: bool,
 }
 
@@ -111,8 +112,9 @@ impl Schemas {
         }
     }
 
-    /// Returns whether a forwarded announcement may be older than the recorded one. A member's own
-    /// announcement on the current connection is replaced only by a provably later run.
+    /// Returns whether a forwarded announcement may be older than the recorded one. If the recorded
+    /// announcement came directly from the member on its current connection, only an announcement
+    /// from a provably later run replaces it.
     fn is_stale(&self, forwarded: &CommandSchema) -> bool {
         let peer = forwarded.of.peer;
         self.known.get(&peer).is_some_and(|known| {

@@ -160,7 +160,8 @@ impl Group {
         let Some(leading) = self.raft.leader_state() else {
             return;
         };
-        // This ensures that all entries of earlier leaders have been applied.
+        // Wait until all entries of earlier leaders have been applied, so that the active rules are
+        // up to date.
         let is_applied = self.applied >= self.raft.commit().max(leading.rules_index);
         if !self.raft.has_committed_in_term() || !is_applied {
             return;
@@ -168,8 +169,8 @@ impl Group {
         let voters = self.raft.configuration().voters.iter().copied();
         // Learners count too, because they would stop at an unsupported release.
         let members = voters.chain(self.writers().map(|(member, _)| member));
-        // The release never decreases, because entries may follow that an earlier release does not
-        // support.
+        // Never lower the release, because the log may already contain entries that an earlier
+        // release does not support.
         let release = self.common_release(members).max(Some(active.release));
         let release = release.unwrap_or(active.release);
         let wanted = self.own_rules(release);

@@ -90,10 +90,11 @@ pub(crate) struct Handshake {
     pub(super) is_formed: bool,
     /// The seal under which the peer has left this node's generation, if any.
     pub(super) left_by: Option<Seal>,
-    /// The generation that this node announced, if the peer's generation was recovered from it.
+    /// This node's generation as announced to the peer, if the peer reports that its own generation
+    /// was recovered from it.
     pub(super) succeeds: Option<Generation>,
-    /// The winner of a conflict that the peer's generation has lost, while the conflict waits for
-    /// an operator.
+    /// The winner of a conflict that the peer's generation has lost. It is set while the conflict
+    /// waits for an operator.
     pub(super) winner: Option<Winner>,
     /// The highest hello number received from the peer.
     pub(super) ping: u64,
@@ -103,11 +104,12 @@ pub(crate) struct Handshake {
     pub(super) last_pong: u64,
     /// The time at which the next hello is sent to the peer.
     pub(super) hello_at: Instant,
-    /// The first local hello number after the peer's latest restart was noticed. An acknowledgement
-    /// of this or a higher number comes from that run or a later one.
+    /// The number of the first hello that this node sent after it noticed the peer's latest
+    /// restart. An acknowledgement of this or a higher number comes from the restarted run or a
+    /// later one.
     pub(super) booted_at_ping: u64,
-    /// The first local hello number after this node began to suspect that the peer's store was
-    /// rolled back while the peer was disconnected.
+    /// The number of the first hello that this node sent after it suspected a rollback. This covers
+    /// rollbacks of the peer's store that happened while the peer was disconnected.
     pub(super) suspected_at_ping: Option<u64>,
 }
 
@@ -182,7 +184,7 @@ pub(crate) struct RecoveryState {
     pub(super) rounds: u32,
     /// The reported quorum loss, and the time of the first report.
     pub(super) quorum_loss: Option<(QuorumLoss, Instant)>,
-    /// The peers that were reported as missing in any round, and are still named.
+    /// The peers that were missing in any round, and that the answers still name as members.
     pub(super) missing_peers: BTreeSet<PeerId>,
     /// The pending request for a forced recovery.
     pub(super) forced: Option<ForcedRecovery>,
@@ -288,8 +290,9 @@ impl Group {
     ) -> Self {
         let is_durable = config.storage == StorageClass::Durable;
         let last = recovered.map_or(Index::ZERO, Recovered::last);
-        // A durable node keeps its key. Another key under its name only means another disk, and the
-        // old disk may still return.
+        // Only in-memory groups use names as proof that a member has failed. A durable node stores
+        // its key on disk, so a new key under the same name only indicates another disk. The old
+        // disk may still return.
         let uses_name = !is_durable || smalti_base::mutant!(config, DurableSuccessorByName);
         let name = identity.name.filter(|_| uses_name);
         let mut ctx = Context {
@@ -399,8 +402,8 @@ impl Group {
         self.ctx.members_of(self.raft.generation())
     }
 
-    /// Returns the connected writers of this generation. Safety depends on no other connected
-    /// members.
+    /// Returns the connected writers of this generation. These are the only connected members on
+    /// which safety depends.
     pub(super) fn writers(&self) -> impl Iterator<Item = (Member, &RaftPeer)> {
         self.members().filter(|(_, peer)| peer.may_write)
     }
@@ -408,9 +411,9 @@ impl Group {
     /// Returns whether safety may depend on the votes or acknowledgements of this incarnation of a
     /// connected peer.
     ///
-    /// Safety does not depend on a read-only member, unless that member is still a voter. Such a
-    /// member needs no rollback check. Otherwise, it could make this node send hellos to all other
-    /// peers indefinitely.
+    /// Returns `false` for a read-only member, unless it is still a voter. Rollback checks are
+    /// skipped if the result is `false`. Otherwise, a read-only member could trigger them
+    /// repeatedly, and make this node send hellos to all other peers indefinitely.
     pub(super) fn may_have_promised(&self, member: &Member) -> bool {
         let peer = self.ctx.peers.get(&member.peer);
         peer.is_some_and(|peer| peer.may_write) || self.raft.configuration().is_voter(member)

@@ -1,7 +1,8 @@
 //! Decides whether a node may be stopped during a rolling restart.
 //!
 //! The leader grants permission to one member at a time, and only while all members are caught up.
-//! The next member waits until as many members are caught up again, or until the grant has expired.
+//! The next member must wait until the number of caught-up members is back at its earlier level, or
+//! until the previous grant has expired.
 
 use smalti_base::time::{Duration, Instant};
 
@@ -20,8 +21,9 @@ pub(crate) struct StopPermission {
     until: Option<Instant>,
     /// The permission that this member has granted as the leader.
     grant: Option<StopGrant>,
-    /// A request that woke this leader, and the time at which its sender repeats it. The leader
-    /// grants it as soon as the followers have replied, so that an idle group is not slower.
+    /// A request that woke this leader from quiescence, and the time at which its sender will
+    /// repeat it. The leader grants the request as soon as the followers have replied, so that
+    /// stopping takes no longer in an idle group.
     deferred: Option<(Member, Instant)>,
 }
 
@@ -156,8 +158,8 @@ impl Group {
     fn caught_up_count(&self, now: Instant) -> Option<usize> {
         let leading = self.raft.leader_state()?;
         let timeout = self.config.election_timeout;
-        // After quiescence, a live node does not imply that its member of this group is still
-        // running. Each member must respond first.
+        // After quiescence, each member must respond before it counts. A node may still be alive
+        // although its member of this group has stopped.
         let has_answered = |round| !leading.is_quiescent && round >= leading.resumed_in;
         let is_settled = self.raft.has_committed_in_term()
             && self.raft.is_stable()

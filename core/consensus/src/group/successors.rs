@@ -24,8 +24,9 @@ impl Group {
         self.ctx.names.insert(peer, name, started_at, now);
     }
 
-    /// Appends a name that two members hold at the same time. Members that have met only one of
-    /// them at a time would otherwise mistake a partition for a restart.
+    /// Appends a `SharedName` entry if two members use the same name at the same time. Without the
+    /// entry, a member that never sees both at once could mistake one for the restarted successor
+    /// of the other, although they are only partitioned.
     pub(super) fn log_shared_name(&mut self, now: Instant) {
         if let Some(name) = self.ctx.unlogged_shared_name(now)
             && !mutant!(self.config, SharedNameNotLogged)
@@ -34,13 +35,15 @@ impl Group {
         }
     }
 
-    /// Returns the successor of each known member whose successor is among `answers`.
+    /// Maps each known member to its successor, which is the process that has replaced it under the
+    /// same name. Only successors that are among `answers` are included.
     pub(super) fn successors(
         &self,
         now: Instant,
         answers: &BTreeMap<PeerId, ProbeAnswer>,
     ) -> BTreeMap<PeerId, PeerId> {
-        // The entry may be committed although this member does not know it yet.
+        // Check unapplied `SharedName` entries too. Such an entry may be committed although this
+        // member does not know that yet.
         let is_shared = |name| {
             let mut entries = self.unapplied_entries();
             entries.any(|entry| entry.payload == Payload::SharedName(name))

@@ -1,7 +1,8 @@
 //! The proofs that an operator and a member exchange for an admin command.
 //!
-//! The operator proves the keys of a writer. The member proves that it is a writer with a signature
-//! that can be verified against the group id, because a named operator may have no group key.
+//! The operator proves that it has the keys of a writer. The member proves that it is a writer with
+//! a signature. That signature can be verified against the group id alone, because a named operator
+//! may have no group key.
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Signature};
@@ -104,8 +105,8 @@ impl MemberProof {
         })
     }
 
-    /// Returns whether the node is a writer of the session's group, and that group has the secret
-    /// keys among `keys`.
+    /// Returns whether the node is a writer of the session's group, and the group uses the secret
+    /// keys in `keys`.
     #[must_use]
     pub fn is_valid(&self, session: &AdminSession, keys: &OperatorKeys) -> bool {
         let message = session.message("member");
@@ -113,7 +114,8 @@ impl MemberProof {
         {
             return false;
         }
-        // Any peer can create a group with the same name, so the operator's keys select it.
+        // Any peer can create a group with the same name, so check that this group uses the
+        // operator's keys.
         let verifier = self.public.verifier();
         if (keys.write_key.as_ref()).is_some_and(|key| key.verifier() != verifier) {
             return false;

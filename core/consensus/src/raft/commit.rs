@@ -68,9 +68,9 @@ impl Raft {
     /// Limits `index` to the entries that the learners have replicated. Returns `None` if that
     /// leaves nothing to commit.
     ///
-    /// A group of one or two voters easily loses all of them, so it waits briefly for its caught-up
-    /// learners. It does not wait for read-only members, because a recovery never continues from
-    /// their logs.
+    /// A group with one or two voters can easily lose all of its voters, so a commit waits briefly
+    /// for the caught-up learners. It does not wait for read-only members, because a recovery never
+    /// continues from their logs.
     fn reached_by_learners(
         &mut self,
         ctx: &Context,

@@ -12,7 +12,8 @@ const HELD_MAX: usize = 4_096;
 /// Merges the writes of one turn of the state machine, numbers them, and holds back messages until
 /// the writes that they depend on are durable.
 ///
-/// An in-memory member makes no promise beyond its incarnation, so it never writes or waits.
+/// An in-memory member never writes or waits, because it restarts as a new member that is not bound
+/// by earlier votes or acknowledgements.
 #[derive(Debug)]
 pub(crate) struct DiskWriter {
     is_durable: bool,
@@ -96,8 +97,8 @@ impl DiskWriter {
         pending.entries.push(entry.clone());
     }
 
-    /// Records a truncation. No entry after `last` counts as durable when an earlier write
-    /// completes.
+    /// Records a truncation. Writes that are still in flight may contain the truncated entries, so
+    /// their completion must not mark any index after `last` as durable.
     fn truncate_after(&mut self, last: Index) {
         self.durable_last = self.durable_last.min(last);
         for (_, end) in self.log_ends.iter_mut().rev() {
@@ -110,7 +111,8 @@ impl DiskWriter {
 
     pub(crate) fn stage(&mut self, chunk: StagedChunk, outputs: &mut VecDeque<Output>) {
         // Each write has at most one chunk, which bounds its size. A write that completes a
-        // snapshot must not stage a chunk either, which would replace that snapshot's chunks.
+        // snapshot must not stage a new chunk, because that would discard the chunks of the
+        // completed snapshot.
         if self.pending.staged.is_some() || self.pending.snapshot.is_some() {
             self.flush(outputs);
         }

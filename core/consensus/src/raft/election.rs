@@ -15,9 +15,9 @@ use crate::{
 };
 
 impl Raft {
-    /// Notifies the voters that this member no longer leads, and the learners too if the group is
-    /// quiescent. They may still receive its messages although it cannot receive theirs, and would
-    /// otherwise wait for a timeout.
+    /// Notifies the voters that this member no longer leads, so that they need not wait for a
+    /// timeout. They may still receive its messages even if it cannot receive theirs. If the group
+    /// is quiescent, the learners are notified too.
     pub(super) fn resign(&self, ctx: &mut Context) {
         let message = Message::NotLeader {
             term: self.term,
@@ -66,18 +66,20 @@ impl Raft {
 
     /// Requests the votes for a leadership transfer again, because a member has just connected.
     ///
-    /// In a rolling restart, the new leader may have started moments before. It needs the vote of a
-    /// member that it could not reach at first if the old leader exits without voting.
+    /// In a rolling restart, the transfer target may have started moments before, and may not be
+    /// connected to all voters yet. If the old leader exits without voting, the target needs the
+    /// vote of a member that connects later.
     pub(crate) fn repeat_transfer_request(&mut self, ctx: &mut Context, now: Instant) {
         if matches!(&self.state, RoleState::Candidate(ballot) if ballot.transfer) {
             self.request_votes(ctx, true);
-            // The member drops the request if it has not received this member's hello yet.
+            // Retry soon, because the peer drops the request if it has not received this member's
+            // hello yet.
             self.election_at = self.election_at.min(now + self.config.heartbeat_interval);
         }
     }
 
     /// Handles the election timeout, and returns whether it has expired. `may_campaign` is `false`
-    /// if a promise prevents this member from becoming a candidate.
+    /// if this member is read-only or has made a recovery promise.
     pub(crate) fn tick_election(
         &mut self,
         ctx: &mut Context,
@@ -92,10 +94,10 @@ impl Raft {
             *rounds = rounds.saturating_add(1);
         }
         self.reset_election_timer(ctx, now);
-        // A non-voter may become a candidate too (Ongaro 2014, section 4.2.2). Like any candidate,
-        // it needs a majority of the voters in its configuration, which excludes itself. Two
-        // majorities in one term share a voter, which votes only once. Every majority also includes
-        // a voter that has all committed entries and rejects a log without them.
+        // A non-voter may become a candidate too (Ongaro 2014, section 4.2.2). This is safe because
+        // it needs a majority of the voters like any other candidate, and its own vote does not
+        // count. Two majorities in one term share a voter, which votes only once. Every majority
+        // also includes a voter that has all committed entries and rejects a log without them.
         let campaigns = self.is_voter() || self.is_needed;
         if campaigns && may_campaign {
             self.start_pre_vote(ctx, now);
@@ -164,8 +166,8 @@ impl Raft {
         }
     }
 
-    /// Handles a vote or pre-vote request. `may_vote` is `false` if a promise prevents this member
-    /// from voting.
+    /// Handles a vote or pre-vote request. `may_vote` is `false` if a recovery promise prevents
+    /// this member from voting.
     pub(crate) fn on_vote_request(
         &mut self,
         ctx: &mut Context,
@@ -175,9 +177,10 @@ impl Raft {
         may_vote: bool,
     ) {
         let is_granted = may_vote && self.would_vote(ctx, now, candidate, request, pre);
-        // The candidate may use a configuration that only it has, in which this learner is needed
-        // for a majority. If no other voter has a better log than the candidate, only this learner
-        // can be elected.
+        // A learner that rejects a candidate's log must be prepared to campaign itself. The
+        // candidate may have a configuration that no other member has, and need this learner for a
+        // majority. If no other voter has a better log than the candidate, only this learner can
+        // then be elected.
         let blocks_candidate = request.last < self.last() && !self.has_live_leader(now);
         if blocks_candidate && !mutant!(self.config, LearnerNeverStartsElection) {
             self.is_needed = true;
@@ -188,8 +191,9 @@ impl Raft {
             self.reset_election_timer(ctx, now);
         }
         if !is_granted && request.term == self.term {
-            // The candidate may win this term without this vote. An election for the next term
-            // would depose it, and could then fail because of the entries that it has appended.
+            // Delay this member's own election, because the candidate may win this term without
+            // this vote. An election for the next term would depose the new leader, and could then
+            // fail because this member lacks the entries that the leader has appended.
             let decided_at = now + self.config.heartbeat_interval / 5;
             self.election_at = self.election_at.max(decided_at);
         }
@@ -212,8 +216,8 @@ impl Raft {
     }
 
     /// Abandons the pre-vote if `rival` ranks higher, to avoid a split vote between two
-    /// simultaneous pre-candidates. Both compute the same ranking. A member yields only once until
-    /// a leader is elected, because its rival may be unable to reach a majority.
+    /// simultaneous pre-candidates. Both compute the same ranking. A member yields at most once
+    /// between two leaders, because its rival may be unable to reach a majority.
     fn yield_to_rival(&mut self, ctx: &Context, rival: Member, last: Position) {
         if self.has_yielded || !matches!(self.state, RoleState::PreCandidate(_)) {
             return;
@@ -235,16 +239,16 @@ impl Raft {
         request: VoteRequest,
         pre: bool,
     ) -> bool {
-        // A rolled-back candidate's own vote is invalid, but could form a majority with ours. The
-        // candidate has lost entries that it acknowledged together with other voters, and that this
-        // member may never have received (schedule H26).
+        // Never vote for a rolled-back candidate. It may have lost entries that it helped to
+        // commit, and this member may never have received them. Its own vote and this member's vote
+        // could then elect a leader that lacks committed entries (schedule H26).
         if self.is_rolled_back(&candidate) && !mutant!(self.config, VoteForRolledBack) {
             return false;
         }
-        // The candidate's configuration determines the voters, because a promoted member may be
-        // needed before it learns of its promotion (schedule H17). An observer is in no
-        // configuration unless it was a voter before. In that case, the other voters may need it to
-        // elect the leader that replaces it.
+        // A member votes even if its own configuration does not list it, because it may be needed
+        // before it learns of its promotion (schedule H17). An observer is never promoted, so it
+        // refuses unless it may still be a voter from before it became an observer. In that case,
+        // the other voters may need it to elect the leader that replaces it.
         if self.is_observer() && !self.is_voter() && request.last <= self.last() {
             return false;
         }

@@ -109,7 +109,7 @@ pub(crate) struct LeaderState {
     pub(crate) is_review_due: bool,
     /// The target voters that the leader is about to propose, and the round that confirms them.
     pub(crate) proposal: Option<(BTreeSet<Member>, u64)>,
-    /// The members that were cleared since the last heartbeat.
+    /// The members to which `Message::Cleared` was sent since the last heartbeat.
     pub(crate) notified: BTreeSet<(Member, Intent)>,
     /// The failed voters that an operator wants to remove.
     pub(crate) removed: BTreeSet<Member>,
@@ -149,8 +149,8 @@ impl LeaderState {
         self.round + 1
     }
 
-    /// Handles a hello from a member of this generation. Returns whether its store was certainly
-    /// rolled back, which also holds under later leaders.
+    /// Handles a hello from a member of this generation. Returns whether the member's store was
+    /// certainly rolled back, so that it must be distrusted under later leaders too.
     ///
     /// `last` is the leader's last index, and `recovered` is the member's last index at the start
     /// of `run`.
@@ -167,15 +167,16 @@ impl LeaderState {
             .progress
             .entry(member)
             .or_insert_with(|| Progress::new(now, last));
-        // A member was rolled back if it restarts without its previous run or with fewer entries
-        // than it has acknowledged. Entries that counted towards a quorum may then be lost.
+        // A restarted member counts as rolled back if its store does not list its previous run, or
+        // has fewer entries than the member has acknowledged. Entries that counted towards a quorum
+        // may then be lost.
         let mut is_certain = false;
         if progress.run != Some(run) {
             let is_rolled_back = progress
                 .run
                 .is_some_and(|before| runs.lack(run.boot, before));
-            // Missing uncommitted entries are no proof, because an unknown leader of a later term
-            // may have truncated them.
+            // Missing uncommitted entries do not prove a rollback, because an unknown leader of a
+            // later term may have truncated them.
             is_certain = is_rolled_back || recovered < progress.matched.min(commit);
             if is_rolled_back || recovered < progress.matched {
                 progress.rolled_back();

@@ -1,8 +1,9 @@
 //! Changes the voters by joint consensus (Ongaro 2014, section 4.3).
 //!
 //! The leader ranks its members, computes a [`target`] set of voters, and moves to it in two
-//! entries: a joint configuration, and then the target. It also notifies members that are starting
-//! or stopping once the voters no longer have to change for them.
+//! entries: a joint configuration, and then the target. A member that is starting or stopping may
+//! have to wait for such a change, for example for its promotion or replacement. The leader
+//! notifies the member when it may proceed.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,8 @@ use super::target::{Contender, Rank, target};
 use crate::common::is_majority;
 use crate::{Intent, LeadershipPreference, Member, Message, Payload};
 
-/// The longest probation.
+/// The maximum probation, which is the time that a demoted member must stay caught up before the
+/// voter set grows to include it.
 const PROBATION_MAX: Duration = Duration::from_secs(300);
 /// The maximum number of entries that a caught-up member may lack.
 const LAG_MAX: u64 = 256;
@@ -37,20 +39,23 @@ impl Raft {
         }
         let term = self.term;
         if self.quorum_missed_at().is_some_and(|at| now >= at) {
-            // Another member may lead by now, and requests would wait (Ongaro 2014, section 6.2).
+            // Another member may lead by now. Step down so that requests do not wait at a stale
+            // leader (Ongaro 2014, section 6.2).
             self.resign(ctx);
             self.become_follower(ctx, now, term, None);
         } else if self.is_disk_stuck(ctx, now) {
-            // The member cannot be elected again while its disk is stuck.
+            // Let another member lead. This one cannot be elected again while its disk is stuck,
+            // because its own vote must be durable.
             self.become_follower(ctx, now, term, None);
         } else if let Some(leading) = self.leader_state_mut() {
             leading.is_review_due = true;
-            // A notification may have been lost.
+            // Send the notifications again, in case one was lost.
             leading.notified.clear();
         }
     }
 
-    /// Returns whether pending entries have made no progress to the disk for two election timeouts.
+    /// Returns whether entries are waiting for the disk, and none has become durable for two
+    /// election timeouts.
     fn is_disk_stuck(&mut self, ctx: &mut Context, now: Instant) -> bool {
         let (durable, last) = (ctx.disk.durable_last(), self.log.last().index);
         let RoleState::Leader(leading) = &mut self.state else {
@@ -97,8 +102,8 @@ impl Raft {
             is_connected || voters.is_voter(member)
         });
         for (member, progress) in &mut leading.progress {
-            // Once the member's demotion has committed, no quorum depends on its earlier
-            // acknowledgements.
+            // Trust a rolled-back member again once its demotion has committed, because no quorum
+            // depends on its earlier acknowledgements after that.
             progress.is_suspect &= voters.is_voter(member) || !is_settled;
             let peer = peers.get(&member.peer);
             let is_bonded = peer.is_some_and(|peer| peer.incarnation == Some(member.incarnation));
@@ -154,10 +159,12 @@ impl Raft {
         if self.has_ended {
             return true;
         }
-        // A new leader does not know which configuration is committed (schedule H6).
+        // Wait for a commit in this term. Until then, a new leader does not know which
+        // configuration is committed (schedule H6).
         let own_term = self.has_committed_in_term()
             || mutant!(self.config, ConfigurationBeforeOwnTermCommitted);
-        // The old voters alone can still elect a leader until the joint entry has committed.
+        // Wait for the previous configuration to commit. Until a joint entry has committed, the old
+        // voters alone can still elect a leader.
         let previous = self.log.configured_at() <= self.commit
             || mutant!(self.config, TwoConfigurationsAtOnce);
         // The log must not grow during a leadership transfer.
@@ -184,9 +191,10 @@ impl Raft {
         false
     }
 
-    /// Returns whether all new voters and a majority of `target` have replied since the leader
-    /// chose that target. A joint entry cannot be withdrawn, so it would stop the group if it
-    /// relied on a member whose crash the leader has not detected yet.
+    /// Returns whether all incoming voters and a majority of `target` have replied since the leader
+    /// chose that target. The replies show that these members are alive. A joint entry cannot be
+    /// withdrawn, so the group would become unavailable if the new quorum needed a member that has
+    /// crashed unnoticed.
     fn confirm_target(&mut self, target: Option<&BTreeSet<Member>>) -> bool {
         let (me, current) = (self.me, self.log.configuration().clone());
         let is_unchecked = mutant!(self.config, TargetUnconfirmed);
@@ -267,7 +275,8 @@ impl Raft {
         if intent == Intent::Leaving || is_removed || ctx.departed.contains(voter) {
             return Rank::Leaving;
         }
-        // If a sole voter transferred its vote, a restart would depend on another node's disk.
+        // A stopping voter is replaced, unless it is the only voter. Replacing the only voter would
+        // make its restart depend on another node's disk.
         let transfers_vote = intent == Intent::Stopping
             && self.log.configuration().voters.len() > 1
             && !mutant!(self.config, VoteNotTransferredAtShutdown);
@@ -286,14 +295,16 @@ impl Raft {
         }
         let leading = self.leader_state()?;
         let progress = leading.progress.get(voter)?;
-        // The timeout exceeds the time in which a leader without a quorum steps down. A partitioned
-        // leader therefore does not demote the first voter that it misses.
+        // This timeout is longer than the one after which a leader without a quorum steps down. A
+        // partitioned leader therefore steps down before it can demote a voter.
         let timeout = self.config.heartbeat_interval * self.config.max_missed_heartbeats;
         let timeout = timeout.max(2 * self.config.election_timeout);
-        // A new leader does not know yet how far the logs of the other members match.
+        // A new leader waits for the timeout first, because it does not know yet how far the logs
+        // of the other members match.
         let needs_snapshot = progress.matched.next() < self.log.first_retained()
             && now.since(leading.since) > timeout;
-        // The holder of a duplicate name looks like a successor until the voter is heard again.
+        // A newer process with the voter's name may be its successor, or an unrelated node with a
+        // duplicate name. It replaces the voter only if the voter is unreachable.
         let is_replaced =
             ctx.successor_of(now, &voter.peer).is_some() && !self.is_reachable(ctx, now, voter);
         if has_successor(ctx, voter) || is_replaced || now.since(progress.last_contact) > timeout {
@@ -303,7 +314,7 @@ impl Raft {
         }
     }
 
-    /// Returns whether the leader can expect acknowledgements from `member` that count.
+    /// Returns whether `member` is responsive and its acknowledgements count towards a quorum.
     pub(super) fn is_reachable(&self, ctx: &Context, now: Instant, member: &Member) -> bool {
         let progress = self.leader_state().and_then(|it| it.progress.get(member));
         let is_recent = |it: &Progress| now.since(it.last_contact) < self.config.election_timeout;
@@ -319,7 +330,8 @@ impl Raft {
         progress.is_caught_up() && progress.matched >= self.log.configured_at()
     }
 
-    /// Returns whether `member` accepts a vote or the leadership.
+    /// Returns whether `member` is willing to become a voter or the leader. It is not if it is
+    /// stopping, is leaving or is an observer.
     pub(super) fn is_willing(&self, ctx: &Context, member: &Member) -> bool {
         self.intent_of(ctx, member).stays() && !self.is_known_observer(ctx, member)
     }
@@ -338,8 +350,8 @@ impl Raft {
             || preference == Some(LeadershipPreference::Observer)
     }
 
-    /// Returns the number of demotions of `member` and of its predecessors under the same name. An
-    /// in-memory node in a crash loop has a new key after each restart.
+    /// Returns the number of demotions of `member` and of earlier nodes with the same name. Those
+    /// nodes count because an in-memory node in a crash loop has a new key after each restart.
     fn demotions(&self, ctx: &Context, member: &Member) -> u32 {
         let configuration = self.log.configuration();
         let peers = ctx.names.predecessors(member.peer).chain([member.peer]);
@@ -347,8 +359,9 @@ impl Raft {
         counts.fold(0, u32::saturating_add)
     }
 
-    /// Returns how long a learner must stay caught up before seats are added for it. The time is
-    /// zero at first, and doubles with each demotion (schedule H16).
+    /// Returns how long the learner `member` must stay caught up before the voter set grows to
+    /// include it. The time is zero if the member was never demoted. It is four election timeouts
+    /// after the first demotion, and doubles with each further one, up to a limit (schedule H16).
     fn probation(&self, ctx: &Context, member: &Member) -> Duration {
         let timeout = self.config.election_timeout;
         match self.demotions(ctx, member) {
@@ -361,8 +374,8 @@ impl Raft {
 
     // ---- Members that start, stop or leave ----
 
-    /// Notifies the members for which the voters no longer have to change. Returns whether a
-    /// starting member waits for replies from the voters.
+    /// Notifies each starting, stopping or leaving member once the voter changes that it waits for
+    /// are complete. Returns whether a starting member still waits for replies from the voters.
     fn notify_members(&mut self, ctx: &mut Context, is_settled: bool) -> bool {
         let others = ctx.members_of(self.generation);
         let others = others.map(|(member, peer)| (member, peer.intent));
@@ -373,8 +386,8 @@ impl Raft {
         for (member, intent) in waiting {
             let votes = self.configuration().is_voter(&member);
             let is_done = match intent {
-                // A member ignores the notification until it has received an append, and would then
-                // have to wait for the next heartbeat.
+                // Do not notify the member before it has received an append. It would ignore the
+                // notification, which is only repeated at the next heartbeat.
                 Intent::Starting if votes && self.is_probing(&member) => {
                     awaits_replies = true;
                     false
@@ -392,7 +405,8 @@ impl Raft {
                 continue;
             }
             if member == self.me {
-                // A leader that transfers its leadership is released by the next leader.
+                // During a leadership transfer, this member waits for the notification from the
+                // next leader.
                 let is_transferring = self.leader_state().is_some_and(|it| it.transfer.is_some());
                 self.is_cleared |= !is_transferring;
             } else if self
@@ -411,8 +425,9 @@ impl Raft {
         progress.is_some_and(|it| matches!(it.state, ProgressState::Probe { .. }))
     }
 
-    /// Returns whether a learner is caught up, and all voters have replied since it started. The
-    /// learner may otherwise be the replacement of a voter whose failure is not detected yet.
+    /// Returns whether the group does not need the vote of `learner`. The learner must be caught
+    /// up, and all voters must have replied since it started. Without those replies, a voter may
+    /// have failed unnoticed, and the learner may be its replacement.
     fn is_spare(&mut self, learner: &Member) -> bool {
         let progress = self.leader_state().and_then(|it| it.progress.get(learner));
         let Some(known) = progress.filter(|it| self.could_vote(it)) else {
@@ -446,7 +461,7 @@ impl Raft {
         has_changed
     }
 
-    /// Handles the notification that the voters no longer have to change for this member.
+    /// Handles the leader's notification that this member may proceed with `intent`.
     pub(crate) fn on_cleared(&mut self, from: Member, intent: Intent) {
         self.is_cleared |= self.leader == Some(from) && intent == self.intent;
     }

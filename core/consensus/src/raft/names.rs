@@ -70,7 +70,8 @@ impl Names {
         started_at: Instant,
         last_contact: Instant,
     ) {
-        // Network delay can only make a start look later than it was.
+        // Keep the earliest known start time, because network delay can only make a start look
+        // later than it was.
         let known = self.remove(&peer).filter(|(known, _)| *known == name);
         let started_at = known.map_or(started_at, |(_, it)| it.started_at.min(started_at));
         let holders = self.holders.entry(name).or_default();
@@ -98,7 +99,8 @@ impl Names {
 impl RaftPeer {
     /// Returns the latest time at which the peer was certainly alive.
     pub(super) fn alive_at(&self, now: Instant) -> Instant {
-        // The members of a quiesced group exchange almost no messages.
+        // Use the failure detector too, because the members of a quiesced group exchange almost no
+        // messages.
         match self.liveness {
             Liveness::Reachable => self.last_contact.max(now - DETECTION_MAX),
             Liveness::Unknown | Liveness::Unreachable => self.last_contact,
@@ -130,7 +132,7 @@ impl Context {
         }
     }
 
-    /// Returns whether one of `holders` was heard after another had started.
+    /// Returns whether one of `holders` was still alive after a later one had started.
     fn overlap(&self, now: Instant, holders: &[Holder]) -> bool {
         holders.windows(2).any(|pair| {
             let connected = self.peers.get(&pair[0].peer).map(|it| it.alive_at(now));

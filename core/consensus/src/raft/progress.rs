@@ -151,13 +151,14 @@ impl Progress {
             ProgressState::Probe { .. } => rejected.next() != self.next && !catching_up,
             ProgressState::Replicate | ProgressState::CatchingUp => false,
         };
-        // Retrying immediately would loop forever if a member rejects entries that it has
-        // acknowledged.
+        // Ignore a rejection of entries that the member has already acknowledged. Retrying
+        // immediately would loop forever.
         if is_stale || rejected <= self.matched {
             return false;
         }
         let next = hint.next().max(self.matched.next());
-        // An identical probe would be rejected again, which would cause a busy loop.
+        // If the next probe equals the rejected one, delay it until the next heartbeat. It would be
+        // rejected again, which would cause a busy loop.
         let is_same = matches!(self.state, ProgressState::Probe { .. }) && next == self.next;
         self.next = next;
         self.in_flight.clear();

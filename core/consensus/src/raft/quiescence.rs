@@ -1,10 +1,11 @@
 //! Quiescence: the leader of an idle group suspends its heartbeats, and its followers do not time
 //! out.
 //!
-//! Each node monitors all nodes with which it shares a group, and [is
-//! notified](crate::Input::Unreachable) when one becomes unreachable. One heartbeat per pair of
-//! nodes therefore serves all their groups. A follower learns of its leader's failure from this
-//! detector long before the group's own timeout expires, whether or not the group is quiescent.
+//! Each node runs a failure detector that monitors all nodes with which it shares a group. A group
+//! [is notified](crate::Input::Unreachable) when one of them becomes unreachable. One heartbeat per
+//! pair of nodes therefore serves all their groups. A follower learns of its leader's failure from
+//! this detector long before the group's own timeout expires, whether or not the group is
+//! quiescent.
 //!
 //! Safety does not depend on quiescence. A quiescent leader relies only on acknowledgements, like
 //! any other leader, and a follower that wrongly suspects its leader starts with a pre-vote.
@@ -40,8 +41,8 @@ impl LeaderState {
     /// Treats members as responsive while their nodes are reachable, because a quiescent leader
     /// receives no messages from them.
     ///
-    /// A member that has missed the last heartbeat gets a quarter of `timeout` to reply to the next
-    /// one, because its group may hang although its node is alive.
+    /// A member's group may hang although its node is alive. A member that has missed the last
+    /// heartbeat therefore gets only a quarter of `timeout` to reply to the next one.
     fn refresh_from_liveness(&mut self, ctx: &Context, now: Instant, timeout: Duration) {
         for (member, progress) in &mut self.progress {
             let peer = ctx.peers.get(&member.peer);
@@ -71,8 +72,8 @@ impl Raft {
         if leading.is_quiescent {
             leading.refresh_from_liveness(ctx, now, timeout);
             if wakes {
-                // This heartbeat wakes the followers. The leader counts as quiescent until it is
-                // sent, so that it notifies them if it steps down first.
+                // Send a heartbeat now to wake the followers. The leader remains marked as
+                // quiescent until then, so that it still notifies them if it steps down first.
                 leading.heartbeat_at = now;
             }
         }
@@ -136,8 +137,9 @@ impl Raft {
         if !(self.is_quiet(now) && ctx.disk.durable_last() == last && self.accepts_commands()) {
             return false;
         }
-        // Every peer must be caught up, monitored and directly connected. Otherwise, nothing would
-        // report its failure or notify a relayed member of missing entries.
+        // Every peer must be caught up, monitored and directly connected. Without heartbeats, the
+        // failure of an unmonitored peer would go unnoticed, and a relayed member would not learn
+        // of missing entries.
         let is_caught_up = |(id, peer): (&PeerId, &super::RaftPeer)| {
             let member = peer.incarnation.map(|incarnation| Member {
                 peer: *id,
@@ -184,7 +186,7 @@ impl Raft {
     /// Restores the normal leader timeout, because a request is waiting for the leader's response.
     pub(crate) fn expect_response(&mut self, ctx: &mut Context, now: Instant) {
         if self.leader_quiesced_in.is_some() {
-            // Timeouts that wait for a leader start now.
+            // Restart the timeouts that measure how long the group has had no leader.
             self.record_leader();
             self.last_leader_contact = Some(now);
             self.expect_heartbeats(ctx);
@@ -219,7 +221,7 @@ impl Raft {
     }
 
     /// Records that a quiescent leader has timed out or has not woken for a request. The other
-    /// members have not started waiting for it yet.
+    /// members may not suspect the leader yet, so a failed election is retried soon.
     pub(super) fn suspect_quiescent_leader(&mut self, ctx: &Context) {
         if self.follows_quiescent_leader() || self.is_awaited {
             self.record_leader();
@@ -228,8 +230,8 @@ impl Raft {
         }
     }
 
-    /// Returns whether the leader was lost through the failure detector or during quiescence. It
-    /// may then be alive and unaware that it is suspected.
+    /// Returns whether this member stopped following its leader because of the failure detector or
+    /// a timeout during quiescence. The leader may then be alive and unaware that it is suspected.
     pub(crate) const fn leader_may_be_alive(&self) -> bool {
         self.election_attempts.is_some()
     }
@@ -261,7 +263,7 @@ impl Raft {
         if !self.follows(id) || mutant!(self.config, SuspectedLeaderIgnored) {
             return;
         }
-        // Timeouts that wait for a leader start now.
+        // Restart the timeouts that measure how long the group has had no leader.
         self.record_leader();
         self.expect_heartbeats(ctx);
         self.last_leader_contact = None;

@@ -55,7 +55,8 @@ impl Raft {
         };
         let append =
             |to: &Member, previous, entries: Vec<Entry>, pace: ProgressState, can_wait: bool| {
-                // A reply to this append would only repeat the replies to the entries.
+                // An append that only announces the commit index needs no reply, because the
+                // member's replies to the entries carry the same information.
                 let is_commit_alone = entries.is_empty()
                     && pace == ProgressState::Replicate
                     && !(is_heartbeat || is_round);
@@ -82,9 +83,9 @@ impl Raft {
                 };
                 Output::Send(to.peer, envelope)
             };
-        // An outgoing voter receives the entry that removes it only after that entry has
-        // committed. It could otherwise be the only holder of the entry. It would then reject the
-        // shorter logs of the remaining voters without campaigning itself.
+        // An outgoing voter receives the entry that removes it only after that entry has committed.
+        // Otherwise, it could become the only member that has the entry. It would then refuse to
+        // vote for the remaining voters, whose logs are shorter, and would not campaign itself.
         let configured_at = self.log.configured_at();
         let leaving = (configured_at > commit).then(|| {
             let before = self.log.configuration_as_of(commit);
@@ -177,8 +178,8 @@ impl Raft {
         reply: AppendReply,
     ) {
         if reply.term > self.term {
-            // A read-only member could forge the term. If the term is real, the voters report it
-            // too.
+            // Ignore a higher term from a read-only member, which could forge it. If the term is
+            // real, the voters report it too.
             let peer = ctx.peers.get(&from.peer);
             if peer.is_some_and(|peer| peer.may_write) {
                 self.become_follower(ctx, now, reply.term, None);
@@ -247,8 +248,9 @@ impl Raft {
         self.on_leader_round(ctx, append.round);
         self.reset_election_timer(ctx, now);
         let (round, can_wait) = (append.round, append.can_wait);
-        // If the logs conflict at the leader's last compacted entry, the leader cannot probe any
-        // earlier entry.
+        // Catch up from other members if the log is far behind, or if the leader has compacted the
+        // missing entries. That includes a conflict at the leader's last compacted entry, because
+        // the leader cannot probe any earlier entry.
         let is_gap = append.first_retained > append.previous.index
             || append.first_retained > self.last().index.next()
             || append.commit.0 > self.last().index.0.saturating_add(CATCH_UP_ENTRIES);

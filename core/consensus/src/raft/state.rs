@@ -50,7 +50,7 @@ pub(crate) struct Raft {
     pub(super) config: Config,
     pub(super) preference: LeadershipPreference,
     pub(super) intent: Intent,
-    /// Whether a leader has confirmed that the voters no longer have to change for the intent.
+    /// Whether a leader has confirmed that the voter changes that `intent` requires are complete.
     pub(super) is_cleared: bool,
     /// Whether the member has write access. If not, it neither votes nor leads, regardless of the
     /// configuration.
@@ -296,9 +296,9 @@ impl Raft {
         self.log.last()
     }
 
-    /// Returns the latest configuration in the log, whether or not it is committed. If it only took
-    /// effect on commit, the previous voters could form a majority without any member that has the
-    /// new entry.
+    /// Returns the latest configuration in the log, whether or not it is committed. If a
+    /// configuration took effect only on commit, the previous voters could form a majority that
+    /// includes no member with the new entry.
     pub(crate) fn configuration(&self) -> &Arc<Configuration> {
         if mutant!(self.config, ConfigurationInForceOnCommit) {
             return self.log.configuration_as_of(self.commit);
@@ -360,8 +360,8 @@ impl Raft {
 
     // ---- Generation changes ----
 
-    /// Commits the entry at `position`, on the report of a member that has left because that entry
-    /// was committed.
+    /// Commits the entry at `position` if the log contains it. Another member has reported that it
+    /// left the generation because that entry was committed.
     pub(crate) fn record_committed(&mut self, position: Position) {
         if self.log.has(position) {
             self.commit = self.commit.max(position.index);
@@ -379,7 +379,7 @@ impl Raft {
         self.seals[0] = Some(seal);
     }
 
-    /// Returns the seal under which this node has left `generation`.
+    /// Returns the seal of `generation`, if this node has left it because it was sealed.
     pub(crate) fn seal_of(&self, generation: &Generation) -> Option<Seal> {
         let mut all = self.seals.iter().flatten();
         all.find(|seal| seal.generation() == *generation).copied()
@@ -416,8 +416,8 @@ impl Raft {
 
     /// Becomes the leader of the generation that this run has created.
     ///
-    /// The leader sends nothing until the generation is durable. It could otherwise lose the
-    /// generation in a crash and join another one (schedule A-v).
+    /// The leader sends nothing until the generation is durable. Otherwise, it could announce the
+    /// generation, lose it in a crash and then join another one (schedule A-v).
     pub(crate) fn lead_as_creator(&mut self, ctx: &mut Context, now: Instant) {
         self.creation_write = ctx.disk.latest();
         self.become_leader(ctx, now);

@@ -7,7 +7,8 @@ use smalti_base::mutant;
 use crate::common::is_majority;
 use crate::{Config, Member, StorageClass};
 
-/// The claim of a member to a vote. Lower ranks get the seats first.
+/// A member's priority for a *seat*, which is a position in the voter set. Lower ranks get the
+/// seats first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
     /// A healthy voter. It may have been unreachable for a short time.
@@ -35,7 +36,7 @@ pub(super) struct Contender {
 }
 
 /// Returns the voters that the group should have, or `None` if a majority of them would be
-/// unreachable. Of equal `contenders`, the earlier ones are preferred.
+/// unreachable. Ties are broken by the order of `contenders`.
 pub(super) fn target(config: &Config, mut contenders: Vec<Contender>) -> Option<BTreeSet<Member>> {
     let has_leavers = contenders.iter().any(|it| it.rank == Rank::Leaving);
     if has_leavers && mutant!(config, LeaversNotReplaced) {
@@ -48,8 +49,9 @@ pub(super) fn target(config: &Config, mut contenders: Vec<Contender>) -> Option<
     let seated = contenders.iter().take(size).map(|it| it.member);
     let mut target: BTreeSet<Member> = seated.collect();
     if !is_majority(target.iter(), |it| reachable.contains(it)) {
-        // An in-memory member that shuts down cannot be refused, and would take the quorum with it.
-        // A durable group keeps its unreachable voters, because they store copies of the data.
+        // The shutdown of an in-memory member cannot be refused, and the group would lose its
+        // quorum. The target therefore shrinks to its reachable members. A durable group keeps its
+        // unreachable voters, because they store copies of the data.
         if !has_leavers || config.storage == StorageClass::Durable {
             return None;
         }
@@ -68,13 +70,14 @@ fn size(config: &Config, contenders: &[Contender]) -> usize {
     let max = config.max_voters as usize;
 
     let voters = count(&|it| !matches!(it.rank, Rank::Learner | Rank::OnProbation));
-    // Seats are added in pairs, and only if healthy members fill all of them. A single short-lived
-    // member would otherwise stop a group of one (schedule H15b). Probation keeps members that fail
-    // repeatedly from enlarging the quorum (schedule H16).
+    // Seats are added in pairs, and only if healthy members fill all of them. If a group grew from
+    // one voter to two, the exit of a short-lived member would cost it its quorum (schedule H15b).
+    // Probation keeps members that fail repeatedly from enlarging the quorum (schedule H16).
     let filled = healthy(Rank::Learner).max(healthy(Rank::OnProbation).min(3));
     let grown = odd(filled.min(max));
-    // Seats are removed in pairs once both voters have failed. Three voters remain three, because a
-    // majority of two is also two, and the third voter may return (schedule H15).
+    // Seats are removed in pairs, once two voters have failed. Failures never shrink a group below
+    // three voters: two voters also need two for a majority, and the third voter may return
+    // (schedule H15).
     let needed = (up_to(Rank::Stopping) | 1).max(3);
     let mut size = voters.min(needed).min(max).min(up_to(Rank::Unfit));
     if mutant!(config, ThreeDemotedToTwo) {

@@ -75,7 +75,8 @@ impl Raft {
         let successors = self.successors(ctx, now);
         let target = match target {
             None => {
-                // If all nodes are unhealthy, they must not pass the leadership around forever.
+                // A reluctant leader only transfers to a more preferred voter. Otherwise, a group
+                // whose nodes are all unhealthy would pass the leadership around forever.
                 let is_normal = self.preference == LeadershipPreference::Normal;
                 let own = self.preference.reluctance();
                 let better = successors.filter(|it| is_normal || it.reluctance < own);

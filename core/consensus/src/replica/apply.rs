@@ -23,8 +23,8 @@ use crate::{
 /// The approximate size of a snapshot chunk in bytes.
 pub(crate) const CHUNK_LEN: usize = 64 << 10;
 
-/// The output size at which a run of commands ends. This lets a session with a lower limit evict
-/// outputs before more are produced.
+/// The output size at which one call of `run` stops applying commands. A session with a lower limit
+/// can then evict outputs before more are produced.
 const RUN_BYTES: usize = 256 << 10;
 
 /// The maximum number of commands per call to the state machine.
@@ -220,7 +220,8 @@ impl<S: StateMachine> Replica<S> {
         self.state.freeze().chunks(CHUNK_LEN).unwrap_or_default()
     }
 
-    /// Sets the owner whose session is reported, which is an alias of this node's current run.
+    /// Sets the owner whose session is reported. The owner is this node's current run, with a boot
+    /// number that was raised to get a session.
     pub(crate) const fn set_owner(&mut self, owner: SessionOwner) {
         self.owner = owner;
     }
@@ -466,7 +467,8 @@ impl<S: StateMachine> Replica<S> {
         loop {
             let mut is_restored = false;
             let outputs = if are_steps {
-                // A state that cannot be encoded has no backup. A restore is the way to repair it.
+                // Back up the old state if possible. The restore proceeds even if that state cannot
+                // be encoded, because a restore is the way to repair it.
                 let mut on_replace = |state: &S| {
                     is_restored = true;
                     self.replaced.extend(backup(state, backed_up));
@@ -505,7 +507,8 @@ impl<S: StateMachine> Replica<S> {
             return;
         };
         let frozen = self.frozen(generation);
-        // The log is compacted below a snapshot point, so the state must be restorable.
+        // Skip this snapshot point if the state is not restorable, because the log below a snapshot
+        // is compacted.
         if frozen.state.is_restorable(CHUNK_LEN) {
             self.latest = LatestSnapshot::Frozen(Box::new(frozen));
         }

@@ -160,7 +160,8 @@ impl SessionClient {
         self.owner
     }
 
-    /// Sets the owner for which a session is opened, which is an alias of this run.
+    /// Sets the owner for which a session is opened. The owner is this run, with a boot number that
+    /// was raised to get a session.
     pub(crate) const fn set_owner(&mut self, owner: SessionOwner) {
         self.owner = owner;
     }
@@ -453,7 +454,8 @@ impl SessionClient {
                     session,
                     sequence: first,
                 },
-                // The evicted result may have been the cancellation.
+                // The evicted output would have shown whether the command or its cancellation took
+                // effect.
                 SentState::Cancelled | SentState::Ended => Outcome::Unknown,
             });
             return;
@@ -495,8 +497,8 @@ impl SessionClient {
         }
     }
 
-    /// Counts the consecutive pending calls that were submitted together and applied, starting at
-    /// `sequence`, whose output is at `offset` in `outputs`.
+    /// Counts the consecutive pending calls that were submitted together and applied. Counting
+    /// starts at the call `sequence`, whose output is at `offset` in `outputs`.
     fn applied_together(&self, sequence: Sequence, outputs: &Outputs, offset: usize) -> usize {
         let Some(at) = sequence.0.checked_sub(self.front.0) else {
             return 0;

@@ -22,7 +22,8 @@ pub(crate) struct ConflictState {
     /// Set while the members switch to another generation.
     seal: Option<Seal>,
     /// Set while the generation has durable writes that the winner of a conflict lacks. It stays
-    /// set under a seal, so that the generation does not reopen if the switch fails.
+    /// set while the generation is sealed, so that the generation does not reopen if the switch
+    /// fails.
     winner: Option<Winner>,
     epoch: u32,
     created_at: WallTime,
@@ -162,7 +163,8 @@ impl ConflictState {
             && match self.summary(ours).decision(target, config) {
                 ConflictDecision::Stay => false,
                 ConflictDecision::Switch => true,
-                // A `resolve` must exceed the highest epoch of all winners.
+                // Record a winner with a higher epoch, because the epoch that `resolve` assigns
+                // must exceed that of every winner.
                 ConflictDecision::AwaitOperator => {
                     self.winner.is_none_or(|it| it.epoch < target.epoch)
                 }
@@ -196,7 +198,8 @@ impl ConflictState {
                     self.winner = None;
                 }
             }
-            // The rank must not rise under a seal, because members may already have switched.
+            // The rank must not rise while the generation is sealed, because members may already
+            // have switched to the winner.
             Payload::Resolved { discard, epoch } if self.seal.is_none() => {
                 self.epoch = self.epoch.max(*epoch).saturating_add(1);
                 self.overrules = Some(*discard);

@@ -13,8 +13,8 @@ use smalti_base::wire::Values;
 
 use crate::{Index, Outputs, SEQUENCE_MAX, Sequence, SessionId, SessionOwner};
 
-/// The size that is charged for each output in addition to its bytes, which also bounds empty
-/// outputs.
+/// The size that is charged for each output in addition to its bytes. It also limits the number of
+/// empty outputs.
 const OUTPUT_OVERHEAD: u64 = 32;
 
 /// The total output size above which each active session is limited to an equal share of it.
@@ -76,8 +76,8 @@ impl Sessions {
         Some(id)
     }
 
-    /// Returns the boot number that `owner` needs to get a session, if a run with a higher number
-    /// has one.
+    /// Returns the boot number that `owner` needs to get a session, if a run of the same member
+    /// with a higher boot number already has a session. Otherwise returns `None`.
     pub(crate) fn boot_after(&self, owner: SessionOwner) -> Option<u64> {
         let of_member = self.all.values().map(|session| session.owner);
         let of_member = of_member.filter(|owned| owned.member == owner.member);

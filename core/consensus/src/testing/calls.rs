@@ -10,7 +10,8 @@ use super::record::Recorded;
 use super::seen::LastStatus;
 use super::{Generation, GenerationPhase, GroupMachine, Index, Outcome, Seal, Version};
 
-/// The state of each generation at the time of a read request. The read must not be older.
+/// The state of each generation at the time of a read request. The read must not return an older
+/// state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ReadFloor(BTreeMap<Generation, GenerationFloor>);
 

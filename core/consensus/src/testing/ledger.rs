@@ -155,9 +155,9 @@ impl Ledger {
         let Some(agreed) = self.find(&before) else {
             return;
         };
-        // A member can leave a generation that never committed anything, in a single step if it
-        // knows another generation. A member with an empty log can also leave a generation that has
-        // lost its quorum.
+        // Two cases need neither a seal nor a recovery. First, a member can leave a generation that
+        // never committed anything, and can join another one in the same step. Second, a member
+        // with an empty log can leave a generation that has lost its quorum.
         assert!(
             seen.last == Position::ZERO
                 || agreed.merging.was_sealed()
@@ -241,25 +241,26 @@ impl Ledger {
         let has_it = |voter: &Member| {
             let image = disk(&voter.peer);
             let hard_state = image.and_then(Image::hard_state);
-            // The voter may have switched to a generation that was recovered without this leader,
-            // while its acknowledgement was in flight.
+            // Count a voter that has switched to a generation that was recovered without this
+            // leader. The voter may have done so while its acknowledgement was in flight.
             let stored_generation = hard_state.and_then(|state| state.generation);
             let is_recovered = status
                 .generation
                 .zip(stored_generation)
                 .is_some_and(|(this, now)| this != now && self.descends(&this, &now));
             let is_same = hard_state.is_some_and(|state| state.incarnation == voter.incarnation);
-            // A voter whose disk was rolled back may have had the entry when it acknowledged it. A
-            // learner that left without knowing of its promotion never votes again, so any quorum
-            // without it includes a voter that has the entry.
+            // Count a voter whose disk was rolled back, because it may have had the entry when it
+            // acknowledged it. Also count a learner that left without knowing of its promotion.
+            // That learner never votes again, so every later quorum includes a voter that has the
+            // entry.
             self.was_rolled_back(voter)
                 || self.left.contains(voter)
                 || is_recovered
                 || is_same && image.is_some_and(|image| image.has(newest))
         };
         let is_enough = |configuration: &Configuration| configuration.is_quorum(has_it);
-        // The step that commits the entry may also append a configuration. The previous
-        // configuration counted in that case.
+        // Accept a quorum of the previous configuration too. The step may have committed the entry
+        // first and appended a new configuration afterwards.
         assert!(
             [status.configuration, &seen.configuration]
                 .into_iter()
@@ -277,9 +278,10 @@ impl Ledger {
 
 /// Checks the rules that a leader must follow locally.
 ///
-/// A leader commits only through an entry of its current term. It changes the voters only after it
-/// has committed such an entry, and only after the previous change has committed. A violation
-/// causes harm only in rare schedules with several leaders, but this check detects it immediately.
+/// A leader advances the commit index only to an entry of its current term. It changes the voters
+/// only after it has committed such an entry, and only after the previous change has committed. A
+/// violation causes harm only in rare schedules with several leaders, but this check detects it
+/// immediately.
 fn check_leader_rules<S: Recorded>(machine: &GroupMachine<S>, seen: &LastStatus) {
     let status = machine.status();
     if !seen.is_still_leader(&status) {

@@ -140,7 +140,9 @@ impl Ledger {
                 .iter()
                 .position(|it| it.generation() == next.generation())
             {
-                // Inherited writes and operators can make the order of three generations cyclic.
+                // A cycle of three or more generations is allowed if inherited writes or an
+                // operator's decision are involved, because the ranking is not transitive in those
+                // cases.
                 let cycle = &chain[start..];
                 let is_related =
                     |it: &Seal| it.summary.inherited.is_some() || it.summary.overrules.is_some();

@@ -7,9 +7,11 @@
 //!
 //! The search checks three properties:
 //!
-//! - Writes are discarded only if the new generation has them or an operator has discarded them.
-//! - A generation that has lost with writes accepts no commands until an operator keeps it.
-//! - Two generations never wait for an operator because of each other.
+//! - Members discard their writes only if the new generation has those writes, or if an operator
+//!   has discarded them.
+//! - If a generation that has writes loses a conflict, it accepts no commands until an operator
+//!   decides to keep it.
+//! - Two generations never both wait for an operator, each as the loser against the other.
 //!
 //! Fair steps must lead to one open generation, or to a conflict that is reported.
 
@@ -32,7 +34,8 @@ impl Summary {
         other.writes & !self.writes == 0
     }
 
-    /// Returns `None` if this generation wins, and otherwise whether it needs an operator.
+    /// Returns `None` if this generation wins. Otherwise, returns whether an operator must resolve
+    /// the conflict.
     fn loses_to(self, other: Self) -> Option<bool> {
         let rank = |it: Self| (it.epoch, it.is_established, Reverse(it.id));
         let is_outranked = rank(self) < rank(other);
@@ -84,7 +87,7 @@ enum Rules {
     All,
     /// A seal is evaluated with the writes that the leader had when it compared the summaries.
     SealNotRevalidated,
-    /// Members switch to any open generation that their own would lose to.
+    /// Members switch to any open generation that would win against their own.
     SwitchesWithoutCheck,
     /// Lifting a seal also ends the conflict.
     ConflictEndsWithReopening,
@@ -261,7 +264,8 @@ fn check(start: &'static [(u8, u8)], rules: Rules) -> Report {
 
 #[test]
 fn only_operators_discard_durable_writes() {
-    // Two creations, a parent and its recovery, and three creations.
+    // The cases are two independently created generations, a generation and the one recovered from
+    // it, and three independently created generations.
     for start in [
         &[(0, 0), (0, 0)][..],
         &[(1, 0), (1, 1)],

@@ -389,7 +389,7 @@ mod tests {
     fn finds_states_from_which_fair_steps_reach_no_goal() {
         let report = search(&Numbers { forbidden: 0 }, 100);
         assert!(report.complete);
-        // All but 1, 2, 4, 8 and 16.
+        // All states except 1, 2, 4, 8 and 16 are stuck.
         assert_eq!(report.stuck, report.states - 5);
         assert_eq!(
             report.stuck_trace.as_deref(),

@@ -241,7 +241,8 @@ impl Interpreter {
     /// Starts members from their disks, and bonds them with all running members unless `apart` is
     /// set. The words `reader`, `posing` and `writer` select the [`Access`]. A `forging` member
     /// serves forged state, and a `probed` member performs the readiness check. A `named` member
-    /// has a node name, which is that of `nN` with `as=N`, and `uptime=S` seconds of uptime.
+    /// has a node name. For such a member, `as=N` selects the name of node `nN`, and `uptime=S`
+    /// sets the uptime in seconds.
     fn start(&mut self, words: &[&str]) -> CommandResult {
         let kinds = [
             "apart", "observer", "reader", "posing", "writer", "forging", "probed", "named",
@@ -371,7 +372,8 @@ impl Interpreter {
         Ok(())
     }
 
-    /// Reports the named nodes as reachable or unreachable to all others, or with `by=4` to `n4`.
+    /// Reports the named nodes as reachable or unreachable. All other nodes receive the report, or
+    /// only node `nN` with `by=N`.
     fn set_reachable(&mut self, is_reachable: bool, words: &[&str]) -> CommandResult {
         let by = value(words, "by")?;
         for node in numbers(words)? {
@@ -538,8 +540,8 @@ impl Interpreter {
         Ok(())
     }
 
-    /// Acts as the bootstrap quorum. After `manual`, the named nodes need the commands `create` and
-    /// `confirm`, until `automatic`.
+    /// Acts as the bootstrap quorum. `manual` makes the named nodes wait for explicit `create` and
+    /// `confirm` commands, and `automatic` reverts that.
     fn creation(&mut self, command: &str, words: &[&str]) -> CommandResult {
         for node in numbers(words)? {
             match command {

@@ -15,8 +15,8 @@ const RUNS: u64 = 40;
 /// The number of random steps before the faults stop.
 const STEPS: u32 = 60;
 
-/// The disconnected pairs of a shuffled member list. They leave a ring, or two halves that share
-/// one member.
+/// The pairs to disconnect, as indexes into a shuffled member list. `RING` leaves a ring, and
+/// `BRIDGE` leaves two halves that share one member.
 const RING: &[(usize, usize)] = &[(0, 2), (0, 3), (1, 3), (1, 4), (2, 4)];
 const BRIDGE: &[(usize, usize)] = &[(0, 3), (0, 4), (1, 3), (1, 4)];
 

@@ -22,7 +22,8 @@ const CONCURRENT_DIALS: usize = 3;
 /// during this time, the leave message may be lost.
 const LINGER: Duration = Duration::from_millis(250);
 
-/// After this time, a first contact is connected to the overlay and receives its broadcasts.
+/// How long a peer counts as a first contact. After this time, the peer is assumed to be connected
+/// to the overlay and to receive its broadcasts.
 const FIRST_CONTACT_TTL: Duration = Duration::from_secs(10);
 
 /// Peers that this node has recently met through a catalog sync, oldest first.
@@ -82,11 +83,11 @@ impl Discovery {
 
     /// Sends the leave message to every neighbour and stops the node.
     ///
-    /// A node that has just joined may briefly have no neighbours, because other nodes displace it.
-    /// Peers that have its entry would list it for as long as a crashed peer, so the node first
-    /// finds a neighbour to notify. A single neighbour may be about to evict the node and miss the
-    /// message, so in that case the node waits for one round trip until the message has been
-    /// received.
+    /// A node with fewer than two neighbours does not stop immediately. A node that has just joined
+    /// may briefly have none, because other nodes displace it. It first finds a neighbour to
+    /// notify, or else its peers would list it until its entry expires, as after a crash. A single
+    /// neighbour may be about to evict the node and would then miss the message, so the node waits
+    /// one round trip for the message to be received.
     pub(super) fn leave(&mut self, now: Instant, request: RequestId) {
         self.own.depart(self.records.wall(now));
         self.records.put_own(now, self.own.entry().clone());

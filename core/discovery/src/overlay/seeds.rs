@@ -17,14 +17,16 @@ use super::super::config::Config;
 use super::super::context::Context;
 use super::super::entry::EntryVersion;
 
-/// The maximum number of seeds: 64 each for bootstrap, remembered and manually dialled peers.
+/// The maximum number of seeds. A *seed* is a bootstrap peer, a peer from the previous run or a
+/// manually dialled peer, and the limit allows for 64 of each kind.
 const SEEDS_MAX: usize = 192;
 /// The maximum number of lost peers that are tracked. The oldest is evicted first.
 const LOST_MAX: usize = 64;
 /// The initial redial backoff, which doubles after each failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
-/// The maximum mean backoff for a bootstrap peer, or 4.5 s with the maximum jitter. After a restart
-/// of the whole network, this interval bounds how fast the nodes find each other.
+/// The maximum redial backoff for a bootstrap peer, before jitter. Jitter adds up to 50 %, so two
+/// dials are at most 4.5 s apart. The backoff is short because it determines how soon the nodes
+/// find each other after the whole network has restarted.
 const BOOTSTRAP_BACKOFF_MAX: Duration = Duration::from_secs(3);
 /// The maximum backoff for a manually dialled peer.
 const DIAL_BACKOFF_MAX: Duration = Duration::from_secs(30);
@@ -32,8 +34,8 @@ const DIAL_BACKOFF_MAX: Duration = Duration::from_secs(30);
 const LOST_BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// The interval at which the presence of a bootstrap peer is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The minimum age up to which an entry counts as fresh, regardless of this node's announce
-/// interval. Peers with the default settings renew their entries twice in this time.
+/// An entry always counts as fresh up to this age, even if this node's announce interval is short.
+/// Peers with the default settings renew their entries at least twice in this time.
 const FRESH_AGE_MIN: Duration = Duration::from_secs(45);
 /// The number of attempts for a manually dialled peer.
 const DIAL_ATTEMPTS: u32 = 8;
@@ -194,8 +196,9 @@ impl Seeds {
 
     /// Schedules a dial in about one second if `peer` is a bootstrap peer.
     ///
-    /// Returns `true` only if the bootstrap peer was configured with its id. Otherwise, a different
-    /// peer may respond at its address.
+    /// Returns whether `peer` is a bootstrap peer that was configured with its id. A bootstrap peer
+    /// that was configured only by address does not count, because a different peer may respond at
+    /// that address.
     fn dial_soon(&mut self, ctx: &mut Context<'_>, peer: &PeerId) -> bool {
         let mut seeds = self.seeds.iter_mut();
         let Some(seed) = seeds.find(|seed| seed.peer() == peer && seed.expiry == SeedExpiry::Never)
@@ -264,8 +267,9 @@ impl Seeds {
                 seed.expiry = SeedExpiry::Now;
                 continue;
             }
-            // The peer that previously responded at this address may have been removed permanently,
-            // so dialling that peer must not prevent dialling the address.
+            // For a seed without a configured id, ignore a dial in progress to the peer that last
+            // responded at its address. That peer may have been removed permanently, and another
+            // peer may now use the address.
             let counts_dials = seed.identified.is_none();
             if is_linked(seed.peer(), counts_dials)
                 || is_present

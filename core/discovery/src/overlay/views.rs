@@ -149,8 +149,8 @@ impl Views {
         }
     }
 
-    /// Adds `address` as a neighbour with high priority, because broadcasts do not flow between the
-    /// two nodes.
+    /// Requests with high priority that `address` becomes a neighbour. This repairs the overlay if
+    /// broadcasts do not flow between the two nodes.
     pub(in super::super) fn bridge(&mut self, ctx: &mut Context<'_>, address: PeerAddr) {
         self.connect(ctx, address, Priority::High);
     }
@@ -517,8 +517,8 @@ impl Views {
             };
             self.connect(ctx, address, priority);
         }
-        // Fewer neighbours make a repair more urgent. If all views but one are full, that one node
-        // retries forever, so its retries should be rare.
+        // The fewer neighbours a node has, the more urgent the repair. A node with only one free
+        // slot retries rarely, because it retries forever if all other nodes have full views.
         let longest = match self.active.len() {
             0 | 1 => Duration::from_secs(2),
             2 | 3 => Duration::from_secs(8),
@@ -553,8 +553,8 @@ impl Views {
             let delay = ctx.jittered(REPAIR_DELAY, 0.9);
             let at = match self.repair_at {
                 Instant::FAR_FUTURE => ctx.now + delay,
-                // A failed attempt does not advance the next one. Otherwise, a node whose dials all
-                // fail would dial in a busy loop.
+                // Do not move an already scheduled repair to an earlier time. Otherwise, a node
+                // whose dials all fail would dial in a busy loop.
                 at => at,
             };
             self.repair_at = at;

@@ -33,15 +33,15 @@ const PROBE_RESPONSE: u8 = 0x22;
 /// The bit that is set in all QUIC packets and clear in all packets of this layer.
 pub const QUIC_BIT: u8 = 0x40;
 
-/// The hole punching schedule, in milliseconds after the path was opened or the direct path failed.
-/// A NAT accepts packets only from addresses to which it has sent packets, so the probes of both
-/// ends must cross.
+/// The times at which hole punching probes are sent, in milliseconds after the path was opened or
+/// the direct path failed. A NAT accepts packets only from addresses to which it has sent packets,
+/// so both ends must send probes at about the same time.
 const PROBES_AFTER: [u64; 8] = [0, 50, 100, 200, 400, 800, 1_600, 3_200];
 /// The interval between probes after the initial schedule.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// The idle time after which a direct path is abandoned. QUIC sends a keepalive every 3 s and
-/// closes a connection after 10 s without traffic, so a packet must arrive through the relay before
-/// then.
+/// The idle time after which a direct path is abandoned in favour of the relay. It is longer than
+/// QUIC's keepalive interval of 3 s. It is shorter than QUIC's idle timeout of 10 s, so that a
+/// packet can arrive through the relay before the connection closes.
 const DIRECT_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum interval between probes of a new source address of a peer.
 const REVERSE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -175,8 +175,8 @@ impl PathPeer {
 impl PathTable {
     /// Opens a relayed path and returns its synthetic address. See `RelayPaths::open`.
     pub fn open(&mut self, now: Instant, mut path: RelayedPath) -> SocketAddr {
-        // The operating system rejects packets to such addresses, after which batched sends (GSO)
-        // are disabled.
+        // Drop invalid destinations. The operating system would reject packets to them, and such an
+        // error disables batched sends (GSO).
         path.candidates
             .retain(|it| it.port() != 0 && !it.ip().is_unspecified() && !it.ip().is_multicast());
         path.candidates.truncate(CANDIDATES_MAX);

@@ -192,8 +192,9 @@ impl RelaySelection {
         for _ in self.links()..RELAYS_MAX {
             let idle =
                 (self.relays.iter_mut()).filter(|(_, relay)| relay.state == RelayLinkState::Idle);
-            // Failures rank first because a dead relay can remain in the catalog for minutes. Near
-            // dead relays would otherwise take turns and exclude a working one.
+            // Rank by failures before round-trip time, because a dead relay can remain in the
+            // catalog for minutes. Otherwise, nearby dead relays would take turns in the slots, and
+            // a working relay would never be tried.
             let best = idle.min_by_key(|(peer, relay)| {
                 let rtt = (relay.rtt).map_or(u128::MAX, |rtt| rtt.as_millis() / RTT_STEP_MILLIS);
                 (relay.failures, rtt, xor_distance(&self.local, peer))
@@ -216,7 +217,8 @@ impl RelaySelection {
         });
         let mut addresses = (connected.clone().map(|(_, address)| address))
             .filter(|it| !self.local_addresses.contains(it) && !it.ip().is_loopback());
-        // A symmetric NAT maps each destination to another port, which no other peer can use.
+        // Announce a public address only if all relays observe the same one. A symmetric NAT uses a
+        // different port for each destination, and no other peer can use those ports.
         let first = addresses.next();
         Announcement {
             public_address: first.filter(|first| addresses.all(|address| address == *first)),

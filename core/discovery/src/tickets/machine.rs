@@ -317,9 +317,9 @@ impl Machine {
         }
         self.fetch_changed(now, peer);
         if is_back {
-            // Gates could not validate the peer while it was absent from the catalog. An admitted
-            // peer is not validated again, regardless of how often it leaves and re-enters the
-            // catalog.
+            // Validate the peer now, which gates could not do while it was absent from the catalog.
+            // Skip gates that have already admitted the peer, however often it leaves and re-enters
+            // the catalog.
             self.validate_if(peer, |it| {
                 it.decision != Decision::Admitted && it.revalidate_at.is_none_or(|at| at <= now)
             });
@@ -367,7 +367,8 @@ impl Machine {
             if is_known || known.in_flight.is_some() {
                 continue;
             }
-            // The backoff for earlier tickets must not delay a request that depends on a new one.
+            // The peer has new tickets, so reset the backoff that failed requests for its earlier
+            // tickets have built up.
             if let Some(last) = known.last.filter(|last| last.version_tag != version_tag) {
                 known.fetch_at = last.ended + FETCH_INTERVAL_MIN;
             }
@@ -451,8 +452,9 @@ impl Machine {
             known.fetch_at = now + self.backoff.delay(known.failures, &mut self.rng);
         }
         if let Some(tickets) = tickets {
-            // If the peer withholds its tickets from this node, it may present them later. Storing
-            // the default version causes another request.
+            // A peer that withholds its tickets from this node may present them later. For an empty
+            // response, store the default version tag. It differs from the announced tag, so the
+            // tickets are requested again.
             let version_tag = if has_any {
                 version_tag
             } else {

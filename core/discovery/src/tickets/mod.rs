@@ -5,9 +5,9 @@
 //! nodes could copy them.
 //!
 //! A *gate* admits peers based on their tickets. Each producer, consumer, group, function handler
-//! and function caller that requires tickets has one. The gate requests the tickets over a
-//! connection on which the holder has proved its key, so a ticket that names its holder is useless
-//! to other nodes.
+//! and function caller has a gate if it requires tickets. The gate requests the tickets over a
+//! connection on which the holder has proved its key. A ticket that names its holder is therefore
+//! useless to other nodes.
 //!
 //! [`Machine`] tracks the peers of this node's gates, fetches tickets when their version changes,
 //! and revokes expired admissions. `Undecided` is a separate state, in which the peer is neither

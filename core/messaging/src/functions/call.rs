@@ -15,8 +15,8 @@ pub(super) const RETRY_BACKOFF: Backoff =
     Backoff::exponential(Duration::from_millis(10), Duration::from_secs(1));
 
 /// The maximum number of running calls of one caller or dispatcher. A connection has a limited
-/// number of streams, so the calls of a slow function would otherwise block those of other
-/// functions.
+/// number of streams. Without this limit, the calls of one slow function could use them all and
+/// block the calls of other functions.
 pub const RUNNING_MAX: usize = 1_024;
 
 /// The reason why a call or a job has ended without an answer.
@@ -65,7 +65,7 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Returns the description of the first attempt for the handler.
+    /// Returns the description of the first attempt, which a retry sends to the handler.
     #[must_use]
     pub fn repeats(&self, now: Instant) -> Option<PriorAttempt> {
         self.first.map(|(run, at)| PriorAttempt {
@@ -163,9 +163,11 @@ pub struct CallOptions {
 #[derive(Debug)]
 pub struct Router {
     options: CallOptions,
-    /// The first attempt of a call with a key that may have started. The call stays at its handler.
+    /// For a call with an idempotency key, the first attempt that may have started the function.
+    /// All later attempts go to the same handler.
     first: Option<(PeerId, (Incarnation, Instant))>,
-    /// Whether this call chose the handler of its key, so that no earlier call has used the key.
+    /// Whether this call selected the handler for its idempotency key. If so, no earlier call has
+    /// used the key.
     has_pinned: bool,
     attempts: u32,
     /// The handlers that have failed, were full, or had a full queue since the last pause.
@@ -204,7 +206,8 @@ impl Router {
         }
     }
 
-    /// Ends the call with `reason`, unless an attempt may have run the function.
+    /// Ends the call. The call fails with `reason`, unless an earlier attempt may have run the
+    /// function, in which case that attempt's error is reported.
     pub fn abort(&mut self, reason: Failure) {
         (self.reason, self.is_over) = (reason, true);
     }
@@ -246,7 +249,8 @@ impl Router {
             Some(_) if self.first.is_none() && self.has_pinned => Redirect::BeforeSending,
             Some(_) => Redirect::Never,
         };
-        // An unreachable handler must not use up the time that another handler requires.
+        // If other handlers remain, limit the time for connecting, so that an unreachable handler
+        // does not use up the whole timeout.
         let has_others =
             redirect != Redirect::Never && candidates.handlers.len() > self.excluded.len() + 1;
         pool.begin(now, peer, candidates);
@@ -287,8 +291,9 @@ impl Router {
             .map(|it| &it.as_bytes()[..])
             .or(key.as_ref().map(|it| &it[..]));
         if let Some(route) = route {
-            // Safety: only the handler of an earlier call with this key knows the outcome. Hashing
-            // alone would move the key if a handler joins, or is ejected or suspected.
+            // Safety: prefer the handler that received an earlier call with this key, because only
+            // that handler knows the outcome. Hashing alone would move the key to another handler
+            // if a handler joins, is ejected or is suspected.
             let pinned = key.and_then(|key| pool.pinned(&key)).filter(|(peer, _)| {
                 candidates.handlers.contains(peer)
                     && !self.excluded.contains(peer)
@@ -301,7 +306,8 @@ impl Router {
             }
             return (!self.overflowing.contains(&peer)).then_some((peer, true));
         }
-        // Liveness: a call that queues at a full handler could time out while another is idle.
+        // Liveness: if there are several handlers, try those with a free slot first. A call that
+        // queues at a full handler could time out while another handler is idle.
         if peers.len() > 1 && !mutant!(pool, QueuedDespiteIdleHandler) {
             let may_be_free =
                 |peer: &&PeerId| !self.full.contains(peer) && !pool.is_full(now, peer);
@@ -358,15 +364,17 @@ impl Router {
                     self.reason = Failure::Rejected(refusal);
                 }
             }
-            // The retry budget does not apply, because all calls must leave a crashed handler.
+            // This retry is not charged to the retry budget, because every call must be able to
+            // leave a crashed handler.
             AttemptError::Suspected => {
                 (self.attempts, self.loss) = (self.attempts + 1, Some(Failure::Unknown));
                 self.exclude(peer);
             }
             AttemptError::Lost(first, failure) => {
                 (self.attempts, self.loss) = (self.attempts + 1, Some(failure));
-                // Safety: a function that is not idempotent must not run twice. Only the same
-                // handler can recognize the call, and only by its key.
+                // Safety: a function that is not idempotent must not run twice. A call with an
+                // idempotency key is therefore retried only at the same handler, which recognizes
+                // the key. A call without a key is retried only if the function is idempotent.
                 let may_run_again = self.options.is_idempotent || mutant!(pool, LostCallRetried);
                 if self.options.key.is_some() {
                     self.first.get_or_insert((peer, first));

@@ -78,7 +78,8 @@ pub struct Call {
     /// The first attempt, if this call is a retry and the outcome of that attempt is unknown.
     pub repeats: Option<PriorAttempt>,
     /// The version of the caller's catalog entry that announced its current tickets, or `None` if
-    /// it has no tickets. The handler does not reject the call based on older tickets.
+    /// it has no tickets. Before the handler rejects the call, it must have validated tickets of at
+    /// least this version.
     pub tickets: Option<EntryVersion>,
     /// Whether the call may queue if the handler is full. Otherwise the handler refuses it.
     pub may_wait: bool,

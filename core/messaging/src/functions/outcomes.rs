@@ -71,7 +71,7 @@ impl<T: Clone> Outcomes<T> {
         }
     }
 
-    /// Records that the node has discarded outcomes, of which the newest was from `used_at`.
+    /// Records that this table replaces a discarded one, which was last used at `used_at`.
     #[must_use]
     pub const fn after_discarded(mut self, used_at: Option<Instant>) -> Self {
         self.evicted_at = used_at;
@@ -79,7 +79,8 @@ impl<T: Clone> Outcomes<T> {
     }
 
     /// Returns the last time at which a call was recorded or completed. The table may be discarded
-    /// [`OUTCOME_TTL`] later, if its successor is [notified](Self::after_discarded).
+    /// [`OUTCOME_TTL`] after that time, provided that the time is [passed](Self::after_discarded)
+    /// to the table that replaces it.
     #[must_use]
     pub const fn used_at(&self) -> Option<Instant> {
         self.used_at
@@ -98,7 +99,8 @@ impl<T: Clone> Outcomes<T> {
     ) -> CallLookup<T> {
         self.evict(now);
         if let Some((first, known)) = self.known.get(&call) {
-            // Safety: returning the first outcome would acknowledge a request that never ran.
+            // Safety: a different request with the same key is a conflict. Returning the stored
+            // outcome would acknowledge a request that never ran.
             return match *first == request || mutant!(self, KeyNotBoundToRequest) {
                 true => CallLookup::Started(known.clone()),
                 false => CallLookup::Conflict,

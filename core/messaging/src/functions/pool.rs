@@ -17,7 +17,8 @@ use smalti_base::time::{Duration, Instant};
 
 use super::Key;
 
-/// The half-life of a latency estimate, which lets a slow handler be tried again.
+/// The half-life of a latency estimate. Estimates decay so that a slow handler is eventually tried
+/// again.
 const HALF_LIFE: Duration = Duration::from_secs(5);
 /// The latency estimate of a handler whose round-trip time is unknown.
 const LATENCY_UNKNOWN: Duration = Duration::from_millis(1);
@@ -129,7 +130,8 @@ type Pin = (PeerId, Option<(Incarnation, Instant)>);
 #[derive(Debug)]
 pub struct Pool {
     handlers: BTreeMap<PeerId, Handler>,
-    /// The handler of each recent idempotency key, in two generations of which the first is newer.
+    /// The handler of each recent idempotency key. The first map holds the newer keys, and the
+    /// second map the older ones.
     pins: [BTreeMap<Key, Pin>; 2],
     retry_budget: u32,
     pruned_at: Instant,
@@ -181,10 +183,12 @@ impl Pool {
         }
     }
 
-    /// Compares `peer` with the other handlers, so that errors which all return eject none of them.
+    /// Returns whether `peer` fails much more often than the other handlers. The test is relative,
+    /// so an error that every handler returns does not eject any of them.
     ///
-    /// An outlier has a run of failures whose probability is below 1 in 8,192 at the others'
-    /// failure rate, or a failure rate that exceeds twice the others' by 30 percentage points.
+    /// Let `r` be the failure rate of the other handlers. `peer` is an outlier if its consecutive
+    /// failures have a probability below 1 in 8,192 at the rate `r`, or if its own failure rate is
+    /// at least `2 * r` plus 30 percentage points.
     fn is_outlier(&self, peer: &PeerId) -> bool {
         let Some(own) = self.handlers.get(peer) else {
             return false;
@@ -307,8 +311,9 @@ impl Pool {
 
     /// Records the handler of an idempotency key, and the first attempt that it may have started.
     ///
-    /// Safety: a later call with the key names that attempt. A handler that has restarted or has
-    /// evicted the outcome then refuses the call instead of running it again.
+    /// Safety: a later call with the same key tells the handler about that first attempt. If the
+    /// handler has restarted or has evicted the outcome since then, it refuses the call instead of
+    /// running it again.
     pub fn pin(&mut self, key: Key, peer: PeerId, first: Option<(Incarnation, Instant)>) {
         if self.pins[0].len() >= PINS_MAX / 2 {
             self.pins[1] = std::mem::take(&mut self.pins[0]);

@@ -66,8 +66,9 @@ enum Reservation {
 
 #[derive(Debug, Default)]
 struct Worker {
-    /// The estimated number of free slots. It starts at zero, because a worker that has crashed
-    /// refuses nothing and would otherwise receive all jobs.
+    /// The estimated number of free slots. It starts at zero, so that a worker receives jobs only
+    /// after it has answered. A crashed worker never refuses a job, and would otherwise receive all
+    /// of them.
     credit: u32,
     reservation: Reservation,
     /// The end of the [`FIRST_REPLY_GRACE`] period, unless the worker has answered.
@@ -168,7 +169,8 @@ impl Scheduler {
         if let Some((_, peer, _)) = self.running.remove(&id) {
             let worker = self.workers.entry(peer).or_default();
             worker.consecutive_errors = 0;
-            // Otherwise the freed slot goes to a reservation, which reports any spare slots.
+            // Count the freed slot only if the worker has no reservation. If it has one, the slot
+            // goes to that reservation, whose reply reports any spare slots.
             if worker.reservation == Reservation::None {
                 worker.credit = worker.credit.saturating_add(1);
             }
@@ -218,7 +220,8 @@ impl Scheduler {
     fn may_retry(&self, pool: &Pool, attempts: u32) -> bool {
         // Safety: a job that is not idempotent must not run twice.
         let is_safe = self.settings.is_idempotent || mutant!(pool, LostJobRetried);
-        // Liveness: a job that crashes its worker would otherwise crash all workers forever.
+        // Liveness: limit the number of attempts. Otherwise a job that crashes its worker would
+        // keep crashing one worker after another.
         is_safe && (attempts < self.settings.max_attempts || mutant!(pool, JobRetriedWithoutLimit))
     }
 
@@ -309,7 +312,8 @@ impl Scheduler {
             let attempt = Attempt {
                 peer,
                 number: job.attempts,
-                // Liveness: a job in the queue of a worker could wait while another worker is idle.
+                // Liveness: a job never queues at a worker, because it could wait there while
+                // another worker is idle.
                 may_wait: mutant!(pool, JobSentToFullWorker),
                 first: None,
                 is_routed: false,

@@ -377,7 +377,7 @@ fn latencies(seed: u64, calls_per_s: u64) -> [u64; 2] {
 #[test]
 fn one_slow_handler_of_eight_barely_affects_tail_latency() {
     for seed in 0..5 {
-        // The rate is half the capacity of eight handlers.
+        // 6,400 calls per second is half the total capacity of the eight handlers.
         let [before, after] = latencies(seed, 6_400);
         assert!(before <= 15, "{before} ms");
         assert!(after <= 55, "{after} ms");

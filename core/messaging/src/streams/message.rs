@@ -49,7 +49,8 @@ pub struct SubscribeFrom {
     /// The requested start position.
     pub start_at: StartAt,
     /// The version of the consumer's catalog entry that announced its current tickets, or `None` if
-    /// it has no tickets. The producer does not reject the request based on older tickets.
+    /// it has no tickets. Before the producer rejects the request, it must have validated tickets
+    /// of at least this version.
     pub tickets: Option<EntryVersion>,
 }
 

@@ -111,9 +111,10 @@ pub enum Input {
     Examined {
         /// Whether the queue is full.
         full: bool,
-        /// The subscriptions that have not taken the oldest message. Each has a progress counter,
-        /// which changes whenever any bytes are sent, and the time for which its connection may
-        /// hide progress. That time extends the lag timeout by up to 30 s.
+        /// The subscriptions that have not taken the oldest message, each with a progress counter
+        /// and a grace period. The counter changes whenever any bytes are sent. The grace period is
+        /// the time for which the connection may block writes although the consumer is reading. It
+        /// extends the lag timeout by up to 30 s.
         waiting: Vec<(SubscriptionId, u64, Duration)>,
     },
     /// The last handle was dropped, or the node is shutting down.
@@ -572,8 +573,8 @@ impl smalti_base::Machine for ProducerMachine {
                 }
             }
         }
-        // This comes last, so that a resubscribing consumer does not lose its slot to a waiting
-        // one.
+        // Admit waiting consumers last, so that they cannot take the slot of a consumer that is
+        // resubscribing.
         self.admit_waiting();
         self.end_if_drained();
     }

@@ -12,10 +12,11 @@
 //!
 //! A producer writes each segment once, in place, and sends the same bytes to all consumers.
 //!
-//! A consumer with criteria receives *selected* segments, whose messages need not be consecutive.
-//! Each length prefix is preceded by the number of messages skipped before that message (8 bytes),
-//! and the header holds the first sequence number that the segment includes or skips. Segments
-//! therefore remain contiguous, and the consumer can distinguish filtered from missing messages.
+//! A consumer with criteria receives *selected* segments, which contain only the matching messages.
+//! In such a segment, each message's length prefix is preceded by the number of messages that were
+//! skipped before it (8 bytes). The header holds the first sequence number that the segment
+//! includes or skips. Consecutive segments therefore still cover a contiguous range, and the
+//! consumer can distinguish filtered messages from missing ones.
 //!
 //! A segment without messages is a [marker], whose header is followed by a control message.
 
@@ -579,8 +580,9 @@ impl Progress {
 
     /// Records a whole segment like [`advance`](Self::advance).
     ///
-    /// The segment may skip sequence numbers before this position, because consumers with equal
-    /// criteria share segments and may have subscribed at different times.
+    /// The range that the segment skips may start before this position. Consumers with equal
+    /// criteria share segments, so a segment can start at the position of a consumer that
+    /// subscribed earlier.
     ///
     /// # Errors
     /// Returns [`SegmentError::Repeated`] if a message is before the expected sequence number.

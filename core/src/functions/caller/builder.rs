@@ -86,8 +86,9 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
 
     /// Marks the function as idempotent, so that a call is retried if its handler fails.
     ///
-    /// Retries after a lost connection are limited to a fifth of the calls. By default, such a call
-    /// fails with [`CallError::Unknown`](super::CallError::Unknown).
+    /// Retries after a lost connection are limited to a fifth of the calls. If the function is not
+    /// marked as idempotent, a call whose handler fails returns
+    /// [`CallError::Unknown`](super::CallError::Unknown).
     ///
     /// # Examples
     /// ```no_run

@@ -117,13 +117,15 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// Returns a caller whose calls have the idempotency key `key`. Use a new random key for each
     /// logical request, and the same key to retry that request.
     ///
-    /// A handler runs the function once for each key of this node, and returns the stored outcome
-    /// to retries for up to 120 s and 4,096 calls. It refuses a different request with the same key
+    /// A handler runs the function only once for each key that this node sends, and answers retries
+    /// with the stored outcome. It stores the outcomes of up to 4,096 calls for up to 120 s. It
+    /// refuses a different request with the same key
     /// ([`KeyReused`](super::CallRefusal::KeyReused)).
     ///
-    /// One call never runs twice. If its handler restarts or stays unreachable, it fails with
-    /// [`CallError::Unknown`]. A later call with the same key goes to the same handler while that
-    /// handler is reachable. Otherwise the later call goes to another handler and runs again.
+    /// A single call never runs the function twice. If the handler restarts or stays unreachable,
+    /// the call fails with [`CallError::Unknown`]. A later call with the same key goes to the same
+    /// handler if that handler is reachable. Otherwise it goes to another handler, which runs the
+    /// function again.
     ///
     /// # Examples
     /// ```no_run

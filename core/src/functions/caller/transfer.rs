@@ -83,7 +83,8 @@ impl RunningAttempt {
         request: &Bytes,
     ) -> Result<AnsweredAttempt, AttemptError> {
         let mut result = self.exchange(reserved, key, request).await;
-        // The handler's types have changed, and the catalog does not show it yet.
+        // `SchemaRequired` means that the handler's types have changed and the catalog does not
+        // show that yet. Send the request again with its schema.
         if matches!(
             result,
             Err(AttemptError::Refused(CallRefusal::SchemaRequired))
@@ -140,8 +141,9 @@ impl RunningAttempt {
                 .await?
                 .map_err(unreachable)
         };
-        // Safety: a request may be confidential. The handler's ticket can expire while this node
-        // connects, or before a call with a key is repeated.
+        // Safety: send the request only while the handler has a valid ticket, because the request
+        // may be confidential. The ticket can expire while this node connects, or before a call
+        // with a key is repeated.
         let sending = while_admitted(core.gate.as_ref(), &attempt.peer, sending);
         let mut sent = sending.await.ok_or(AttemptError::Unauthorized)??;
         if let (Some(key), None) = (key, attempt.first) {
@@ -188,7 +190,8 @@ impl RunningAttempt {
     ) -> Result<F::Output, AttemptError> {
         let (tasks, mut future) = (&self.core.functions.0.tasks, pin!(future));
         let left = || deadline.since(self.core.now());
-        // Most calls end within one period, and never involve the failure detector.
+        // Wait for one detector period before watching the handler. Most calls end sooner, and
+        // never involve the failure detector.
         let period = self.core.functions.0.connections.liveness().period();
         if let Some(output) = tasks
             .timeout(left().min(period), "call", future.as_mut())
@@ -220,7 +223,8 @@ impl RunningAttempt {
             if should_move {
                 return;
             }
-            // Even if this call cannot move, a suspicion redirects later ones.
+            // Watch the handler even if this call cannot move, so that later calls avoid the
+            // handler once it is suspected.
             if has_others && watch.is_none() {
                 watch = liveness.watch(self.attempt.peer, Traffic::Probes);
             }

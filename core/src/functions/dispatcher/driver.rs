@@ -222,7 +222,7 @@ impl<Q: Datum, R: Datum, E: Datum> DispatcherDriver<Q, R, E> {
                 }
                 None => Err(core.fail(Failure::Unknown, span)),
             };
-            // This precedes the callback, which may panic.
+            // Report the end of the job before the callback runs, because the callback may panic.
             let _ = events.send(Event::Finished(id));
             match result {
                 Ok(reply) => (callbacks.on_done)(reply),

@@ -19,8 +19,9 @@ pub(in crate::groups) struct CommandReader {
     known: Vec<KnownSchema>,
     /// The label of the current batch.
     batch: Label,
-    /// Whether commands can be decoded directly. This is the case if they describe themselves, or
-    /// if the batch has this node's label and that label is the most recently used.
+    /// Whether commands can be decoded without a schema lookup. This is the case if commands
+    /// describe themselves. It is also the case if the batch has this node's label, and that label
+    /// is already the most recently used one.
     is_plain: bool,
     /// The label of this node's command schema.
     own: Option<Label>,
@@ -77,7 +78,7 @@ impl CommandReader {
     /// Decodes a command.
     ///
     /// # Errors
-    /// Returns an [`CommandReadError`] that specifies which members cannot decode the command.
+    /// Returns a [`CommandReadError`] that specifies which members cannot decode the command.
     #[inline]
     pub(in crate::groups) fn read<C: DeserializeOwned>(
         &mut self,

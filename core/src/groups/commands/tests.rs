@@ -194,7 +194,7 @@ fn commands_include_the_schema_until_it_is_in_the_log() {
     let first = write(&machine, &command).unwrap();
     assert_eq!(apply(&mut machine, &first), CommandReply::Output(3));
     let second = write(&machine, &command).unwrap();
-    // The label, the variant and the number.
+    // Eight bytes for the label, and one byte each for the variant and the number.
     assert_eq!(second.len(), 10);
     assert_eq!(apply(&mut machine, &second), CommandReply::Output(6));
     // Other members do not know the schema yet, even if they have the same type.

@@ -25,10 +25,11 @@ use crate::groups::machine::StateMachine;
 /// Connected members that would replace a missing voter count as voters here.
 ///
 /// If all voters have this node's command type, a command is encoded directly. If a voter has
-/// another type, for example during a rolling upgrade, the command is checked first. It is encoded
-/// without the fields that the voter does not know, and then decoded locally. If the result is a
-/// different command, the voter would misinterpret it, so it is not sent. If the voter's type has
-/// no additional fields, the command is sent in the voter's schema.
+/// another type, for example during a rolling upgrade, the command is checked first. The encoder
+/// removes the fields that the voter does not know, and decodes the result with the local type. If
+/// that yields a different command, the voter would misinterpret the command, so it is not sent. A
+/// command that passes is sent in the voter's schema, unless that schema has fields that the local
+/// type lacks.
 pub(in crate::groups) struct CommandWriter {
     own: Option<LocalType>,
     /// Whether checks can be skipped, because all voters have the local type and its schema is in
@@ -49,7 +50,7 @@ struct LocalType {
 enum TypeScope {
     /// The whole command.
     Commands,
-    /// The values in a command that specifies their schema itself.
+    /// The values inside a self-describing command. The command specifies their schema.
     Values,
 }
 
@@ -77,8 +78,8 @@ struct CommandWriterState {
 /// A voter with a different type.
 struct DifferingVoter {
     peer: PeerId,
-    /// The voter's schema, without the fields that the local type lacks and the voter fills with
-    /// defaults.
+    /// The voter's schema, without the fields that the local type lacks. The voter fills those
+    /// fields with defaults.
     shared: Schema,
     /// Whether `shared` is the voter's complete schema.
     is_whole: bool,

@@ -11,9 +11,10 @@ use crate::tickets::Gate;
 
 /// Forwards each deletion to the group's `worker` once `gate` has admitted its author.
 ///
-/// Registrars verify only the group's keys. Without this check, a peer whose ticket has expired, or
-/// that never had one, could destroy the data of all members. A deletion stays pending while its
-/// author is unreachable, so the member retains its data if it is in doubt.
+/// The bootstrap peers that store a deletion verify only the group's keys, not its tickets. Without
+/// this check, a peer without a valid ticket could destroy the data of all members. If the author
+/// is unreachable, its ticket cannot be checked. The deletion then stays pending, and the member
+/// retains its data.
 pub(super) async fn authorize(
     mut pending: Vec<(PeerId, Generation)>,
     gate: Gate,

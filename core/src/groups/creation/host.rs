@@ -126,7 +126,8 @@ impl CreationHost {
     fn send(&mut self, key: (PeerId, LinkRole), message: RegistrationMessage) {
         let link = self.links.get(&key);
         if link.is_some_and(|link| link.queue.try_send(message).is_err()) {
-            // Later messages must not overtake the lost one.
+            // The queue is full or closed, so the message is lost. Close the link, so that the peer
+            // does not receive later messages without it.
             self.links.remove(&key);
             self.creation.input(closed(key));
         }
@@ -173,7 +174,9 @@ impl CreationHost {
             match connections.identify(&at, Registrations::ALPN).await {
                 Ok(peer) => {
                     creation.input(Input::Identified(addresses, peer.id));
-                    // Discovery dials only one node of a name, which could leave several networks.
+                    // A DNS name can resolve to several nodes, but discovery dials only one of
+                    // them. Dial each resolved node here. Otherwise, the nodes could form separate
+                    // networks that never discover each other.
                     if is_resolved {
                         unlisted::dial_if_unknown(&discovery, peer).await;
                     }

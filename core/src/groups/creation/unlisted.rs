@@ -1,8 +1,9 @@
-//! Finds the oldest nodes without a bootstrap list, which act as the list for all such nodes.
+//! Chooses bootstrap peers for nodes that have no bootstrap list. The oldest of these nodes act as
+//! the bootstrap peers for all of them.
 //!
-//! Each such node marks its catalog entry. A node that searches with mDNS or the DHT first waits
-//! for twice the time that two nodes need to see each other, so that nodes which start together
-//! agree on the list.
+//! Each node without a list marks its catalog entry. A node that searches with mDNS or the DHT
+//! waits before it chooses, so that nodes which start together choose the same peers. The wait is
+//! twice the time that two nodes need to discover each other.
 
 use std::collections::BTreeSet;
 
@@ -20,8 +21,8 @@ use crate::task::Tasks;
 
 /// The catalog extension that marks a node without a list.
 const EXTENSION: u16 = 2;
-/// The number of candidates. The catalog lists a crashed node for minutes, so the state machine
-/// skips those that it cannot reach.
+/// The maximum number of candidates for the list. Spare candidates are needed because the catalog
+/// lists a crashed node for minutes. The state machine skips candidates that it cannot reach.
 const CANDIDATES_MAX: usize = 32;
 
 pub(super) fn start(

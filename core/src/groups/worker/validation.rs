@@ -1,7 +1,8 @@
 //! Deferred validation of a state that this node may be unable to use.
 //!
-//! A snapshot or an old log entry can contain values that the local types cannot decode and that
-//! later entries replace. Only the state of a member that has caught up decides whether it stops.
+//! A snapshot or an old log entry can contain values that the local types cannot decode. Later
+//! entries may replace those values, so a member stops only if they are still present once it has
+//! caught up.
 
 use super::GroupWorker;
 
@@ -24,8 +25,9 @@ impl GroupWorker {
                 "found values that cannot be decoded; checking again after catching up"
             );
         }
-        // The other members refuse writes that an announced type cannot decode, even after this
-        // node has stopped. A node that may be about to stop must not block them.
+        // Do not announce the command type while this node may be about to stop. Once a type is
+        // announced, the other members refuse writes that it cannot decode, and they continue to do
+        // so after this node has stopped.
         if self.is_unvalidated || state.failed().is_some() {
             return false;
         }

@@ -138,7 +138,8 @@ impl NetworkBuilder {
             .disk
             .clone()
             .map(|disk| KnownPeers::start(&tasks, disk, remembered, &discovery));
-        // Without a secret, a bootstrap peer is listed by its id.
+        // Other nodes can list this node by its address alone only if the port is fixed and the
+        // network has a secret. Without a secret, a bootstrap entry must include the id.
         let has_fixed_port = self.addresses.iter().any(|it| it.port() != 0);
         let is_listed_by_address = has_fixed_port && self.network_secret.is_some();
         let creation = groups::CreationSetup {

@@ -109,7 +109,7 @@ impl HistoryFiles {
             if let Some(record) = record {
                 self.index.load_record(&record);
             } else {
-                // A damaged file is not written again, because it may lose more.
+                // Do not append to a damaged file, because it may lose more data.
                 self.is_suspect = true;
                 // Safety: a commit marker is written only after a sync. Damage before a marker is
                 // therefore corruption, and the records after the damage must be retained.

@@ -201,7 +201,8 @@ impl Archive {
     /// Writes messages until the producer has ended and all of them are durable. Failed writes are
     /// retried, and their messages stay in memory.
     pub(super) async fn write(self: Arc<Self>, writing: ArchiveWriterParams) {
-        // Producers write in the order of their creation, whichever task is polled first.
+        // Wait for the previous producer of this history, so that producers write in the order of
+        // their creation, whichever task is polled first.
         if let Some(predecessor) = &writing.predecessor {
             predecessor.cancelled().await;
         }

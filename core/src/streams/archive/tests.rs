@@ -331,7 +331,8 @@ fn damaged(disk: &MemoryDisk, name: &str, damage: impl FnOnce(&mut Vec<u8>)) -> 
     MemoryDisk(Arc::new(Mutex::new(files)), Arc::default())
 }
 
-/// Returns a history of eight messages. Run 0 is in file 0, run 1 in both files, run 2 in file 1.
+/// Returns a history of eight messages in two files. Run 0 is in file 0, run 1 spans both files,
+/// and run 2 is in file 1.
 fn two_files() -> MemoryDisk {
     let disk = MemoryDisk::default();
     append(&mut begin(&disk, 0), 0, 0..2).unwrap();

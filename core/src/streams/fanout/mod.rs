@@ -91,7 +91,7 @@ pub(super) struct Fanout {
 struct FanoutState {
     /// The send queue of the subscriptions without criteria.
     all: SendQueue,
-    /// The send queue for each distinct criteria.
+    /// One send queue for each distinct set of criteria.
     selected: BTreeMap<Arc<Criteria>, SendQueue>,
     segment_len: usize,
     /// The sequence number of the next message.
@@ -318,8 +318,9 @@ impl Fanout {
 
     /// Takes a batch of about `limit` bytes for the subscription `id`.
     ///
-    /// Returns `Pending` forever after the subscription has been removed, because a removal is not
-    /// a clean end. The caller that removes it must notify the writer.
+    /// Returns `Pending` forever after the subscription has been removed. It does not return `End`,
+    /// because a removal is not a clean end. The code that removes the subscription must therefore
+    /// notify the writer.
     pub(super) fn poll_take(
         &self,
         cx: &Context<'_>,

@@ -63,9 +63,9 @@ pub(super) struct SendQueue {
     segment_len: usize,
     /// The current memory block, which ends with the open segment.
     block: BytesMut,
-    /// Handles to earlier blocks, oldest first, which are reused while the writers are busy. An
-    /// allocator would return the memory to the operating system, and allocating it again takes
-    /// longer than filling it.
+    /// Handles to earlier blocks, oldest first, which are reused while the writers are busy. If a
+    /// block were freed, the allocator would return its memory to the operating system, and
+    /// allocating it again would take longer than filling it.
     used: VecDeque<BytesMut>,
     open: Option<SegmentWriter>,
     sealed: VecDeque<SealedSegment>,
@@ -244,7 +244,8 @@ impl SendQueue {
             && let Some(open) = &self.open
             && at().since(open.at()) >= SEGMENT_SPAN
         {
-            // No writer will seal the segment, so it could otherwise stay open until it is full.
+            // Seal the segment once it is `SEGMENT_SPAN` old. There is no writer to seal it, so it
+            // would otherwise stay open until it is full.
             self.seal();
         }
         if self.open.is_none() {
@@ -296,8 +297,8 @@ impl SendQueue {
         None
     }
 
-    /// Discards the open segment if a faulty encoder has truncated it, which causes a panic.
-    /// Consumers detect the resulting gap.
+    /// Discards the open segment if a faulty encoder has truncated it. The truncation has already
+    /// caused a panic. Consumers detect the resulting gap.
     fn discard_if_truncated(&mut self) {
         if (self.open.as_ref()).is_some_and(|open| !open.is_intact(&self.block)) {
             self.abandon();
@@ -358,9 +359,9 @@ impl SendQueue {
     pub(super) fn subscribe(&mut self, next: u64) -> u64 {
         self.seal();
         if self.receivers == 0 {
-            // No subscription needs the earlier messages. If there are other subscriptions, the
-            // next segment must start at their position instead, or they would see a gap. The new
-            // subscription treats the overlap as skipped.
+            // This is the only subscription, so the next segment can start at `next`. If there are
+            // other subscriptions, the segment must start at their position, or they would see a
+            // gap. The new subscription then treats the sequence numbers before `next` as skipped.
             self.covered = next;
         }
         self.receivers += 1;
@@ -433,7 +434,8 @@ impl SendQueue {
     fn left(&self, cursor: &Cursor) -> Range<usize> {
         let until = cursor.until.unwrap_or_else(|| self.end());
         if cursor.segment == until {
-            // The cursor retains no segments, so it may be before `first_sealed`.
+            // The subscription has no segments left. Its cursor may be before `first_sealed`, in
+            // which case the subtraction below would underflow.
             return 0..0;
         }
         let index_of = |segment| (segment - self.first_sealed) as usize;

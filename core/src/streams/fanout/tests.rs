@@ -413,7 +413,8 @@ fn filtered_messages_leave_no_gap() {
     for n in 0..2 {
         let (messages, covered) = take_selected(&fanout, id(n));
         assert_eq!(messages, [chosen(2_000, "a2000")]);
-        // The segment starts at the first consumer's position, which would otherwise see a gap.
+        // The segment starts at 4, the position of the first consumer. That consumer would
+        // otherwise see a gap.
         assert_eq!(covered, [(4, 2_001)]);
     }
 }

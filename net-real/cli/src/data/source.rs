@@ -51,7 +51,8 @@ pub(crate) async fn open(
             }
             Err(error) => {
                 reasons += &format!("\n  {}", explain(*peer, &error));
-                // Every other member would also wait 5 s for the ticket.
+                // Do not try the other members. Each would wait 5 s for the missing ticket and then
+                // refuse too.
                 if error == OperationRefused::MissingTicket.into() {
                     break;
                 }

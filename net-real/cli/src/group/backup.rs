@@ -110,7 +110,8 @@ pub(super) async fn restore(
     };
     let bytes = std::fs::read(file).map_err(|error| unreadable(&error))?;
     let backup = Backup::from_bytes(&bytes).map_err(|error| unreadable(&error))?;
-    // Any peer can create a group with the right name, and would receive all data.
+    // A name alone must not select a different group than the one that was backed up. Any peer can
+    // create a group with that name, and would then receive all data in the backup.
     if backup.group() != target.group() && !target.is_pinned {
         let (source, target) = (backup.group(), target.group());
         return Err(Failure::Impossible(format!(

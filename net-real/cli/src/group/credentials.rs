@@ -210,7 +210,8 @@ impl Credentials {
         self.tickets.key.clone()
     }
 
-    /// Returns whether the user has passed a key, which no group of an impostor can match.
+    /// Returns whether the user has passed a group secret or a write key. An impostor does not know
+    /// these keys, so its group cannot match them.
     pub(crate) const fn has_keys(&self) -> bool {
         self.secret.is_some() || self.write_key.is_some()
     }
@@ -234,7 +235,8 @@ impl Credentials {
         }
         let name = self.collection.as_deref().unwrap_or(name);
         let credentials = config.credentials(name, group);
-        // With a secret, the named key is not a candidate, because an impostor can derive it.
+        // If the user has passed a secret, never fall back to the key that is derived from the
+        // group's name. An impostor can derive that key too.
         let named = Some(GroupKey::from(UniqueId::from(name))).filter(|key| key.name().is_some());
         match self.secret.clone().or(named) {
             Some(key) => credentials.with_key(key),

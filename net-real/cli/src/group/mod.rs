@@ -70,8 +70,9 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
             eprintln!("warning: {UNCHECKED_TICKETS}");
         }
         let report = match action {
-            // Readers stop at the entry too. A false report gains nothing, because every peer that
-            // has stopped receives the command and checks it against its own state.
+            // Read-only members also stop at the entry, so use the reports of all peers that claim
+            // membership, not only of verified writers. A false report is harmless. Every stopped
+            // peer receives the command and checks it against its own state.
             Action::Skip(_) => (observer.observe_group(target.group(), &target.claimants)).await,
             _ => target.observe(observer).await,
         };
@@ -132,9 +133,9 @@ async fn delete(observer: &Observer, target: &Target, plan: &Plan) -> Result<boo
 async fn execute(observer: &mut Observer, target: &Target, plan: &Plan) -> Result<bool, Failure> {
     let mut has_started = false;
     for _ in 0..OPERATION_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
-        // The leader removes a voter only after it has been unresponsive for a few seconds, and
-        // discards earlier requests. A `resolve` is lost if the generation to keep is electing a
-        // leader.
+        // Two operations must be resent until they take effect. The leader discards a `remove`
+        // until the voter has been unresponsive for a few seconds. A `resolve` is lost if it
+        // arrives while the generation to keep is electing a leader.
         if !has_started || matches!(plan.operation, Operation::Remove(_) | Operation::Resolve(_)) {
             let (network, peer) = (observer.network(), plan.peers[0]);
             match network
@@ -142,7 +143,8 @@ async fn execute(observer: &mut Observer, target: &Target, plan: &Plan) -> Resul
                 .await
             {
                 Ok(()) => has_started = true,
-                // Members detect a lost quorum a few seconds after it is visible from outside.
+                // Keep trying. The members detect a lost quorum a few seconds later than this
+                // command does.
                 Err(OperationError::Refused(OperationRefused::HasQuorum)) => {}
                 Err(OperationError::Refused(OperationRefused::NoConflict)) if has_started => {}
                 Err(error) => return Err(Failure::Impossible(explain(peer, &error))),

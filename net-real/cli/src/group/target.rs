@@ -30,7 +30,7 @@ pub(super) struct Target {
     writers: BTreeSet<PeerId>,
     /// All peers that report the group.
     pub(super) claimants: BTreeSet<PeerId>,
-    /// Whether an id or a key has selected the group, instead of only an unauthenticated name.
+    /// Whether the group was selected by its id or by a key. A name alone is not authenticated.
     pub(super) is_pinned: bool,
     /// Whether the group requires tickets, and the user has not decided how to verify them.
     pub(super) has_unchecked_tickets: bool,
@@ -45,12 +45,14 @@ impl Target {
     ) -> Result<Self, Failure> {
         let claims = observer.claims().await;
         let (groups, is_by_id) = select(&claims, wanted).map_err(Failure::Impossible)?;
-        // Without keys, a group that refuses this operator must still count. Otherwise the command
-        // would go to an impostor's open group of the same name.
+        // Without keys, a name that matches several groups is ambiguous, even if only one of them
+        // would accept this operator. Otherwise, if the real group refused the operator, the
+        // command would go to an impostor's open group of the same name.
         if groups.len() > 1 && !credentials.has_keys() {
             return Err(ambiguous(wanted, groups.iter()));
         }
-        // An impostor can cheaply find a group id with a short prefix.
+        // A short id prefix does not pin the group, because an impostor can cheaply generate a
+        // group id with the same prefix.
         let is_pinned = (is_by_id && wanted.len() >= SHORT_ID_LEN) || credentials.has_keys();
         let claims = claims.iter().filter(|it| groups.contains(&it.group));
         let observer = &*observer;
@@ -118,7 +120,8 @@ pub(crate) fn select(claims: &[Claim], wanted: &str) -> Result<(BTreeSet<GroupId
     };
     let by_id = groups(&|it| !wanted.is_empty() && it.group.to_string().starts_with(wanted));
     let by_name = groups(&|it| it.name == wanted);
-    // An id takes precedence, because an impostor can name its group after the id of another.
+    // A match by id takes precedence, because an impostor can use the id of the real group as the
+    // name of its own group.
     if !by_id.is_empty() && (by_name.is_empty() || wanted.len() >= SHORT_ID_LEN) {
         return Ok((by_id, true));
     }

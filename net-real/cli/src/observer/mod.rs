@@ -96,7 +96,8 @@ pub(crate) async fn observe<R>(
         .no_auto_bootstrap()
         .with_discovery(config);
     if arguments.common.network_secret().is_none() {
-        // The nodes of the network log the warning. An observer cannot fix its cause.
+        // Suppress the warning about a missing network secret. The nodes of the network already log
+        // it, and an observer cannot fix its cause.
         builder = builder.with_open_network();
     }
     if let Some(key) = key {
@@ -230,7 +231,8 @@ async fn inspect_peers(
         };
         match answer {
             Ok(inspection) => Some((peer, inspection)),
-            // Nothing indicates that the peer is unhealthy. This happens during a rolling upgrade.
+            // The peer runs an incompatible version, as happens during a rolling upgrade. It has
+            // responded, so do not report it as unhealthy.
             Err(LinkError::Dial(DialError::WrongAlpn { .. })) => {
                 tracing::warn!(peer = %peer.short(), "peer runs an incompatible version of Smalti and cannot be inspected");
                 Some((peer, Inspection::default()))
@@ -243,7 +245,9 @@ async fn inspect_peers(
     });
     let answers: BTreeMap<_, _> = join_all(requests).await.into_iter().flatten().collect();
     for (voter, name) in answers.values().flat_map(|it| &it.departed_voters) {
-        // A node's own entry is authoritative, and a running node takes precedence for its name.
+        // Record the name of a departed voter only if the catalog has no entry for it, because a
+        // node's own entry is authoritative. If a running node has the same name, the running node
+        // takes precedence.
         if catalog.get(voter).is_none() {
             record_node_name(*voter, name, WallTime::default());
         }

@@ -152,10 +152,11 @@ pub(crate) struct Member {
     pub(crate) role: &'static str,
     /// Whether the member serves commands and queries.
     pub(crate) online: bool,
-    /// The number of entries that the member has not applied, out of those that any member reported
-    /// as committed in the first round.
+    /// The number of committed entries that the member has not applied. An entry counts as
+    /// committed if any member reported it as committed in the first of the two inspection rounds.
     pub(crate) behind: u64,
-    /// Whether the member has lost quorum in a generation other than the one that is online.
+    /// Whether the member has lost quorum in its own generation of the group, while another
+    /// generation is online.
     pub(crate) stranded: bool,
     /// The conflict between generations that this member reports.
     pub(crate) conflict: Option<Conflict>,
@@ -323,7 +324,8 @@ impl Group {
                     .then(|| format!("group {name} on {peer}: {behind} entries behind"));
             };
             let remedy = match (reason.code, &lost) {
-                // The line for the whole group covers these.
+                // The group's lost quorum is reported once for the whole group, which covers these
+                // reasons.
                 ("quorum_lost" | "no_leader" | "catching_up", Some(_)) => return None,
                 ("quorum_lost", None) if member.stranded => {
                     "this member belongs to an earlier generation; run `smalti group recover`"

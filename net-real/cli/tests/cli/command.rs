@@ -131,7 +131,8 @@ fn inspect_prints_a_table_with_reported_tag_names() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn inspect_names_the_bootstrap_peers_that_a_group_waits_for() {
     let known = Node::start(&["-n", "waiting", LISTEN[0], LISTEN[1]]);
-    // One of two bootstrap peers is not a majority.
+    // The group waits, because only one of the two bootstrap peers is reachable, which is not a
+    // majority.
     let absent = SecretKey::from("absent").peer_id();
     let unreachable = PeerAddr::new(absent, ["127.0.0.1:9".parse().unwrap()]);
     let waits = Network::builder("waiting")

@@ -57,7 +57,8 @@ pub struct Tdx {
 #[must_use]
 pub struct Variant {
     required: BTreeMap<Register, Measurement>,
-    /// The registers that must match this node's measurements, which could not be read.
+    /// The registers that must match this node's own measurements, if reading those measurements
+    /// failed.
     unknown: BTreeSet<Register>,
 }
 
@@ -74,7 +75,8 @@ impl Variant {
         self
     }
 
-    /// Returns `base` with this variant's measurements overriding its own.
+    /// Returns the requirements of `base` and of this variant combined. If both specify a register,
+    /// this variant takes precedence.
     fn overriding(&self, base: &Self) -> Self {
         let required = self.required.iter();
         required.fold(base.clone(), |all, (register, measurement)| {
@@ -127,8 +129,9 @@ impl Tcb {
     /// Also accepts out-of-date machines, until `timeout` after the date of their TCB level
     /// (`tcbDate`).
     ///
-    /// That date indicates how recent the machine's fixes are. It precedes the day on which the
-    /// machine became out of date by months, so start with one year.
+    /// That date indicates how recent the machine's fixes are. It is not the day on which the
+    /// machine became out of date, which is months later. A `timeout` of one year is therefore a
+    /// reasonable starting point.
     pub const fn or_out_of_date_for(mut self, timeout: Duration) -> Self {
         self.out_of_date_for = Some(timeout);
         self
@@ -156,8 +159,8 @@ impl Tcb {
     }
 
     fn policy(&self, now: u64) -> QuotePolicy {
-        // Cloud machines have multiple sockets, have their keys cached by Intel, and use
-        // hyperthreading.
+        // Relax the strict policy for cloud machines, which have multiple sockets, have their keys
+        // cached by Intel, and use hyperthreading.
         let mut policy = QuotePolicy::strict(now)
             .allow_dynamic_platform(true)
             .allow_cached_keys(true)
@@ -377,7 +380,8 @@ impl TicketValidator for Tdx {
         let collateral_expiry = Duration::from_secs(claims.earliest_expiration_date);
         let mut expires = WallTime::default() + collateral_expiry;
         if claims.tcb.status == TcbStatus::OutOfDate {
-            // The ticket is then validated again, and rejected once the grace period has ended.
+            // Expire the ticket early, so that it is validated again and is rejected once the grace
+            // period has ended.
             expires = expires.min(now + REVALIDATION_INTERVAL);
         }
         let oldest = self.max_age.map(|age| generated_at + age);

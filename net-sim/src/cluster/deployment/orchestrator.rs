@@ -12,9 +12,10 @@ use crate::cluster::{Control, HostNames};
 
 /// Starts, stops and replaces the replicas of a [`Deployment`](super::Deployment).
 ///
-/// [`Control::deployment`] returns it. The three updates wait for each new replica to become ready.
-/// All other operations return when they have started their replicas, so follow them with
-/// [`ready`](Self::ready). The faults of [`Control`], such as partitions, also apply to replicas.
+/// [`Control::deployment`] returns the orchestrator. Rolling, surge and blue/green updates wait for
+/// each new replica to become ready. All other operations return when they have started their
+/// replicas, so follow them with [`ready`](Self::ready). The faults of [`Control`], such as
+/// partitions, also apply to replicas.
 ///
 /// # Panics
 /// An operation panics, which fails the run, if it names a host outside this deployment or requires
@@ -137,7 +138,8 @@ impl Orchestrator {
         Ok(())
     }
 
-    /// Starts a second set of replicas on new hosts, and stops the old set when the new is ready.
+    /// Starts a second set of replicas on new hosts, and stops the old set when the new set is
+    /// ready.
     ///
     /// # Errors
     /// Returns [`NotReady`] if a new replica does not become ready. Both sets then remain replicas.

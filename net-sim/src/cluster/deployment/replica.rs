@@ -109,7 +109,8 @@ pub(super) async fn run(
         let rng = &mut state.streams.stream(&format!("start {boot} of {name}"));
         let delay = between(rng, Duration::ZERO, deployment.settings.start_delay);
         let replica = state.replica_mut(node);
-        // A fault plan also restarts hosts that have no process.
+        // A fault plan can restart a host whose process the orchestrator has not started. Such a
+        // host runs nothing.
         if !replica.is_scheduled {
             return Ok(());
         }
@@ -143,6 +144,7 @@ pub(super) async fn run(
         never = replica.probe(&network, deployment.settings.probe_period) => match never {},
     }
     run.lock().kill_replica(node);
-    // Dropping the node would notify its peers, which a process that has exited cannot do.
+    // Never return, because that would drop the node, which would notify its peers. A process that
+    // has exited cannot send notifications.
     std::future::pending().await
 }

@@ -91,8 +91,9 @@ impl Executors {
 
     /// Runs each host that is not paused for one step, and returns the length of that step.
     ///
-    /// `stride` is the longest step that the network's latency permits. The step ends at the next
-    /// fault, which is due after `next_fault`, unless turmoil has fixed its length.
+    /// `stride` is the longest step that the network's latency permits, and `next_fault` is the
+    /// time until the next fault. The step lasts for the shorter of the two, except with turmoil,
+    /// whose steps all have the same length.
     pub(super) fn step(&mut self, stride: Duration, next_fault: Duration) -> Duration {
         let duration = match self.uses_turmoil {
             true => *self.tick.get_or_insert(stride),

@@ -78,7 +78,8 @@ impl RunState {
         if self.fabric.is_some() {
             return;
         }
-        // A stack counts its timeout in steps. Without retries, the first timeout is final.
+        // A stack measures its retransmission timeout in steps. The stack's own retransmissions are
+        // disabled, so its first timeout fails the connection.
         let steps = CONNECTION_TIMEOUT.as_nanos() / self.step.as_nanos().max(1);
         let config = KernelConfig::default()
             .recv_buf_cap(RECEIVE_BUFFER)
@@ -158,8 +159,9 @@ impl Fabric {
         };
         let (from, to) = addresses(&packet);
         if segment.flags.syn && segment.flags.ack {
-            // A stack never frees a connection that fails during the handshake, and its port could
-            // not be bound after a restart. The server's side therefore completes immediately.
+            // Complete the server's side of the handshake immediately, with a synthetic ACK. A
+            // stack never frees a connection that fails during the handshake, so the server could
+            // not bind its port again after a restart.
             let flags = TcpFlags {
                 ack: true,
                 ..TcpFlags::default()
@@ -219,15 +221,18 @@ impl Fabric {
         let now = state.now;
         state.trace.record(now, target, kind, digest, describe);
         if let Transport::Tcp(segment) = &packet.payload {
-            // The stack would buffer data for a dropped socket, so the peer would block instead of
-            // failing. After the reset, the stack rejects the retransmission of this segment.
+            // Reset the connection if data arrives for a socket that the application has dropped.
+            // Otherwise the stack would buffer the data, and the peer would block instead of
+            // failing. The peer learns of the reset when the stack rejects the retransmission of
+            // this segment.
             let is_new_or_data = segment.flags.syn || !segment.payload.is_empty();
             if is_new_or_data && self.dropped.remove(&(local, peer)) && !segment.flags.syn {
                 self.reset(local, peer);
                 return false;
             }
-            // The stack has no TIME_WAIT state, so a late acknowledgement provokes a reset, which
-            // would turn the end of a completed stream into an error.
+            // Ignore a reset for a connection that is already closed. The stack has no TIME_WAIT
+            // state, so it answers a late acknowledgement with a reset. Delivering that reset would
+            // turn the end of a completed stream into an error.
             if segment.flags.rst && !connections(target).any(|open| open == (local, peer)) {
                 return true;
             }

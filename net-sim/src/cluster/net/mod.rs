@@ -14,14 +14,14 @@
 //!         let listener = TcpListener::bind("0.0.0.0:80").await?;
 //!         loop {
 //!             let (mut stream, _) = listener.accept().await?;
-//!             stream.write_all(b"hello").await?;
+//!             let number = stream.read_u32().await?;
+//!             stream.write_u32(number + 1).await?;
 //!         }
 //!     })
 //!     .client("user", || async {
-//!         let mut greeting = String::new();
 //!         let mut stream = TcpStream::connect("server:80").await?;
-//!         stream.read_to_string(&mut greeting).await?;
-//!         assert_eq!(greeting, "hello");
+//!         stream.write_u32(41).await?;
+//!         assert_eq!(stream.read_u32().await?, 42);
 //!         Ok(())
 //!     });
 //! simulation.run().unwrap();
@@ -42,7 +42,8 @@
 //!   acknowledged for about two minutes. UDP datagrams are lost, duplicated and reordered.
 //!   Corrupted packets count as lost, because their checksum would not match.
 //! - **A crash** is a power loss, so peers are not notified. A peer's connection is reset if the
-//!   peer sends data after the host has restarted. A client that only waits requires a timeout.
+//!   peer sends data after the host has restarted. A peer that only reads never notices the crash,
+//!   so it needs its own timeout.
 //! - **A pause** stops the application, but the host still accepts connections and buffers data.
 //!
 //! # Limits
@@ -50,6 +51,9 @@
 //! A socket must stay on the host that created it. Hosts have one IPv4 address and loopback.
 //! Packets leave and arrive between the steps of the simulation, which adds up to 20 ms to their
 //! latency. Application ports are separate from the port of the host's Smalti node.
+//!
+//! If a server closes a connection without waiting for data from the client, the close can arrive
+//! before [`TcpStream::connect`] has returned. The call then fails with `ConnectionRefused`.
 
 mod fabric;
 #[cfg(any(feature = "axum", feature = "hyper"))]
@@ -71,8 +75,8 @@ use super::{CurrentRun, deployment};
 
 /// A socket address, or a host name with a port.
 ///
-/// A name is that of a host or a [`Deployment`](crate::Deployment), one that was set with
-/// [`Control::point_dns`](crate::Control::point_dns), or `localhost`.
+/// A name can be a host name, the name of a [`Deployment`](crate::Deployment), a name that was set
+/// with [`Control::point_dns`](crate::Control::point_dns), or `localhost`.
 pub trait ToSocketAddrs {
     /// Returns the address in the form `host:port`.
     fn to_authority(&self) -> String;

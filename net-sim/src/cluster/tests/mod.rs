@@ -602,7 +602,8 @@ fn run_twice_detects_nondeterminism() {
     else {
         panic!("{cause}");
     };
-    // The third and the fourth run locate the difference, and the third sleeps for 20 ms.
+    // Each run sleeps 10 ms longer than the previous one. The third run (20 ms) and the fourth (30
+    // ms) locate the difference, so it is reported at 20 ms.
     assert_eq!(divergence.host.as_deref(), Some("a"));
     assert_eq!(divergence.time, Duration::from_millis(20).into());
     let text = cause.to_string();

@@ -168,8 +168,8 @@ impl Connection for SimConnection {
     }
 }
 
-/// Registers the waker of a task that waits for a stream. No wake-up can have been missed, because
-/// a run is single-threaded.
+/// Registers the waker of a task that waits for a stream. A run is single-threaded, so no wake-up
+/// can be missed between checking the stream and registering the waker.
 fn wait<T>(wakers: &mut BTreeMap<u64, Waker>, id: u64, cx: &Context<'_>) -> Poll<T> {
     wakers.insert(id, cx.waker().clone());
     Poll::Pending

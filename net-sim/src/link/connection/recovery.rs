@@ -11,9 +11,9 @@ use super::super::packet::Frame;
 use super::super::{IDLE_TIMEOUT, KEEP_ALIVE_INTERVAL};
 use super::{ACK_DELAY_MAX, Connection, ConnectionEvent, SentFrame, SentPacket};
 
-/// The initial reordering threshold. A packet is declared lost once a packet this many numbers
-/// later is acknowledged (RFC 9002, section 6.1.1). The threshold grows if more reordering is
-/// observed.
+/// The initial reordering threshold. A packet is declared lost once the peer acknowledges a packet
+/// whose number is higher by at least this amount (RFC 9002, section 6.1.1). The threshold grows if
+/// more reordering is observed.
 pub(super) const REORDERING_PACKETS: u64 = 3;
 /// The maximum reordering threshold.
 const REORDERING_PACKETS_MAX: u64 = 1_024;

@@ -74,7 +74,8 @@ impl<P> Links<P> {
             return;
         }
         let round_trip = context.faults.latency(to, from) + context.faults.latency(from, to);
-        // The reset comes from a running node, so an earlier crash must not cancel it.
+        // The reset comes from a running node. Set `leaves` to zero, so that the reset is not
+        // discarded because of an earlier crash of that node.
         let (at, leaves) = (context.now() + round_trip, SimTime::ZERO);
         let close_notice = LinkEvent::Gone {
             link: id,

@@ -41,7 +41,8 @@ impl CheckReport {
 
 /// A pending strong read.
 struct PendingRead {
-    /// The length of `known` when the read began.
+    /// The number of values in `HistoryChecker::known` when the read began. The read must return
+    /// all of those values.
     known: usize,
     /// Whether clients had been instructed to stop writing before the read began.
     is_last: bool,
@@ -60,8 +61,8 @@ struct HistoryChecker {
     known: Vec<u64>,
     seen: BTreeSet<u64>,
     reads: BTreeMap<u32, PendingRead>,
-    /// For each running client, the acknowledged values that its final read missed, or `None`
-    /// before that read.
+    /// For each running client, the acknowledged values that are missing from its final read. The
+    /// value is `None` until that read has completed.
     running: BTreeMap<u32, Option<BTreeSet<u64>>>,
     /// The pending writes of each client.
     open: BTreeMap<u32, BTreeSet<u64>>,

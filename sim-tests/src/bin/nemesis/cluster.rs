@@ -207,9 +207,9 @@ impl<'a> ProcessCluster<'a> {
         self.starts.entry(number).or_default()
     }
 
-    /// Returns the bootstrap peer of a node, which is normally node 1. Node 1 only needs a
-    /// bootstrap peer if it returns with a new key, which the other nodes cannot know. In that
-    /// case, it joins through one of them.
+    /// Returns the bootstrap peer of a node, which is normally node 1. Node 1 itself needs a
+    /// bootstrap peer only if it restarts with a new key. The other nodes cannot know that key, so
+    /// node 1 must join through one of them.
     fn bootstrap_of(&self, number: u32) -> Option<PeerAddr> {
         let key = |number| self.starts.get(&number).map_or(0, |start| start.key);
         let peer = if number != 1 {

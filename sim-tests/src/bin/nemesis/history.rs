@@ -5,11 +5,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use smalti_sim_tests::versions::reports::NodeReport;
 
-/// Each process of a node is one client. The client numbers of node `n` start at `n` times this
-/// value.
+/// The maximum number of processes per node. Each process is one client, and the client numbers of
+/// node `n` start at `n * PROCESSES_MAX`.
 pub(crate) const PROCESSES_MAX: u32 = 1_000;
 
-/// The values of client `c` start at `c` times this value.
+/// The maximum number of values per client. The values of client `c` start at `c * VALUES_MAX`.
 pub(crate) const VALUES_MAX: u64 = 1_000_000_000;
 
 /// Returns the node that a client runs on.

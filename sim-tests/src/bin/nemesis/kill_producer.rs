@@ -19,11 +19,12 @@ const PRODUCER: u32 = 2;
 /// The node that starts after the last kill and replays the whole history.
 const LATE_CONSUMER: u32 = 3;
 
-/// The most messages that one process sends, so that the history retains the messages of all.
+/// The maximum number of messages that one producer process sends. The limit ensures that the
+/// history can retain the messages of all processes.
 const MESSAGES_MAX: u64 = 10_000;
 
-/// The number of messages per sync. Nodes report only the values at which the producer syncs,
-/// which is sufficient because consumers check that there are no gaps.
+/// The number of messages per sync. Nodes report only the last value before each sync. The other
+/// values need no report, because consumers check that there are no gaps.
 const SYNC_INTERVAL: u64 = 100;
 
 #[derive(Serialize, Deserialize)]

@@ -92,8 +92,9 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
     })
 }
 
-/// Writes an event to standard output as one line and flushes it, because only reported events
-/// count. Errors are ignored, since this process exits soon if its parent has exited.
+/// Writes an event to standard output as one line, and flushes it so that a kill cannot lose the
+/// event. Write errors are ignored. They mean that the parent has exited, in which case this
+/// process exits soon too.
 pub(crate) fn emit(event: &Event) {
     if let Ok(line) = serde_json::to_string(event) {
         let mut out = std::io::stdout().lock();
@@ -170,8 +171,8 @@ async fn write(map: MapWriter<u64, u64>, permits: Arc<Semaphore>, first: u64) {
         let Ok(permit) = permits.clone().acquire_owned().await else {
             return;
         };
-        // There is no await point from here on, so an abort cannot interrupt a write that has been
-        // reported.
+        // There is no await point between reporting the write and starting it, so aborting the task
+        // cannot separate the two.
         emit(&Event::Write(value));
         let map = map.clone();
         tokio::spawn(async move {

@@ -36,7 +36,8 @@ impl Switch {
                     "link add {INTERFACE} netns {namespace} address {mac} type veth peer name port{host} netns {bridge}"
                 ),
                 format!("-n {bridge} link set port{host} master bridge up"),
-                // Without IPv6 addresses, there is only one path between two hosts to partition.
+                // Disable IPv6 addresses, so that a partition has to block only one path between
+                // two hosts.
                 format!("-n {namespace} link set {INTERFACE} addrgenmode none up"),
                 format!("-n {namespace} address add {address}/24 dev {INTERFACE}"),
             ] {

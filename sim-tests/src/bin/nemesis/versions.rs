@@ -25,7 +25,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Upgrades all nodes one at a time, rolls them back, and upgrades them again.
 pub(crate) fn run(cluster: &mut ProcessCluster<'_>) -> Result<CheckReport, Failure> {
-    // Only voters can block a new command, so the group must not have further members.
+    // Make every node a voter. The schedule expects any node with the old version to block a new
+    // command, and only voters can do that.
     cluster.size = cluster.size.min(ConsensusConfig::default().max_voters);
     let (size, mut monitor) = (cluster.size, Monitor::default());
     for number in 1..=size {

@@ -123,7 +123,8 @@ impl Application {
                     .await
                     .map_err(|error| error.to_string())?;
                 if number % 8 == 7 {
-                    // Send the final readings slowly enough that consumers lag on few networks.
+                    // Send the final readings slowly, so that consumers can keep up on almost every
+                    // simulated network.
                     let pace = last.map_or(setup.pace, |_| setup.pace.max(LAST_PACE));
                     sleep(pace * 8).await;
                 }

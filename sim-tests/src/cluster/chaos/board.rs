@@ -306,8 +306,8 @@ impl ChaosTracker {
     }
 
     /// Returns whether a consumer has received a reading from the current instance of each of its
-    /// producers. The consumer may still be subscribed to the previous instance, whose end is in
-    /// flight.
+    /// producers. Being subscribed is not enough, because the subscription may belong to a previous
+    /// instance whose end has not reached the consumer yet.
     fn is_up_to_date(
         received: &ConsumerProgress,
         sent: &BTreeMap<PeerId, ProducerProgress>,
@@ -386,8 +386,9 @@ impl ChaosTracker {
                 else {
                     return Err(format!("{producer} is not done"));
                 };
-                // A slow network can get a consumer disconnected even now. All of its losses must
-                // then have been reported.
+                // On a slow network, a consumer can be disconnected for lagging even after the
+                // faults have ended. It may then miss readings, but every loss must have been
+                // reported.
                 let may_miss = self.setup.disconnect_lagging;
                 let has_all = match received.kind {
                     Some(kind) => {

@@ -2,8 +2,8 @@
 //!
 //! The tracer has two modes. When *exploring*, it reveals as much as possible: an option is `Some`,
 //! a sequence has an element, and an enum takes an unvisited variant. When *finishing*, it
-//! generates the smallest value that it can. It finishes inside types that are already known and at
-//! recursive occurrences of a type.
+//! generates the smallest value that it can. It uses the finishing mode inside types that are
+//! already known, and for recursive occurrences of a type.
 //!
 //! If no value can be generated for a type, the whole pass fails, so the tracer cannot backtrack
 //! within a pass. Instead, a failed pass updates the tracer's state (the next sample at that
@@ -245,8 +245,8 @@ impl Tracer {
         true
     }
 
-    /// Handles a rejection by selecting the next combination of the samples used since `start`, one
-    /// of which must have caused it.
+    /// Handles a rejected value. One of the samples used since `start` must have caused the
+    /// rejection, so the next pass tries another combination of them.
     fn backtrack(&mut self, error: Error, start: usize) -> Error {
         match error {
             Error::Retry | Error::Stuck => error,
@@ -321,8 +321,8 @@ impl Tracer {
                 }
                 Ok(value)
             }
-            // The innermost body is charged first. Enclosing bodies are charged once it has no
-            // attempts left.
+            // The failure counts against the innermost body first. It counts against an enclosing
+            // body only when the inner one has no attempts left.
             Err(Error::Stuck) if progress.record_failure(exploring) => {
                 self.updates += 1;
                 Err(Error::Retry)

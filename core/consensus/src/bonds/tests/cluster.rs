@@ -79,15 +79,16 @@ fn idle_nodes_synchronize_their_pings() {
     for seed in 0..10 {
         let mut net = BondNetwork::with_groups(seed, 5, &[1]);
         net.latency = Duration::from_micros(100);
-        // Most seeds synchronize within a few seconds. Two halves that are half an interval apart
-        // take longer.
+        // Most seeds synchronize within a few seconds. It takes longer if the nodes form two sets
+        // whose pings are half an interval apart.
         net.run(SECOND * 60);
         let has_sent = |_: &u32| {
             let before = net.frames;
             net.run(SECOND / 50);
             net.frames > before
         };
-        // The 10 s contain 39 heartbeat intervals, and there are ten links.
+        // Count the 20 ms slots with traffic in 10 s, which is about 39 heartbeat intervals. If the
+        // ten links are synchronized, each interval has traffic in only one or two slots.
         let times = (0..500).filter(has_sent).count();
         assert!(times < 70, "seed {seed}: {times} times in 10 s");
     }

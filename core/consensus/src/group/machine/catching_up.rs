@@ -67,8 +67,8 @@ impl<S: StateMachine> GroupMachine<S> {
     /// excluded, because their data cannot be trusted.
     fn sources(&self) -> Vec<(Member, Index)> {
         let group = &self.group;
-        // A peer ignores requests until it has received this member's hello. The hello waits for
-        // the disk, so a request could overtake it.
+        // Fetch only from peers that have received this member's hello, because other peers ignore
+        // the request. The hello waits for a disk write, so a request could otherwise overtake it.
         let knows_us = |member: &Member| {
             let handshake = group.handshakes.get(&member.peer);
             handshake.is_some_and(|it| it.pong > 0) || group.raft.leader() == Some(*member)

@@ -160,8 +160,8 @@ impl<S: StateMachine> GroupMachine<S> {
         let ancestor = Ancestor {
             generation: verified.generation,
             at: verified.at,
-            // No voter has made a promise, so an unreachable voter may still continue the previous
-            // generation.
+            // This recovery has no proof. No voter has promised to stop participating, so an
+            // unreachable voter may still continue the previous generation.
             promise_digest: None,
         };
         self.start_recovered_generation(

@@ -10,11 +10,12 @@ use crate::{CallId, Commands, Member, Outcome, Output, Rejection, StateMachine, 
 /// The pending calls that may be appended only in one term of this member's leadership.
 #[derive(Debug, Default)]
 pub(super) struct TermBound {
-    /// The leadership to which `calls` are bound. Terms restart in another generation, but the
-    /// member has another incarnation there.
+    /// The member and the term to which `calls` are bound. The term alone could recur in another
+    /// generation, but the member has a different incarnation there.
     leadership: Option<(Member, Term)>,
     calls: BTreeSet<CallId>,
-    /// The calls whose term has ended, and whose outcome the log has not decided yet.
+    /// The calls that were cancelled because their term has ended, and whose outcome is not known
+    /// yet.
     fenced: BTreeSet<CallId>,
 }
 
@@ -71,12 +72,15 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// Cancels the calls that are bound to a term which this member no longer leads. It must run
+    /// Cancels the term-bound calls if this member no longer leads their term. This method must run
     /// before any command is sent.
     ///
-    /// The session would otherwise retry them at the next leader, after commands that the caller
-    /// did not know of. A cancelled call is retried as an empty placeholder. The log then decides
-    /// whether the original entry has survived, so the outcome is still exact.
+    /// Without the cancellation, the session would resend these calls to the next leader. They
+    /// could then be applied after commands that the caller has not seen. The session resends a
+    /// cancelled call as an empty placeholder instead. If the original entry survives the leader
+    /// change, it is applied and the call completes normally. Otherwise, the placeholder is applied
+    /// and the call fails with `NotLeader`. In both cases, the caller learns whether the command
+    /// took effect.
     pub(super) fn fence_calls(&mut self) {
         let (raft, bound) = (&self.group.raft, &mut self.term_bound);
         let leadership = raft.leader_state().map(|it| (raft.me(), it.term));

@@ -31,7 +31,8 @@ impl<S: StateMachine> GroupMachine<S> {
         if !self.group.ctx.disk.is_persistent() {
             return Ok(());
         }
-        // A member that has restarted without a leader does not know which entries are committed.
+        // Include the unapplied entries in the backup. A member that has restarted and has no
+        // leader does not know which of them are committed.
         if !mutant!(self.group.config, BackupLacksUnappliedEntries) {
             self.apply_remaining_log()?;
         }

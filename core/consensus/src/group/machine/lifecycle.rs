@@ -21,7 +21,8 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     pub(super) fn is_ready(&self) -> bool {
-        // The wait for a vote would otherwise hide this deliberate bug.
+        // With this deliberate bug enabled, do not wait for the member's vote, because the wait
+        // would hide the bug.
         let has_started =
             !self.group.is_starting || mutant!(self.group.config, OnlineBeforeCaughtUp);
         self.is_caught_up() && has_started
@@ -114,8 +115,8 @@ impl<S: StateMachine> GroupMachine<S> {
         if !ours.is_some_and(|ours| self.group.deleted.contains(&ours)) {
             return;
         }
-        // A member that missed the deletion and has not served the old state since its restart
-        // continues as if it had started without stored state.
+        // A member may have missed the deletion while it was down. If it has not served the old
+        // state since its restart, it continues as if it had started without stored state.
         let is_reset = match self.initial_state.take() {
             _ if self.replica.applied().index == Index::ZERO => true,
             Some(initial) => self.replica.reset(&initial).is_ok(),
@@ -144,7 +145,8 @@ impl<S: StateMachine> GroupMachine<S> {
     /// Returns whether the stored state must be deleted once this member has ended.
     #[must_use]
     pub fn must_delete_store(&self) -> bool {
-        // The other members may treat the departure as proof that this member never votes again.
+        // A member that has left must delete its store, because the other members may treat the
+        // departure as proof that it never votes again.
         let has_left = self.group.departure.is_complete;
         self.is_deleted || (has_left && !mutant!(self.group.config, StoreRetainedAfterLeave))
     }

@@ -22,8 +22,8 @@ impl<S: StateMachine> GroupMachine<S> {
         envelope: Envelope,
         is_authorized: impl FnOnce(&PeerId) -> bool,
     ) {
-        // A peer without a valid ticket has no bond. It must not regain access through a member
-        // that still accepts its ticket and relays its messages.
+        // A peer without a valid ticket has no bond with this member. Its messages must not get
+        // through by way of a relay that still accepts its ticket.
         if let Some(Relay::From(sender)) = &envelope.relay
             && !is_authorized(sender)
         {

@@ -1,4 +1,4 @@
-//! Creates a recovered generation on the member with the best log after quorum loss.
+//! Creates a new generation after quorum loss. This runs on the member with the best log.
 
 use smalti_base::time::Instant;
 

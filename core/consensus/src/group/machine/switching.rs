@@ -152,8 +152,9 @@ impl<S: StateMachine> GroupMachine<S> {
                 // so.
                 None => self.switch = None,
             },
-            // A source that lags may lack the writes or the rank to which this generation has
-            // yielded, and the member's own state may be the last copy.
+            // Check that this generation also loses to the downloaded snapshot. A lagging source
+            // may send a snapshot from before the writes or the rank that made its generation win.
+            // Switching to that snapshot could discard the last copy of this member's state.
             SwitchReason::Sealed(seal)
                 if seal.summary.decision(&origin.summary, &self.group.config)
                     != ConflictDecision::Switch
@@ -175,10 +176,10 @@ impl<S: StateMachine> GroupMachine<S> {
         snapshot: &Arc<Snapshot>,
     ) {
         let applied = self.replica.applied().index;
-        // A generation that was created under this member's promise contains every entry that the
-        // member knows to be committed. However, the promise may belong to another attempt that
-        // failed. A generation that was created later, with or without proof, may lack those
-        // entries.
+        // Decide whether the new generation certainly contains every entry that this member knows
+        // to be committed. This holds if the generation was created under this member's promise.
+        // The digests must be compared, because the promise may belong to an earlier attempt that
+        // failed. A generation from a later attempt, with or without proof, may lack those entries.
         let promise_digest = self.group.recovering.promise_digest();
         let is_ours = promise_digest == ancestor.promise_digest
             || mutant!(self.group.config, PromiseDigestNotChecked);

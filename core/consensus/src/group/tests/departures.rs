@@ -129,7 +129,8 @@ impl DepartureCase {
             self.cluster.run(Duration::from_millis(50));
         }
         if self.status(n).is_some() {
-            // Only a durable voter stays, if another one is dead or no member can take its data.
+            // Only a durable voter may be refused. This happens if another voter has failed, or if
+            // no other member can take over its data.
             let voters = self.status(n).unwrap().configuration.voters.len();
             assert!(self.cluster.config.storage == StorageClass::Durable && self.votes(n));
             assert!(voters == 1 || !self.can_crash(n));

@@ -148,7 +148,7 @@ fn next_timeout(subject: &mut Subject) -> Vec<Output> {
     outputs.into_iter().map(|(_, output)| output).collect()
 }
 
-/// Acknowledges the appends in `outputs`, and returns whether each of them can wait.
+/// Acknowledges the appends in `outputs`, and returns the `can_wait` flag of each append.
 fn acknowledge(subject: &mut Subject, outputs: Vec<Output>) -> Vec<bool> {
     let mut can_wait = Vec::new();
     for (to, message) in messages(outputs) {

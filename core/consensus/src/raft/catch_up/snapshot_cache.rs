@@ -9,8 +9,8 @@ use smalti_base::time::{Duration, Instant};
 use super::ranges::RANGES_MAX;
 use crate::{Config, Index, Message, Position, Snapshot};
 
-/// The maximum size of the pinned entries, unless the snapshot is larger. The limit then equals the
-/// snapshot's size, because more entries are written during a longer transfer.
+/// The maximum size of the pinned entries. If the snapshot is larger than this, its size is the
+/// limit instead, because more entries are written during a longer transfer.
 const PINNED_BYTES: usize = 64 << 20;
 
 /// The factor by which a peer's TTL grows after its pin has expired.
@@ -160,8 +160,8 @@ impl SnapshotCache {
     /// Returns the first log index to retain, which is `wanted` if no peer has pinned earlier
     /// entries. `size` returns the size of an entry, and is only called for pinned entries.
     ///
-    /// A pin that exceeds the size limit is ignored, because a part of its entries would be
-    /// useless.
+    /// A pin that exceeds the size limit is ignored entirely, because retaining only some of its
+    /// entries would not help the peer.
     pub(crate) fn retain_from(
         &self,
         now: Instant,

@@ -217,8 +217,8 @@ impl SnapshotDownload {
             sources.record_request(now, peer, fetch_target);
             requested(peer, fetch_target);
         }
-        // Only sources that have sent the manifest are worth waiting for. Others merely might have
-        // identical chunks.
+        // Wait only for sources that have sent this manifest. Other sources may happen to have
+        // identical chunks, but cannot be relied on.
         let is_any_left = sources.is_any_left(|peer, source| {
             holders.contains(&peer) && source.may_have_snapshot(position)
         });

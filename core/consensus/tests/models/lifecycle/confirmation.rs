@@ -1,4 +1,4 @@
-//! The confirmation of a generation whose attempt may have expired.
+//! The confirmation of a new generation, whose creation attempt may have expired.
 //!
 //! A bootstrap peer drops an attempt after a timeout, so that a failed creator does not block the
 //! group. A slow creator can therefore create a generation after another node has done so. A

@@ -11,7 +11,8 @@ const DISCARDED: &str = "a member discards a generation that no operator has del
 const RECREATED: &str = "a group is created although it has not been deleted";
 
 const MEMBERS: usize = 2;
-/// The quorums of three bootstrap peers, which follow the members in [`State::records`].
+/// The quorums of the three bootstrap peers, as indexes into [`State::records`]. The members come
+/// first in that array.
 const QUORUMS: [[usize; 2]; 3] = [[2, 3], [2, 4], [3, 4]];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,8 +1,9 @@
 //! Node names as proof that a voter of an in-memory group has ended.
 //!
-//! One member, the observer, cannot tell a partition from a crash of the two other voters. It
-//! recovers the group automatically if both have successors. That is safe only if they cannot form
-//! a quorum any more.
+//! The model follows one member, called the observer, which has lost contact with the two other
+//! voters. It cannot tell whether they have crashed or are partitioned. It recovers the group
+//! automatically if both have *successors*, which are new processes with the same names. That is
+//! safe only if the two voters can never form a quorum again.
 
 use super::{Steps, breaks, gets_stuck, holds};
 use crate::search::{Model, Step};
@@ -42,9 +43,11 @@ enum Naming {
     None,
     /// A name is reused only after its holder has ended.
     Unique,
-    /// A second holder may start at any time, and the observer then hears from the first again.
+    /// A second process with the same name may start at any time, and the observer then hears from
+    /// the first process again.
     VisibleClones,
-    /// A second holder may start during a partition (R4).
+    /// A second process with the same name may start during a partition (condition R4 of the
+    /// `creation` model).
     HiddenClones,
     /// All processes have the same name.
     OneForAll,
@@ -55,7 +58,7 @@ struct Names {
     naming: Naming,
     /// A successor must have started after its predecessor was last heard.
     compares_times: bool,
-    /// A shared name is in the log before the configuration in which its holders vote.
+    /// Whether a shared name is logged before the configuration that makes its holders voters.
     records_early: bool,
 }
 

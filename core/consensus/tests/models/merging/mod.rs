@@ -2,10 +2,10 @@
 //!
 //! # Rules
 //!
-//! A generation *loses* to another if the other has all of its writes and more. If neither or both
-//! have all writes of the other, the epoch decides, then whether a generation is established, and
-//! then its age. The model uses the generation's number for its age. All generations are in memory.
-//! The `conflicts` model covers durable ones.
+//! Generation A *loses* to generation B if B has all of A's writes and more. If they have the same
+//! writes, or each has writes that the other lacks, three tie-breakers apply in order: the epoch,
+//! whether a generation is established, and its age. The model uses the generation's number for its
+//! age. All generations are in memory. The `conflicts` model covers durable ones.
 //!
 //! 1. A leader that learns of a winning generation appends `Sealed`. The entry has no effect unless
 //!    the leader's generation loses *at that position*.
@@ -13,20 +13,21 @@
 //! 3. If the other generation does not respond, or is sealed itself, the leader appends `Reopened`.
 //!    After that entry, the generation accepts commands again.
 //! 4. A member that knows of a committed seal switches generation. Before it leaves, it must fetch
-//!    the state of an unsealed member of any other generation. Its own generation, as of the seal,
-//!    must lose to that state. The member then becomes a learner of the other generation.
-//! 5. A member whose log has a `Reopened` after the seal stays, whether or not that entry is
-//!    committed. The exception is that so many voters have left under that seal, or an earlier one,
-//!    that the remaining voters are not a majority. The entry cannot have committed in that case,
-//!    so the member may leave.
+//!    the state of another generation from a member that is not sealed. That state must win against
+//!    the member's own generation as of the seal. The member then becomes a learner of the other
+//!    generation.
+//! 5. A member stays if its log has a `Reopened` after the seal, whether or not that entry is
+//!    committed. There is one exception. So many voters may have left under that seal or an earlier
+//!    one that the remaining voters are not a majority. The entry cannot have committed in that
+//!    case, so the member may leave.
 //! 6. Members that have switched notify the other members of the seal under which they left.
 //!
 //! # Scope of the model
 //!
 //! - A log contains only committed entries. Any minimal majority of the voters can commit an entry,
 //!   and the other members receive it later or never. Members learn of the commit later. An entry
-//!   that is lost with its leader is a step that does not happen. `Reopened` is accepted by one
-//!   voter at a time, because rule 5 concerns the members that have accepted it.
+//!   that is lost with its leader is treated as never appended. Only `Reopened` is accepted by one
+//!   voter at a time, because rule 5 depends on which members have accepted it.
 //! - Any step may be delayed indefinitely. This covers lost messages, slow nodes and partitions.
 //! - A leader may act on any summary that a generation has ever had. The model uses the newest
 //!   summary, because a seal that is valid for an older summary is also valid for the newest.
@@ -68,8 +69,8 @@ struct Bounds {
     promotions: u8,
     /// Generations that become established.
     establishments: u8,
-    /// Entries that are based on stale information: a seal into a generation that has since lost
-    /// its majority or been sealed, or a reopening although the other generation is reachable.
+    /// Entries that are based on stale information. Such an entry is either a seal whose target has
+    /// since lost its majority or been sealed, or a reopening although the target is reachable.
     stale_entries: u8,
     /// Generations that an operator recovers.
     recoveries: u8,
@@ -188,8 +189,8 @@ impl Model for Merging {
             return None;
         }
         let deaths = self.bounds.deaths - state.left.deaths;
-        // This invariant implies that one generation is open. The variants skip it, so that they
-        // show the consequence of violating it.
+        // This invariant implies that one generation is open. Variants that omit a rule skip the
+        // check, so that the search continues until it finds the actual harm.
         if self.rules == Rules::All && !is_sealed_upwards(state) {
             return Some(SEALED_UPWARDS);
         }
@@ -260,8 +261,9 @@ fn is_merged(state: &State) -> bool {
 }
 
 impl Merging {
-    /// Returns whether too many voters have failed. Each live member is either in the only open
-    /// generation, or in a generation that has lost its majority and that the member cannot leave.
+    /// Returns whether progress requires an operator, because too many voters have failed. In such
+    /// a state, each live member is either in the only open generation, or unable to leave a
+    /// generation that has lost its majority.
     fn waits_for_operator(&self, state: &State) -> bool {
         let with_majority = state.generations().filter(|&id| state.has_majority(id));
         state.left.deaths < self.bounds.deaths

@@ -16,8 +16,8 @@ const POINTS_MAX: usize = 12;
 /// The generation of a failed member.
 const NO_GENERATION: u8 = u8::MAX;
 
-/// Whether the generation has writes, whether it is established, and its number. Without
-/// recoveries, a generation loses to exactly those with a greater rank.
+/// The rank of a generation: whether it has writes, whether it is established, and its number.
+/// Without recoveries, a generation loses to another if and only if the other has a greater rank.
 pub(super) type Rank = (bool, bool, u8);
 
 /// The state of a generation at one position of its log.
@@ -228,7 +228,7 @@ impl State {
         self.rank(generation, self.log(generation).last)
     }
 
-    /// Returns how many commands of each generation a generation has at a log position.
+    /// Returns how many commands from each generation are included at the given log position.
     fn writes(&self, (generation, point): (u8, u8)) -> [u8; GENERATIONS] {
         let (log, mut writes) = (self.log(generation), [0; GENERATIONS]);
         writes[generation as usize] = log.at(point).commands;

@@ -61,7 +61,8 @@ impl Merging {
         }
     }
 
-    /// Adds a step that seals the generation into each generation to which it loses.
+    /// Adds one step for each generation that wins against this one. The step seals this generation
+    /// with the winner as its target.
     pub(super) fn seal(&self, state: &State, generation: u8, steps: &mut Steps) {
         let log = state.log(generation);
         if log.newest().sealed.is_some() {

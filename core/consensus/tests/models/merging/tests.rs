@@ -150,8 +150,8 @@ impl Model for WithoutCycle {
         self.0.steps(state, steps);
     }
 
-    /// Detects a recovered generation whose seal target is sealed into the recovered generation's
-    /// parent.
+    /// Detects a cycle in which a recovered generation is sealed with some target, and that target
+    /// is sealed with the recovered generation's parent as its target.
     fn broken_by(&self, state: &State) -> Option<&'static str> {
         let target = |id| state.log(id).newest().sealed;
         let mut generations = state.generations();

@@ -75,7 +75,8 @@ impl Hooks<List> for Trace {
             }
             Output::Event(event @ Event::Committed(_)) => (Detail::All, self.names.event(event)),
             Output::Event(event) => {
-                // Scripts are stricter than campaigns: a proved recovery always ends its parent.
+                // In a script, the parent of a proved recovery must never continue. Randomized
+                // campaigns are less strict about this.
                 if let Event::Recovered(recovery) = event
                     && recovery.is_proved
                 {

@@ -4,7 +4,8 @@ use std::cmp::Ordering;
 
 use smalti_base::time::Duration;
 
-/// An RTT must be lower by at least its own value divided by this number to justify a switch.
+/// Sets the relative margin for switching producers. The RTTs must differ by more than the lower
+/// RTT divided by this number.
 const RTT_MARGIN_DIVISOR: u32 = 4;
 /// The minimum RTT difference that justifies a switch. Smaller differences are jitter.
 const RTT_MARGIN_MIN: Duration = Duration::from_millis(2);

@@ -22,14 +22,16 @@
 //! producer that is lost or puts the consumer on its waiting list is replaced immediately.
 //!
 //! If the predicates no longer accept a producer, the consumer unsubscribes immediately. If the
-//! catalog no longer lists a producer, the producer is closing. A subscription to it, or a request
-//! that it may already have accepted, then continues until the producer ends it, and is not
-//! retried.
+//! catalog no longer lists a producer, the producer is closing, and may still have messages to
+//! deliver. The consumer therefore leaves its subscription or pending request open until the
+//! producer ends it, and does not retry afterwards.
 //!
-//! The consumer remembers its position in each producer's sequence. The next subscription resumes
-//! at that position, and messages that are no longer available are reported as missing, even if the
-//! producer has restarted. A producer that knows the position accepts the subscription in the same
-//! run. If it accepts in another run, the consumer reports that the history is lost.
+//! The consumer remembers its position in each producer's sequence, and the next subscription
+//! resumes there. Messages that are no longer available are reported as missing, even if the
+//! producer has restarted. A position belongs to one *run* of the producer, which lasts from its
+//! creation until it closes or crashes. A producer that still knows the position accepts the
+//! subscription in that run. If it accepts in another run, the consumer reports that the history is
+//! lost.
 
 mod cost;
 mod positions;
@@ -52,7 +54,7 @@ use smalti_discovery::EntryVersion;
 use super::history::Start;
 use super::{Backoff, ProducerInstance, ProducerPosition, StartAt, SubscriptionRefusal};
 
-/// The number of stored positions above which those of departed producers are evicted.
+/// The limit on stored positions. Above it, the positions of departed producers are evicted.
 const POSITIONS_MAX: usize = 4_096;
 /// The interval at which a consumer with a producer limit checks for better producers.
 pub const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
@@ -325,8 +327,7 @@ struct Producer {
     link: Option<ProducerLink>,
     failures: u32,
     cost: Cost,
-    /// A random tie-breaker, so that consumers do not all select the same of several equal
-    /// producers.
+    /// A random tie-breaker, which spreads consumers over producers of equal cost.
     tie_breaker: u64,
 }
 
@@ -368,7 +369,7 @@ pub struct ConsumerMachine {
     /// The position in each producer's sequence, including departed producers, which may return.
     /// The number orders the entries by recency.
     positions: BTreeMap<PeerId, (ProducerPosition, u64)>,
-    /// The requested run of each resuming attempt that the producer has not answered yet.
+    /// For each unanswered attempt to resume, the producer run that the attempt requested.
     resuming: BTreeMap<AttemptId, ProducerInstance>,
     /// The deadlines of all backoffs and of all subscriptions that are being left.
     deadlines: BTreeSet<(Instant, PeerId)>,
@@ -438,8 +439,8 @@ impl ConsumerMachine {
         })
     }
 
-    /// Returns the producers that the failure detector must watch. There are none unless another
-    /// producer could replace them, because watching an idle subscription costs traffic.
+    /// Returns the producers that the failure detector must watch. Watching an idle subscription
+    /// costs traffic, so the set is empty unless a spare producer could replace a failed one.
     #[must_use]
     pub fn watched(&self) -> BTreeSet<PeerId> {
         match self.producers.len() > self.max_producers() {
@@ -454,9 +455,10 @@ impl ConsumerMachine {
             return;
         };
         producer.listed = false;
-        // Safety: gossip and subscriptions use different connections, so the catalog update can
-        // overtake the producer's reply and the messages behind it. Only the subscription's own
-        // stream shows whether the producer accepted the request and what it sent.
+        // Safety: do not cancel an attempt that may still deliver messages. Gossip and
+        // subscriptions use different connections, so the catalog update can overtake the
+        // producer's reply and the messages that follow it. Only the subscription's own stream
+        // shows whether the producer accepted the request and what it sent.
         let may_deliver = if mutant!(self.config, PendingSubscriptionCancelled) {
             matches!(
                 producer.link,
@@ -540,8 +542,8 @@ impl ConsumerMachine {
         let Some(mut wanted) = wanted else {
             return;
         };
-        // A new subscription resumes at the end of the previous one, so that position must be known
-        // first.
+        // Skip producers whose previous subscription has not reported its final position yet,
+        // because the new subscription must resume at that position.
         let standby = self.standby.iter().copied();
         let mut standby: Vec<PeerId> = standby.filter(|peer| !self.is_leaving(peer)).collect();
         if standby.len() > wanted {
@@ -717,7 +719,8 @@ impl ConsumerMachine {
                 | ProducerLink::Waiting(attempt)
                 | ProducerLink::Incompatible { attempt, .. },
             ) => {
-                // The subscription may have started without this having been reported yet.
+                // Wait for the final position in any case, because the subscription may have
+                // started even though the worker has not reported that yet.
                 self.leaving.insert(attempt, peer);
                 self.outputs.push_back(Output::Unsubscribe(attempt));
             }
@@ -833,8 +836,8 @@ impl ConsumerMachine {
         let mut failed = true;
         match producer.link {
             Some(ProducerLink::Subscribed { since, .. }) => {
-                // Only a lasting subscription resets the backoff, in case a producer repeatedly
-                // accepts and disconnects.
+                // Reset the backoff only after a long-lived subscription. Otherwise a producer that
+                // repeatedly accepts and disconnects would be retried at the shortest delay.
                 if now.since(since) >= self.config.backoff.max() {
                     producer.failures = 0;
                 }
@@ -992,8 +995,8 @@ impl smalti_base::Machine for ConsumerMachine {
                 return;
             }
         }
-        // A closing producer may have been listed again, which can exceed the limit without a new
-        // subscription.
+        // The limit can be exceeded even without a new subscription, because a closing producer
+        // counts again if the catalog lists it again.
         self.leave_surplus(now);
         self.fill(now);
     }

@@ -253,8 +253,8 @@ impl Buffer {
         self.free.take().filter(|block| block.capacity() >= len)
     }
 
-    /// Evicts the segments that every follower has processed and that are durable or exceed the
-    /// limits.
+    /// Evicts the oldest segments while they are durable or exceed the limits. A segment is evicted
+    /// only after every follower has processed it.
     fn evict(&mut self, now: WallTime) {
         while let Some(front) = self.segments.front()
             && self.bytes - front.cost() >= self.retained_min

@@ -73,7 +73,8 @@ impl Cursor {
     }
 
     /// Records the result of [`Buffer::read`]: the number of messages and the next sequence number.
-    /// `buffer` must contain every message that the producer has sent, or a message after `next`.
+    /// If `buffer` has no more messages, the subscription counts as caught up. In that case,
+    /// `buffer` must be up to date with everything that the producer has sent.
     pub fn advance(&mut self, buffer: &Buffer, messages: u64, next: u64) -> CatchUp {
         self.next = buffer.base() + next;
         let has_more = buffer.has_more(next);

@@ -12,7 +12,8 @@ use super::record::{Content, MessageType, Record, Run, RunTable};
 use crate::streams::segment::{Header, without_messages};
 use crate::streams::{ProducerInstance, ProducerPosition, StartAt};
 
-/// A file is full at a quarter of the history's size limit, but within these bounds in bytes.
+/// The bounds in bytes of the size at which a file is full. Within these bounds, that size is a
+/// quarter of the history's size limit.
 const FILE_LEN_MIN: u64 = 64 << 10;
 const FILE_LEN_MAX: u64 = 16 << 20;
 /// A file is also full once it is older than the history's age limit divided by this number.

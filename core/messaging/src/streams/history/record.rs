@@ -11,13 +11,15 @@
 //! | 8 | Offset of the run's first message |
 //! | | Frame |
 //!
-//! The first checksum lets a reader find the next record after a corrupt length. It covers the
-//! position, so that a copy of a record inside a message is not mistaken for a record. Each record
-//! names its run, so that it can be read although earlier records are corrupt.
+//! The first checksum lets a reader find the next record after a corrupt length. The checksum also
+//! covers the record's position in the file, so that a copy of a record inside a message is not
+//! mistaken for a record. Each record names its run, so that it can be read even if earlier records
+//! are corrupt.
 //!
 //! Most frames are segments, exactly as consumers receive them. A frame without messages is a
-//! [`RunTable`] or a commit marker. Every file and every run starts with two copies of a table. A
-//! commit marker is written after each sync, so damage before a marker is not a torn write.
+//! [`RunTable`] or a commit marker. Every file and every run starts with two copies of a run table.
+//! A commit marker is written after each sync, so damage before a marker is corruption and not a
+//! torn write.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -33,7 +35,8 @@ use crate::streams::segment::{FRAME_LEN_MAX, HEADER_LEN, Header};
 const CHECKSUM_LEN: usize = 8;
 /// The length of the fields between the prefix and the frame.
 const FIELDS_LEN: usize = CHECKSUM_LEN + 32 + 8;
-/// The maximum offset of a record. No history reaches it, and sums of offsets cannot overflow.
+/// The maximum offset of a record. It is too high for any real history to reach, and low enough
+/// that sums of offsets cannot overflow.
 const OFFSET_MAX: u64 = 1 << 62;
 
 /// The type of a run's messages.

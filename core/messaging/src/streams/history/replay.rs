@@ -33,7 +33,7 @@ struct Filter {
     selects: Selects,
     /// The schema of the run, if it differs from the producer's current schema.
     writer: Option<Schema>,
-    /// The sequence number before which the consumer knows the outcome of every message.
+    /// All messages before this sequence number have been sent to the consumer or reported to it.
     reported: u64,
     /// The sequence number of the next message to evaluate.
     next: u64,

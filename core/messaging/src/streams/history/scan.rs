@@ -89,8 +89,8 @@ impl<'a> Scan<'a> {
         if record.content == Content::Segment {
             self.push_segment(record);
         }
-        // The rest of the file is a torn write, or consists of messages whose write failed and was
-        // repeated in the next file.
+        // Stop at the offset at which the next file starts. Anything after that in this file is a
+        // torn write, or a failed write that was repeated in the next file.
         match offsets.end >= self.until {
             true => ScanStep::Stop,
             false => ScanStep::Continue,

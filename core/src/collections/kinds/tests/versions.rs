@@ -520,7 +520,8 @@ fn undecodable_value_stops_only_the_affected_version() {
     let difference = "`Order.kind::Stop`: a variant there, unknown here";
     assert!(message.contains(difference), "{message}");
     assert_eq!(second.conflict(), None);
-    // The value is not visible there, and a snapshot has the same effect.
+    // `first` still shows the previous value. A member of the same version that restores a snapshot
+    // reports the same conflict.
     let seen: Orders<first::Order> = first.visible().into_collection();
     assert_eq!(seen.get(&1).map(|it| it.count), Some(1));
     let chunks = second.freeze().chunks(64);

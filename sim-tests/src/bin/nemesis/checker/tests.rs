@@ -78,7 +78,8 @@ fn acknowledged_value_missing_from_a_final_read_is_lost() {
 fn unwritten_value_is_detected() {
     assert_violation("never written: 1 values (99)", |events| {
         events[4].1 = Event::Read(1, vec![(10, 10), (20, 20), (99, 99)]);
-        // The value remains present, so that there is no other violation.
+        // The later read returns 99 too. Otherwise, the disappearance of 99 would be a second
+        // violation.
         events[14].1 = Event::Read(2, vec![(10, 11), (20, 21), (99, 99)]);
         events[15].1 = Event::Read(3, vec![(10, 11), (20, 21), (99, 99)]);
     });
@@ -98,8 +99,8 @@ fn strong_read_that_misses_an_acknowledged_write_is_stale() {
 #[test]
 fn strong_read_that_misses_a_previously_read_value_is_stale() {
     assert_violation("missed by a strong read", |events| {
-        // The first read returned 20 before its write was acknowledged, but this read does not
-        // return it.
+        // An earlier read has returned the value 20, whose write is not acknowledged yet. The read
+        // that is inserted here must therefore return 20 too, but does not.
         let again = [
             (2, Event::BeginsRead(4)),
             (2, Event::Read(4, vec![(10, 10)])),
@@ -112,7 +113,8 @@ fn strong_read_that_misses_a_previously_read_value_is_stale() {
 fn rejected_write_that_took_effect_is_detected() {
     assert_violation("the write was rejected: 1 values (21)", |events| {
         events[10].1 = Event::Refused(21, "timed out".to_owned());
-        // Without this write, the client would not have resumed writing.
+        // Add a successful write. Otherwise, the checker would also report that client 2 never
+        // resumed writing.
         events.splice(
             11..11,
             [(2, Event::Write(22)), (2, Event::Acknowledged(22))],

@@ -56,8 +56,8 @@ fn followers_serve_the_gap_instead_of_the_leader() {
     }
     assert!(world.peak_requests <= REQUESTS_MAX);
     assert_eq!(world.restored, []);
-    // No request was duplicated. There are 40 ranges, plus the remainders of those that exceed one
-    // response.
+    // No request was duplicated. The total may exceed the 40 ranges, because a range that does not
+    // fit in one response needs further requests.
     let all: usize = (2..=4)
         .map(|number| world.source(number).requests.len())
         .sum();
@@ -400,7 +400,8 @@ fn unsolicited_responses_are_ignored() {
         index: Index(1),
         payload: Payload::Blank,
     };
-    // The leader received no request, and the other source received a different one.
+    // All three responses are unsolicited. The leader (peer 1) received no request, peer 2 received
+    // a request for another index, and peer 9 is not a source.
     for (from, first) in [(1, 1), (2, 2), (9, 1)] {
         let fetched = Message::Fetched {
             first: Index(first),

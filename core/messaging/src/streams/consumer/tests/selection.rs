@@ -86,8 +86,8 @@ fn a_switch_requires_a_better_producer_in_two_consecutive_reviews() {
     };
     let both = [candidate(1), at_cost(2, 0)];
     listed(&mut machine, Instant::ZERO, &both);
-    // The second producer is better within the margin, or in only one review. Then it is better
-    // twice in a row.
+    // Each pair is a producer and its cost. Producer 2 does not replace producer 1 if its advantage
+    // is within the margin or lasts for only one review. It does after two clear wins in a row.
     for answer in [[(1, 100), (2, 90)], [(1, 100), (2, 50)], [(1, 60), (2, 50)]] {
         assert_eq!(review(&mut machine, &answer).1, []);
     }
