@@ -263,3 +263,25 @@ fn a_real_socket_fails_the_run_and_names_its_replacement() {
     let error = simulation.run().unwrap_err().to_string();
     assert!(error.contains("with `smalti_sim::net`"), "{error}");
 }
+
+#[test]
+fn a_client_reads_from_a_server_that_closes_immediately() {
+    for seed in 0..20 {
+        let simulation = Simulation::new(seed)
+            .service("server", |_network| async {
+                let listener = TcpListener::bind("0.0.0.0:80").await?;
+                loop {
+                    listener.accept().await?.0.write_all(b"hello").await?;
+                }
+            })
+            .client("user", || async {
+                sleep(Duration::from_secs(1)).await;
+                let mut greeting = String::new();
+                let mut stream = TcpStream::connect("server:80").await?;
+                stream.read_to_string(&mut greeting).await?;
+                assert_eq!(greeting, "hello");
+                Ok(())
+            });
+        simulation.run().unwrap();
+    }
+}

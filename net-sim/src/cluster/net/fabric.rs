@@ -202,10 +202,16 @@ impl Fabric {
             && segment.due <= now
             && let Some(arrival) = segment.arrival.take()
         {
-            if self.deliver(state, arrival) {
-                segments.pop_front();
-            } else {
+            let is_syn = matches!(&arrival.packet.payload, Transport::Tcp(tcp) if tcp.flags.syn);
+            if !self.deliver(state, arrival) {
                 segment.schedule_retransmission(now);
+                continue;
+            }
+            segments.pop_front();
+            if is_syn {
+                // Let `connect` return first. The stack reports a refused connection if the
+                // server's FIN arrives in the same step as its SYN-ACK.
+                break;
             }
         }
     }

@@ -51,9 +51,6 @@
 //! A socket must stay on the host that created it. Hosts have one IPv4 address and loopback.
 //! Packets leave and arrive between the steps of the simulation, which adds up to 20 ms to their
 //! latency. Application ports are separate from the port of the host's Smalti node.
-//!
-//! If a server closes a connection without waiting for data from the client, the close can arrive
-//! before [`TcpStream::connect`] has returned. The call then fails with `ConnectionRefused`.
 
 mod fabric;
 #[cfg(any(feature = "axum", feature = "hyper"))]
