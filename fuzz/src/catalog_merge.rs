@@ -226,7 +226,7 @@ impl CatalogCluster {
         self.synchronise(0, 1);
         self.check();
         // A node may have received an entry under its own id that has higher precedence than its
-        // current entry. Wait long enough for the node to publish an entry that supersedes it.
+        // current entry. Wait long enough for the node to publish an entry that replaces it.
         self.advance(nodes::RAISE_TIME_MAX);
         self.check();
         self.nodes

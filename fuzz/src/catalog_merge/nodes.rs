@@ -19,7 +19,7 @@ use super::pool::{PURGE_AFTER, WALL};
 
 /// The name of the network that all nodes join.
 pub(super) const NETWORK: &str = "fuzz";
-/// The time that a node may take to supersede an entry that it has received under its own id, if
+/// The time that a node may take to replace an entry that it has received under its own id, if
 /// that entry has higher precedence than its current one.
 pub(super) const RAISE_TIME_MAX: Duration = Duration::from_secs(60);
 
