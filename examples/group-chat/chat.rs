@@ -41,7 +41,8 @@ impl Chat {
         user: User,
     ) -> Result<Self, Box<dyn Error + Send + Sync>> {
         let id = |kind: &str| StoreId::from(format!("group chat {kind} of {room}").as_str());
-        // Participants may be killed and never return, so the others must not wait for a quorum.
+        // Recover automatically if the quorum is lost, because participants that were killed may
+        // never return.
         let config = CollectionConfig::default().with_recover_after(Duration::from_secs(2));
         let leases = LeaseConfig::default().with_collection_config(config.clone());
         let users = Leases::open_with_config(network, id("users"), leases).await?;
@@ -77,7 +78,8 @@ impl Chat {
         self.users.iter().map(|(_, user)| user).collect()
     }
 
-    /// Waits until a message arrives or a user joins or leaves, counting from this call.
+    /// Waits until a message arrives or a user joins or leaves. The future observes all changes
+    /// after this call, even before it is first polled.
     pub(crate) fn changed(&self) -> impl Future<Output = Result<(), Stopped>> + use<> {
         let (messages, users) = (self.messages.when().updated(), self.users.updated());
         async {

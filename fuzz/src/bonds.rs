@@ -1,5 +1,5 @@
-//! Fuzzes the bonds of two nodes that join and leave groups, respond as departed members, lose
-//! their links, and receive forged frames.
+//! Fuzzes the bonds (the per-group sessions) between two nodes. The nodes join and leave groups,
+//! respond as departed members, lose their links, and receive forged frames.
 //!
 //! The input is a script. The invariants of both state machines must hold after each action. Each
 //! node must report events in order: bonded, then messages in the order in which they were sent,

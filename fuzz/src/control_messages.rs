@@ -106,8 +106,8 @@ fn call(message: &[u8]) {
     }
 }
 
-/// Drives the path table of a node that relays and is relayed. A second table acts as the peer, so
-/// that the script can obtain probes with a valid proof.
+/// Drives the path table of a node that is both a relay and the end of a relayed path. A second
+/// table acts as the peer, so that the script can obtain probes with a valid proof.
 fn relay_packets(mut script: Script<'_>) {
     let address = |script: &mut Script<'_>| SocketAddr::from(([10, 0, 0, script.byte() % 4], 7));
     let (mut tables, mut now) = ([PathTable::default(), PathTable::default()], Instant::ZERO);
@@ -173,7 +173,8 @@ fn relay_packets(mut script: Script<'_>) {
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let mut seeds = Vec::new();
-    // The variants are found by decoding, so that the seeds follow changes of the private enums.
+    // Find the variants by decoding instead of listing them, so that the seeds stay complete when
+    // the private message enums change.
     for (choice, (name, transcode, _)) in (0..).zip(MESSAGES) {
         for (variant, filler) in (0..16).flat_map(|variant| [(variant, 0), (variant, 1)]) {
             let padded = |len| [vec![variant], vec![filler; len]].concat();

@@ -49,7 +49,7 @@ struct Line {
     is_open: bool,
 }
 
-/// A recursive type with no other contents, like the two types below.
+/// A type that contains nothing but itself. `Chain` and `Tree` likewise contain no other data.
 #[derive(Debug, Serialize, Deserialize)]
 struct Endless(Box<Endless>);
 
@@ -96,7 +96,8 @@ pub fn run(input: &[u8]) {
 fn read<T: Debug + Serialize + DeserializeOwned + 'static>(schema: &Schema, data: &[u8]) {
     let own = Schema::of::<T>();
     let plain = decode_bounded::<T>(data);
-    // If one decoder is just within its limits, the other may exceed them.
+    // Skip the comparison if the value exceeds the limits of `decode_bounded`. Near the limits, one
+    // decoder may accept a value that the other rejects.
     if plain.as_ref().err() != Some(&DecodeError::Unbounded) {
         let (plain, read) = (plain.ok(), decode_as::<T>(data, own).ok());
         // The comparison uses strings, because NaN is not equal to itself.

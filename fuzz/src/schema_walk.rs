@@ -85,7 +85,8 @@ fn assert_printable(text: &str) {
     assert_eq!(text, escape(text));
 }
 
-/// Returns the seeds of [`schema_read`], each with the schema of the next seed, and deep schemas.
+/// Returns deeply nested schemas, and the seeds of [`schema_read`]. Each of those seeds gets the
+/// schema of the next seed as its second schema.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     fn split(input: &[u8]) -> (&[u8], &[u8]) {

@@ -43,7 +43,9 @@ static INTACT: LazyLock<[Vec<u8>; 2]> = LazyLock::new(|| {
 /// Runs the target on one input.
 ///
 /// # Panics
-/// Panics if a reader returns data that was not written, or loses more than it must.
+/// Panics if a history returns a message that was not written, or loses more than the two messages
+/// of one segment after one byte is corrupted. Also panics if a backup changes when it is encoded
+/// and decoded again.
 pub fn run(input: &[u8]) {
     let select: Body = |input| {
         let mut script = Script::new(input);

@@ -47,8 +47,8 @@ pub fn run(input: &[u8]) {
         return;
     };
     assert!(!is_accepted || token.is_signed_by(&key().verifying_key()));
-    // Ed25519 signatures and unpadded base64url are canonical, so any other input is a different
-    // token.
+    // The key has signed only one token. Ed25519 signatures and unpadded base64url are canonical,
+    // so that token has one encoding, and any other accepted input is a forgery.
     assert!(
         !is_accepted || input.trim_ascii() == valid_token(),
         "a forged token is accepted"

@@ -8,15 +8,16 @@ use smalti_fuzz::{
     wire_decode,
 };
 
-/// The number of random inputs, and of mutated seeds, for decoders, which take microseconds.
+/// The number of iterations for decoder targets, which take microseconds per input. Each iteration
+/// runs one random input and one mutated seed.
 const DECODED: usize = 5_000;
-/// The number of inputs of each kind for schemas, some of which are slow to process.
+/// The number of iterations for schema targets, which are slow on some inputs.
 const READ: usize = 2_000;
-/// The number of inputs of each kind for scripts, which take milliseconds.
+/// The number of iterations for script targets, which take milliseconds per input.
 const SCRIPTS: usize = 200;
-/// The number of inputs of each kind for store files, which take tens of milliseconds.
+/// The number of iterations for store files, which take tens of milliseconds per input.
 const FILES: usize = 100;
-/// The number of inputs of each kind for groups, which take milliseconds.
+/// The number of iterations for the `raft` and `schema_walk` targets.
 const GROUPS: usize = 300;
 /// The maximum length of a random input.
 const LEN_MAX: usize = 256;

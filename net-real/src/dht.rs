@@ -52,7 +52,8 @@ const READ_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const STARTUP_PERIOD: Duration = Duration::from_secs(60);
 
 /// The time within which two nodes that start together discover each other. A node publishes its
-/// listing within about 3 s. Its peer starts a read every 4 s, and each read takes about 2 s.
+/// listing within about 3 s. Its peer starts a read every 4 s, because each read takes about 2 s
+/// and is followed by a pause of 2 s.
 const DISCOVERY_DELAY: Duration = Duration::from_secs(8);
 
 /// A node's record in a slot.

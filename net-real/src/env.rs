@@ -264,8 +264,8 @@ pub fn read_secret_file(path: &str) -> Result<String, String> {
     if secret.trim().is_empty() {
         return Err(invalid("is empty"));
     }
-    // A file with several lines may be the whole output of `smalti id`. Accepting it would hash
-    // that output to a different key than the one that it contains.
+    // Reject a file with several lines, which may be the whole output of `smalti id`. Hashing that
+    // output would produce a different key from the key that it contains.
     if secret.contains('\n') {
         return Err(invalid("has more than one line"));
     }

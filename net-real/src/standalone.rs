@@ -20,9 +20,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 /// A second signal completes the future immediately. The future also completes if the node is shut
 /// down by other means.
 ///
-/// The signal handlers are installed by this call, before the future is polled. Call it before you
-/// announce that the node is running. An earlier signal would kill the process, and the other nodes
-/// would list it until their failure detection times out.
+/// This call installs the signal handlers immediately, before the future is polled. Call it before
+/// you announce that the node is running. A signal that arrives before the call kills the process,
+/// and the other nodes then list the node until their failure detection times out.
 ///
 /// # Errors
 /// Fails if the signal handlers cannot be installed. The node is not shut down in that case.

@@ -154,8 +154,8 @@ fn group(how: &str, configure: Configure) {
     measure(&format!("5 hosts with a map{how}"), &configure(simulation));
 }
 
-/// Benchmarks one write to a durable map on three nodes after 10,000 earlier writes, both from
-/// scratch and from a warm start.
+/// Benchmarks one write to a durable three-node map that has already received 10,000 writes. The
+/// benchmark runs once from scratch and once from a warm start.
 fn warm_start() {
     const ID: StoreId = unique_id!("durable map of the benchmark");
     let writing = |simulation: Simulation, keys: Range<u32>| {
@@ -176,7 +176,8 @@ fn warm_start() {
                     while map.len() < keys.end as usize {
                         smalti_sim::sleep(Duration::from_millis(100)).await;
                     }
-                    // The other nodes may still need this writer.
+                    // Keep this node running, because the other nodes may still need it as a member
+                    // of the map.
                     smalti_sim::sleep(Duration::from_secs(1)).await;
                     Ok(())
                 }

@@ -1,8 +1,7 @@
 //! Histories of client operations, which are checked after a run.
 //!
-//! A [`History`] records the client, the call time and the outcome of each operation. The outcome
-//! is unknown if the reply was lost, the client timed out or the run ended. A history records such
-//! an outcome as unknown and never guesses it.
+//! A [`History`] records the client, the call time and the outcome of each operation. If the reply
+//! was lost, the client timed out or the run ended first, the outcome is recorded as unknown.
 //!
 //! # Examples
 //! ```
@@ -121,7 +120,7 @@ impl<Op, Output> Operation<Op, Output> {
         }
     }
 
-    /// Returns a key that sorts operations by their return.
+    /// Returns a key that sorts operations in the order in which they returned.
     pub(crate) fn return_order(&self) -> Option<(SimTime, u64)> {
         match &self.end {
             Completion::Returned(_, moment) => Some((moment.time, moment.count)),
@@ -129,7 +128,7 @@ impl<Op, Output> Operation<Op, Output> {
         }
     }
 
-    /// Returns a key that sorts operations by their call.
+    /// Returns a key that sorts operations in the order in which they were called.
     pub(crate) const fn call_order(&self) -> (SimTime, u64) {
         (self.called.time, self.called.count)
     }

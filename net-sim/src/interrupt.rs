@@ -47,7 +47,7 @@ impl SeedResults {
 
     /// Returns a hint on how to run the remaining seeds, or an empty string if none remain.
     ///
-    /// `option` is the command-line prefix that precedes the range.
+    /// `option` is the text that precedes the range of seeds on the command line.
     pub(crate) fn resume_hint(&self, option: &str) -> String {
         match self.remaining.is_empty() {
             true => String::new(),
@@ -71,7 +71,7 @@ impl fmt::Display for SeedResults {
 
 type MessageFn = dyn Fn() -> String + Send + Sync;
 
-/// The message of each test or campaign that is running in this process.
+/// The message to print on an interrupt, for each test or campaign that is running in this process.
 static MESSAGES: Mutex<Vec<Weak<MessageFn>>> = Mutex::new(Vec::new());
 
 /// A guard that prints a message if the process is interrupted while the guard exists.
@@ -104,8 +104,8 @@ impl InterruptMessage {
     }
 }
 
-/// Starts the thread that waits for signals. The thread does not wait for runs, because a run may
-/// never end.
+/// Starts the thread that waits for signals. On a signal, the thread terminates the process without
+/// waiting for the runs in progress, because a run may never end.
 #[cfg(unix)]
 fn listen() -> std::io::Result<()> {
     use signal_hook::consts::{SIGINT, SIGTERM};

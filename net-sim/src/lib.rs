@@ -57,8 +57,9 @@
 //!
 //! # Architecture
 //!
-//! 1. A [`Simulation`] runs its hosts in turn, and applies faults and the script between the steps
-//!    (`cluster/running.rs`). Each host has its own executor (`cluster/executors/`).
+//! 1. A [`Simulation`] advances in steps. In each step, it runs its hosts in turn. Between steps,
+//!    it injects faults and polls the test's script (`cluster/running.rs`). Each host has its own
+//!    executor (`cluster/executors/`).
 //! 2. The runtime of a host implements Smalti's runtime traits (`cluster/runtime.rs`). Every call
 //!    is fenced, so it has no effect once the host has crashed (`cluster/state.rs`).
 //! 3. The transport (`cluster/transport/`) drives a [`link::Endpoint`] over a socket

@@ -1,4 +1,5 @@
-//! Reduced runs, and the shrinking of a failed simulation to a minimal reduced run.
+//! Shrinks a failed simulation to the smallest subset of its faults, hosts and operations that
+//! still fails.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -55,7 +56,7 @@ pub(crate) fn shrink_simulation(
     is_over: impl Fn() -> bool,
 ) -> Reduced {
     // Do not remove hosts from a run that timed out. An application would wait forever for the
-    // missing host, which is a different failure.
+    // missing host, and that timeout would be mistaken for the original failure.
     let hosts = match error.cause {
         Cause::Timeout { .. } => 0,
         _ => error.report.hosts.len(),

@@ -116,7 +116,7 @@ pub(crate) fn log_uniform(rng: &mut impl Rng, range: RangeInclusive<u64>) -> u64
     low + below(rng, high.saturating_sub(low) + 1)
 }
 
-/// Returns an approximately exponentially distributed number of nanoseconds.
+/// Returns a random number of nanoseconds from an approximately exponential distribution.
 ///
 /// The probability halves with each half-life and is uniform within a half-life. The mean is 1.5
 /// half-lives.

@@ -14,8 +14,9 @@ const STACK_BYTES: usize = 8 * 1024 * 1024;
 /// Calls `run` for each seed on `jobs` threads, or on one thread per core if `jobs` is `None`.
 ///
 /// Each result is passed to `finished` on the calling thread, in the order of completion. A thread
-/// takes a seed only when it is ready to run the seed, so the iterator can end the loop early. Runs
-/// that have started are still completed and reported.
+/// takes the next seed from the iterator only when it is ready to run that seed. The iterator can
+/// therefore stop the loop early by returning `None`. Runs that have already started are still
+/// completed and reported.
 ///
 /// # Errors
 /// Returns the first error of `finished`, and discards the remaining results.
@@ -52,9 +53,9 @@ pub(crate) fn run_seeds<R: Send, E>(
 #[derive(Default)]
 pub(crate) struct Totals {
     pub(crate) coverage: Coverage,
-    /// The number of injected faults whose effect is known, excluding repairs.
+    /// The number of injected faults whose effects were counted. Repairs are excluded.
     pub(crate) faults: u64,
-    /// The number of these faults that had no effect.
+    /// The number of faults in `faults` that had no effect.
     pub(crate) idle_faults: u64,
 }
 

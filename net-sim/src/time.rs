@@ -96,7 +96,8 @@ pub(crate) fn whole_millis(duration: Duration) -> Duration {
     duration - Duration::from_nanos(u64::from(duration.subsec_nanos()) % 1_000_000)
 }
 
-/// The wall-clock time at the start of a run, before any offset of a node: 14 November 2023.
+/// The wall-clock time at the start of a run, which is on 14 November 2023. The clock of a node may
+/// be offset from it.
 pub const EPOCH: WallTime = WallTime::from_micros(1_700_000_000_000_000);
 
 /// The maximum clock drift in either direction, in parts per million. A clock runs at 0.5 to 1.5
@@ -105,11 +106,12 @@ pub const DRIFT_PPM_MAX: i32 = 500_000;
 
 /// The monotonic clock and the wall clock of a node.
 ///
-/// Both clocks count the same oscillator, which may run fast or slow. The monotonic clock starts at
-/// zero when the node starts. The wall clock starts at [`EPOCH`] and can also [jump](Self::jump).
+/// Both clocks are driven by the same oscillator, which may run fast or slow. The monotonic clock
+/// starts at zero when the node starts. The wall clock starts at [`EPOCH`] and can also
+/// [jump](Self::jump).
 #[derive(Clone, Debug)]
 pub struct NodeClock {
-    /// The time of the last change of rate. `counted` is the oscillator count at that time.
+    /// The time at which the drift last changed. `counted` is the oscillator count at that time.
     changed: SimTime,
     counted: u64,
     drift_ppm: i32,

@@ -1,9 +1,10 @@
 //! The trace of a run, which hashes all events into one number.
 //!
 //! The time, node, kind and payload digest of each event are mixed into a rolling 64-bit hash. Two
-//! runs of a seed have equal hashes in debug and release builds and in any process. If two hashes
-//! differ, the checkpoints narrow the difference down to [`CHECKPOINT_EVERY`] events, and another
-//! run with [`Trace::record_lines`] shows those events as text.
+//! runs of a seed have equal hashes in debug and release builds and in any process. The trace also
+//! saves the hash as a checkpoint every [`CHECKPOINT_EVERY`] events. If two runs differ, their
+//! checkpoints locate the range of events that contains the first difference. Another run with
+//! [`Trace::record_lines`] can then show those events as text.
 //!
 //! The hash detects accidental differences. It is not cryptographic.
 //!
@@ -196,7 +197,7 @@ impl Hasher for TraceHasher {
         }
         let mut last = [0; 8];
         last[..rest.len()].copy_from_slice(rest);
-        // The length distinguishes a short remainder from one that ends in zeros.
+        // Mix in the length of the remainder, so that trailing zero bytes change the hash.
         self.0 = mix(
             self.0,
             u64::from_le_bytes(last) ^ ((bytes.len() as u64) << 56),

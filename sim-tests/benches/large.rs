@@ -25,7 +25,7 @@ use self::process::resident;
 
 /// The number of nodes per stream. One node produces, and the others consume.
 const STREAM: usize = 10;
-/// Out of every `GROUP_EVERY` nodes, [`MEMBERS`] share a map.
+/// The number of nodes per group. In each block of this many nodes, [`MEMBERS`] nodes share a map.
 const GROUP_EVERY: usize = 20;
 const MEMBERS: usize = 5;
 /// The interval between the messages of a stream, and between the writes to a map.
@@ -45,7 +45,7 @@ struct Milestones {
 }
 
 fn main() {
-    // Cargo adds `--bench`.
+    // Ignore the `--bench` argument that Cargo adds.
     let arguments = std::env::args().skip(1).filter(|it| it != "--bench");
     let size = |text: String| {
         text.parse()

@@ -153,7 +153,7 @@ fn commits(in_flight: u64, seconds: f64) {
             }
             group.turn();
         }
-        // Follow real time, so that the measurement includes heartbeats.
+        // Advance the members' clock in real time, so that the measurement includes heartbeats.
         elapsed = begun.elapsed().as_secs_f64();
         group.now = Instant::ZERO + Duration::from_secs(60) + begun.elapsed();
         group.tick();
@@ -210,8 +210,8 @@ fn main() {
     );
     println!("in flight      memory");
     for in_flight in ["1", "1024"] {
-        // Measure in a new process. In this process, the allocator would reuse freed memory, which
-        // the measurement would miss.
+        // Measure in a new process. In this process, the allocator would reuse memory that was
+        // freed earlier, so the resident size would not grow with the log.
         let program = std::env::current_exe().expect("failed to locate this binary");
         let child = std::process::Command::new(program)
             .arg(in_flight)

@@ -25,9 +25,9 @@ enum CampaignCommand {
     Campaign(campaign::Command),
     /// Check that the scenarios detect deliberate bugs
     ///
-    /// Disables the protocol's safety rules one at a time. For each rule, prints how many starting
-    /// seeds led to a detection and how many seeds that required. Then runs the same seeds with all
-    /// rules enabled.
+    /// Disables the protocol's safety rules one at a time. For each rule, searches for a failing
+    /// run from several starting seeds, and prints how many searches succeeded and how many seeds
+    /// they needed. Then runs the same seeds with all rules enabled.
     Mutants(Mutants),
 }
 

@@ -63,7 +63,8 @@ impl Process {
     ///
     /// Fails if the process has exited.
     pub fn signal(&self, name: &str) -> io::Result<()> {
-        // `kill` is a shell builtin. The id cannot be reused until this process has been reaped.
+        // Use a shell, because `kill` is a shell builtin. The signal cannot reach an unrelated
+        // process, because the child's id is not reused until the child has been reaped.
         let kill = format!("kill -{name} {}", self.child.id());
         let status = Command::new("sh").args(["-c", &kill]).status()?;
         if !status.success() {

@@ -39,8 +39,8 @@ fn check_both_transports(simulation: impl Fn(u64) -> Simulation + Sync) {
     check(1, |seed| simulation(seed).over_quic());
 }
 
-/// Returns a simulation with a host named `relay`, and with one host for each of `nats` that
-/// exchanges heartbeats with the others.
+/// Returns a simulation with a host named `relay` and one further host for each element of `nats`.
+/// These further hosts exchange heartbeats.
 fn heartbeat_simulation(seed: u64, nats: &[Option<Nat>], delivered: &Delivered) -> Simulation {
     let simulation = Simulation::new(seed).duration(Duration::from_secs(120));
     let mut simulation = simulation.service_with(

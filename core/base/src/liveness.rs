@@ -2,10 +2,11 @@
 //!
 //! The detector samples the packet counters of the connections to each watched peer twice per
 //! heartbeat interval. Any received packet counts as a heartbeat. A peer is *suspected* after 2.5
-//! intervals without a packet. If the link has had gaps of more than one interval in the last one
-//! to two minutes, the threshold rises to 2.5 times the longest gap, up to 10 intervals. The margin
-//! trades detection time for false alarms (Chen, Toueg and Aguilera, *On the Quality of Service of
-//! Failure Detectors*, 2002).
+//! intervals without a packet. The threshold adapts to the link's *gaps*, which are periods without
+//! a packet. If a gap in the last one to two minutes exceeded one interval, the threshold rises to
+//! 2.5 times the longest gap, up to 10 intervals. A higher threshold causes fewer false alarms but
+//! delays detection (Chen, Toueg and Aguilera, *On the Quality of Service of Failure Detectors*,
+//! 2002).
 //!
 //! The detector counts samples instead of measuring time, so a node that was paused itself does not
 //! suspect its peers. A suspicion is only a hint: no safety property may depend on it.
@@ -18,18 +19,21 @@ use crate::id::{Incarnation, PeerId};
 use crate::mutant;
 use crate::time::{Duration, Instant};
 
-/// The number of empty samples after which a peer without heartbeats is probed.
+/// The number of consecutive samples without a packet after which a peer is probed. Peers that send
+/// heartbeats are not probed.
 const PROBE_AFTER: u32 = 2;
-/// The number of empty samples that is always considered normal.
+/// The number of consecutive samples without a packet that is normal on any link.
 const GAP_MIN: u32 = 2;
-/// The longest gap that is recorded. A longer gap is an outage, which does not reflect the quality
-/// of the link.
+/// The longest gap between packets that is recorded, in samples. A longer gap is an outage, which
+/// does not reflect the quality of the link.
 const GAP_MAX: u32 = 40;
-/// The maximum number of empty samples before a suspicion.
+/// The upper limit of the number of consecutive samples without a packet after which a peer is
+/// suspected.
 const THRESHOLD_MAX: u32 = 20;
 /// The minimum time for which the longest gap is remembered.
 const GAP_MEMORY: Duration = Duration::from_secs(60);
-/// The time for which a suspicion and the gaps are retained after the last watch has ended.
+/// How long the detector retains a peer's gaps and suspicion after it has stopped watching the
+/// peer.
 const RETENTION: Duration = Duration::from_secs(30);
 
 /// The source of traffic from a watched peer.
@@ -71,7 +75,8 @@ impl WatchedPeer {
 
     /// Returns whether a packet has arrived since the previous sample.
     fn record(&mut self, now: Instant, received: u64) -> bool {
-        // The counter decreases if a connection closes.
+        // A lower counter also means that nothing has arrived. The counter decreases if a
+        // connection closes.
         if std::mem::replace(&mut self.received, received) >= received {
             return false;
         }
@@ -149,8 +154,9 @@ impl Detector {
         self.suspects.remove(&peer);
         if let Some(state) = self.peers.get_mut(&peer) {
             state.gap = 0;
-            // Forget the gaps of a restarted peer. Its downtime would otherwise raise the threshold
-            // and delay the detection of the next crash.
+            // Forget the packet gaps of a restarted peer. Its downtime would otherwise count as a
+            // gap, which would raise the suspicion threshold and delay the detection of the next
+            // crash.
             if state.incarnation.replace(incarnation) != Some(incarnation) {
                 state.longest = [0, 0];
             }

@@ -14,9 +14,9 @@ use crate::time::Instant;
 /// 3. Get the next deadline from [`poll_timeout`](Self::poll_timeout), and wait for that deadline
 ///    or an input.
 ///
-/// The driver must not pass an input while it drains the outputs, but the node may crash between
-/// any two outputs. If a write must be durable before a message is sent, the state machine must
-/// therefore emit the write and withhold the message until the write is acknowledged.
+/// The driver must not pass an input while it drains the outputs. The node may crash between any
+/// two outputs. If a write must be durable before a message is sent, the state machine must emit
+/// the write and withhold the message until the write is acknowledged.
 ///
 /// # Examples
 /// ```

@@ -105,11 +105,11 @@ impl CommandCaller {
         }
     }
 
-    /// Returns whether a condition holds or depends on a pending comparison.
+    /// Returns `true` if the condition holds, or if its result depends on a pending comparison.
     ///
     /// A pending comparison counts as a match, so that the batch continues and the caller receives
-    /// all pending comparisons in one round trip. This applies until their total size reaches
-    /// `RESULTS_LEN_MAX` bytes.
+    /// all pending comparisons in one round trip. Once the pending comparisons exceed
+    /// `RESULTS_LEN_MAX` bytes in total, further ones count as mismatches.
     pub(super) fn may_hold(
         &mut self,
         expected: Option<&ExpectedValue>,

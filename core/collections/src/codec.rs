@@ -144,8 +144,8 @@ pub struct Decoder<'a> {
     pub(super) schemas: &'a Schemas,
     /// The schema of all values, or `None` if each value is prefixed with its schema number.
     pub(super) writer: Option<&'a Arc<ValueSchema>>,
-    /// Whether elements are only skipped, using their schemas instead of the local types. All
-    /// members reach the same result in this mode.
+    /// Whether elements are skipped instead of decoded. Skipping uses the elements' schemas and not
+    /// the local types, so all members reach the same result.
     pub(super) is_skipping: bool,
     /// Whether a value that the local type cannot decode is retained as bytes instead of failing.
     pub(super) is_lenient: bool,

@@ -91,8 +91,8 @@ pub enum Outcome {
     OutOfBounds(OutOfBounds),
     /// The collection has different key types. Nothing was applied.
     KeyTypeMismatch,
-    /// The collection lacks a schema that the command names, or has one that the writer does not
-    /// know. Nothing was applied.
+    /// Either the collection lacks a schema that the command names, or it has a schema that the
+    /// writer does not know. Nothing was applied.
     UnknownSchema,
     /// The collection has the maximum number of schemas, and all are in use. Nothing was applied.
     TooManySchemas,

@@ -8,8 +8,8 @@ use smalti_consensus::Index;
 /// The maximum number of retained changes.
 const CHANGES_MAX: usize = 16_384;
 
-/// The maximum size of the retained changes, in bytes. Each command counts for its own size or the
-/// encoded size of its changes, whichever is larger.
+/// The maximum size of the retained changes, in bytes. The changes of one command are charged at
+/// their encoded size or at the size of the command, whichever is larger.
 const BYTES_MAX: usize = 16 << 20;
 
 /// The changes that one command made.
@@ -102,7 +102,8 @@ impl<T> History<T> {
         if collector.has_overflowed {
             self.skip(Some(index));
         } else {
-            // The accounted size must not be lower than the retained size.
+            // Charge the larger of the two sizes, so that the history never retains more memory
+            // than it accounts for.
             self.push(index, bytes.max(collector.bytes), collector.changes);
         }
     }

@@ -23,17 +23,17 @@ const COMMAND_OVERHEAD: usize = 128;
 
 /// One member's replica of a collection.
 ///
-/// The first applied command fixes the types of keys and priorities. All members reject later
-/// commands with different key types, because the decision depends only on the log. Values may be
-/// written with several types.
+/// The first applied command fixes the types of keys and priorities. A later command with different
+/// key types is rejected. This decision depends only on the log, so all members agree on it. Values
+/// may be written with several types.
 ///
 /// A member with different key types records a [conflict](Self::conflict) and must stop, because
 /// its contents differ from those of the other members.
 ///
 /// A value that the local type cannot decode is not a conflict yet, because a later entry of the
-/// log may replace it. The state machine stores the bytes and applies commands exactly like every
-/// other member. It [hides](Self::is_hidden) the contents from the application until this node has
-/// caught up and [validates](Self::validate) them.
+/// log may replace it. The state machine stores the value's bytes and applies commands exactly like
+/// every other member. It [hides](Self::is_hidden) the contents from the application until this
+/// node has caught up. The node then [validates](Self::validate) the contents.
 pub struct CollectionMachine {
     contents: Box<dyn Contents>,
     /// Creates empty contents.
@@ -257,7 +257,7 @@ impl CollectionMachine {
         };
         let mut backup = LeaseTable::new(table.element_types());
         let (schemas, None) = snapshot::read(chunks, &mut backup, &self.types, true)? else {
-            // Records the conflict of the key types.
+            // The backup has different key types. `restore` records this conflict.
             return self.restore(chunks);
         };
         table.restore_backup(&backup);

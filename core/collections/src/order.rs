@@ -8,10 +8,10 @@
 //!
 //! The reference key is the lowest stored key, or the first key of the batch if the collection is
 //! empty. It is identical on all members, so they all reach the same result. Applying an operation
-//! also compares its key with other stored keys. Those depend on the shape of the tree, which
-//! differs between a member that applied all commands and a member that restored a snapshot. If
-//! such a comparison panics, the members cannot agree on an outcome, so the member stops as it does
-//! after any other panic.
+//! then compares its key with further stored keys. Which keys these are depends on the shape of the
+//! tree, and the shape differs between a member that applied all commands and a member that
+//! restored a snapshot. If such a comparison panics, the members cannot agree on an outcome, so the
+//! member stops as it does after any other panic.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -34,8 +34,8 @@ pub struct Schemas {
     keys: Option<KeySchemas>,
     /// The value schemas, in order of registration.
     values: Vec<Arc<ValueSchema>>,
-    /// The most recently evicted schemas. Replies that are still in flight may contain removed
-    /// values that use them.
+    /// The most recently evicted schemas. They are retained because a reply that is still in flight
+    /// may contain a removed value that uses one of them.
     evicted: Vec<Arc<ValueSchema>>,
 }
 

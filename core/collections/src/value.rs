@@ -1,8 +1,10 @@
 //! Values together with their writer's schema.
 //!
-//! A collection stores each value as the bytes that its writer encoded and their schema, so the
-//! state is identical on members of all builds. If the schema is the local one, the decoded value
-//! represents both. Otherwise the bytes, the schema and the decoded value are all retained.
+//! A collection stores each value as the bytes that its writer encoded, together with the writer's
+//! schema. The state is therefore identical on all members, whichever build they run. If the
+//! writer's schema equals the local one, only the decoded value is retained, because the bytes and
+//! the schema can be derived from it. Otherwise the bytes, the schema and the decoded value are all
+//! retained.
 //!
 //! A value that the local type cannot decode is stored with the decoding error. Such a value never
 //! reaches the application, because the [state machine](super::CollectionMachine) hides contents
@@ -214,7 +216,8 @@ impl Decode for AnyValue {
             }
         };
         let schema = writer_schema.schema.as_ref();
-        // Without a schema, only the type itself can find the end of a value.
+        // Retaining an undecodable value as bytes requires a schema. Without one, only the type
+        // itself can find the end of the value.
         let is_lenient = from.is_lenient && schema.is_some();
         if writer_schema.is_ours && !from.is_skipping && !is_lenient {
             let read = (types.read)(&mut from.values, depth);

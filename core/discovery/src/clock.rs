@@ -1,6 +1,7 @@
 //! Detects that this node's clock is behind, from the timestamps of its peers' entries.
 //!
-//! Timestamps do not affect which entries are accepted, but people read them, especially in logs.
+//! A wrong clock does not affect which entries are accepted. It is reported because it misleads
+//! people who read timestamps, especially in logs.
 
 use smalti_base::time::{Duration, Instant, WallTime};
 

@@ -35,7 +35,8 @@ pub struct Config {
     /// The peers through which the node joins the network, at most 64. The default is none.
     pub bootstrap: Vec<BootstrapPeer>,
     /// The peers that the node knew in its previous run. The node dials each of them until it
-    /// receives the peer's entry. They are not part of the bootstrap quorum.
+    /// receives the peer's entry. Unlike bootstrap peers, they do not count towards the quorum that
+    /// creates a new group.
     #[doc(hidden)]
     #[serde(skip)]
     pub remembered: Vec<PeerAddr>,
@@ -74,7 +75,7 @@ pub struct Config {
     /// The node leaves as soon as it has finished. The default is 15 s.
     #[serde(with = "humantime_serde")]
     pub graceful_departure_window: Duration,
-    /// Whether the node discovers peers using mDNS if it has no bootstrap peers, or one without an
+    /// Whether the node uses mDNS if it has no bootstrap peers, or if a bootstrap peer has no
     /// address. The default is `true`.
     pub auto_bootstrap: bool,
 }
@@ -250,7 +251,8 @@ macro_rules! builder {
         }
 
         impl ConfigBuilder {
-            /// Adds the bootstrap peers and tags of `other`, and prefers the values that it sets.
+            /// Merges `other` into this builder. Bootstrap peers and tags are combined. For any
+            /// other setting, a value that is set in `other` wins.
             #[doc(hidden)]
             pub fn merge(mut self, other: Self) -> Self {
                 self.bootstrap.extend(other.bootstrap);

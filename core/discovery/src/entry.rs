@@ -44,10 +44,10 @@ pub const EXTENSIONS_MAX: usize = 16;
 
 /// The version of a peer's entry. An entry replaces any entry of the peer with a lower version.
 ///
-/// Only the peer itself assigns its versions. If it receives a higher version for its own key, for
-/// example from an earlier run, it raises its version above that one. The order therefore does not
-/// depend on clocks. The wall clock only provides the initial value of `run`, which is then usually
-/// higher than that of the previous run.
+/// Only the peer itself assigns its versions. If it receives an entry with its own key and a higher
+/// version, for example from an earlier run, it raises its version above the received one. The
+/// order of versions therefore does not depend on clocks. The wall clock only provides the initial
+/// value of `run`, so that a new run usually starts above the previous one.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

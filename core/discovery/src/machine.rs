@@ -29,11 +29,12 @@ use super::sync::{OUTGOING_MAX, SessionOutcome, Sessions, is_missed};
 /// Changes to this node's entry within this interval are coalesced into one announcement.
 const ANNOUNCE_GAP: Duration = Duration::from_millis(50);
 /// The maximum number of new entries from one sync session that this node announces to its
-/// neighbours. The neighbours probably have any further entries already, and otherwise receive them
-/// in their own syncs.
+/// neighbours. The remaining entries are not announced. The neighbours probably have them already,
+/// and otherwise receive them in their own syncs.
 const ANNOUNCED_PER_SESSION_MAX: u32 = 128;
-/// If a sync finds this many entries that a broadcast should have delivered, broadcasts are assumed
-/// not to flow between the two nodes.
+/// If a sync finds this many entries that a broadcast should already have delivered, this node
+/// assumes that broadcasts do not flow between it and the peer. It then requests the peer as a
+/// neighbour.
 const MISSED_MIN: u32 = 3;
 /// The time within which a broadcast is expected to reach all nodes, including tree repairs.
 const BROADCAST_MAX: Duration = Duration::from_secs(3);
@@ -573,8 +574,8 @@ impl Discovery {
         }
         let is_signed = self.catalog().get_signed(&peer).is_some();
         if !is_signed {
-            // The peer has no signed entry, so it may be in a part of the network that is
-            // disconnected from this one.
+            // Dial the peer. It has no signed entry, so it may be in a part of the network that
+            // gossip from this node does not reach.
             self.views.dial(now, entry.address());
         }
         let entry = std::sync::Arc::new(entry);

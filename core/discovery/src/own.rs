@@ -15,10 +15,11 @@ use super::io::{Identity, LocalChange};
 
 /// The initial backoff between two version bumps caused by conflicting entries.
 const BUMP_BACKOFF_MIN: Duration = Duration::from_secs(1);
-/// The maximum backoff. Two live nodes with the same key create at most two entries in this time.
+/// The maximum backoff between two version bumps. Two live nodes with the same key create at most
+/// two entries in this time.
 const BUMP_BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// Another incarnation with this node's key is considered to be running once this many successively
-/// newer entries have been received from it.
+/// The number of successively newer entries that must arrive from another incarnation with this
+/// node's key before that incarnation is considered to be running.
 const DUPLICATE_AFTER: u32 = 3;
 /// The minimum interval between two reports of a duplicate identity.
 const DUPLICATE_REPORT_INTERVAL: Duration = Duration::from_secs(60);

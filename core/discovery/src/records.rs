@@ -5,8 +5,9 @@
 //! about the same time on all nodes, regardless of wall clocks and of the number of hops.
 //!
 //! No entry is rejected because of its timestamp. Such a rule would lock out a node that restarts
-//! after its clock was set back. That node can exceed the version of its previous run only after a
-//! peer has sent it the old entry, and peers do not forward entries that they have rejected.
+//! after its clock was set back. The node's old entry has a higher version than its new one, and
+//! appears to be from the future. The node can raise its version only after a peer has sent it the
+//! old entry, but peers do not forward entries that they have rejected.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -27,9 +28,9 @@ pub(super) const PEERS_MAX: usize = 65_536;
 /// The maximum encoded size of all entries, in bytes. Any member can generate keys, so with only a
 /// limit on the number of entries, one member could store 4 GB on every node.
 const BYTES_MAX: usize = 64 << 20;
-/// The number of bytes by which a known entry may grow even if the catalog is full. The catalog can
-/// reach twice its size limit in this way. A renewal can be a few bytes longer than the entry that
-/// it replaces, and rejecting it would let the entry of a live peer expire.
+/// The number of bytes by which a known entry may grow even if the catalog is full. A renewal can
+/// be a few bytes longer than the entry that it replaces, and rejecting it would let the entry of a
+/// live peer expire. Such growth is accepted until the catalog reaches twice its size limit.
 const RENEWAL_GROWTH_MAX: usize = 32;
 /// The maximum number of unsigned entries.
 pub(super) const UNSIGNED_MAX: usize = 1_024;
@@ -44,7 +45,7 @@ const TRANSIT_TIME_MAX: Duration = Duration::from_secs(10);
 pub(super) enum MergeOutcome {
     /// The peer was unknown.
     New,
-    /// The entry has replaced the contained one.
+    /// The entry has replaced an earlier entry, which this variant holds.
     Replaced(VerifiedEntry),
     /// The catalog already contains the entry.
     Known,
@@ -62,10 +63,11 @@ pub(super) struct Records {
     /// The expiry index, with one check time per record that is no later than the record's expiry.
     /// A renewal leaves the index unchanged, and the record is rescheduled when its check is due.
     expiry: BTreeSet<(Instant, PeerId)>,
-    /// A lower bound of the first check in the index and of the first expiry of a purged entry.
+    /// The earliest time at which a check in the expiry index can be due, or the metadata of a
+    /// purged entry can expire.
     next_purge: Instant,
-    /// The entries that were purged or removed. Without these, a node that computes a slightly
-    /// lower age could resurrect an entry.
+    /// The entries that were purged or removed. Without this record, a peer that computes a
+    /// slightly lower age for a purged entry could add it to this catalog again.
     purged: BTreeMap<PeerId, PurgedEntry>,
     purged_queue: VecDeque<(Instant, PeerId)>,
 }
@@ -234,7 +236,8 @@ impl Records {
     pub(super) fn is_newer(&self, id: &EntryId) -> bool {
         match self.catalog.record(&id.peer) {
             Some(record) => record.version < id.version,
-            // An entry with a lower version may belong to a later run.
+            // Any version other than the purged one may be newer, because a later run can have a
+            // lower version.
             None => self
                 .purged
                 .get(&id.peer)
@@ -304,7 +307,8 @@ impl Records {
         let Some((until, peer)) = self.purged_queue.pop_front() else {
             return;
         };
-        // If the peer was purged again later, it has a later position in the queue.
+        // If the peer has been purged again since, retain its metadata. A later item of the queue
+        // removes it.
         if self
             .purged
             .get(&peer)

@@ -31,8 +31,8 @@ pub(super) const OUTGOING_MAX: usize = 16;
 const BACKGROUND_MAX: usize = 4;
 /// The maximum number of incoming sessions.
 pub(super) const INCOMING_MAX: usize = 64;
-/// The maximum number of incoming sessions from one peer. It equals the peer's limit of outgoing
-/// sessions, and leaves room for other peers.
+/// The maximum number of incoming sessions from one peer. A correct peer never opens more, and the
+/// limit prevents one peer from using all incoming sessions.
 const INCOMING_PER_PEER_MAX: usize = OUTGOING_MAX;
 /// A session fails if the peer sends nothing for this long.
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,5 +1,5 @@
-//! The inspection protocol, with which a peer queries a node's groups, streams, functions and the
-//! names of its ids.
+//! The inspection protocol, with which a peer queries a node's groups, streams and functions, and
+//! the names that the node knows for ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,8 +44,8 @@ impl Protocol for Inspections {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum InspectionMessage {
-    /// The request, which the node that opens the link sends once. The response is a sequence of
-    /// the other variants, and is complete when the stream ends.
+    /// The request, which the inspecting node sends once. The response is a sequence of the other
+    /// variants, and is complete when the stream ends.
     Request,
     /// The name of a tag of the node.
     Tag(
@@ -194,7 +194,8 @@ pub struct GroupReport {
     pub is_online: bool,
     /// The unreachable voters, if the group has lost its quorum.
     pub missing: Option<Arc<[PeerId]>>,
-    /// The conflict between generations of the group that waits for an operator.
+    /// A conflict between two generations of the group, if one is waiting for an operator to
+    /// resolve it.
     pub conflict: Option<Conflict>,
     /// Why the group cannot serve on that node, or `None` if it can.
     pub unavailable: Option<Unavailable>,
@@ -219,7 +220,8 @@ impl GroupReport {
             missing: status.quorum_lost,
             conflict: status.conflict,
             collection: ExportedCollection::find(groups, metrics.group).map(|it| it.kind),
-            // The cause can contain a panic message, which could exceed the message size.
+            // Truncate the cause. It can contain a panic message, which could make the report too
+            // large to send.
             unavailable: metrics.unavailable.map(|reason| match reason {
                 Unavailable::Stopped(cause) => Unavailable::Stopped(text::escape(&cause).into()),
                 other => other,

@@ -21,8 +21,8 @@ impl Metrics {
     /// Returns all metrics in the OpenMetrics text format. Requires the `prometheus` feature.
     ///
     /// Use this method to serve the metrics from the application's own `/metrics` route. The text
-    /// ends with the line `# EOF`, so it must follow the application's metrics, and those must not
-    /// contain that line.
+    /// ends with the line `# EOF`. Append it after the application's own metrics, and omit `# EOF`
+    /// from those.
     ///
     /// # Examples
     /// ```
@@ -95,7 +95,8 @@ impl Collector for SnapshotCollector {
             ..
         } = &self.0;
         let mut metrics = MetricsWriter(&mut encoder);
-        // Expose the id, not the name: without a secret, the name suffices to join the network.
+        // Expose the network's id instead of its name. If the network has no secret, any host that
+        // learns the name can join.
         let (network, peer) = (network.short(), peer.to_string());
         let version = env!("CARGO_PKG_VERSION");
         let labels = [

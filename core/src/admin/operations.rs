@@ -32,8 +32,8 @@ const PART_LEN: usize = 64 << 10;
 /// The maximum size of a received backup, in bytes.
 const BACKUP_LEN_MAX: usize = 4 << 30;
 
-/// The time after which a transfer without progress fails. It is long enough for the node to take a
-/// large backup before it sends the first part.
+/// The time after which a transfer without progress fails. It includes the wait for the first part,
+/// during which the node may be taking a large backup.
 const PART_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The protocol between operators and nodes.
@@ -79,8 +79,8 @@ enum Command {
 
 impl Command {
     /// Returns whether the node that runs the command must be a writer of the group. A reader's
-    /// state is not trusted, so this holds for all commands except a skip. A reader must be able to
-    /// skip an entry at which it has stopped.
+    /// state is not trusted, so almost all commands require a writer. The exception is `Skip`,
+    /// because a reader that has stopped at a log entry must be able to skip that entry.
     const fn requires_writer(self) -> bool {
         !matches!(self, Self::Operate(Operation::Skip(_)))
     }
@@ -105,9 +105,9 @@ pub(crate) struct AdminAccepted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VerifiedMember {
-    /// Whether the peer requires tickets from the members of the group. If it does, pass the same
-    /// validators to [`GroupCredentials::require_ticket`]. Otherwise, a node that has the keys but
-    /// no ticket passes verification too.
+    /// Whether the peer requires tickets from the members of the group. If it does, pass the
+    /// group's ticket validators to [`GroupCredentials::require_ticket`]. Without them,
+    /// verification also accepts a node that has the keys but no ticket.
     pub requires_tickets: bool,
 }
 
@@ -231,8 +231,8 @@ async fn run_request(
                 return link.send(&AdminMessage::Answer(Err(reason))).await;
             }
             let end = match received {
-                // If the link closes, abort: the operator cannot learn the result and may retry on
-                // another node.
+                // Abort the restore if the link closes. The operator can no longer learn the
+                // result, and may retry the restore on another node.
                 Ok(backup) => crate::select! {
                     restored = groups.restore(group, &backup) => restored.map(drop),
                     _ = link.recv() => return Ok(()),
@@ -262,8 +262,8 @@ async fn authorize(
     }
     let keyring = groups.keyring(request.group);
     let Keyring { key, access, gate } = keyring.ok_or(OperationRefused::NotAMember)?;
-    // Commands can read, replace and delete all data. Unless the node names the operator, the
-    // operator must therefore prove everything that a writer proves.
+    // Admin commands can read, replace and delete all data. If the node has no list of operators,
+    // the peer must therefore prove all the credentials of a writer.
     if operators.is_none() {
         if !request.proof.proves_group_key(session, &key) {
             return Err(OperationRefused::MissingGroupKey);

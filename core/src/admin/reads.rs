@@ -30,19 +30,19 @@ use crate::tickets::{Gate, while_admitted};
 /// The label of the TLS exporter that binds the proofs to their connection.
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-read";
 
-/// The maximum size of a response in bytes. It allows for two commands, because two commands can
-/// each write a part of one queue entry.
+/// The maximum size of a response in bytes. One queue entry can be as large as two commands,
+/// because its priority and its value can be written separately.
 const RESPONSE_LEN_MAX: usize = 2 * COMMAND_LEN_MAX + 4 * SCHEMA_LEN_MAX;
 
-/// The bytes that each read is charged in addition to its current response. This limits a peer to
-/// about 128 concurrent reads.
+/// The number of bytes that each read is charged against its peer's request budget, in addition to
+/// the response that is being sent. This limits a peer to about 128 concurrent reads.
 const READ_COST: usize = 256 << 10;
 
 /// The interval at which the member reports its status while there are no changes.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time after which the client considers the member lost. It is longer than the member waits
-/// for the client's tickets.
+/// The time without a response after which the client considers the member lost. It must exceed the
+/// time for which the member may wait for the client's tickets.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time after which the member drops a client that does not accept a response.
@@ -65,7 +65,7 @@ impl Protocol for Reads {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReadRequest {
     group: GroupId,
-    /// Whether the changes follow the contents.
+    /// Whether the member also sends all later changes after the contents.
     watch: bool,
     proof: OperatorProof,
 }
@@ -143,8 +143,8 @@ async fn respond(
     Ok(())
 }
 
-/// Checks that `peer` has the credentials that a reader of the collection needs. The node's named
-/// operators are not exempt.
+/// Checks that `peer` has the credentials that a reader of the collection needs. The check also
+/// applies to the operators that this node is configured to accept.
 async fn authorize(
     groups: &Groups,
     peer: PeerId,
@@ -158,7 +158,8 @@ async fn authorize(
     }
     let export =
         ExportedCollection::find(groups, request.group).ok_or(OperationRefused::NotACollection)?;
-    // A reader without the write key cannot prove that its state is authentic.
+    // If this node lacks the write key, it cannot prove to the client that its state is authentic,
+    // so it refuses the read.
     let proof = MemberProof::new(session, &key, &access).ok_or(OperationRefused::ReadOnly)?;
     if !groups.has_tickets(gate.as_ref(), peer).await {
         return Err(OperationRefused::MissingTicket);
@@ -358,7 +359,7 @@ pub enum JsonEvent {
 pub struct JsonReader {
     tasks: Tasks,
     receiver: LinkReceiver<Reads>,
-    /// Dropping the sender would end the read.
+    /// Unused, but retained because dropping the sender would end the read.
     _sender: LinkSender<Reads>,
     /// Validates the member's tickets.
     gate: Option<Gate>,
@@ -395,7 +396,8 @@ impl JsonReader {
             Ok::<_, OperationError>((session, sender, receiver, accepted))
         };
         let (session, sender, receiver, accepted) = match request().await {
-            // The peer may have closed an idle connection while the request was in flight.
+            // Retry once, because the peer may have closed an idle connection while the request was
+            // in flight.
             Err(OperationError::Link(LinkError::Connection(_) | LinkError::Stream(_))) => {
                 request().await?
             }

@@ -163,8 +163,8 @@ impl ChangeFollower {
             }
             // Read the status first, so that changes that precede the stop are not missed.
             let has_stopped = self.status.watch(cx).0.stopped.is_some();
-            // The history is unavailable while commands are being applied. This registers a wakeup
-            // for when their changes are published.
+            // The history is unavailable while commands are being applied. Register a wakeup, so
+            // that the stream is polled again once the changes of those commands are published.
             self.published.watch(cx);
             let cursor = &mut self.cursor;
             let advance = self.shared.snapshot.with_machine(|machine, version| {
@@ -224,9 +224,9 @@ impl<T: Clone> ChangeCursor<T> {
         let Some(now) = now else {
             return Advance::CaughtUp;
         };
-        // A different generation has a different log, so its indexes are not comparable with the
-        // stream's position. This needs its own check, because the history has no gap if the new
-        // generation began with the same state.
+        // Detect a switch to another generation, whose log indexes are not comparable with the
+        // stream's position. Checking for a gap in the history is not enough, because there is no
+        // gap if the new generation began with the same state.
         if self
             .generation
             .is_some_and(|generation| generation != now.generation)
@@ -323,9 +323,9 @@ mod tests {
 
     #[test]
     fn indexes_are_not_compared_across_generations() {
-        // This node installs an empty snapshot at index 5 of generation 1, which is discarded
-        // before it applies any command. Generation 2 begins with the same empty state, so the
-        // history records no gap between them.
+        // This node installs an empty snapshot at index 5 of generation 1. That generation is
+        // discarded before the node applies any command. Generation 2 begins with the same empty
+        // state, so the history records no gap between the generations.
         let mut history = History::new();
         history.restart();
         history.begin(Index(5));

@@ -178,12 +178,13 @@ impl CollectionConfig {
 
     /// Restricts writes to nodes that know this secret, and lets this node write.
     ///
-    /// Other nodes can open the collection for reading with the secret's
-    /// [verifier](Self::with_write_verifier). Members reject all their modifications. By default,
-    /// every node that can open the collection can write to it.
+    /// Nodes that have only the secret's [verifier](Self::with_write_verifier) can open the
+    /// collection for reading, and the members reject any write from them. By default, every node
+    /// that can open the collection can write to it.
     ///
-    /// A reader that also knows the secret helps other nodes catch up. Nodes never accept data from
-    /// a reader that lacks the secret, so if no reader has it, the writers must serve all readers.
+    /// A reader that knows the secret can help other nodes catch up. Nodes do not catch up from a
+    /// reader that lacks the secret. If no reader has the secret, the writers must therefore serve
+    /// all readers.
     ///
     /// If all writers of an in-memory collection have stopped, the next writer restores the
     /// contents from the readers. This does not require trust in the readers, because the writers

@@ -58,8 +58,8 @@ pub enum WriteError<C> {
     /// The keys or priorities cannot be ordered, because their `Ord` implementation panics or a key
     /// does not equal itself. Nothing was changed on any member.
     Unordered,
-    /// The value type is new to the collection, which already stores values of the maximum number
-    /// of types. Nothing was changed.
+    /// The write uses a value type that the collection has not stored before, and the collection
+    /// has reached its limit on the number of value types. Nothing was changed.
     TooManySchemas,
     /// The encoded results of the batch exceed 8 MiB in total. Nothing was changed on any member.
     ResultsTooLong,
@@ -85,9 +85,10 @@ impl<C> WriteError<C> {
 
     /// Returns whether the write has certainly not been applied and never will be.
     ///
-    /// A rejected write was not applied in a discarded generation either. The only
-    /// [exception](CommandError::is_rejected) is a recovery that was forced while the other voters
-    /// were still alive.
+    /// The guarantee also covers generations that were later discarded. The only
+    /// [exception](CommandError::is_rejected) is a recovery that was forced while the missing
+    /// voters were still alive. The recovered generation may then apply a write that those voters
+    /// have rejected.
     #[must_use]
     pub fn is_rejected(&self) -> bool {
         match self {

@@ -10,7 +10,8 @@ use super::member::CollectionSnapshot;
 use crate::groups;
 use crate::groups::Snapshot as _;
 
-/// A switch of this node to a new generation of a collection, which may lack acknowledged writes.
+/// This node's switch to a new generation of a collection. The new generation may lack acknowledged
+/// writes.
 ///
 /// See [`Reader::take_generation_changes`](super::Reader::take_generation_changes) for an example.
 pub struct GenerationChange<C: Collection> {
@@ -35,8 +36,9 @@ pub enum GenerationChangeCause {
     SplitBrain,
     /// The collection lost quorum and was recovered from the surviving state.
     LostQuorum {
-        /// Whether the missing writers were proved to have lost their state permanently. Otherwise,
-        /// an operator called [`recover`](super::Writer::recover) or the
+        /// `true` if the recovery was automatic, because the missing writers were proved to have
+        /// lost their state permanently. `false` if an operator called
+        /// [`recover`](super::Writer::recover) or the
         /// [`recover_after`](super::CollectionConfig::with_recover_after) timeout elapsed.
         is_proved: bool,
     },

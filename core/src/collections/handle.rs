@@ -40,10 +40,10 @@ pub type Exchanged<C, R, F> = Result<Result<Executed<R>, Executed<F>>, WriteErro
 /// it costs the writers only bandwidth. Reads use the local replica and may be stale.
 /// [`strong`](Self::strong) provides linearizable reads.
 ///
-/// Clones share the replica. When the last clone is dropped, the node leaves an in-memory
-/// collection. In a durable collection, the node stops as it would for a restart, and remains a
-/// member until it calls [`leave`](Self::leave). In both cases the collection can be opened again
-/// immediately, and opening waits until the previous replica has stopped.
+/// Clones share the replica. Dropping the last clone stops the replica. If the collection is in
+/// memory, the node also leaves it. If the collection is durable, the node remains a member until
+/// it calls [`leave`](Self::leave), as it does across a restart. In both cases the collection can
+/// be opened again immediately, and opening waits until the previous replica has stopped.
 ///
 /// # Examples
 /// ```no_run
@@ -67,8 +67,8 @@ pub struct Reader<C: Collection> {
 /// applied. A write that has returned is committed and visible to reads on this node.
 ///
 /// The writes of one handle are applied in the order that [`Group::execute`](crate::Group::execute)
-/// guarantees. The only exception is just after a new version of the element types has been
-/// introduced, when a write may be applied after one that started later.
+/// guarantees. There is one exception. Just after a new version of the element types has been
+/// introduced, a write may be overtaken by a write that started later.
 ///
 /// Each write is one Raft log entry, so one write with many elements is much cheaper than many
 /// writes with one element. Use a [`Batch`] to combine different operations. Concurrent writes
@@ -106,9 +106,9 @@ impl<C: Collection> Reader<C> {
     /// Returns a snapshot of the local replica.
     ///
     /// The snapshot is never older than an earlier result of [`strong`](Self::strong) on this node.
-    /// This method is O(1). If this node is applying writes, the method returns the view of the
-    /// preceding state if one was already created, and otherwise blocks until the writes are
-    /// applied.
+    /// This method is O(1), but can block while this node is applying writes. If a view of the
+    /// state before those writes already exists, the method returns that view. Otherwise it blocks
+    /// until the writes are applied.
     ///
     /// # Examples
     /// ```no_run
@@ -199,11 +199,11 @@ impl<C: Collection> Reader<C> {
     /// Returns a stream of the changes after the version `since`, or from the beginning if `since`
     /// is `None`.
     ///
-    /// Each node retains its latest 16,384 changes, up to 16 MiB. The stream yields
-    /// [`Lagged`](super::Lagged) with the full contents if the requested changes have been evicted,
-    /// if this node received a snapshot instead of them, or if the collection has switched to a new
-    /// [generation](crate::groups::GroupEvent::Recovered). Finding the first change and yielding
-    /// each change are O(log n).
+    /// Each node retains its latest 16,384 changes, up to 16 MiB. If the requested changes are not
+    /// available, the stream yields [`Lagged`](super::Lagged) with the full contents. That happens
+    /// if the changes have been evicted, if this node caught up from a snapshot, or if the
+    /// collection has switched to a new [generation](crate::groups::GroupEvent::Recovered). Finding
+    /// the first change and yielding each change are O(log n).
     ///
     /// # Examples
     /// ```no_run
@@ -243,8 +243,9 @@ impl<C: Collection> Reader<C> {
         collection(&discarded.state::<CollectionSnapshot>()?.chunks(usize::MAX))
     }
 
-    /// Returns the writers whose absence caused a loss of quorum, or `None` if this node knows of
-    /// no such loss. The list is empty if no surviving node knows the missing writers.
+    /// Returns the missing writers if the collection has lost quorum, or `None` if this node knows
+    /// of no loss of quorum. The list is empty if no surviving node knows which writers are
+    /// missing.
     ///
     /// The collection resumes when enough of the writers return, and recovers automatically if it
     /// is proved that they never will. Otherwise, [`Writer::recover`] forces a recovery without
@@ -341,8 +342,8 @@ impl<C: Collection> Writer<C> {
         self.reader.clone()
     }
 
-    /// Waits until this node has caught up, like [`Reader::online`], and the collection is known to
-    /// have this node's key types.
+    /// Waits until this node has caught up, like [`Reader::online`]. Also waits until this node has
+    /// confirmed that its key types match those of the collection.
     ///
     /// # Errors
     /// Fails if the local types are incompatible with the collection, or if the collection has
@@ -355,7 +356,8 @@ impl<C: Collection> Writer<C> {
     }
 
     /// Forces a collection that has [lost quorum](Reader::missing_writers) to continue without the
-    /// missing writers, from the most recent state among the connected writers.
+    /// missing writers. The collection resumes from the most recent state that any connected writer
+    /// has.
     ///
     /// Acknowledged writes that only the missing writers have are lost. If those writers are alive
     /// and form a majority, both sides accept writes, and one side loses the

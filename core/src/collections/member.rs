@@ -14,11 +14,13 @@ use super::shared_snapshot::SharedSnapshot;
 use super::view::ErasedView;
 use crate::groups::{Snapshot, StateMachine};
 
-/// The command size from which a view is created before the command is applied, in bytes.
+/// The minimum size in bytes of a long command. The member creates a view of the contents before it
+/// applies a long command.
 ///
-/// Reads use that view instead of waiting for the command, unless other commands immediately
-/// precede it. The view forces the command to copy the shared parts of the contents. A command of
-/// this size has so many elements that the cost per element is small.
+/// Reads then use the view instead of blocking. This does not help if other commands immediately
+/// precede the long one. The view has a cost, because the command must copy the parts of the
+/// contents that it shares with the view. A long command has so many elements that this cost is
+/// small per element.
 const LONG_COMMAND: usize = 64 << 10;
 
 /// The state that a member shares with the handles on its node.
@@ -43,8 +45,9 @@ impl MemberShared {
 pub(super) struct CollectionMember {
     /// The identifier of the collection's kind.
     kind: &'static str,
-    /// The state machine, from the first applied command until the outcome is published. At other
-    /// times it is in the shared snapshot. Only the member locks this mutex.
+    /// The state machine, which is held here from the first applied command until the new contents
+    /// are published. At other times it is in the shared snapshot. Only the member locks this
+    /// mutex.
     machine: Mutex<Option<Box<CollectionMachine>>>,
     shared: Arc<MemberShared>,
     preference: LeadershipPreference,
@@ -130,9 +133,9 @@ impl StateMachine for CollectionMember {
     /// Commands carry the fingerprints of their element types.
     const COMMANDS_DESCRIBE_THEMSELVES: bool = true;
 
-    /// Returns a signature that omits the element types. Nodes with different value types must be
-    /// able to share one group. Nodes with different key types must also join the same group, so
-    /// that they detect the conflict.
+    /// Returns a signature that omits the element types, so that nodes join the same group
+    /// regardless of their types. Different value types are allowed within a group. Different key
+    /// types are not, but a node must join the group to detect that conflict.
     fn signature(&self) -> UniqueId {
         UniqueId::from(self.kind)
     }
@@ -193,7 +196,8 @@ impl StateMachine for CollectionMember {
     fn publish(&self, version: Option<Version>) {
         let machine = self.lock().take();
         if self.is_hidden.get() {
-            // Reads continue to see the earlier contents, so the version must not advance.
+            // The new contents are hidden from reads, which continue to see the earlier contents.
+            // The published version must therefore not advance.
             if let Some(machine) = machine {
                 let snapshot = &self.shared.snapshot;
                 snapshot.publish(machine, snapshot.version());

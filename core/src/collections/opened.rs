@@ -107,7 +107,8 @@ impl OpenCollection {
         if writes && config.write_secret.is_none() && config.write_verifier.is_some() {
             return Err(OpenError::ReadOnly);
         }
-        // The group's key is a digest of the secret, so the group cannot detect an empty one.
+        // Check for an empty secret here. The group receives only a digest of the secret, so it
+        // cannot detect that the secret is empty.
         if config.secret.as_ref().is_some_and(GroupKey::is_empty) {
             return Err(OpenError::Join(groups::JoinError::EmptyKey));
         }
@@ -211,8 +212,8 @@ impl OpenCollection {
             if self.shared.snapshot.schemas().has_key_types() {
                 return Ok(());
             }
-            // The first applied command fixes the key types, so submit an empty one. The next
-            // iteration checks whether it was applied.
+            // The first applied command determines the collection's key types, so submit an empty
+            // command. The next iteration checks whether it was applied.
             let settled = self.execute(Operations::default()).await;
             if let Err(WriteError::Schema(conflict)) = settled {
                 return Err(OpenError::Schema(conflict));
@@ -251,7 +252,8 @@ impl OpenCollection {
             let executed = self.group.execute(command).await;
             let Executed { version, output } = match executed {
                 Ok(executed) => executed,
-                // The command was committed, but its outcome may have been a rejection.
+                // The command was committed, but the state machine may have rejected it, so the
+                // outcome is unknown.
                 Err(CommandError::OutputLost) => return Err(CommandError::Unknown.into()),
                 Err(error) => return Err(self.failed(error.map(|_| request))),
             };
@@ -286,8 +288,8 @@ impl OpenCollection {
         }
     }
 
-    /// Checks that all voters can decode the values. A voter that cannot would stop, which could
-    /// cost the group its quorum.
+    /// Checks that all voters can decode the values in `request`. A voter stops if it cannot decode
+    /// a value, and the group could then lose its quorum.
     async fn check_compatibility(&self, request: &WriteRequest) -> Result<(), CommandError<()>> {
         self.group.wait_for_voters().await?;
         let schemas = self.shared.snapshot.schemas();
@@ -312,9 +314,9 @@ impl OpenCollection {
 
     /// Returns whether the collection has always had different key types than this node.
     ///
-    /// The first applied write fixes the key types permanently. If they differ from this node's,
-    /// the members have rejected every write of this node, including writes that were in flight
-    /// when it detected the conflict.
+    /// The first applied write determines the key types permanently. If they differ from this
+    /// node's key types, the members have rejected every write of this node. That includes the
+    /// writes that were in flight when this node detected the conflict.
     fn never_had_keys(&self, conflict: &SchemaConflict) -> bool {
         matches!(conflict, SchemaConflict::Keys(_))
             && !self.shared.snapshot.schemas().has_key_types()

@@ -1,8 +1,8 @@
 //! Writes the contents of a discarded generation to the current generation.
 //!
-//! Existing entries are never overwritten, because the state machine decides whether an entry is
-//! missing when it applies the write. Values retain their original encoding, even if their writer's
-//! type has more fields than the local type.
+//! Existing entries are never overwritten, because the check for a missing entry is part of the
+//! write that the state machine applies. Values retain their original encoding, even if their
+//! writer's type has more fields than the local type.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ impl<K, V: PartialEq + Serialize> Reapplied<K, V> {
 impl<C: Collection> Writer<C> {
     /// Returns contents that include every write that was acknowledged before the call.
     async fn present(&self) -> Result<View<C>, WriteError<C>> {
-        // Once a write has returned, this node has applied all earlier writes.
+        // Commit an empty batch. When it returns, this node has applied all earlier writes.
         self.commit(self.batch()).await?;
         Ok(self.view())
     }

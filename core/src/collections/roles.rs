@@ -4,8 +4,8 @@
 macro_rules! roles {
     ([$($generics:tt)*] $collection:ty) => {
         impl<$($generics)*> $collection {
-            /// Returns a builder that opens the collection `id`, optionally with a configuration or
-            /// after this node has caught up.
+            /// Returns a builder for the collection `id`. Use the builder to set a configuration,
+            /// or to wait until this node has caught up.
             pub fn builder(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
@@ -53,8 +53,8 @@ macro_rules! roles {
 /// Defines two methods for each operation. The `Batch` method adds the operation to a batch, and
 /// the `Writer` method commits the operation on its own.
 ///
-/// `as` is followed by the writer method's return type and the function in `handle` that produces
-/// it.
+/// In each signature, `as` is followed by the return type of the `Writer` method, and then by the
+/// function in the `handle` module that extracts the returned value.
 macro_rules! operations {
     ([$($generics:tt)*] $collection:ty {
         $(

@@ -1,7 +1,8 @@
 //! Shares the contents of a collection between its member and the handles on its node.
 //!
-//! Contents are persistent data structures. If a part is shared, the next write to it must copy it,
-//! which costs several times as much as the write. Views are therefore created only on demand.
+//! Contents are persistent data structures, so a view shares its parts with the live contents. A
+//! write to a shared part must first copy that part, which costs several times as much as the write
+//! itself. Views are therefore created only on demand.
 //!
 //! Between commands, the member's state machine is stored here. The first reader creates the
 //! [view](ErasedView) that all readers share until the next command. While commands are being
@@ -105,8 +106,8 @@ impl SharedSnapshot {
     /// Takes back the state machine of a member that has failed.
     ///
     /// If a view from before the failure exists, reads continue to use it. Otherwise, reads use the
-    /// state machine's contents, which may include partial effects of the failed command. No other
-    /// copy contains all acknowledged writes.
+    /// state machine's contents. These may include partial effects of the failed command, but they
+    /// are this node's only copy that contains all acknowledged writes.
     pub(super) fn return_after_failure(&self, machine: Box<CollectionMachine>) {
         let mut state = self.lock();
         let unused = match state.view {
@@ -128,8 +129,8 @@ impl SharedSnapshot {
 
     // Methods for the handles.
 
-    /// Returns the published contents. Blocks if commands are being applied and no view has been
-    /// created since the preceding commands.
+    /// Returns the published contents. Blocks if commands are being applied and no view of the
+    /// published contents exists.
     pub(super) fn view(&self) -> ErasedView {
         let mut state = self.lock();
         loop {

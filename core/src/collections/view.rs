@@ -9,8 +9,8 @@ use smalti_consensus::Version;
 /// An immutable snapshot of a collection and its version. Cloning a view is cheap.
 ///
 /// A view dereferences to the collection type, such as [`Map`](crate::collections::Map). The view
-/// shares its structure with the live contents, so the first later write to each part copies that
-/// part.
+/// shares its structure with the live contents. While the view exists, the first write to each
+/// shared part must copy that part.
 ///
 /// # Examples
 /// ```no_run

@@ -12,8 +12,8 @@ use tokio::sync::Notify;
 /// The maximum number of announced addresses that are stored per peer.
 const ADDRESSES_PER_PEER_MAX: usize = 8;
 
-/// The maximum number of peers. If the book is full, each new peer evicts an arbitrary one, whose
-/// addresses are added again by its next dial.
+/// The maximum number of peers. If the book is full, each new peer evicts an arbitrary peer. The
+/// addresses of an evicted peer are added again at its next dial.
 const PEERS_MAX: usize = 65_536;
 
 /// The last known addresses of peers, both announced and observed.

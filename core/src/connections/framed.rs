@@ -14,7 +14,8 @@ const READ_LEN: usize = 64 * 1_024;
 /// The size of a read before a request has been accepted, in bytes.
 const FIRST_READ_LEN: usize = 2 * 1_024;
 
-/// Reads frames from a stream. Holds at most one incomplete frame and one read beyond it.
+/// A reader of frames from a stream. It buffers at most one incomplete frame, plus the bytes of one
+/// further read.
 pub(crate) struct FrameReader {
     stream: Box<dyn RecvStream>,
     chunks: Vec<Bytes>,

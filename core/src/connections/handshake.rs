@@ -18,7 +18,8 @@ pub(crate) struct LocalIdentity {
     pub(crate) peer: PeerId,
     pub(crate) network: NetworkId,
     pub(crate) incarnation: Incarnation,
-    /// The secrets that this node accepts. When it dials, it proves the first one.
+    /// The secrets that this node accepts from peers. When this node dials, it proves that it knows
+    /// the first secret.
     pub(crate) secrets: Vec<NetworkSecret>,
 }
 

@@ -21,8 +21,8 @@ use crate::task::Tasks;
 /// How long a locally closed link may take to send its queued data.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A live peer acknowledges a datagram within this time plus four round trips. A peer that sends
-/// nothing for two such periods is considered dead.
+/// The base timeout for a peer to acknowledge a datagram, to which four round trips are added. A
+/// peer that sends nothing during two consecutive timeouts is considered dead.
 const ACK_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Payloads up to this size in bytes are copied, so that they are sent together with the preceding
@@ -51,7 +51,8 @@ pub enum Access {
 pub trait Protocol: Send + Sync + 'static {
     /// The name and version of the protocol in the TLS handshake.
     const ALPN: Alpn;
-    /// The peers that may use the protocol. The threat model's test covers each declaration.
+    /// The peers that may use the protocol. A test of the threat model covers this constant for
+    /// every protocol.
     const ACCESS: Access;
     /// The maximum size of an encoded message, in bytes. A peer that exceeds it is disconnected.
     const MESSAGE_LEN_MAX: usize;
@@ -110,7 +111,8 @@ impl<P: Protocol> Link<P> {
         self.receiver.recv().await
     }
 
-    /// Polls for the first message, and passes the bytes that it occupies so far to `charge`.
+    /// Polls for the first message, and calls `charge` with the number of bytes that the message
+    /// occupies so far.
     pub(super) fn poll_request(
         &mut self,
         cx: &mut Context<'_>,

@@ -100,7 +100,8 @@ impl Liveness {
         })
     }
 
-    /// Counts the packets of `connection`, and discards the peer's probes. Never completes.
+    /// Registers `connection` with the detector, which counts its packets, and discards the probes
+    /// that the peer sends. Never completes.
     pub(super) async fn monitor(&self, connection: Arc<dyn Connection>, incarnation: Incarnation) {
         let peer = connection.peer();
         self.update(|state| {
@@ -171,7 +172,7 @@ impl Drop for Monitored<'_> {
     }
 }
 
-/// Keeps the failure detector watching a peer.
+/// A guard that makes the failure detector watch a peer until the guard is dropped.
 pub(crate) struct PeerWatch {
     liveness: Liveness,
     peer: PeerId,

@@ -22,8 +22,8 @@ use crate::runtime::{
     StreamError,
 };
 
-/// Both ends of the connection: [`accept`](Connection::accept) returns the streams that
-/// [`open`](Connection::open) creates. Closing it does not affect open streams.
+/// A connection that acts as both of its ends. [`accept`](Connection::accept) returns the streams
+/// that [`open`](Connection::open) creates. Closing the connection does not affect open streams.
 pub(super) struct Loopback {
     local: PeerId,
     protocol: Alpn,

@@ -345,7 +345,8 @@ impl Connections {
     }
 
     async fn accept(self) {
-        // The TLS handshake has validated the source address.
+        // Limit the connections that await admission by source address. The address cannot be
+        // spoofed, because the TLS handshake has validated it.
         let unadmitted = Budget::new(SourceIp::PENDING_MAX, SourceIp::ALL_PENDING_MAX);
         while let Some(connection) = self.0.endpoint.accept().await {
             let address = connection.remote_address();
@@ -391,7 +392,8 @@ impl Connections {
                 Ok(())
             }
             Err(error) => {
-                // A peer that has not proved the network learns only the code.
+                // A peer that has not proved that it belongs to the network receives the close code
+                // but not the reason.
                 let reason = match &error {
                     LinkError::Hello { error, .. }
                         if matches!(**error, HelloError::WrongVersion { .. }) =>

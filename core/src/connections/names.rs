@@ -77,8 +77,8 @@ impl Connections {
         hosts: &[HostAddr],
     ) -> (Vec<SocketAddr>, Option<DialError>) {
         let (mut found, failure) = self.look_up(hosts).await;
-        // If any responder is acceptable, skip this node's own addresses unless there are no
-        // others. Resolvers sort them first, so the node would otherwise only ever reach itself.
+        // If the dial accepts any node, skip this node's own addresses unless there are no others.
+        // Resolvers list local addresses first, so the node would otherwise always reach itself.
         let own = self.0.endpoint.addresses();
         if peer.is_none() && found.iter().any(|address| !own.contains(address)) {
             found.retain(|address| !own.contains(address));

@@ -18,7 +18,8 @@ use crate::runtime::Connection;
 /// with exponential backoff.
 const RELAY_AFTER: Duration = Duration::from_millis(500);
 
-/// A request for a synthetic address through which `peer` can be reached using a relay.
+/// A request for a relayed path to `peer`. The result is a synthetic address, which is not a real
+/// network address but stands for that path.
 pub(crate) struct RelayRequest {
     pub(crate) peer: PeerId,
     pub(crate) reply: oneshot::Sender<Option<SocketAddr>>,
@@ -49,7 +50,8 @@ impl Connections {
         Some(direct.map_or(PeerPath::Relayed, PeerPath::Direct))
     }
 
-    /// Dials `peer` at its known addresses, and also at the first ones that become known meanwhile.
+    /// Dials `peer` at its known addresses. If new addresses of the peer become known during the
+    /// dial, starts one more dial to those addresses.
     ///
     /// The new addresses matter because all callers share one dial. If the peer has restarted at a
     /// new address, no caller could otherwise reach it until the dial to its old address has timed
@@ -88,8 +90,8 @@ impl Connections {
         let mut addresses = self.0.addresses.addresses(peer);
         let hosts = self.0.addresses.hosts(peer);
         if protocol == RELAY_ALPN {
-            // A relay reports its clients' source addresses to other nodes, so clients must connect
-            // to it directly.
+            // A node must connect to a relay directly, because the relay reports the node's source
+            // address to other nodes.
             addresses.retain(|address| !is_synthetic(address));
             return self.connect(Some(peer), addresses, &hosts, protocol).await;
         }
@@ -110,8 +112,8 @@ impl Connections {
             let mut relayed = pin!(self.connect_by_relay(peer, protocol));
             crate::select! {
                 connected = direct.as_mut() => return match connected {
-                    // If the direct dial fails, wait for the relay attempt only if it is the first
-                    // one.
+                    // The direct dial has failed. Wait for the relay attempt in progress, unless an
+                    // earlier relay attempt has already failed.
                     Err(error) if !has_tried_relay => relayed.await.ok_or(error),
                     connected => connected,
                 },

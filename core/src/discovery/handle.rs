@@ -52,7 +52,7 @@ pub(super) struct DiscoveryParts {
     pub(super) requests: mpsc::Sender<WorkerEvent>,
     pub(super) entry: LocalEntry,
     pub(super) catalog: watch::Receiver<Catalog>,
-    /// A copy of the catalog for which a new RTT measurement also counts as a change.
+    /// A second watch of the catalog, which is also notified of each new RTT measurement.
     pub(super) catalog_with_rtts: watch::Receiver<Catalog>,
     pub(super) subscribers: broadcast::WeakSender<Event>,
     pub(super) clock: ClockSkewReport,
@@ -307,8 +307,8 @@ impl Discovery {
     /// Adds a ticket, which this node presents to every peer that requests it.
     ///
     /// A call, subscription or join that starts after this method has returned uses the new ticket.
-    /// If a peer that receives the ticket could reuse it as its own, restrict who receives it with
-    /// [`add_ticket_for`](Self::add_ticket_for).
+    /// A ticket that is not bound to this node could be reused by any peer that receives it. Add
+    /// such a ticket with [`add_ticket_for`](Self::add_ticket_for), which restricts the recipients.
     ///
     /// # Errors
     /// Fails without effect with [`Error::TooManyTickets`] if the ticket exceeds a limit, and with
@@ -350,9 +350,9 @@ impl Discovery {
 
     /// Fetches a ticket using `fetch`, adds it, and renews it in the background.
     ///
-    /// A ticket is renewed after two thirds of its remaining lifetime, which
-    /// [`Ticket::expiring_at`] specifies. If the wall clock jumps past that time, or the machine
-    /// resumes from suspend after it, the renewal starts within 10 s.
+    /// A ticket is renewed after two thirds of its remaining lifetime. Set its expiry with
+    /// [`Ticket::expiring_at`]. If the renewal becomes overdue because the wall clock jumps or the
+    /// machine was suspended, it starts within 10 s of the jump or the resume.
     ///
     /// Each call of `fetch` has a timeout of 30 s. A failed renewal logs a warning and is retried
     /// with exponential backoff from 1 s to 60 s.
@@ -481,7 +481,7 @@ impl Discovery {
     /// Changes this node's entry immediately, and schedules its announcement.
     pub(crate) fn change(&self, change: LocalChange) -> Result<(), Error> {
         self.0.entry.change(change)?;
-        // If the queue is full, the worker is about to run anyway.
+        // Wake the worker. If the queue is full, the worker is about to run anyway.
         let _ = self.0.requests.try_send(WorkerEvent::LocalChanged);
         Ok(())
     }
@@ -497,8 +497,8 @@ impl Discovery {
         &self.0.ticket_store
     }
 
-    /// Returns the version of this node's tickets, or `None` if it has none. Requests carry this
-    /// version, so that the receiver validates the current tickets before it rejects a request.
+    /// Returns the version of this node's tickets, or `None` if it has none. This node's requests
+    /// carry the version, so that a peer does not reject a request based on outdated tickets.
     pub(crate) fn ticket_version(&self) -> Option<EntryVersion> {
         self.ticket_store().version()
     }
@@ -555,7 +555,8 @@ impl Discovery {
         }
     }
 
-    /// Announces the version tags of this node's tickets in its entry.
+    /// Announces the version tags of this node's tickets in its entry. Peers fetch the tickets
+    /// again when a tag changes.
     fn announce_tickets(&self) -> Result<(), Error> {
         loop {
             let version_tags = self.ticket_store().version_tags();

@@ -10,8 +10,8 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// Logs one warning if the node has found no peer after 10 s.
 ///
-/// A node that has no bootstrap peer except itself and does not search (`is_searching`) is alone
-/// deliberately, and logs nothing.
+/// Logs nothing if the node is meant to run alone. That is the case if it has no bootstrap peer
+/// except itself and is not searching with mDNS or the DHT (`is_searching`).
 pub(crate) fn warn_if_isolated(
     tasks: &Tasks,
     discovery: &Discovery,

@@ -56,8 +56,9 @@ pub(super) struct GossipLinkId {
 struct OpenGossipLink {
     id: GossipLinkId,
     opened_by: PeerId,
-    /// The send queue. Dropping it makes the link's task flush and stop. `None` means that the
-    /// neighbour was too slow, and the link remains until the worker has handled its loss.
+    /// The send queue. Dropping it makes the link's task flush and stop. It is `None` if the
+    /// neighbour was disconnected for reading too slowly. The link then remains registered until
+    /// the worker has handled the disconnection.
     queue: Option<mpsc::Sender<Bytes>>,
     /// Starts the timeout for the final flush when it is dropped.
     _closing: DropGuard,
@@ -137,8 +138,8 @@ impl Links {
     /// Registers a new link, and returns whether it has become the current link to its peer.
     ///
     /// If both ends open a link simultaneously, the link opened by the lower peer id wins, so both
-    /// ends make the same choice. If the same end opens a second link, that end has lost its first
-    /// link, and the second one replaces it.
+    /// ends make the same choice. If one end opens two links, the second replaces the first,
+    /// because a node opens a second link only after losing its first.
     pub(super) fn adopt(&mut self, link: Link<Gossip>, opened_by_us: bool) -> bool {
         let peer = link.peer();
         let opened_by = if opened_by_us { self.local } else { peer };

@@ -111,10 +111,10 @@ async fn renew<E: fmt::Display>(
 async fn renewal_due(tasks: &Tasks, start: (Instant, WallTime), expires: WallTime) {
     let runtime = tasks.runtime();
     let (now, wall) = (runtime.now(), runtime.wall());
-    // A wall clock that was set back overstates the remaining lifetime, so also extrapolate the
-    // wall time from `start`, and use the later of the two times. Ignore the extrapolated time if
-    // it is past the expiry. That happens for every new ticket if the clock was ahead at `start`
-    // and has since been corrected.
+    // If the wall clock was set back, it overstates the remaining lifetime. So compute a second
+    // wall time, by adding the elapsed monotonic time to `start`, and use the later of the two.
+    // Ignore this extrapolated time if it is past the expiry. If the clock was ahead at `start` and
+    // has since been corrected, every new ticket would otherwise appear to have expired.
     let extrapolated = Some(start.1 + now.since(start.0)).filter(|it| *it < expires);
     let lifetime = expires.since(extrapolated.map_or(wall, |it| it.max(wall)));
     // The lower bound prevents a busy loop.

@@ -25,8 +25,8 @@ impl Protocol for CatalogSync {
     type Message = SyncMessage<SignedPeerEntry>;
 }
 
-/// The maximum number of queued messages per session, which exceeds one turn for a very large
-/// catalog.
+/// The maximum number of queued messages per session. It exceeds the number that one side sends in
+/// one turn of the exchange, even for a very large catalog.
 const QUEUED_MESSAGES_MAX: usize = 1_024;
 
 /// The node's open sync sessions.
@@ -119,7 +119,8 @@ impl Sessions {
         let Some(OpenSession { queue, .. }) = self.open.get(&session) else {
             return;
         };
-        // If the session has just ended, an event notifies the state machine.
+        // Ignore a closed queue. It means that the session has just ended, and the state machine
+        // learns of that from an event.
         if let Err(mpsc::error::TrySendError::Full(_)) = queue.try_send(message.encode()) {
             tracing::debug!(?session, "catalog sync peer reads too slowly");
             let events = self.events.clone();

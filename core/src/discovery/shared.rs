@@ -1,7 +1,8 @@
 //! Shares the discovery state machine between its worker and the handles.
 //!
 //! The worker drives the state machine and carries out its outputs. A handle only changes the
-//! node's own entry, which it does under the lock so that the change is visible when it returns.
+//! node's own entry. It locks the state machine and applies the change directly, so that the change
+//! is visible as soon as the handle's method returns.
 
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
@@ -13,7 +14,8 @@ use smalti_discovery::{Catalog, Discovery, Input, LocalChange, Output, RequestEr
 use crate::runtime::Runtime;
 use crate::watch;
 
-/// The maximum error of the wall clock that the state machine extrapolates.
+/// The state machine extrapolates the wall time from the monotonic clock. If the result differs
+/// from the real wall clock by more than this, the state machine is sent the real time.
 const WALL_DEVIATION_MAX: Duration = Duration::from_millis(100);
 
 /// The worker's reference to the state machine. Dropping it ends all watches of the catalog.
@@ -26,14 +28,15 @@ struct SharedMachineState {
     machine: Discovery,
     runtime: Arc<dyn Runtime>,
     published: watch::Sender<Catalog>,
-    /// A copy of the catalog for watchers that an RTT measurement must also wake.
+    /// A second watch of the catalog, which is also notified of each new RTT measurement.
     published_with_rtts: watch::Sender<Catalog>,
     /// The latest time that was passed to the state machine.
     now: Instant,
 }
 
 impl SharedMachineState {
-    /// Returns the time for the next input, and reports a jump of the wall clock.
+    /// Returns the time for the next input. If the wall clock has jumped, also passes the new wall
+    /// time to the state machine.
     fn advance(&mut self, now: Instant) -> Instant {
         // Threads read the clock before they take the lock, so their readings can be out of order.
         self.now = self.now.max(now);

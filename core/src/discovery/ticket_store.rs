@@ -35,9 +35,10 @@ pub(crate) type Audience = Arc<dyn Fn(&PeerId) -> bool + Send + Sync>;
 #[derive(Clone)]
 struct StoredTicket {
     ticket: Ticket,
-    /// A serial number, which is new each time a ticket is added and is part of the announced
-    /// version tag. Adding the same ticket again therefore makes peers fetch it again, including
-    /// peers that were not in its previous audience.
+    /// A serial number, which is assigned each time a ticket is added. The version tag that the
+    /// node announces depends on this number. Adding the same ticket again therefore changes the
+    /// tag and makes peers fetch the ticket again, including peers that were not in its previous
+    /// audience.
     number: u64,
     /// Identifies a ticket together with its renewals. The last ticket of a series is the newest.
     series: u64,
@@ -121,7 +122,8 @@ impl TicketStore {
         while retained.len() >= TICKETS_MAX
             || bytes(&retained) + ticket.data.len() > TICKET_BYTES_MAX
         {
-            // The oldest ticket is evicted last, because peers are most likely to accept it.
+            // Evict earlier tickets of this series, newest first. Peers are most likely to accept
+            // the oldest ticket, so it is evicted last.
             let evicted = retained.iter().rposition(|held| held.series == series);
             retained.remove(evicted.ok_or(AddTicketError::Full)?);
         }

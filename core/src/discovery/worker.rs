@@ -252,9 +252,10 @@ impl MachineHost for DiscoveryWorker {
             Event::LocalChanged => None,
             Event::Request { command, reply } => {
                 if let Command::Dial(peers) = &command {
-                    // Store the addresses now, so that a dial in progress can use them. The state
-                    // machine does not start a second dial to the same peer. Skip peers that are in
-                    // the catalog, because an unsigned address must not replace their addresses.
+                    // Store the addresses now, so that a dial in progress can use them. If such a
+                    // dial exists, the state machine does not start another. Skip peers that are in
+                    // the catalog, because these unsigned addresses must not replace the addresses
+                    // in their entries.
                     let catalog = self.catalog.borrow();
                     let unknown = peers.iter().filter(|peer| catalog.get(&peer.id).is_none());
                     unknown.for_each(|peer| self.connections.addresses().learn(peer));
@@ -305,8 +306,8 @@ impl MachineHost for DiscoveryWorker {
 
     fn end_turn(&mut self, machine: &SharedMachine) -> ControlFlow<()> {
         if let Some(content) = self.catalog_changed.take() {
-            // Renewals do not wake watchers, because they occur constantly in a network of
-            // thousands of nodes.
+            // Do not wake watchers if entries were only renewed. In a network of thousands of
+            // nodes, renewals occur constantly.
             machine.publish(content, std::mem::take(&mut self.rtt_measured));
         }
         // Reply after publishing the catalog, so that a caller observes its own change.

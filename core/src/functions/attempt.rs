@@ -52,7 +52,8 @@ impl SentCall {
                         sender.finish();
                         None
                     }
-                    // A handler that refuses the call reads no further.
+                    // A handler that refuses the call stops reading, which fails the send. Look for
+                    // its refusal before reporting the error.
                     Err(error) => Some(receiver.recv().await.ok().flatten().ok_or(error)?),
                 }
             },

@@ -58,12 +58,14 @@ pub(super) struct FunctionsShared {
 #[derive(Default)]
 struct FunctionRegistry {
     served: BTreeMap<FunctionId, RegisteredFunction>,
-    /// The outcomes of calls with a key. A handler that replaces another inherits its outcomes.
+    /// The outcomes of calls with an idempotency key. If a function is served again, the new
+    /// handler inherits the outcomes of the previous handler.
     outcomes: BTreeMap<FunctionId, Arc<Mutex<Outcomes<PendingOutcome>>>>,
-    /// The time of the newest call among the outcomes that were released.
+    /// The time of the latest call whose outcome has been released from memory.
     released_at: Option<Instant>,
     generations: u64,
-    /// A pool outlives its callers, because an application may build a caller for each call.
+    /// The state that all callers of a function share. It is retained after the callers are
+    /// dropped, because an application may build a new caller for each call.
     pools: BTreeMap<FunctionId, Arc<Mutex<Pool>>>,
 }
 
@@ -91,8 +93,10 @@ impl FunctionRegistry {
         run: Incarnation,
     ) -> Arc<Mutex<Outcomes<PendingOutcome>>> {
         self.release_outcomes(now);
-        // Safety: a retried call must not run again. Outcomes of this function may have been
-        // released earlier, so a new table must know the time of the newest released outcome.
+        // Safety: a retried call must not run again. An earlier table of this function may have
+        // been released, together with the call's outcome. The new table therefore receives the
+        // time of the newest released outcome, so that it does not mistake such a retry for a new
+        // call.
         let new = || {
             Arc::new(Mutex::new(
                 Outcomes::new(run).after_discarded(self.released_at),
@@ -231,7 +235,7 @@ impl Functions {
             let removed = registry.served.remove(&function);
             self.0.discovery.withdraw(offer(registry.offered()));
             drop(registry);
-            // The server holds the application's closure, which is dropped outside the lock.
+            // Drop the server outside the lock, because that also drops the application's closure.
             if let Some(removed) = removed {
                 removed.server.close();
             }

@@ -252,7 +252,8 @@ where
     ) {
         let caller = link.peer();
         let (mut sender, mut receiver) = link.split();
-        // The request stays charged to the peer's budget, which bounds the number of reservations.
+        // Continue to charge the request to the peer's budget. This bounds the number of
+        // reservations that one peer can have.
         let charge = permit.without_deadline();
         let waiting = async {
             self.authorize(&caller, tickets).await?;
@@ -287,7 +288,8 @@ where
                 })
                 .await;
             }
-            // The dispatcher may be sending a job, and must learn that the job has not started.
+            // The reservation has timed out. The dispatcher may already be sending a job, so notify
+            // it that the job has not started.
             None => {
                 drop((slot, receiver));
                 refuse(sender, CallRefusal::Busy, &self.tasks).await;
@@ -338,7 +340,7 @@ where
         };
         let digest = call.key.map(|_| Digest::of("request of a call", &[&bytes]));
         let request = read::<Q>(call, bytes).map_err(CallRefusal::IncompatibleSchema)?;
-        // The semaphore is closed when the handler stops, and the caller then tries another.
+        // The semaphore is closed when the handler stops. The caller then tries another handler.
         let running = match slot.map_or_else(|| self.running.clone().try_acquire_owned(), Ok) {
             Ok(running) if !self.running.is_closed() => running,
             Err(TryAcquireError::NoPermits) if !call.may_wait => return Err(CallRefusal::Busy),
@@ -448,8 +450,8 @@ where
 
     /// Sends the replies, and returns whether the caller has received all of them.
     ///
-    /// If the caller cancels the call or its ticket expires, the function's future is dropped,
-    /// unless the function runs to the end.
+    /// If the caller cancels the call or the caller's ticket expires, the function's future is
+    /// dropped, unless the function runs to completion.
     async fn send_replies(
         &self,
         sender: &mut LinkSender<FunctionProtocol>,
@@ -634,7 +636,8 @@ where
 
 /// Notifies the caller if `output`, the result of `while_authorized`, reports an expired ticket.
 ///
-/// A reset works in the middle of a reply, and discards the replies that are still buffered.
+/// The notification is a stream reset, because a reset can interrupt a reply and discards the
+/// replies that are still buffered.
 fn reset_if_expired<T>(output: Option<T>, sender: &mut LinkSender<FunctionProtocol>) -> Option<T> {
     if output.is_none() {
         sender.reset(CloseCode::CALL_TICKET_EXPIRED);

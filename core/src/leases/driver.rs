@@ -222,7 +222,8 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
         let mut closed: Option<Stopped> = None;
         loop {
             let view = self.table.view();
-            // Safety: an expiry is timed from a moment after the renewal was observed.
+            // Safety: read the clock after taking the view. The expiry of a lease is timed from
+            // this moment, which must not be earlier than a renewal that the view contains.
             let moment = now(&*runtime);
             self.client.observe(moment, view.table());
             drop(view);
@@ -268,7 +269,8 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
                 self.client.close();
             }
         }
-        // A group that has stopped while the node is running still has an error to report.
+        // If the group has stopped but the node is still running, answer all later requests with
+        // the reason for the stop.
         let is_reportable = |reason: &Stopped| !matches!(reason, Stopped::ShutDown);
         if let Some(reason) = closed.filter(is_reportable) {
             let tasks = self.tasks.clone();
@@ -354,7 +356,9 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
                 }
             }
         }
-        // A new deadline must not revive a lost lease, and a new lease requires the new deadline.
+        // Publish the deadline after marking leases as lost, so that it cannot revive a lost lease.
+        // Publish it before sending the replies, because a newly granted lease needs the new
+        // deadline.
         *self.deadline.lock().ignore_poison() = self.client.deadline();
         for (claim, result) in replies {
             // If the waiter has been dropped, its release is already queued.

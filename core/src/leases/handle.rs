@@ -22,9 +22,9 @@ const TTL_MIN: Duration = Duration::from_millis(100);
 
 /// A set of keys, each of which is held by at most one node at a time. See the [module](super).
 ///
-/// Clones share their state. The leases are closed when the last clone and the last lease have been
-/// dropped, and can then be opened again immediately. A node remains a member of durable leases
-/// until it calls [`leave`](Self::leave).
+/// Clones share their state. The set is closed when the last clone and the last lease have been
+/// dropped, and can then be opened again immediately. If the set is durable, the node remains a
+/// member of its group until it calls [`leave`](Self::leave).
 ///
 /// # Examples
 /// ```no_run
@@ -85,10 +85,10 @@ impl LeaseConfig {
 
     /// Sets the lowest fencing token that this node's requests can receive.
     ///
-    /// If all nodes have lost their state, tokens restart at the wall clock in microseconds. They
-    /// can then be lower than before if a clock was ahead or has been set back. In that case, pass
-    /// a value above the highest token that the fenced storage system has seen. The maximum is
-    /// 2^63.
+    /// If all nodes have lost their state, tokens restart at the current wall time in microseconds.
+    /// New tokens can then be lower than earlier ones, if a clock was ahead or has been set back.
+    /// In that case, pass a value above the highest token that your storage system has seen. The
+    /// maximum is 2^63.
     #[must_use]
     pub const fn with_min_token(mut self, token: u64) -> Self {
         self.min_token = token;

@@ -1,8 +1,8 @@
 //! Distributed locks, leader election and presence, with fencing tokens.
 //!
-//! A node that acquires a key of a set of [`Leases`] holds a [`Lease`], which is renewed in the
-//! background. If the node crashes or is partitioned, the key passes to the next waiter after 1.25
-//! times the [TTL](LeaseConfig::with_time_to_live). Leases are stored in a Raft group, so a
+//! [`Leases`] is a set of keys. A node that acquires a key holds a [`Lease`], which is renewed in
+//! the background. If the node crashes or is partitioned, the key passes to the next waiter after
+//! 1.25 times the [TTL](LeaseConfig::with_time_to_live). Leases are stored in a Raft group, so a
 //! majority of its voters must be available. Open the leases on at least three nodes.
 //!
 //! # Examples

@@ -13,8 +13,9 @@ use crate::task::Tasks;
 /// The maximum number of slots, which limits the cardinality of the exported metrics.
 const SLOTS_MAX: usize = 1_024;
 
-/// How long an unused slot is retained. A scraper can read its final values in that time, and a
-/// short-lived caller continues the counters of its predecessor.
+/// How long an unused slot is retained. During this time, a scraper can read the slot's final
+/// values. If the stream or function is used again, for example by the next short-lived caller, the
+/// counters continue from those values.
 const RETENTION: Duration = Duration::from_secs(300);
 
 type Now = Arc<dyn Fn() -> Instant + Send + Sync>;
@@ -35,8 +36,8 @@ struct Slot<C> {
     closed_at: AtomicU64,
 }
 
-/// Access to the counters of a slot, which stays in the table while a meter exists. The default
-/// meter belongs to no table.
+/// A handle to the counters of one slot. The slot stays in the table while a meter for it exists.
+/// The default meter belongs to no table.
 #[derive(Default)]
 pub(crate) struct Meter<C> {
     slot: Arc<Slot<C>>,

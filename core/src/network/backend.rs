@@ -92,8 +92,9 @@ pub enum DefaultBackend {}
 
 /// Creates the backend for [`NetworkBuilder::build`].
 ///
-/// This crate cannot name the QUIC backend, which depends on it. Only the `smalti` crate implements
-/// this trait for [`DefaultBackend`], so the compiler infers `R`.
+/// This crate cannot name the QUIC backend, because the backend's crate depends on this one.
+/// Instead, the `smalti` crate provides the only implementation of this trait for
+/// [`DefaultBackend`], from which the compiler infers `R`.
 #[doc(hidden)]
 pub trait Provides<R: Backend> {
     /// Creates the backend of a new node.

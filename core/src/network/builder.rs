@@ -22,8 +22,8 @@ use crate::relays::RelayMode;
 
 /// A builder that configures and starts a node.
 ///
-/// The order of different setters does not matter. A setting that no setter has changed is taken
-/// from the [`Config`](Self::with_config), and otherwise has its default.
+/// The order in which different setters are called does not matter. If a setter is not called, the
+/// value from the [`Config`](Self::with_config) applies, or else the default.
 ///
 /// # Examples
 /// ```no_run
@@ -252,10 +252,11 @@ impl NetworkBuilder {
     /// long before they allow a group to be created, so that the members of existing groups can
     /// reconnect.
     ///
-    /// The default is 15 s, or 45 s if the node is listed by a DNS name, or 2 s if the node listens
-    /// only on loopback. By default, a node does not wait if it cannot be in the bootstrap list of
-    /// an existing member. That is the case if its key is newly generated and, in addition, its
-    /// port is ephemeral or the network has no secret.
+    /// The default is 15 s. It is 45 s if the node is listed by a DNS name, and 2 s if the node
+    /// listens only on loopback. By default, a node skips the wait if no existing member can have
+    /// it in its bootstrap list. This requires two conditions. The node's key must be newly
+    /// generated, so that it cannot be listed by id. In addition, its port must be ephemeral or the
+    /// network must have no secret, so that it cannot be listed by address alone.
     ///
     /// Set the wait to zero if the bootstrap list covers every member. Otherwise, a wait that is
     /// too short can create a second generation of a group after all bootstrap peers have
@@ -279,8 +280,9 @@ impl NetworkBuilder {
     /// Sets the minimum number of bootstrap peers that must agree before this node creates a group.
     ///
     /// Use this option if a DNS name may resolve to only some of the nodes during the first start.
-    /// The option also prevents the node from creating in-memory groups after it has lost its only
-    /// bootstrap peer. By default there is no minimum.
+    /// By default there is no minimum, and a node whose only bootstrap peer has been unreachable
+    /// for 60 s may create new in-memory groups without that peer. Setting a minimum also prevents
+    /// this.
     pub const fn with_bootstrap_expect(mut self, nodes: u32) -> Self {
         self.bootstrap_expect = Some(nodes);
         self
@@ -305,8 +307,8 @@ impl NetworkBuilder {
     /// Nodes can then find each other across the internet using only the network name and secret.
     /// The node publishes an encrypted record under a key that is derived from both. Without a
     /// [secret](Self::with_network_secret), any host that knows the name can read and write the
-    /// record. The record contains the node's addresses. It also contains the node's public IP
-    /// address, as DHT nodes observe it, with the node's listen port.
+    /// record. The record contains the node's addresses, and one further address that combines the
+    /// node's listen port with the public IP address that DHT nodes observe.
     ///
     /// Discovery through the DHT takes several seconds, so a node without bootstrap peers searches
     /// for 16 s before it creates a group. The node participates in the DHT using a dedicated UDP

@@ -305,8 +305,8 @@ impl Network {
     /// Returns a new seed for a random number generator.
     ///
     /// Each call returns different bytes. In a simulation, they are derived deterministically from
-    /// the simulation's seed, the host and `purpose`, which separates the seeds of different
-    /// components.
+    /// the simulation's seed, the host and `purpose`. Pass a different `purpose` for each
+    /// component, so that the components' seeds are independent.
     #[must_use]
     pub fn random_seed(&self, purpose: &str) -> [u8; 32] {
         self.0.tasks.runtime().seed(purpose)
@@ -365,8 +365,8 @@ impl Network {
     ///
     /// This node must be a [named operator](NetworkBuilder::with_operators) of the peer. If the
     /// peer names no operators, this node must have the [credentials](GroupCredentials) of a
-    /// writer. `group` is either a `GroupCredentials` or a group id. With a group id, this node
-    /// uses its own keys for the group if it has joined the group.
+    /// writer. `group` is either a `GroupCredentials` or a group id. If it is an id and this node
+    /// has joined that group, the node uses the keys with which it joined.
     ///
     /// The method returns once the peer has started the operation. Use [`inspect`](Self::inspect)
     /// to observe the result.
@@ -585,8 +585,8 @@ impl Supervisor {
         let after =
             |fifteenths| self.tasks.runtime().now() + self.departure_window * fifteenths / 15;
         if let Some(known_peers) = &self.known_peers {
-            // Save the peers before they leave too, for example if the whole network is being
-            // stopped.
+            // Save the list of known peers now. If the whole network is being stopped, the peers
+            // are about to leave the catalog too.
             known_peers.close();
         }
         let streams = self.until(at(5), "end of streams", self.streams.shut_down());

@@ -143,8 +143,9 @@ impl Relays {
         }
     }
 
-    /// Maintains and announces links to relays until the node shuts down. A node that is a relay
-    /// itself only announces that.
+    /// Maintains links to relays, and announces those relays in this node's entry, until the node
+    /// shuts down. If this node is itself a relay, it needs no such links and only announces that
+    /// it is a relay.
     pub(crate) async fn run(self) {
         if self.relays {
             let reachable = Reachability {

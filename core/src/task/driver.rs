@@ -31,7 +31,8 @@ pub(crate) trait MachineHost: Send {
     fn carry_out(&mut self, output: <Self::Machine as Machine>::Output);
 
     /// Returns an input that resulted from executing an output, and that must precede any other
-    /// event. The loop calls this method after each drain until it returns `None`.
+    /// event. After executing all pending outputs, the loop calls this method repeatedly until it
+    /// returns `None`.
     fn follow_up(&mut self) -> Option<<Self::Machine as Machine>::Input> {
         None
     }

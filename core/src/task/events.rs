@@ -47,8 +47,9 @@ async fn receive<E: Clone>(mut receiver: broadcast::Receiver<E>) -> RecvOutput<E
 }
 
 impl<E: Clone + Send + 'static> Events<E> {
-    /// Subscribes to future events. Handles hold a weak sender, so that the stream ends with the
-    /// worker even if a handle still exists.
+    /// Subscribes to future events. The source's handles store a `WeakSender`, which does not keep
+    /// the channel open. The stream therefore ends when the source stops, even if the application
+    /// still has a handle.
     pub(crate) fn new(sender: &broadcast::WeakSender<E>) -> Self {
         let receiver = match sender.upgrade() {
             Some(sender) => sender.subscribe(),

@@ -10,8 +10,9 @@ use smalti_base::time::{Duration, Instant};
 const BURST: u32 = 5;
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// Logs a warning, unless the statement has exceeded its rate limit on the node that owns `$tasks`.
-/// The next line that the statement logs has the number of omitted lines in the field `suppressed`.
+/// Logs a warning, unless this log statement has exceeded its rate limit on the node that owns
+/// `$tasks`. When the statement next logs a line, the field `suppressed` contains the number of
+/// omitted lines.
 macro_rules! warn_limited {
     ($tasks:expr, $($line:tt)+) => {
         if let Some(suppressed) = $tasks.admit_log((file!(), line!())) {

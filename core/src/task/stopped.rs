@@ -46,8 +46,8 @@ pub enum Stopped {
     /// The state machine failed to restore a snapshot from another member.
     #[error("the snapshot of another member cannot be restored: {0}")]
     Snapshot(String),
-    /// The group uses rules that this node does not support, or a different state machine. The
-    /// node's stored data is unchanged.
+    /// The node is incompatible with the group. Either the group uses rules that this node does not
+    /// support, or it uses a different state machine. The node's stored data is unchanged.
     #[error("{0}")]
     Incompatible(Difference),
     /// The state machine or the task that runs it has panicked.

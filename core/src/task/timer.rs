@@ -21,8 +21,8 @@ impl Timer {
         Self { clock, set: None }
     }
 
-    /// Waits until the deadline and returns its reason. Never completes if `deadline` is `None`.
-    /// This method is cancel safe.
+    /// Waits until the instant in `deadline`, and returns the label that accompanies it. Never
+    /// completes if `deadline` is `None`. This method is cancel safe.
     pub(crate) async fn until(
         &mut self,
         deadline: Option<(Instant, &'static str)>,

@@ -111,8 +111,8 @@ impl<T: Clone> Edge<T> {
         self.watched.watch(self.watcher, cx)
     }
 
-    /// Succeeds if `is_met` is true at the first poll, and then each time it becomes true.
-    /// Otherwise fails once the value is final.
+    /// Returns `Ok` each time `is_met` changes from false to true, and at the first poll if it is
+    /// already true. Otherwise, returns an error if the value can no longer change.
     pub(crate) fn poll(
         &mut self,
         cx: &Context<'_>,

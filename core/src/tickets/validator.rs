@@ -49,9 +49,9 @@ pub trait TicketValidator: Send + Sync + 'static {
     /// bearer token, which admits any node that has a copy.
     ///
     /// The method is called for each ticket that the holder presents. It is called again if the
-    /// holder changes its tickets, if [the keys change](Self::key_changes), and when the ticket
-    /// that admitted the holder expires. A rejected ticket is validated again with exponential
-    /// backoff from 1 s to 60 s.
+    /// holder changes its tickets, if [the keys change](Self::key_changes), or if the accepted
+    /// ticket expires. A rejected ticket is validated again with exponential backoff from 1 s to 60
+    /// s.
     ///
     /// # Errors
     /// Returns the reason for rejecting the ticket. The reason is logged and reported as an

@@ -9,9 +9,9 @@
 //! | `GET /changes` | Streams `set` and `removed` server-sent events with the flag's name |
 //! | `GET /readyz` | Returns 200 if the node is ready, or 503 with the reason |
 //!
-//! A write returns once it is durable on a majority of the nodes. Reads may lag a few milliseconds
-//! behind a write to another node. With `?strong=true`, a read is linearizable and observes every
-//! previously acknowledged write.
+//! A write returns once it is durable on a majority of the nodes. A write that was sent to one node
+//! may take a few milliseconds to become visible on the others. With `?strong=true`, a read is
+//! linearizable and observes every previously acknowledged write.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -49,7 +49,8 @@ pub(crate) async fn run(options: NodeOptions) -> Result<(), BoxError> {
         _ = interrupt.recv() => Ok(()),
         ended = &mut server => ended?,
     };
-    // Transfers the leadership and the vote. Without this call, a stop looks like a crash.
+    // Shut down gracefully, which transfers this node's roles as leader and voter to other nodes.
+    // Otherwise, they would see the stop as a crash.
     network.shutdown().await;
     result
 }
@@ -62,7 +63,8 @@ async fn serve(network: Network, port: u16) -> Result<(), BoxError> {
     Ok(axum::serve(listener, service).await?)
 }
 
-/// Succeeds if the node on this machine is ready. The container image has no other HTTP client.
+/// Succeeds if the node on this machine is ready. The binary does this check itself, because the
+/// container image has no HTTP client such as `curl`.
 pub(crate) fn check_ready(http: &HttpOptions) -> Result<(), BoxError> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, http.port))
         .map_err(|error| format!("the service is not listening: {error}"))?;

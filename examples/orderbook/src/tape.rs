@@ -15,7 +15,7 @@ pub struct Replay {
     pub from: u64,
 }
 
-/// A replay is requested if no report arrives in this interval, because one may have been lost.
+/// The time without a report after which a replay is requested, in case a report was lost.
 const REPLAY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A reader that returns every report of the exchange exactly once, in order.

@@ -44,7 +44,8 @@ pub(super) fn message(
     Some(forger.packet(to, message))
 }
 
-/// Returns a forged response from the receiver of a message.
+/// Returns a forged response to `incoming`, which appears to come from the receiver of that
+/// message.
 pub(super) fn answer(group: &Group, incoming: &Packet, script: &mut Script<'_>) -> Option<Packet> {
     let mut forger = Forger::new(group, incoming.to, incoming.from, script)?;
     let message = forger.answer(&incoming.envelope.message)?;
@@ -645,7 +646,8 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
         }
     }
 
-    /// Returns a response to a writer that restores the group from read-only members.
+    /// Returns a forged response to a member with write access that is restoring the group from
+    /// read-only members.
     fn certified(&mut self, incoming: &CertifiedMessage) -> Option<CertifiedMessage> {
         Some(match incoming {
             CertifiedMessage::RequestOffer => {

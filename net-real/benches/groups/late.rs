@@ -1,4 +1,4 @@
-//! Measures how members that are a million commands behind catch up during concurrent writes.
+//! Measures how long a member takes to catch up on a million commands while writes continue.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,8 +15,9 @@ const COMMANDS: u64 = 1_000_000;
 /// The number of late members. Each member leaves before the next one joins.
 const LATE: usize = 20;
 
-/// Returns the time that each late member takes to catch up. It is measured from the start of the
-/// member's node until the member reaches the commit index that the leader had at that start.
+/// Returns the time that each late member takes to catch up. The measurement begins when the
+/// member's node starts. It ends when the member reaches the index that the leader had committed at
+/// the beginning.
 pub(crate) fn members() -> Vec<Duration> {
     let scratch = Scratch::new();
     runtime(2).block_on(async {

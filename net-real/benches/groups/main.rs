@@ -304,7 +304,7 @@ async fn latency(cluster: &Cluster) {
     let fsync = (cluster.storage == Storage::Durable).then(|| fsync(1));
     if let Some(one) = fsync {
         println!("  {:<34} p50 {one:>7.1} us", "fdatasync of 4 KiB");
-        // The members share one disk and the CPU of its host.
+        // Also measure concurrent syncs, because the members share one disk and one host's CPU.
         let each = self::fsync(NODES);
         println!("  {:<34} p50 {each:>7.1} us", "concurrently, one per node");
         compare_with_baseline(leader).await;

@@ -17,7 +17,8 @@ const PAIRS: usize = 20;
 const RETAINED: u64 = 10_000_000;
 /// The number of bytes to write to disk.
 const STORED: usize = 1 << 30;
-/// The history limit for live messages. The history is full when the measurement begins.
+/// The size limit of the history in the measurement of live messages. The history is already full
+/// when that measurement begins.
 const RETAINED_BYTES: u64 = 32 << 20;
 
 pub(crate) fn measure() {

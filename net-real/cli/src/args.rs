@@ -72,7 +72,7 @@ impl Arguments {
             Command::Dashboard(dashboard) => (1, dashboard.observer.common.logging),
             Command::Group { command } => (1, command.arguments().observer.common.logging),
             Command::Ticket(ticket) => (1, ticket.logging),
-            // Logs would corrupt the display.
+            // Use the lowest log level, because logs would corrupt the display.
             Command::Top(top) => (0, top.common.logging),
             Command::Completions { .. } => (
                 0,
@@ -164,9 +164,10 @@ pub(crate) enum Command {
     Dashboard(DashboardArguments),
     /// Manage Raft groups
     ///
-    /// Each command prints its effect first, and asks for confirmation if it is dangerous. A node
-    /// accepts commands from the operators that it names with `with_operators`. If it names none,
-    /// it requires the credentials of a writer: the group's secret, write key and tickets, if any.
+    /// Each command prints its effect first, and asks for confirmation if it is dangerous. If the
+    /// application configures operators using `with_operators`, its nodes accept commands only from
+    /// those operators. Otherwise, they require the credentials of a writer: the group's secret,
+    /// write key and tickets, if any.
     ///
     /// Example: smalti group backup orders orders.backup -n market -b "$NODE"
     #[command(after_long_help = EXIT_CODES)]
@@ -226,8 +227,9 @@ pub(crate) enum GroupCommand {
     Recover(OperatorArguments),
     /// Resolve a conflict by keeping one of two generations
     ///
-    /// The writes of the other generation are removed from the group. Each of its members first
-    /// writes a backup file to its data directory. `smalti inspect` shows both generations.
+    /// The writes of the discarded generation are removed from the group. Before that, each member
+    /// of that generation writes a backup file to its data directory. `smalti inspect` shows both
+    /// generations.
     ///
     /// Example: smalti group resolve orders --keep 4be1c07a52
     Resolve {
@@ -593,7 +595,7 @@ pub(crate) struct ObserverArguments {
     )]
     pub(crate) bootstrap: Vec<BootstrapPeer>,
 
-    /// Show this name for the tag or stream whose id is derived from it
+    /// Show this name instead of the tag or stream id derived from it
     ///
     /// Use this option if no peer reports the name. Repeat it, or separate names with commas.
     #[arg(long, env = "SMALTI_LABEL", value_name = "NAME", value_delimiter = ',')]
@@ -634,7 +636,7 @@ impl Verbosity {
         } else {
             (self.base + usize::from(self.flags.verbose)).min(LEVELS.len() - 1)
         };
-        // Dependencies log every packet at their most verbose levels.
+        // Limit the log level of dependencies, which log every packet at their most verbose levels.
         let libraries = LEVELS[level.saturating_sub(1).min(2)];
         let level = LEVELS[level];
         format!("{libraries},smalti={level},smalti_core={level}")

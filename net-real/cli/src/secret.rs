@@ -22,7 +22,8 @@ pub(crate) fn generate() -> String {
 
 /// Parses a secret from the command line or the environment.
 pub(crate) fn parse(text: &str) -> Result<String, String> {
-    // An unset shell variable expands to an empty string, which everyone can guess.
+    // Reject an empty secret, which anyone can guess. It usually comes from an unset shell
+    // variable.
     if text.trim().is_empty() {
         return Err(
             "the option or its environment variable is empty; generate a value with `smalti secret`"

@@ -20,8 +20,8 @@ use super::token::{Claims, Token, time};
 ///
 /// A token is bound to the node whose id is in its confirmation claim (`cnf: {"kid": ..}`, RFC
 /// 7800). A token without that claim is bound to the node whose id is its subject (`sub`). Other
-/// nodes therefore cannot use a copy. [`JwtTicketBuilder`](super::JwtTicketBuilder) issues bound
-/// tokens.
+/// nodes cannot use a copy of a bound token. [`JwtTicketBuilder`](super::JwtTicketBuilder) issues
+/// bound tokens.
 ///
 /// # Examples
 /// ```no_run

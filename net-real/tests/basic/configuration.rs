@@ -9,7 +9,7 @@ use smalti::{NetworkBuilder, SecretKey, discovery};
 
 const PAGE: &str = include_str!("../../../docs/src/configuration.md");
 
-/// Returns the section of the page under `heading`.
+/// Returns the section of the book's configuration page that has the title `heading`.
 fn section(heading: &str) -> &'static str {
     let (_, rest) = PAGE
         .split_once(&format!("\n## {heading}\n"))
@@ -19,7 +19,8 @@ fn section(heading: &str) -> &'static str {
         .expect("split yields at least one item")
 }
 
-/// Asserts that each field has a row in the section, including its value if that fits on one line.
+/// Asserts that the section `heading` has a row for each field of `config`. The row must contain
+/// the field's value, if the value prints on one line.
 fn assert_documented(heading: &str, config: &impl Debug) {
     let section = section(heading);
     let shown = format!("{config:#?}");
@@ -74,7 +75,8 @@ async fn a_node_starts_from_variables() {
     std::fs::remove_file(&file).unwrap();
     assert_eq!(first.local().id(), SecretKey::from(key.as_str()).peer_id());
 
-    // A bootstrap peer without an id must prove the same secret.
+    // The bootstrap entry has no id, so the second node accepts the first only if both have the
+    // same secret.
     let address = first.local().addr().addresses[0].to_string();
     let second = start(&[
         ("SMALTI_NETWORK_SECRET", &secret),

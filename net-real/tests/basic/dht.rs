@@ -61,7 +61,8 @@ async fn a_deeply_nested_datagram_is_dropped() {
                 let nested = [&b"d1:a"[..], &level.repeat(2_044 / level.len())].concat();
                 socket.send_to(&nested, victim).await.unwrap();
             }
-            // A referral to `next`. The node follows it only after parsing the nested datagrams.
+            // Send a referral to `next`. The node parses the nested datagrams first, so a request
+            // to `next` shows that it has survived them.
             let transaction = request.windows(9).rfind(|it| it.starts_with(b"1:t4:"));
             let referral: [&[u8]; 6] = [
                 b"d1:rd2:id20:aaaaaaaaaaaaaaaaaaaa5:nodes26:bbbbbbbbbbbbbbbbbbbb",

@@ -26,7 +26,8 @@ async fn nodes_discover_each_other_by_network_name_using_mdns() {
         let (of_a, of_b) = (maps.0.unwrap(), maps.1.unwrap());
         of_a.insert("a".to_owned(), 1).await.unwrap();
         of_b.insert("b".to_owned(), 2).await.unwrap();
-        // Both nodes write to the same collection, whose creation one of them coordinated.
+        // Both writes are visible, so the nodes have created one collection instead of two separate
+        // ones.
         assert_eq!(of_a.strong().await.unwrap().len(), 2);
         assert!(of_a.take_generation_changes().is_empty());
     };

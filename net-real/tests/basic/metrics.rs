@@ -112,7 +112,7 @@ async fn scrape_contains_exactly_the_documented_metrics() {
     };
     let prices = |name: &str| value(&scraped, &format!("{name}{{group=\"prices\"}}"));
     assert_eq!(prices("smalti_group_leads"), 1.0);
-    // One additional command registers the map's types.
+    // The count can exceed the 20 writes, because one additional command registers the map's types.
     assert!(prices("smalti_group_command_seconds_count") >= 20.0);
     let all = "smalti_group_command_seconds_bucket{le=\"+Inf\",group=\"prices\"}";
     assert_eq!(
@@ -123,8 +123,8 @@ async fn scrape_contains_exactly_the_documented_metrics() {
     assert!(prices("smalti_group_strong_read_seconds_count") >= 1.0);
     assert!(value(&scraped, "smalti_disk_write_seconds_count") > 0.0);
     assert_eq!(value(&scraped, "smalti_peers"), 1.0);
-    // A message is counted just after it is delivered to the consumer, and its delay is recorded
-    // last.
+    // Wait for the metrics of the last message, which are updated just after the consumer receives
+    // it. The delay is the last metric to be updated.
     let delays = "smalti_stream_delay_seconds_count{stream=\"Trade\"}";
     let counted = async { while value(&get(&second, "/metrics").await.1, delays) < 10.0 {} };
     soon("the count of the last trade", counted).await;

@@ -73,8 +73,8 @@ async fn nodes_use_a_relay_until_they_find_a_direct_path() {
     timeout(TIMEOUT, pass(1_000)).await.unwrap();
     assert_eq!(a.direct_packets.load(Ordering::Relaxed), 0);
 
-    // From now on, the NATs accept replies, as most do. Both ends attempt hole punching at least
-    // every 30 s.
+    // From now on, the NATs accept packets from addresses to which their nodes have sent, as most
+    // NATs do. Both ends attempt hole punching at least every 30 s.
     for node in [&a, &b] {
         *node.policy.lock().unwrap() = InboundPolicy::Replies;
     }

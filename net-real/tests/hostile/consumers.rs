@@ -1,6 +1,6 @@
 //! Tests the close codes with which a producer refuses or ends subscriptions. A regular consumer
-//! triggers these cases only in a race, or never, so a test peer sends raw requests over QUIC on
-//! loopback. The stream tests in `basic` cover the other codes.
+//! cannot trigger these codes reliably, so a test peer sends raw requests over QUIC on loopback.
+//! The stream tests in `basic` cover the other codes.
 
 use std::future::poll_fn;
 use std::sync::Arc;

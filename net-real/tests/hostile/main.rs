@@ -1,5 +1,5 @@
-//! Tests with peers that violate the protocol, over real QUIC on loopback. Some measure the memory
-//! of the process, so other tests are in a separate binary.
+//! Tests with peers that violate the protocol, over real QUIC on loopback. These tests have their
+//! own binary, because some of them measure the memory of the whole process.
 
 mod consumers;
 mod members;

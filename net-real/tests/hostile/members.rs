@@ -519,7 +519,8 @@ async fn writer_message_from_a_member_without_the_write_key_closes_its_link() {
     assert_eq!(summary(&after), summary(&before), "the group was disrupted");
 }
 
-/// A node in the group. This is the only type here that depends on how groups are joined.
+/// A member of the group. It is the only type in this file that depends on the API for joining
+/// groups.
 struct Member {
     network: Network,
     group: GroupId,

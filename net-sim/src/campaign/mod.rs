@@ -1,7 +1,7 @@
 //! Campaigns, which run scenarios for many seeds from a command-line binary.
 //!
-//! [`check`](crate::check()) suits tests, whereas a campaign suits long runs such as nightly jobs.
-//! A campaign continues after a failure, and reports its speed and the coverage points that no seed
+//! Use [`check`](crate::check()) in tests, and a campaign for long runs such as nightly jobs. A
+//! campaign continues after a failure, and reports its speed and the coverage points that no seed
 //! reached. It can also replay a seed, shrink a failure, and check determinism by running each seed
 //! twice. Run the binary with `--help` for details.
 //!
@@ -119,8 +119,8 @@ fn run_arguments(
 /// `arguments` starts with the name of the binary. `carry_out` runs the parsed command, and returns
 /// `true` if no seed failed.
 ///
-/// If `out` is a broken pipe, the seeds continue without output, so that the exit code is
-/// unaffected.
+/// If `out` is a broken pipe, the remaining seeds still run without output, so that the exit code
+/// covers all seeds.
 ///
 /// # Errors
 /// Returns an error if writing to `out` fails for any other reason.

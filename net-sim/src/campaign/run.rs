@@ -12,7 +12,7 @@ use super::{Campaign, Outcome, Scenario, UsageError};
 use crate::interrupt::{InterruptMessage, SeedResults, lock};
 use crate::runner::Totals;
 
-/// The minimum number of seeds for a meaningful estimate of a frequency.
+/// The minimum number of seeds that is required to estimate how often runs reach a coverage point.
 const SAMPLE_SIZE_MIN: u64 = 1_000;
 
 /// Runs the selected scenarios. Returns `true` if no seed failed.
@@ -82,7 +82,8 @@ impl Tally {
             && excused.saturating_mul(1_000_000) > self.seeds.saturating_mul(u64::from(limit_ppm))
     }
 
-    /// Returns the number of exemptions that exceeded their limit.
+    /// Returns the number of the scenario's exemptions that more seeds have reached than their
+    /// limit allows.
     fn excessive(&self, scenario: &dyn Scenario) -> u64 {
         let excuses = scenario.exemptions().iter();
         let excessive = excuses.filter(|(state, limit)| self.is_excessive(state, *limit));

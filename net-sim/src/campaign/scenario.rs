@@ -27,16 +27,17 @@ pub trait Scenario: Sync {
     /// reached.
     fn coverage_points(&self) -> &'static [&'static str];
 
-    /// Returns the coverage points that exempt a run from some checks. The default is none.
+    /// Returns the exemptions of the scenario. An exemption is a coverage point that causes a run
+    /// to skip some checks. The default is none.
     ///
-    /// Each point has a limit on the share of runs that may reach it, in parts per million. A
+    /// Each exemption has a limit on the share of runs that may reach it, in parts per million. A
     /// campaign of at least 1,000 seeds fails if a limit is exceeded.
     fn exemptions(&self) -> &'static [(&'static str, u32)] {
         &[]
     }
 
-    /// Returns whether [`Options::faults`] and [`Options::operations`] replace the generated faults
-    /// and operations, which shrinking requires. The default is `true`.
+    /// Returns whether the scenario uses [`Options::faults`] and [`Options::operations`] instead of
+    /// generating its own faults and operations. Shrinking requires this. The default is `true`.
     fn accepts_faults(&self) -> bool {
         true
     }
@@ -71,14 +72,14 @@ pub struct Options {
     pub nodes: Option<u32>,
     /// The trace events to record as text. This does not affect the run.
     pub lines: Range<u64>,
-    /// The faults to inject instead of those generated from the seed. The recorded faults of an
-    /// earlier run of the same seed reproduce that run.
+    /// The faults to inject instead of those generated from the seed. To reproduce an earlier run
+    /// of the same seed, pass the faults that it recorded.
     pub faults: Option<FaultSchedule>,
-    /// The only client operations to enable. The operations of an earlier run of the same seed
-    /// reproduce that run.
+    /// The only client operations to enable. To reproduce an earlier run of the same seed, pass the
+    /// operations that it recorded.
     pub operations: Option<BTreeSet<OperationId>>,
-    /// The simulated time after which the run may stop, because the caller is looking for an
-    /// earlier failure. Scenarios may ignore the limit.
+    /// The simulated time after which the run may stop. The caller sets this if it is only
+    /// interested in failures before that time. Scenarios may ignore the limit.
     pub limit: Option<Duration>,
     /// Whether full nodes use the production QUIC stack and stores.
     pub full_stack: bool,

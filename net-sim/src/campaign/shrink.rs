@@ -15,8 +15,8 @@ use crate::faults::FaultSchedule;
 use crate::reduced::Reduced;
 use crate::shrink::{FailedRun, Runner, kind_of, search};
 
-/// Shrinks the failure of one seed. Returns `false` even if shrinking succeeds, because the result
-/// reports whether the seed passed.
+/// Shrinks the failure of one seed. As for the other commands, the result is whether the seed
+/// passed, so it is `false` even if shrinking succeeds.
 pub(super) fn shrink(
     arguments: &ShrinkArguments,
     selected: &[&dyn Scenario],
@@ -208,8 +208,8 @@ mod tests {
     use crate::rng::Streams;
     use crate::time::SimTime;
 
-    /// A scenario with generated faults that fails if `n1` crashes before `n2` is paused and three
-    /// specific operations are enabled.
+    /// A scenario that generates its faults. It fails if three specific operations are enabled and
+    /// `n1` crashes before `n2` is paused.
     struct Pair {
         accepts_faults: bool,
     }

@@ -14,8 +14,8 @@ use crate::stopwatch::Stopwatch;
 pub enum Order {
     /// From the lowest seed to the highest.
     Ascending,
-    /// Every second seed first, and then the rest. Each seed then runs alongside different seeds
-    /// than in ascending order.
+    /// Every second seed first, and then the rest. Compared with ascending order, this changes
+    /// which seeds run at the same time.
     Alternating,
 }
 

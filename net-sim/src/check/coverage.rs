@@ -1,7 +1,7 @@
 //! The coverage summary of a passing test.
 //!
-//! A test that passes proves little about an event that none of its seeds has caused. The summary
-//! names such events for each feature that the application used.
+//! A passing test proves little about an event, such as a failover, that did not occur with any of
+//! its seeds. The summary lists these missing events for each feature that the application used.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ pub(crate) enum Milestone {
     LeaseExpiry,
     /// A running holder noticed that it had lost its lease.
     LeaseLoss,
-    /// A call failed after the handler may have run the function.
+    /// A call failed, and it is unknown whether the handler ran the function.
     UnknownCall,
     /// A consumer subscribed to the same producer again.
     Resubscription,
@@ -141,7 +141,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Holds a separate lock on each host, so that the leader is always a holder.
+    /// Holds the lock `key`. Each host uses a different key, so whichever host is the leader also
+    /// holds a lock.
     async fn hold(network: Network, key: usize) -> AppResult {
         let config = LeaseConfig::default().with_time_to_live(2 * SECOND);
         let locks = Leases::<usize>::open_with_config(&network, "locks", config).await?;
@@ -149,7 +150,8 @@ mod tests {
         std::future::pending().await
     }
 
-    /// Returns the summary of one run in which `disturb` is applied to each host in turn.
+    /// Runs a simulation in which `disturb` is applied to each host in turn, and returns its
+    /// coverage summary.
     fn summary(disturb: fn(&Control, &str), repair: fn(&Control, &str)) -> String {
         const HOSTS: [&str; 3] = ["a", "b", "c"];
         let hosts = HOSTS.into_iter().enumerate();

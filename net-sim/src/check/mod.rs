@@ -28,7 +28,7 @@ const LOG: &str = "debug";
 /// Runs a simulation for each seed in `0..count`, on all cores, and panics if a run fails.
 ///
 /// `simulation` is called once for every run, on several threads, and must return the same
-/// simulation for the same seed. Create the state that hosts share inside this closure.
+/// simulation for the same seed. If hosts share state, create that state inside the closure.
 ///
 /// # Examples
 /// ```
@@ -48,10 +48,11 @@ const LOG: &str = "debug";
 ///
 /// # Output
 ///
-/// The panic message contains the lowest failing seed and the command that replays it. The run is
-/// shrunk for up to 20 s to the faults, hosts and [operations](crate::operation_enabled) that the
-/// failure requires. The result is saved as a replay file and as a timeline page. The first seed
-/// runs twice, which detects nondeterministic applications.
+/// The panic message contains the lowest failing seed and the command that replays it. `check` also
+/// spends up to 20 s shrinking the failed run, by removing the faults, hosts and
+/// [operations](crate::operation_enabled) that the failure does not require. The shrunk run is
+/// saved as a replay file and as a timeline page. To detect nondeterministic applications, the
+/// first seed runs twice.
 ///
 /// If all seeds pass, a coverage summary is printed to standard error, even if the test's output is
 /// captured. For each feature that the application used, the summary names the important events
@@ -253,7 +254,8 @@ mod tests {
     use super::*;
     use crate::operation_enabled;
 
-    /// Returns a simulation that fails from seed 3 on, because a partition hides a peer.
+    /// Returns a simulation that fails for seeds 3 and above, because a partition prevents a peer
+    /// from being discovered.
     #[expect(
         clippy::disallowed_methods,
         reason = "applications may use tokio's timers"

@@ -1,4 +1,4 @@
-//! A resettable timer that works on both kinds of executor.
+//! A resettable timer that works with and without tokio's timers.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -6,8 +6,8 @@ use super::current::CurrentRun;
 use super::operations::operation_enabled;
 use crate::rng::chance;
 
-/// The probability that a point is active in a run. An active point fires with the probability
-/// `FIRE_PPM` on each call.
+/// The probability that a `buggify` point is active in a run. An active point fires with the
+/// probability `FIRE_PPM` on each call.
 const ACTIVE_PPM: u32 = 250_000;
 const FIRE_PPM: u32 = 250_000;
 

@@ -372,8 +372,8 @@ impl Control {
 
     /// Moves the hosts to other networks, like a laptop that is carried home.
     ///
-    /// Each host gets a new address, and packets to the old address are lost. Connections that its
-    /// node has dialled survive. Other nodes dial the new address.
+    /// Each host gets a new address, and packets to the old address are lost. Connections that were
+    /// dialled by the moved host survive. Other nodes dial the new address.
     pub fn relocate(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
@@ -417,7 +417,8 @@ impl Control {
     /// Returns the number of [disk failures](Self::disk_failures) that occurred while the groups of
     /// the host were storing data.
     ///
-    /// This excludes failures in other files, which can be lost without harm.
+    /// This excludes failures in files that do not belong to a group, because losing those files is
+    /// harmless.
     #[must_use]
     pub fn store_failures(&self, host: &str) -> u64 {
         let node = self.node(host);

@@ -67,8 +67,8 @@ pub(super) fn now() -> SimTime {
 }
 
 impl RunState {
-    /// Returns the host on whose executor this is called. Returns `None` in the script and in the
-    /// destructors of a crashed host.
+    /// Returns the host whose executor is running the caller. Returns `None` in the script and in
+    /// the destructors of a crashed host.
     pub(super) fn current_host(&self) -> Option<NodeIndex> {
         self.host_of_executor(tokio::runtime::Handle::try_current().ok()?.id())
     }

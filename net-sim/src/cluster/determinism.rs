@@ -99,8 +99,8 @@ pub(crate) fn compare<S: Borrow<Simulation>>(
 fn locate(one: &Trace, other: &Trace, hosts: &[String]) -> Option<Divergence> {
     let len = one.lines().len().max(other.lines().len());
     let index = (0..len).find(|index| one.lines().get(*index) != other.lines().get(*index))?;
-    // Of the two differing events, the earlier one is missing from the other run. Its host is
-    // therefore the first that behaved differently.
+    // The earlier of the two differing events is missing from the run that contains the later one.
+    // The host of the earlier event is therefore the first host that behaved differently.
     let (time, node) = [one, other]
         .iter()
         .filter_map(|it| it.origin(index))

@@ -6,14 +6,15 @@ use std::collections::BTreeMap;
 use crate::NodeIndex;
 use crate::faults::{Fault, FaultLayer};
 
-/// The component that a fault affects until another fault replaces it.
+/// The component that a fault affects. Effects on a component are attributed to the latest fault
+/// that targeted it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum FaultTarget {
     /// All packets.
     Links,
     /// Packets from one node to another.
     Path(NodeIndex, NodeIndex),
-    /// Packets from one node to another that a partition drops.
+    /// The packets from one node to another that are dropped by a partition.
     Partition(NodeIndex, NodeIndex),
     /// Failed operations on the disk of a node.
     Disk(NodeIndex),

@@ -84,9 +84,10 @@ pub enum Cause {
     },
     /// Two members of a group have different states after applying the same entries.
     ///
-    /// The state machine is not deterministic, for example because ordering or numeric precision
-    /// differs between members. If equal states can have different snapshots, use
-    /// [`Simulation::states_may_differ`](super::Simulation::states_may_differ).
+    /// This usually means that the state machine is not deterministic, for example because ordering
+    /// or numeric precision differs between members. The check compares snapshots, so disable it
+    /// with [`Simulation::states_may_differ`](super::Simulation::states_may_differ) if equal states
+    /// can have different snapshots.
     #[error(
         "hosts {} have different states of a group after the same {entry} entries; check that \
          `apply` is deterministic and that `restore` reverses `snapshot`", hosts.join(" and ")
@@ -101,7 +102,7 @@ pub enum Cause {
     /// or on other state that the seed does not determine. The message lists the usual causes.
     #[error(fmt = not_replayable)]
     NotReplayable {
-        /// The numbers of the events among which the runs first differ.
+        /// The range of event numbers that contains the first difference between the runs.
         first_divergence: Range<u64>,
         /// The first differing event, if further runs have reproduced the difference.
         divergence: Option<Box<Divergence>>,

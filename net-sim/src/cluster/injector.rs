@@ -2,9 +2,10 @@
 //!
 //! Many bugs require a crash within a few milliseconds of an acknowledgement or an election, and a
 //! crash at a random time rarely hits that window. The injector therefore *aims* each
-//! [`Fault::CrashAfter`] of a plan, which means that it moves the crash to such a moment, earlier
-//! than scheduled. Because no crash is added, the run has the planned number of crashes and the
-//! planned downtime, and crashes still do not overlap.
+//! [`Fault::CrashAfter`] of a plan. If such an event occurs before the crash is due, the injector
+//! moves the crash to just after the event, on the host that reported it. Aiming never adds a
+//! crash, so the run has the planned number of crashes and the planned downtime, and crashes still
+//! do not overlap.
 //!
 //! The run records an aimed crash as a plain timed fault, so replay and shrinking need no aiming.
 
@@ -117,8 +118,8 @@ impl Injector {
         Some(fault)
     }
 
-    /// Moves the next crash to an earlier time if one of the `triggers` of the last step is
-    /// selected.
+    /// Aims the next crash. If one of the `triggers` from the last step is selected, the crash is
+    /// moved to just after that trigger, on the trigger's host.
     ///
     /// Only Smalti nodes report triggers, so a client host is never a target.
     pub(super) fn aim(&mut self, now: SimTime, triggers: &[(NodeIndex, Trigger)]) {
@@ -151,9 +152,11 @@ impl Injector {
     }
 }
 
-/// Returns the indexes of the next crash and of its restart, if that crash may be aimed now.
+/// Returns the indices in `pending` of the next crash and of its restart, if that crash may be
+/// aimed now.
 ///
-/// A crash is not aimed if another crash or restart comes first, because the two could overlap.
+/// A crash is not aimed while another crash or restart is scheduled before it. Moving it earlier
+/// could make two crashes overlap.
 fn next_aimed_crash(pending: &VecDeque<FaultEvent>) -> Option<(usize, usize)> {
     let mut faults = pending.iter().map(|event| &event.fault).enumerate();
     let next = faults.find(|(_, fault)| {
@@ -181,7 +184,7 @@ mod tests {
     use crate::{AppResult, Report, Simulation, operation_enabled, sleep};
 
     const SECOND: Duration = Duration::from_secs(1);
-    /// A crash that is not aimed comes after 10 s at the earliest.
+    /// With this timing, no crash is scheduled in the first 10 s, so any earlier crash was aimed.
     const CHURN: Churn = Churn {
         every: Duration::from_secs(20),
         lasts: SECOND,

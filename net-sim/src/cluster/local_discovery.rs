@@ -12,8 +12,8 @@ use crate::NodeIndex;
 use crate::rng::between;
 use crate::time::SimTime;
 
-/// The maximum delay until two searching hosts discover each other. The actual delay varies with
-/// the pair of hosts and their boots.
+/// The maximum delay until two searching hosts discover each other. The actual delay is different
+/// for each pair of hosts, and changes when either host restarts.
 const DISCOVERY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The interval at which a host polls for new peers.
@@ -121,7 +121,7 @@ impl LocalDiscovery for NoDiscovery {
 
 impl Drop for SimLocalDiscovery {
     fn drop(&mut self) {
-        // Withdraw the announcement, which also happens when the host crashes.
+        // Withdraw the announcement. This destructor also runs when the host crashes.
         if let Some(mut state) = self.run.try_lock() {
             let boot = self.boot;
             state

@@ -34,7 +34,8 @@ const FIRST_PORT: u16 = 20_000;
 pub(super) struct NatRouter {
     nat: Nat,
     next_port: u16,
-    /// The external ports, by local port and, for a symmetric NAT, by destination.
+    /// The external port for each local port. A symmetric NAT also includes the destination in the
+    /// key.
     ports: BTreeMap<(u16, Option<SocketAddr>), u16>,
     /// The mapping of each external port.
     mappings: BTreeMap<u16, PortMapping>,

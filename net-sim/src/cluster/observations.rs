@@ -22,7 +22,7 @@ pub(super) struct Observations {
     pub(super) milestones: BTreeSet<Milestone>,
     /// Set if the run is recorded for a timeline.
     pub(super) recording: Option<Box<Recording>>,
-    /// The activities whose outcome matters, until they end.
+    /// The activities in progress whose outcome the run needs to observe.
     open: BTreeMap<SpanId, OpenActivity>,
     /// The most recent leader of each group.
     leaders: BTreeMap<GroupId, BootId>,
@@ -144,7 +144,8 @@ impl RunState {
         let seen = &mut self.observations;
         seen.triggers.push((node, Trigger::Elected));
         let previous = seen.leaders.insert(group, BootId { node, boot });
-        // A healthy leader that transfers its leadership does not cause a failover.
+        // Count a failover only if the old leader has failed. A leadership transfer by a healthy
+        // leader does not count.
         let has_failed = |old: BootId| {
             !self.is_live(old)
                 || self.host(old.node).paused

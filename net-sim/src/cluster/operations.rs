@@ -20,7 +20,7 @@ pub struct OperationId {
     pub host: NodeIndex,
     /// The number of times that the host had restarted.
     pub boot: u32,
-    /// The number of operations that the host had previously requested in this boot.
+    /// The number of earlier operations that the host requested in this boot.
     pub number: u32,
 }
 
@@ -100,7 +100,8 @@ pub fn operation_enabled(operation: impl fmt::Display) -> bool {
         let text = text.clone();
         state.operations.done.push(Operation { id, at, text });
     }
-    // The run must be unlocked here, because the logger reads the time and the host from the run.
+    // The lock on the run state must not be held here, because the logger reads the time and the
+    // host from that state.
     tracing::info!("{text}");
     true
 }

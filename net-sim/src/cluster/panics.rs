@@ -1,9 +1,9 @@
 //! Attributes each panic to the run in which it occurs.
 //!
-//! Normally, a panic in a spawned task is noticed only by a task that awaits its join handle. A
-//! process-wide panic hook therefore records each panic for the run that is active on the panicking
-//! thread, and does so before the previously installed hook runs. Runs on other threads are
-//! unaffected.
+//! Normally, a panic in a spawned task is noticed only by a task that awaits its join handle. To
+//! catch every panic, this module installs a process-wide panic hook. The hook records the panic
+//! for the run that is active on the panicking thread, before it calls the previously installed
+//! hook. Runs on other threads are unaffected.
 
 use std::cell::{Cell, RefCell};
 use std::panic::PanicHookInfo;
@@ -74,7 +74,8 @@ impl Drop for PanicWatch {
     }
 }
 
-/// Replaces the panic messages of tokio whose advice does not apply to a simulation.
+/// Replaces a panic message from tokio if the advice in that message does not apply to a
+/// simulation.
 pub(super) fn with_advice(message: String) -> String {
     let advice = if message.contains("timers are disabled") {
         "tokio's timers are disabled; use `Network::clock`, or remove `without_tokio_timers`"

@@ -61,12 +61,13 @@ impl Report {
         idle.map(|(event, _)| event)
     }
 
-    /// Returns the injected faults as a schedule, which reproduces the same trace without a fault
-    /// plan and can be shortened.
+    /// Returns the injected faults as a schedule. The schedule reproduces the same trace without a
+    /// fault plan, and faults can be removed from it to simplify the run.
     ///
-    /// The schedule includes the faults of the script. To avoid injecting those twice, pass it to
+    /// The schedule includes the faults that the script injected. To avoid injecting those faults
+    /// twice, either pass the schedule to
     /// [`Simulation::with_fault_schedule`](super::Simulation::with_fault_schedule), or omit the
-    /// script when using [`Simulation::fault_schedule`](super::Simulation::fault_schedule).
+    /// script and use [`Simulation::fault_schedule`](super::Simulation::fault_schedule).
     #[must_use]
     pub fn fault_schedule(&self) -> FaultSchedule {
         FaultSchedule::from_recorded(&self.faults)

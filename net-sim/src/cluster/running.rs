@@ -38,10 +38,10 @@ use crate::{Coverage, NodeIndex};
 /// The maximum length of a step. In each step, the hosts run sequentially for that length of
 /// time.
 ///
-/// Longer steps are cheaper, because every step has a cost for idle hosts. However, a step must not
-/// exceed the minimum packet latency. Otherwise a packet could be due at a time that its receiver
-/// has already simulated (Chandy and Misra, Distributed Simulation, 1979). Timers within a step
-/// keep their millisecond resolution.
+/// Longer steps make a run faster, because every step costs CPU time even for idle hosts. However,
+/// a step must not exceed the minimum packet latency. Otherwise a packet could be due at a time
+/// that its receiver has already simulated (Chandy and Misra, Distributed Simulation, 1979). Timers
+/// within a step keep their millisecond resolution.
 const STEP_MAX: Duration = Duration::from_millis(10);
 /// The minimum length of a step, because executors count whole milliseconds. Packets with a lower
 /// latency may arrive late.
@@ -197,7 +197,7 @@ impl<'a> ActiveRun<'a> {
         if let Err(cause) = &result {
             tracing::error!("run failed: {cause}");
         }
-        // Fence all hosts, so that their destructors cannot affect the run.
+        // Mark all hosts as crashed (fenced), so that their destructors cannot affect the run.
         let report = {
             let mut state = self.run.lock();
             state.hosts.iter_mut().for_each(|host| host.fenced = true);
@@ -429,8 +429,8 @@ impl<'a> ActiveRun<'a> {
         Control(self.run.clone()).note(&text);
         match action {
             HostAction::Start => {
-                // Crash the host first, because a fault plan may already have restarted it without
-                // starting its process.
+                // A fault plan may already have restarted the host without starting its process.
+                // Restarting a host that is up has no effect, so crash it first.
                 self.crash(node);
                 self.restart(node);
             }
@@ -440,8 +440,8 @@ impl<'a> ActiveRun<'a> {
         }
     }
 
-    /// Returns whether the host participates in this run. A schedule may have been generated for
-    /// more hosts, and shrinking may have removed hosts.
+    /// Returns whether the host participates in this run. A fault can name a host that does not,
+    /// because the schedule was generated for more hosts or because shrinking removed the host.
     fn participates(&self, node: NodeIndex) -> bool {
         let reduced = self.simulation.reduced.as_ref();
         let is_absent = reduced.is_some_and(|reduced| reduced.absent.contains(&node));
@@ -452,8 +452,8 @@ impl<'a> ActiveRun<'a> {
         self.run.lock().host(node).disk.disk().clone()
     }
 
-    /// Crashes a host. The host is fenced before its tasks are dropped, so their destructors have
-    /// no effect.
+    /// Crashes a host. The host is marked as crashed (fenced) before its tasks are dropped, so
+    /// their destructors have no effect.
     fn crash(&mut self, node: NodeIndex) {
         let was_up = {
             let mut state = self.run.lock();
@@ -483,8 +483,8 @@ impl<'a> ActiveRun<'a> {
     }
 }
 
-/// Calls `body` with logging disabled. Destructors would otherwise log a graceful shutdown
-/// that never happened.
+/// Calls `body` with logging disabled. Otherwise the destructors of a crashed host would log a
+/// graceful shutdown that never happened.
 fn without_logging(body: impl FnOnce()) {
     tracing::subscriber::with_default(NoSubscriber::default(), body);
 }

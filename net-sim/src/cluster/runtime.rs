@@ -198,7 +198,7 @@ impl Transport for SimRuntime {
         })
     }
 
-    /// Resolves the names of hosts and deployments, and those set with `Control::point_dns`.
+    /// Resolves host names, deployment names, and names that were set with `Control::point_dns`.
     fn resolve(&self, host: HostAddr) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {
         let found = deployment::resolve(&mut self.run.lock(), self.boot, host.name());
         let with_port = |ip| SocketAddr::new(ip, host.port());

@@ -53,16 +53,17 @@ pub(super) type Script = Rc<dyn Fn(Control) -> LocalFuture<()>>;
 pub(super) enum StartKey {
     /// The key that is derived from the seed and the host name, on the first start.
     New,
-    /// The first key again, on a later start.
+    /// The same key as on the first start.
     Retained,
-    /// The key in the data directory, or else a new random key.
+    /// The key in the data directory, or a new random key if none is stored.
     Generated,
 }
 
 pub(super) struct HostSpec {
     pub(super) name: Arc<str>,
     pub(super) awaited: bool,
-    /// Whether other hosts list this host by its node id, in which case its key must not change.
+    /// Whether the bootstrap lists of other hosts contain the node id of this host. If so, its key
+    /// must not change.
     pub(super) is_listed: bool,
     /// Whether the host is a client, which has no node and is never crashed by a fault plan.
     pub(super) is_client: bool,
@@ -181,12 +182,12 @@ impl Simulation {
         }
     }
 
-    /// Disables tokio's timers, so that each host runs only if one of its tasks is due. This makes
-    /// runs faster.
+    /// Disables tokio's timers to make runs faster. The simulator then runs a host only when one of
+    /// its tasks is due.
     ///
-    /// Tokio does not expose the deadlines of its timers, so using a timer from `tokio::time` then
-    /// fails the run. Applications must wait with [`Network::clock`], and tests can also use
-    /// [`sleep`](crate::sleep) and [`timeout`](crate::timeout). `tokio::spawn` and
+    /// Using a timer from `tokio::time` then fails the run, because tokio does not tell the
+    /// simulator when its timers are due. Applications must wait with [`Network::clock`], and tests
+    /// can also use [`sleep`](crate::sleep) and [`timeout`](crate::timeout). `tokio::spawn` and
     /// `tokio::time::Instant` still work.
     ///
     /// This setting has no effect if the hosts use the real QUIC stack.
@@ -230,8 +231,8 @@ impl Simulation {
     /// Lets every host retain its key when it restarts, as if the key were configured.
     ///
     /// By default, a host without a data directory restarts with a new key, as in production. The
-    /// exception is the first host, which the other hosts list by its node id. This setting does
-    /// not apply to [deployments](Self::deployment).
+    /// first host always retains its key, because the other hosts bootstrap from its node id. This
+    /// setting does not apply to [deployments](Self::deployment).
     #[must_use]
     pub const fn with_stable_keys(mut self) -> Self {
         self.has_stable_keys = true;
@@ -249,7 +250,7 @@ impl Simulation {
         self
     }
 
-    /// Returns the default settings that the seed replaces.
+    /// Returns the settings that this seed uses instead of the production defaults.
     pub(crate) fn variation(&self) -> Variation {
         match self.has_production_settings {
             true => Variation::default(),
@@ -384,8 +385,8 @@ impl Simulation {
         self.add_network_host(name, false, configure, app)
     }
 
-    /// Adds a [service](Self::service_with) whose application receives the error if its node fails
-    /// to start, for example because of a disk fault.
+    /// Adds a [service](Self::service_with) that handles startup errors. If the node fails to
+    /// start, for example because of a disk fault, the application receives the error.
     ///
     /// On all other hosts, such an error fails the run.
     #[must_use]
@@ -403,9 +404,9 @@ impl Simulation {
 
     /// Adds a host without a Smalti node, which reaches services through [sockets](crate::net).
     ///
-    /// The run waits for `app` to return `Ok`. A [fault plan](Self::faults) partitions and pauses a
-    /// client but never crashes one, because a client usually holds the expectations of the test.
-    /// A [script](Control::crash) can crash a client.
+    /// The run waits for `app` to return `Ok`. A [fault plan](Self::faults) can partition and pause
+    /// a client. It never crashes one, because a client usually holds the state that the test
+    /// checks. A [script](Control::crash) can crash a client.
     #[must_use]
     pub fn client<F>(mut self, name: &str, app: impl Fn() -> F + 'static) -> Self
     where
@@ -472,7 +473,8 @@ impl Simulation {
         self
     }
 
-    /// Injects the faults of the [`FaultPlan::swarm`] plan that this simulation's seed selects.
+    /// Injects a random mix of faults, using the [`FaultPlan::swarm`] plan for this simulation's
+    /// seed.
     ///
     /// Each seed enables a different combination of packet loss, partitions, crashes, pauses and
     /// clock errors. This replaces any plan set with [`faults`](Self::faults). To adjust the plan,
@@ -548,8 +550,8 @@ impl Simulation {
     /// Sets a script that runs alongside the hosts and injects faults. The run waits for the script
     /// to finish.
     ///
-    /// The script runs on no host and has no executor, so it must wait through [`Control`], for
-    /// example with [`Control::sleep`] or [`Control::wait_until`].
+    /// The script does not run on a host and has no executor. It must therefore use [`Control`] to
+    /// wait, for example with [`Control::sleep`] or [`Control::wait_until`].
     ///
     /// # Examples
     /// ```

@@ -39,13 +39,13 @@ pub(crate) struct RunState {
     pub(super) now: SimTime,
     /// The length of the current step.
     pub(super) step: Duration,
-    /// The start of the running host's step, on the clock of its executor. `None` if no host is
-    /// running.
+    /// The time at which the running host began the current step, on the clock of its executor.
+    /// `None` if no host is running.
     pub(super) stepped_at: Option<ExecutorInstant>,
     pub(super) streams: Streams,
     pub(super) variation: Variation,
     pub(super) wire: Wire,
-    /// The sockets of the applications, once one of them has used a socket.
+    /// The simulated TCP and UDP stacks. `None` until an application uses a socket.
     pub(super) fabric: Option<Fabric>,
     pub(super) addresses: AddressTable,
     pub(super) faults: FaultLayer,
@@ -65,7 +65,8 @@ pub(crate) struct RunState {
     pub(super) divergence_check: DivergenceCheck,
     pub(super) observations: Observations,
     pub(super) operations: Operations,
-    /// Whether hosts use local discovery. `announcements` contains their announcements.
+    /// Whether hosts use local discovery. If so, `announcements` holds the announcement of each
+    /// host.
     pub(super) uses_local_discovery: bool,
     pub(super) announcements: BTreeMap<NodeIndex, Announcement>,
     /// The NAT of each host that has one.
@@ -92,7 +93,8 @@ pub(super) struct HostState {
     pub(super) boot: u32,
     /// Whether the host is down, in which case the actions of this boot have no effect.
     pub(super) fenced: bool,
-    /// Whether the node restarts with its first key, which is configured or stored on the disk.
+    /// Whether the node restarts with its first key, because that key is configured or stored on
+    /// the disk.
     pub(super) retains_key: bool,
     /// Set if the host belongs to a deployment.
     pub(super) replica: Option<ReplicaState>,

@@ -31,7 +31,8 @@ struct TimerQueue {
 }
 
 impl Timers {
-    /// Registers timers that are created on this thread with `self`, until the guard is dropped.
+    /// Makes `self` the current timer queue of this thread until the guard is dropped. New timers
+    /// are registered with that queue.
     pub(super) fn enter(&self) -> TimersGuard {
         TimersGuard(ENTERED.replace(Some(self.clone())))
     }

@@ -36,8 +36,8 @@ use super::current::now;
 /// ```
 pub fn sleep(duration: Duration) -> impl Future<Output = ()> + Send + Unpin + use<> {
     let (until, mut alarm) = (now() + duration, Alarm::default());
-    // Cooperative scheduling makes a loop of zero-length sleeps yield, so that the busy loop is
-    // detected.
+    // Use cooperative scheduling, so that a loop of zero-length sleeps yields to the executor and
+    // can be detected as a busy loop.
     cooperative(poll_fn(move |cx| alarm.poll_at(cx, now(), until)))
 }
 

@@ -32,10 +32,11 @@ struct Port {
     is_open: bool,
     /// The packets, sorted by arrival time and then by send order.
     packets: VecDeque<(SimTime, (SocketAddr, Bytes))>,
-    /// Wakes the task that waits for the next packet. A sender moves the alarm to the arrival time
-    /// of its packet, so the waiting task does not have to run before then.
+    /// The timer that wakes the task that is waiting for the next packet. A sender moves the alarm
+    /// to the arrival time of its packet, so the waiting task does not have to run before then.
     alarm: Alarm,
-    /// The waker of that task while the alarm is not armed.
+    /// The waker of the task that is waiting for the next packet. Used only while `alarm` is not
+    /// armed.
     reader: Option<Waker>,
 }
 

@@ -4,7 +4,7 @@ use rand::Rng;
 
 use crate::rng::{MILLION, below, chance};
 
-/// The sequence number of an operation among all operations that have modified a disk.
+/// The position of an operation in the sequence of all operations that have modified a disk.
 pub(crate) type DiskSequence = u64;
 
 /// A change that has not been synced.
@@ -30,8 +30,8 @@ pub(super) struct FileState {
 enum Survival {
     /// Each sector survives independently with this probability, in parts per million.
     Sectors(u32),
-    /// All changes before this index survive, as does this number of bytes of the change at the
-    /// index.
+    /// The changes before the given index survive completely. Of the change at that index, only the
+    /// given number of bytes survives.
     Prefix(usize, u64),
 }
 
@@ -190,8 +190,9 @@ fn apply_survivors(
     let mut whole = 0;
     for (number, change) in changes.into_iter().enumerate() {
         let mut is_whole = true;
-        // A cache writes sectors back in any order, but never overwrites a sector with an older
-        // version. Applying a random subset in order produces every such outcome.
+        // A real cache writes sectors back in any order, but never overwrites a sector with an
+        // older version. Applying a random subset of the sectors in their original order therefore
+        // covers every outcome of a real cache.
         for (sequence, sector) in change.sectors(sector_len).into_iter().enumerate() {
             let survives = match survival {
                 Survival::Sectors(ppm) => chance(rng, ppm),

@@ -29,16 +29,17 @@
 //!
 //! # Timing
 //!
-//! All calls return immediately and accumulate a [cost](SimDisk::take_cost) in simulated time. In a
-//! [`Simulation`](crate::Simulation), a crash before that time has passed can fall between any two
-//! of the pending calls. On a standalone disk, a sync is complete when it returns.
+//! Calls do not block. Instead, each call adds its latency to a [cost](SimDisk::take_cost) in
+//! simulated time. In a [`Simulation`](crate::Simulation), the calls remain pending until that time
+//! has passed, and a crash can fall between any two pending calls. On a standalone disk, a sync is
+//! complete when it returns.
 //!
 //! # Other faults
 //!
 //! [`DiskFaults`] configures I/O errors, capacity and latency. As on Linux, a failed sync makes an
-//! unknown part of the data durable and never writes the rest. Reads still return that data and the
-//! next sync succeeds, but the data is lost in a crash (Rebello et al., Can Applications Recover
-//! from fsync Failures?, ATC 2020).
+//! unknown part of the data durable and never writes the rest. Reads still return the unwritten
+//! data and the next sync succeeds, but a crash loses that data (Rebello et al., Can Applications
+//! Recover from fsync Failures?, ATC 2020).
 
 mod file;
 mod mount;
@@ -169,7 +170,7 @@ struct DiskState {
     faults: DiskFaults,
     counts: DiskCounts,
     cost: Duration,
-    /// The current boot. Mounts from earlier boots fail all calls.
+    /// The current boot. All calls on a mount from an earlier boot fail.
     boot: u64,
     /// The number of changes that remain before the power fails.
     changes_until_power_loss: Option<u64>,
@@ -309,7 +310,8 @@ impl SimDisk {
     /// Performs a [`crash`](Self::crash), and returns the sequence number of the last change that
     /// was issued before the power failed.
     ///
-    /// That change is selected at random from those whose completion the callers have not observed.
+    /// The point of the power failure is selected at random among the pending changes, whose
+    /// callers have not yet seen them complete.
     pub(crate) fn crash_at_random_point(&self) -> DiskSequence {
         let mut state = self.lock();
         let DiskState {
@@ -464,8 +466,8 @@ impl DiskState {
         }
     }
 
-    /// Completes all pending syncs. This precedes operations that are durable as soon as they
-    /// return.
+    /// Completes all pending syncs. Call this before an operation that is durable as soon as it
+    /// returns.
     fn end_all_syncs(&mut self) {
         self.end_syncs(self.sequence());
     }

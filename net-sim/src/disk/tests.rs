@@ -10,8 +10,8 @@ fn disk(seed: u64) -> SimDisk {
     SimDisk::new(&Streams::new(seed))
 }
 
-/// Returns a disk with four durable sectors of ones, whose middle two sectors are overwritten with
-/// unsynced twos.
+/// Returns a disk with four durable sectors that are filled with the byte 1. The middle two sectors
+/// have been overwritten with the byte 2, but not synced.
 fn half_written(seed: u64) -> SimDisk {
     let disk = disk(seed);
     let file = disk.mount().create(NAME).unwrap();

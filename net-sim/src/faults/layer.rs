@@ -162,8 +162,8 @@ impl FaultLayer {
         }
         let links = self.links(from, to);
         let leaves = self.apply_bandwidth(now, from, to, len, &links);
-        // Sample these for lost packets too, so that removing packet loss does not change the
-        // latency of other packets.
+        // Sample the latency even if the packet is lost, so that disabling packet loss does not
+        // change the latency of other packets.
         let first = leaves + self.sample_latency(&links);
         let held_back = self.sample_reorder(&links);
         let second = chance(&mut self.duplicate, links.duplicate_ppm)
@@ -238,8 +238,8 @@ impl FaultLayer {
         Duration::ZERO
     }
 
-    /// Returns the time at which `len` bytes that are sent at `now` have passed the bandwidth
-    /// limit.
+    /// Returns the time at which `len` bytes that are sent at `now` have left the sender, given the
+    /// bandwidth limit of the path.
     fn apply_bandwidth(
         &mut self,
         now: SimTime,
@@ -477,7 +477,7 @@ mod tests {
         );
         layer.apply(&Fault::EndPartitionOneWay(vec![B], vec![A]));
         assert!(!layer.is_partitioned(B, A));
-        // A surplus end does not cancel a later partition.
+        // Ending a partition that is not active must not cancel a later partition.
         layer.apply(&Fault::EndPartitionOneWay(vec![B], vec![A]));
         layer.apply(&Fault::PartitionOneWay(vec![B], vec![A]));
         assert!(layer.is_partitioned(B, A));

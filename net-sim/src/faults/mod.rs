@@ -165,11 +165,13 @@ pub enum Fault {
     /// Crashes the node, which loses everything that is not on its disk. Its peers are not
     /// notified.
     Crash(NodeIndex),
-    /// The node crashes in the middle of a step, after this many more outputs of its state machine.
+    /// Crashes a node of a sans-IO simulation in the middle of a step, after its state machine has
+    /// produced this many more outputs.
     ///
-    /// A [`Simulation`](crate::Simulation) runs whole nodes and has no such outputs. It
-    /// [aims](FaultPlan::crashes) the crash if the fault comes from a plan, and treats the fault as
-    /// a plain [`Crash`](Self::Crash) if it comes from an explicit schedule.
+    /// A [`Simulation`](crate::Simulation) runs whole nodes and has no such outputs. If the fault
+    /// comes from a plan, the simulation [moves the crash to a critical
+    /// moment](FaultPlan::crashes). If it comes from an explicit schedule, the simulation treats it
+    /// as a plain [`Crash`](Self::Crash).
     CrashAfter(NodeIndex, u32),
     /// Restarts a crashed node with the contents of its disk.
     Restart(NodeIndex),

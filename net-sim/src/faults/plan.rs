@@ -48,7 +48,7 @@ pub struct FaultPlan {
     /// One-way partitions, which drop the packets from some nodes to the others but not the
     /// reverse.
     pub one_way: Option<Churn>,
-    /// Partitions between two nodes that are intended to be too short to trigger a timeout.
+    /// Brief partitions between two nodes. They are meant to end before any timeout expires.
     pub flapping: Option<Churn>,
     /// Crashes of one node at a time, each followed by a restart.
     ///
@@ -65,8 +65,8 @@ pub struct FaultPlan {
     pub pauses: Option<Churn>,
     /// Periods in which one node is slow. Each unit of its work takes 0.1 to 50 ms.
     pub slow_nodes: Option<Churn>,
-    /// Failures of one disk sync on one node. `lasts` only lengthens the interval between the
-    /// failures.
+    /// Failures of one disk sync on one node. A failure has no duration, so `lasts` only adds to
+    /// the interval between failures.
     ///
     /// The store of the affected node remains closed until the node restarts, and the plan does not
     /// schedule that restart.
@@ -88,8 +88,9 @@ pub struct FaultPlan {
     pub jumps: Option<Churn>,
     /// The upper bound for prolonged faults. Zero disables them.
     ///
-    /// One in four partitions, one-way partitions, crashes and pauses is prolonged to a duration
-    /// between its normal duration and this bound. Each order of magnitude is equally likely.
+    /// One in four partitions, one-way partitions, crashes and pauses is prolonged. A prolonged
+    /// fault lasts for a random time between its normal duration and this bound, and each order of
+    /// magnitude is equally likely.
     pub prolonged_max: Duration,
     /// The number of nodes that are exempt from crashes, pauses, slowdowns and disk faults. These
     /// are the nodes that were added first. Use this to protect a bootstrap node, for example.
@@ -243,7 +244,8 @@ impl FaultPlan {
         let mut class = |label: &str, churn: &Option<Churn>, generate: &mut GenerateFault<'_>| {
             if let Some(churn) = churn {
                 let mut rng = streams.stream(label);
-                // A separate stream, so that prolonging faults does not change their victims.
+                // Use a separate random stream, so that prolonging faults does not change which
+                // nodes they affect.
                 let mut durations = streams.branch("prolonged").stream(label);
                 let mut prolong = |lasts| self.prolong(&mut durations, label, lasts);
                 schedule_recurring(&mut rng, churn, until, &mut events, generate, &mut prolong);
@@ -433,8 +435,8 @@ fn schedule_recurring(
 /// The window within which the nodes of a blackout crash.
 const BLACKOUT_WINDOW: Duration = Duration::from_millis(300);
 
-/// Schedules blackouts, in which enough `victims` crash that the remaining nodes are not a
-/// majority. Each victim has its own downtime.
+/// Schedules blackouts. In a blackout, so many of the `victims` crash that the remaining nodes do
+/// not form a majority. Each crashed node has its own downtime.
 fn schedule_blackouts(
     rng: &mut ChaCha8Rng,
     churn: &Churn,

@@ -137,7 +137,7 @@ where
 
     /// Asserts that the calls recorded so far are linearizable.
     ///
-    /// The calls are linearizable if they have an order in which each takes effect between its
+    /// The calls are linearizable if they can be ordered so that each call takes effect between its
     /// invocation and its return, and all outputs match the specification.
     ///
     /// # Panics

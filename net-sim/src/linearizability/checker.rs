@@ -51,8 +51,8 @@ impl<M: Model> Checker<M> {
 
     /// Sets the step budget for each key. The default is [`STEPS_MAX`].
     ///
-    /// If the search exhausts the budget, a second, simpler search gets the same budget. Shrinking
-    /// a counterexample also gets the same budget.
+    /// If the search exhausts the budget, the checker retries with a simplified history and a new
+    /// budget of the same size. Shrinking a counterexample also has a separate budget of this size.
     #[must_use]
     pub const fn steps_max(mut self, steps: u64) -> Self {
         self.steps_max = steps;

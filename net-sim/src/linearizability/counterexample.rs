@@ -25,22 +25,24 @@ pub struct CounterExample<M: Model> {
     pub key: M::Key,
     /// The operations that have no linearization, sorted by call time.
     ///
-    /// The conflict does not depend on the other operations on the key. It remains even if each of
-    /// those may return any output, and may take effect at any time after its call or never.
+    /// The conflict does not depend on the other operations on the key. It would remain even if the
+    /// outcomes of all those operations were unknown, so that each could return any output and take
+    /// effect at any time after its call, or never.
     pub conflict: Vec<Entry<M>>,
     /// Whether every operation in `conflict` is necessary. `false` means that the step budget was
     /// exhausted before this was established.
     pub is_minimal: bool,
     /// The number of other operations on the key.
     pub others: usize,
-    /// The first operation whose return no linearization can explain. This may be a later operation
-    /// if the step budget was exhausted.
+    /// The first operation whose return cannot be explained by any linearization. If the step
+    /// budget was exhausted, this may be a later operation instead.
     pub blocked: Entry<M>,
     /// A linearization of all operations that returned before `blocked`. It may also include other
     /// operations that had been called by then. Empty if no linearization was found within the step
     /// budget.
     pub order: Vec<Entry<M>>,
-    /// The states in which such linearizations end. None of them explains the return of `blocked`.
+    /// The possible states after linearizing all operations that returned before `blocked`. None of
+    /// these states explains the return of `blocked`.
     ///
     /// The list is limited to the states found within the step budget. It omits states that are
     /// reached only by applying pending operations unnecessarily.
@@ -58,8 +60,8 @@ pub struct Entry<M: Model> {
 }
 
 impl<M: Model> CounterExample<M> {
-    /// Builds the counterexample for `part`, which is not linearizable although the first `good`
-    /// operations to return are.
+    /// Builds the counterexample for `part`, which is not linearizable. The first `good`
+    /// operations, in return order, are known to be linearizable.
     pub(super) fn new(model: &M, part: &KeyPartition<'_, M>, good: usize, steps: u64) -> Self {
         let reason = shrink(model, part, good, steps);
         let mut conflict = reason.conflict;

@@ -45,19 +45,21 @@
 //!
 //! # Algorithm
 //!
-//! The search follows Wing and Gong ("Testing and verifying concurrent objects", 1993). It
-//! linearizes an operation whose call precedes every remaining return, continues from there, and
-//! backtracks at a dead end. As in Lowe's refinement ("Testing for linearizability", 2017), no
-//! combination of linearized operations and state is visited twice, and operations are linearized
-//! only when one of them has to return. Independent objects, such as the keys of a map, are checked
-//! separately (Horn and Kroening, "Faster linearizability checking via P-compositionality", 2015).
+//! The search follows Wing and Gong ("Testing and verifying concurrent objects", 1993). It picks an
+//! operation that was called before any of the remaining operations returned, and places it next in
+//! the order. It then repeats this step, and backtracks at a dead end. As in Lowe's refinement
+//! ("Testing for linearizability", 2017), the search never visits the same state with the same set
+//! of linearized operations twice, and linearizes operations only when one of them has to return.
+//! Independent objects, such as the keys of a map, are checked separately (Horn and Kroening,
+//! "Faster linearizability checking via P-compositionality", 2015).
 //!
-//! Operations with an unknown outcome never have to be linearized. Four rules prevent them from
-//! multiplying the work:
+//! An operation with an unknown outcome (an *unknown operation*) may be left out of the
+//! linearization. Four rules prevent these operations from multiplying the work:
 //!
 //! - They are tried only after all other choices have failed.
 //! - A configuration (a set of linearized operations and the resulting state) is skipped if the
-//!   search has already reached it using only a subset of its unknown operations.
+//!   search has already reached the same state with the same known operations and a subset of the
+//!   unknown operations.
 //! - Equal operations are indistinguishable, so they are used in call order.
 //! - An operation is tried only if it [can affect](Model::can_affect) a possible next operation.
 

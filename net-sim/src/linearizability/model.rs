@@ -69,8 +69,8 @@ pub trait Model {
         output: Option<&Self::Output>,
     ) -> Option<Self::State>;
 
-    /// Returns `true` if `op` never changes the state when it returns `output` (any output, if
-    /// `None`).
+    /// Returns `true` if `op` never changes the state when it returns `output`. If `output` is
+    /// `None`, this must hold for every output.
     ///
     /// This is an optimization hint, which lets the search linearize reads as early as possible
     /// without backtracking. The default, `false`, is always correct.
@@ -79,18 +79,18 @@ pub trait Model {
         false
     }
 
-    /// Returns `true` if `unknown`, an operation whose output was not observed, can affect `next`
-    /// by taking effect immediately before it. `output` is the output of `next` (any output, if
-    /// `None`).
+    /// Returns `true` if `unknown` can affect `next` by taking effect immediately before it.
+    /// `unknown` is an operation whose output was not observed. `output` is the output of `next`,
+    /// and `None` stands for any output.
     ///
     /// This is an optimization hint. The default, `true`, is always correct, but it is slow if many
     /// outcomes are unknown. Return `false` only in these cases:
     ///
-    /// - In every state that allows `unknown` followed by `next`, `next` alone is also allowed and
-    ///   leads to the same state. Examples are a write before another write, and a write before a
-    ///   read of a different value.
-    /// - The output of `next` was not observed either, and `next` does not change the state after
-    ///   `unknown`.
+    /// - Omitting `unknown` makes no difference. Whenever the sequence `unknown`, `next` is valid,
+    ///   `next` alone is also valid and leads to the same state. Examples are a write before
+    ///   another write, and a write before a read of a different value.
+    /// - The output of `next` was not observed either, and applying `next` directly after `unknown`
+    ///   leaves the state unchanged.
     fn can_affect(
         &self,
         unknown: &Self::Op,

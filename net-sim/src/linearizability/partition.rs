@@ -12,7 +12,7 @@ use super::{Model, OperationOf};
 pub(super) struct KeyPartition<'a, M: Model> {
     pub(super) key: M::Key,
     pub(super) operations: Vec<&'a OperationOf<M>>,
-    /// The zero-based equivalence class of each operation. Equal operations have the same kind.
+    /// The *kind* of each operation, which is a zero-based index that equal operations share.
     pub(super) kinds: Vec<usize>,
 }
 
@@ -44,16 +44,17 @@ pub(super) struct OrderConstraints {
     /// The known operations, sorted by return time. The index in this list is the operation's
     /// *number*.
     pub(super) known: Vec<usize>,
-    /// The candidate lists of all numbers, concatenated. The list for `n` contains each number from
-    /// `n` up whose operation was called before operation `n` returned. These operations may be
-    /// linearized next while `n` is the lowest number that is not linearized.
+    /// For each number `n`, the operations that may be linearized next while `n` is the lowest
+    /// number that is not linearized. These are the operations that have the number `n` or higher
+    /// and were called before operation `n` returned. The lists for all numbers are concatenated.
     open: Vec<u32>,
     /// The end offset in `open` of each number's list.
     open_ends: Vec<usize>,
     /// The unknown operations, grouped by kind and sorted by call time.
     pub(super) unknown: BTreeMap<usize, Vec<usize>>,
-    /// For each operation, the numbers of the same client's operations that returned before it at
-    /// the same timestamp. The timestamps alone do not show this order.
+    /// For each operation, the numbers of the operations that precede it but cannot be ordered by
+    /// timestamp. These are operations of the same client that returned at the timestamp of its
+    /// call, but were recorded earlier.
     follows: BTreeMap<usize, Vec<u32>>,
 }
 
@@ -80,8 +81,9 @@ impl OrderConstraints {
         }
     }
 
-    /// Returns the numbers of the operations whose times allow them to be linearized while `first`
-    /// is the lowest number that is not linearized. Some of them may already be linearized.
+    /// Returns the numbers of the operations that may be linearized next according to their
+    /// timestamps, given that `first` is the lowest number that is not linearized. Some of these
+    /// operations may already be linearized.
     pub(super) fn open(&self, first: usize) -> &[u32] {
         let begin = first
             .checked_sub(1)
@@ -154,9 +156,10 @@ pub(super) fn index(position: usize) -> u32 {
     u32::try_from(position).expect("a history in memory has fewer than 2^32 operations")
 }
 
-/// An operation is considered expensive if more than this many kinds of unknown operations can
-/// affect it. Such an operation is slow to search and is unlikely to depend on any particular one
-/// of them. The checker therefore looks for conflicts among the other operations first.
+/// The limit above which an operation is *expensive*. An operation is expensive if it can be
+/// affected by more than this many kinds of unknown operations. It is then slow to search, and is
+/// unlikely to depend on any particular unknown operation. The checker therefore looks for
+/// conflicts among the inexpensive operations first.
 pub(super) const ENABLERS_MAX: usize = 64;
 
 /// A cache of the *enablers* of each operation, which are the kinds of unknown operations that [can
@@ -173,8 +176,8 @@ pub(super) struct EnablerCache<'a, M: Model> {
 }
 
 impl<'a, M: Model> EnablerCache<'a, M> {
-    /// Creates a cache whose candidates are the kinds of the unknown operations of `part`, or all
-    /// kinds if `is_known` is `None`.
+    /// Creates a cache for `part`. Only the kinds of the unknown operations are considered as
+    /// enablers, or all kinds if `is_known` is `None`.
     pub(super) fn new(model: &'a M, part: &KeyPartition<'a, M>, is_known: Option<&[bool]>) -> Self {
         let is_candidate = |op: &usize| is_known.is_none_or(|is_known| !is_known[*op]);
         let ops = (0..part.operations.len()).filter(is_candidate);

@@ -1,17 +1,18 @@
 //! The backtracking search for a linearization.
 //!
 //! A configuration consists of the set of linearized operations and the resulting state. Known
-//! operations are numbered in return order. A configuration stores `first`, the lowest number that
-//! is not linearized, and a list of the higher numbers that are. That list cannot be longer than
-//! the number of operations that were pending simultaneously. Configurations are therefore small,
-//! regardless of the length of the history.
+//! operations, whose outputs were observed, are numbered in return order. A configuration stores
+//! `first`, which is the lowest number that is not linearized, and a list of the linearized numbers
+//! above `first`. That list cannot be longer than the number of operations that were pending
+//! simultaneously. Configurations are therefore small, regardless of the length of the history.
 //!
 //! # Why pruning is safe
 //!
 //! The proof is by contradiction. Suppose that a search failed although it visited configurations
-//! that can be completed to a linearization. Consider those that are *unrestricted*, which means
-//! that their last operation does not limit the choice of the next one. Among them, choose the
-//! configuration whose completion needs the fewest further operations.
+//! that can be completed to a linearization. Call a configuration *unrestricted* if its last
+//! operation does not limit the choice of the next one. Among the visited, unrestricted
+//! configurations that can be completed, choose the one whose completion needs the fewest further
+//! operations.
 //!
 //! 1. Each unknown operation in that completion affects its successor. Otherwise it could be
 //!    dropped, which contradicts minimality.
@@ -135,7 +136,8 @@ const ROOT: usize = usize::MAX;
 /// The number of operation comparisons that cost as much as one step.
 const COMPARISONS_PER_STEP: usize = 16;
 
-/// Identifies the configurations that differ only in the unknown operations that they have used.
+/// The key under which visited configurations are grouped. Configurations with the same key differ
+/// only in the unknown operations that they have used.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct VisitedKey {
     first: usize,
@@ -369,7 +371,8 @@ impl<'s, 'a, M: Model> LinearizationSearch<'s, 'a, M> {
         enablers.binary_search(&self.part.kinds[unknown]).is_ok()
     }
 
-    /// Returns whether some candidate for the next operation cannot be affected by `unknown`.
+    /// Returns whether linearizing `unknown` restricts the next choice. It does if there is a
+    /// candidate for the next operation that `unknown` cannot affect.
     fn restricts(&mut self, configuration: &Configuration, unknown: usize) -> bool {
         !self.enablers.enables_all(self.part, unknown)
             || self
@@ -410,7 +413,8 @@ impl<'s, 'a, M: Model> LinearizationSearch<'s, 'a, M> {
     }
 
     /// Marks `configuration` as visited. Returns `false` if it is dominated, which means that the
-    /// same configuration was visited using a subset of its unknown operations.
+    /// search has already visited a configuration that is identical except that it uses a subset of
+    /// the unknown operations.
     fn visit(&mut self, configuration: &Configuration) -> bool {
         let mut slot = VisitedKey {
             first: configuration.first,

@@ -1,20 +1,20 @@
 //! Shrinks a counterexample.
 //!
-//! Operations cannot simply be removed, because removing a write would make a read of its value
-//! invalid for a different reason. Instead, shrinking treats an operation's outcome as unknown.
-//! That only allows more linearizations, so a conflict that persists is also a conflict in the
-//! original history. The result is a set of operations that conflict regardless of the outcomes of
-//! all others.
+//! Operations cannot simply be removed. For example, removing a write would make every read of its
+//! value invalid, which would be a new conflict. Instead, shrinking treats an operation's outcome
+//! as unknown. That only allows more linearizations, so a conflict that persists is also a conflict
+//! in the original history. The result is a set of operations that conflict regardless of the
+//! outcomes of all others.
 
 use super::Model;
 use super::partition::{ENABLERS_MAX, EnablerCache, KeyPartition};
 use super::search::{LinearizationSearch, Linearizations, SearchGoal, SearchResult};
 
-/// Each search for the first conflict may use the step budget divided by this number.
+/// Limits each search for the first conflict to the step budget divided by this number.
 const FIRST_CONFLICT_BUDGET_DIVISOR: u64 = 4;
 
-/// Each search for a smaller conflict may use the step budget divided by this number, so that a
-/// hard search does not starve the others.
+/// Limits each search for a smaller conflict to the step budget divided by this number, so that one
+/// hard search cannot use up the whole budget.
 const SHRINK_BUDGET_DIVISOR: u64 = 32;
 
 /// The explanation of why there is no linearization.
@@ -23,8 +23,8 @@ pub(super) struct ConflictExplanation<State> {
     pub(super) conflict: Vec<usize>,
     /// Whether the conflict is minimal, so that removing any one operation resolves it.
     pub(super) is_smallest: bool,
-    /// The first operation whose return no linearization reaches. This may be a later operation if
-    /// the step budget was exhausted.
+    /// The first operation whose return cannot be explained by any linearization. If the step
+    /// budget was exhausted, this may be a later operation instead.
     pub(super) blocked: usize,
     /// Linearizations of the operations that returned before `blocked`, or `None` if none was found
     /// within the step budget.
@@ -99,12 +99,13 @@ impl<M: Model> ConflictShrinker<'_, '_, M> {
         bad
     }
 
-    /// Returns a minimal conflicting subset of `operations`, which must conflict. The subset
-    /// includes the last operation.
+    /// Returns a minimal subset of `operations` that still conflicts. The caller must pass
+    /// operations that conflict. The subset always includes the last operation.
     fn minimize_conflict(&mut self, operations: &[usize]) -> Vec<usize> {
         let mut operations = self.latest(operations);
-        // An operation that is necessary in a set is also necessary in its subsets, so no chunk is
-        // tested twice.
+        // Try to remove chunks of decreasing size. Each chunk needs only one test, because a chunk
+        // that is necessary for the conflict remains necessary after other operations have been
+        // removed.
         let mut chunk = operations.len().div_ceil(2);
         while chunk > 0 {
             // Only the last pass, which removes single operations, determines minimality.

@@ -60,7 +60,8 @@ const STREAMS_MAX: u64 = limits::STREAMS_MAX as u64;
 const STREAM_WINDOW: u64 = limits::STREAM_WINDOW as u64;
 const CONNECTION_WINDOW: u64 = limits::CONNECTION_WINDOW as u64;
 const SEND_WINDOW: u64 = limits::SEND_WINDOW as u64;
-/// Like quinn, a receiver grants new credit once it has freed this fraction of a limit.
+/// A receiver grants new flow control credit once it has freed `1 / CREDIT_FRACTION` of a limit, as
+/// in quinn.
 const CREDIT_FRACTION: u64 = 8;
 /// The maximum number of queued datagrams in each direction. The oldest is dropped on overflow.
 const DATAGRAMS_MAX: usize = 256;

@@ -361,7 +361,8 @@ impl RecvHalf {
         Ok((taken > 0).then_some(Some(taken)))
     }
 
-    /// Returns whether all data and the end of the stream have arrived and are wanted.
+    /// Returns whether all data and the end of the stream have arrived, and the stream was neither
+    /// reset nor stopped.
     pub(super) fn is_complete(&self) -> bool {
         let buffered: u64 = self
             .segments

@@ -82,7 +82,7 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
     /// across all nodes. The default is 10 million.
     ///
     /// A run that exceeds the limit panics with a diagnostic. This detects a livelock that would
-    /// otherwise consume hours of CPU time. Choose a multiple of the value that
+    /// otherwise consume hours of CPU time. Set the limit to several times the value that
     /// [`EventLoop::busiest_second`] returns for a correct run.
     pub const fn limit_steps(&mut self, steps: u64) {
         self.step_limiter.limit(steps);
@@ -499,8 +499,8 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
             | Fault::ForgetMappings(_)
             | Fault::Relocate(_) => {}
         }
-        // `crash` notifies the environment itself, because a crash can also occur in the middle of
-        // a step.
+        // Notify the environment, except for a crash. `crash` sends that notification itself,
+        // because it is also called for crashes in the middle of a step.
         if !matches!(fault, Fault::Crash(_)) {
             self.environment.fault(&fault, &mut self.context);
         }

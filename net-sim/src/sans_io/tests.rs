@@ -687,7 +687,7 @@ fn link_opens_once_and_delivers_without_gaps_under_faults() {
 fn the_trace_is_the_same_in_every_build_and_process() {
     assert_eq!(
         run_random_traffic(3, None).trace().hash(),
-        14_278_318_001_007_417_754
+        9_959_066_439_111_113_237
     );
 }
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::faults::{Fault, FaultEvent};
 
-/// Returns, for each event, the index of the event that started its episode. For example, a restart
-/// maps to the preceding crash.
+/// Returns, for each event, the index of the event that started its episode. An episode consists of
+/// a fault and the event that ends it. For example, a restart maps to the preceding crash.
 pub(super) fn episodes(events: &[FaultEvent]) -> Vec<usize> {
     let mut open: Vec<usize> = Vec::new();
     let mut begun_by = |(index, event): (usize, &FaultEvent)| {
@@ -18,8 +18,8 @@ pub(super) fn episodes(events: &[FaultEvent]) -> Vec<usize> {
     events.iter().enumerate().map(&mut begun_by).collect()
 }
 
-/// Returns, for each event, the index of the first event that started an episode of the same kind.
-/// For example, all crashes and restarts form one group.
+/// Groups the events by the kind of their episode, and returns for each event the index of the
+/// first event in its group. For example, all crashes and restarts form one group.
 pub(super) fn kinds(events: &[FaultEvent]) -> Vec<usize> {
     let kind = |index: usize| std::mem::discriminant(&events[index].fault);
     let first = |begun| (0..begun).find(|index| kind(*index) == kind(begun));

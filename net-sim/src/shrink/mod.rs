@@ -42,7 +42,8 @@ pub fn minimize<T: Clone>(mut all: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) 
     let mut len = all.len().div_ceil(2);
     while !all.is_empty() {
         let before = all.len();
-        // Start from the end, because the run is unchanged up to the first removed item.
+        // Start from the end. A run is unchanged up to the first removed item, so removing late
+        // items is more likely to preserve the failure.
         for start in (0..before).step_by(len).rev() {
             let mut rest = all.clone();
             rest.drain(start..(start + len).min(all.len()));
@@ -66,7 +67,8 @@ pub fn minimize<T: Clone>(mut all: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) 
 /// Normalizes a failure message by removing the details that vary between runs.
 ///
 /// Keeps the first 12 words and replaces each word that contains a digit with `#`, except for
-/// source locations. Two runs with the same result most likely failed for the same reason.
+/// source locations. If two messages normalize to the same string, their runs most likely failed
+/// for the same reason.
 ///
 /// # Examples
 ///

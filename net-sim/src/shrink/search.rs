@@ -36,9 +36,9 @@ pub(crate) trait Runner {
     /// Returns whether the budget for further runs is exhausted.
     fn is_exhausted(&self) -> bool;
 
-    /// Returns whether the search may remove the repair of a fault and retain the fault. This is
-    /// not suitable for a timeout. A permanent fault blocks even a correct application, so it would
-    /// replace the real cause of the timeout.
+    /// Returns whether the search may make a fault permanent by removing only its repair. This must
+    /// not be allowed if the failure is a timeout. A permanent fault makes even a correct
+    /// application time out, which would hide the real cause.
     fn allows_permanent_faults(&self) -> bool {
         true
     }
@@ -71,8 +71,9 @@ pub(crate) fn search(
         }
         search.remove_hosts(hosts);
         if search.size(hosts) == before {
-            // Stop once the limit no longer cuts a reduction short. Trying the chunks of all sizes
-            // requires about twice as many runs as there are items.
+            // Stop once `pass_limit` is so high that it never ends a reduction early. A complete
+            // reduction tries chunks of all sizes, which requires about twice as many runs as there
+            // are items.
             if search.pass_limit > 3 * before {
                 break;
             }
@@ -136,8 +137,8 @@ impl<R: Runner> ShrinkSearch<'_, R> {
         true
     }
 
-    /// Removes groups of `all` until `pass_limit` consecutive runs pass. `set_items` stores the
-    /// remaining items in a candidate run.
+    /// Tries to remove groups of items from `all`, and stops once `pass_limit` consecutive runs
+    /// have not reproduced the failure. `set_items` stores the remaining items in a candidate run.
     fn remove_groups<T: Clone>(
         &mut self,
         all: &[T],
@@ -234,7 +235,8 @@ mod tests {
         }
     }
 
-    /// Shrinks a run with 100 operations, and with 30 crashes and 30 pauses that are each reverted.
+    /// Shrinks a run that has 100 operations, 30 crashes and 30 pauses. Each crash is followed by a
+    /// restart, and each pause by a resume.
     fn run_search(
         runs_max: usize,
         should_fail: impl Fn(&Reduced) -> bool,

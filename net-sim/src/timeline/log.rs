@@ -11,7 +11,8 @@ use crate::cluster::{TabSeparatedTime, log_filter};
 use crate::names::HostNameMap;
 use crate::time::SimTime;
 
-/// The maximum number of detail lines on a page, and of other lines. Older lines are omitted.
+/// The maximum number of log lines on a page. The limit applies separately to detail lines (`debug`
+/// and `trace`) and to all other lines. Older lines are omitted.
 const LINES_MAX: usize = 10_000;
 
 /// The prefixes of Smalti's own log targets.

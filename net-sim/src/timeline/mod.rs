@@ -71,8 +71,8 @@ impl Timeline {
             Err(SimulationError { cause, report }) => (report, Some(cause)),
         };
         let recording = report.recording.take().unwrap_or_default();
-        // The time in the report is the start of the last step. Events within that step are later,
-        // so include their times.
+        // The time in the report is the start of the last step. Events within that step happen
+        // later, so the timeline must extend to the latest of them.
         let times = report.operations.iter().map(|operation| operation.at);
         let times = times.chain(log.last().map(|line| line.time));
         let end = times
@@ -120,7 +120,8 @@ impl Timeline {
     }
 
     fn page(&self) -> io::Result<String> {
-        // Without the escape, text of the application could end the script element.
+        // Escape `<`, because a string from the application could otherwise close the `<script>`
+        // element.
         let data = serde_json::to_string(self)?.replace('<', "\\u003c");
         let (page, script) = (include_str!("page.html"), include_str!("page.js"));
         Ok(format!(
@@ -129,7 +130,7 @@ impl Timeline {
     }
 }
 
-/// Returns whether a fault is drawn as an instant. The others are recorded as intervals.
+/// Returns whether a fault is drawn as an instant. All other faults are recorded as intervals.
 fn is_instant(event: &FaultEvent) -> bool {
     match event.fault {
         Fault::Crash(_)
@@ -143,7 +144,7 @@ fn is_instant(event: &FaultEvent) -> bool {
         | Fault::Repair(..)
         | Fault::RepairOneWay(..)
         | Fault::RepairAll => false,
-        // Every run starts by setting the properties of the network.
+        // Skip the initial network settings, which every run applies at time zero.
         Fault::Links(_) => event.at > SimTime::ZERO,
         _ => true,
     }

@@ -148,7 +148,8 @@ impl Recording {
 
     /// Records whether `host` is running, and how often it has been restarted.
     pub(crate) fn set_boot(&mut self, now: SimTime, host: NodeIndex, boot: u32, is_down: bool) {
-        // A crash and a restart can fall between two calls.
+        // Compare the boot numbers, because the host may have both crashed and restarted since the
+        // last call.
         let has_restarted = self.boots.insert(host, boot).is_some_and(|old| old != boot);
         if is_down || has_restarted {
             let open = std::mem::take(&mut self.activities).into_iter();

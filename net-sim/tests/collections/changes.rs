@@ -24,8 +24,8 @@ fn follow(map: &mut BTreeMap<u32, u32>, change: &MapChange<u32, u32>) {
 
 #[test]
 fn replaying_changes_reproduces_contents() {
-    // Use the production settings. With a short log, a reader could catch up from a snapshot, and
-    // its change feed would lag.
+    // Use the production settings. The seed could otherwise select a short log, so that a reader
+    // catches up from a snapshot and its change feed lags.
     let simulation = Simulation::new(121)
         .with_production_settings()
         .service("a", |network| async move {

@@ -47,9 +47,9 @@ async fn teller(network: Network, first: u32, committed: Rc<Cell<u32>>) -> AppRe
     opening.require(0, None);
     opening.extend((0..ACCOUNTS).map(|account| (account, EACH)));
     match accounts.commit(opening).await {
-        // This teller or another one has created the accounts.
+        // The accounts exist, because this host or another host has created them.
         Ok(_) | Err(WriteError::ConditionFailed { operation: 0 }) => {}
-        // The outcome is unknown. If the batch was lost, another teller creates the accounts.
+        // The outcome is unknown. If the batch was lost, another host creates the accounts.
         Err(error) => assert!(matches!(error, WriteError::Command(_)), "{error}"),
     }
     for nth in first.. {

@@ -1,4 +1,5 @@
-//! Deleting a durable collection, and creating or restoring one whose disks are lost.
+//! Tests deleting a durable collection, and recreating or restoring a collection after all its
+//! disks are lost.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

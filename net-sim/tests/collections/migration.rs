@@ -121,7 +121,8 @@ async fn release(network: &Network, number: u32, stored: Stored, is_complete: bo
         for id in 0..WRITES {
             all.put(id % 2, Initial { id }).await?;
         }
-        // A `Once` cannot be rewritten, so only the incomplete migration has an old value in it.
+        // A `Once` cannot be rewritten, so an old value in it can never be migrated. Write one only
+        // if the migration is meant to be incomplete.
         if !is_complete {
             all.once?.write(Initial { id: 0 }).await?.unwrap();
         }

@@ -13,8 +13,8 @@ use tokio::time::sleep;
 use crate::keep_open;
 
 const ID: StoreId = unique_id!("long map of the tests");
-/// Few enough entries that a reader catches up from the log, but enough data to require several
-/// messages.
+/// The number of entries. It is low enough that a reader catches up from the log, and high enough
+/// that catching up requires several messages.
 const ENTRIES: u64 = 900;
 
 type LargeMap = Map<u64, Vec<u8>>;

@@ -127,8 +127,9 @@ fn one_of_two_incompatible_builds_starting_together_is_rejected() {
             let results = results.clone();
             async move {
                 let limit = Duration::from_secs(90);
-                // If the rejected host was a voter, the other host may have to wait for a new
-                // voter. The host that opened the map keeps it open until both have a result.
+                // One of the two hosts is rejected. If it was a voter, the accepted host may have
+                // to wait for a new voter. The accepted host keeps the map open until both hosts
+                // have a result.
                 let (mut before, mut after) = (None, None);
                 let error = if name == "a" {
                     let opened =
@@ -157,7 +158,7 @@ fn one_of_two_incompatible_builds_starting_together_is_rejected() {
     let [OpenError::Schema(refused)] = errors[..] else {
         panic!("{errors:?}");
     };
-    // Either host may have been first.
+    // Either host may have opened the map first.
     let SchemaConflict::Keys(difference) = refused else {
         panic!("{refused}");
     };

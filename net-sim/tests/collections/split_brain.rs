@@ -52,7 +52,8 @@ async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> 
     }
 }
 
-/// Follows the change feed from the start of the discarded generation into the surviving one.
+/// Follows the change feed while the node switches from the discarded generation to the surviving
+/// one. Reading begins at the start of the discarded generation.
 async fn follow(network: Network) -> AppResult {
     let map = Numbers::builder(&network, ID).online_reader().await?;
     let mut changes = map.changes(None);
@@ -128,7 +129,8 @@ fn change_feed_lags_and_continues_in_surviving_generation() {
     simulation.run().unwrap();
 }
 
-/// Writes entries on the side that will be discarded, and reapplies them after the partition heals.
+/// Writes entries on the side of the partition whose generation will be discarded, and reapplies
+/// them after the partition heals.
 async fn reapply(network: Network, done: Rc<Cell<u32>>) -> AppResult {
     let map = Numbers::builder(&network, ID).online_writer().await?;
     map.extend([(0, 1), (1, 2), (AFTER, 2)]).await?;

@@ -13,7 +13,8 @@ const POLLS_MAX: usize = 100;
 /// A point in the lifetime of a future.
 pub(crate) struct DropPoint {
     polls: usize,
-    /// Whether the drop waits for the next wakeup, when the awaited event has already happened.
+    /// Whether to wait for the next wakeup before dropping the future. At that point, the awaited
+    /// event has happened but the future has not yet seen it.
     awaits_wakeup: bool,
     has_completed: Cell<bool>,
 }
@@ -40,8 +41,8 @@ impl DropPoint {
     }
 }
 
-/// Calls `attempt` with the points after 0, 1, 2 and more polls, until the future that it passes to
-/// [`DropPoint::run`] completes.
+/// Calls `attempt` repeatedly, with a drop point after 0 polls, 1 poll, 2 polls and so on. Stops
+/// once the future that `attempt` passes to [`DropPoint::run`] completes before it is dropped.
 pub(crate) async fn at_every_poll(
     mut attempt: impl AsyncFnMut(&DropPoint) -> AppResult,
 ) -> AppResult {

@@ -25,8 +25,9 @@ pub(crate) fn warnings(run: impl FnOnce()) -> String {
 
 /// Returns the lines up to `level` that `run` logs on this thread, with their time and host.
 pub(crate) fn capture(level: tracing::Level, run: impl FnOnce()) -> String {
-    // Register a second subscriber. If only one exists and a thread without a subscriber reaches a
-    // callsite first, `tracing` caches that callsite as disabled for all threads.
+    // Register a second subscriber to work around the callsite cache of `tracing`. With only one
+    // subscriber, a callsite is disabled for all threads if the first thread to reach it has no
+    // subscriber.
     let _second = tracing::Dispatch::new(tracing_subscriber::registry());
     let buffer = Buffer::default();
     let writer = buffer.clone();

@@ -132,7 +132,8 @@ fn every_command_requires_all_proofs_of_a_writer() {
             assert_eq!(restored.err(), refused);
         }
 
-        // A writer that has joined the group passes only the id.
+        // A writer that has joined the group does not need to pass credentials. The group id is
+        // enough.
         add_ticket(&network)?;
         let map = Map::<u8, u8>::builder(&network, "prices")
             .with_config(protected())
@@ -357,7 +358,7 @@ fn proofs_are_valid_only_for_their_connection_and_group() {
             is_valid
         );
     }
-    // A writer of another group signs for this session.
+    // A proof for this session is invalid if it is signed by a writer of another group.
     let forged = MemberProof::new(&session, &OTHER_KEY, &access).expect("the member is a writer");
     assert!(!forged.is_valid(&session, &OperatorKeys::default()));
 }

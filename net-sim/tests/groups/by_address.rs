@@ -62,8 +62,8 @@ async fn run_node(
     Ok(())
 }
 
-/// The node at the bootstrap address coordinates the creation of a group. It then gets a new key
-/// while that group is still running.
+/// The node at the bootstrap address coordinates the creation of a group. While the group is still
+/// running, that node is replaced by a node with a new key.
 #[test]
 fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
     let (notes, phase) = (Observations::default(), Rc::new(Cell::new(Phase::Begun)));

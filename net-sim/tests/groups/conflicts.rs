@@ -190,8 +190,9 @@ fn run(
     warnings(|| drop(simulation.run().expect("the script ends")))
 }
 
-/// The node "old" stores keys 0 to 99. The nodes `new` then create the map again during a
-/// partition, and store keys 100 to 102. Returns once both sides report the conflict.
+/// Creates a split brain. The node "old" stores keys 0 to 99. While partitioned from "old", the
+/// nodes in `new` create the map again and store keys 100 to 102. Returns once both sides report
+/// the conflict.
 async fn split_brain(control: &Control, nodes: &Nodes, new: &[&'static str]) {
     control.partition("old", new.to_vec());
     control.pause(new.to_vec());
@@ -227,8 +228,8 @@ fn the_younger_generation_is_sealed_until_an_operator_discards_it() {
             nodes.request(control, "b", keep).await.unwrap();
             nodes.converge(control, &all, 0..100).await;
 
-            // The backup holds the discarded writes. Restoring it first creates another backup,
-            // which holds the writes of the winning generation.
+            // The backup holds the discarded writes. Before the node restores that backup, it
+            // creates a second backup with the writes of the winning generation.
             let [discarded] = nodes.restart(control, "a").await.try_into().unwrap();
             nodes.converge(control, &all, 0..100).await;
             let restore = ScriptRequest::Restore(discarded);
@@ -270,7 +271,8 @@ fn a_sealed_generation_survives_a_restart_without_the_winner_and_can_be_chosen()
     );
 }
 
-/// Returns whether the loser's writes are still on its disk after it has failed to write a backup.
+/// Makes the backup fail on the node whose generation loses the conflict. Returns whether the
+/// writes of that generation are still on the node's disk.
 fn keeps_its_state_if_the_backup_fails(consensus: ConsensusConfig) -> bool {
     let is_preserved = Rc::new(Cell::new(false));
     let result = is_preserved.clone();
@@ -278,8 +280,8 @@ fn keeps_its_state_if_the_backup_fails(consensus: ConsensusConfig) -> bool {
         split_brain(control, nodes, &["a"]).await;
         let sealed = nodes.generation("a");
         // The injected write failure must hit the backup, which "a" writes when it switches
-        // generation. The test therefore delays the switch until "a" has stored the log entry that
-        // allows the switch.
+        // generation. Before the switch, "a" also stores the log entry that allows it. Delay the
+        // switch, so that the failure can be injected between these two writes.
         control.links(LinkFaults::constant(Duration::from_millis(200)));
         let applied = || nodes.get("a").status.as_ref().map(|it| it.applied);
         let before = applied();

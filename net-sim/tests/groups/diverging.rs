@@ -15,7 +15,8 @@ use smalti_core::{Bytes, Network};
 use smalti_sim::{AppResult, Cause, Simulation};
 use tokio::time::sleep;
 
-/// Counts commands. To simulate a bug, it adds `error_offset` extra when the count is 20.
+/// A state machine that counts commands. To simulate a bug, it also adds `error_offset` to the
+/// count when the count is 20.
 struct FaultyCounter {
     count: u64,
     error_offset: u64,

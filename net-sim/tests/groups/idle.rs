@@ -23,7 +23,8 @@ use crate::journal::{Journal, Line, join};
 
 /// The pause before a request in the baseline run.
 const ACTIVE: Duration = Duration::from_millis(100);
-/// Idle periods: before a group quiesces, shortly after, and beyond all idle timeouts.
+/// The idle periods to test. The first ends before a group quiesces, the second ends shortly after
+/// it has quiesced, and the third exceeds all idle timeouts.
 const IDLE: [Duration; 3] = [
     Duration::from_millis(1_200),
     Duration::from_secs(4),

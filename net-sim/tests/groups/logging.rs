@@ -39,8 +39,8 @@ async fn node(network: Network, name: &str, first: PeerId, writes: bool) -> AppR
     }
 }
 
-/// Runs `script` once the cluster has formed. Returns the log before and during the script, with
-/// host names instead of ids as on a real network.
+/// Runs `script` once the cluster has formed. Returns the log from before the script and the log
+/// from during the script. Node ids are replaced by host names, as in the logs of a real network.
 fn logs<F: Future<Output = ()> + 'static>(
     writes: bool,
     script: fn(Control) -> F,

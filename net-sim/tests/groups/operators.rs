@@ -211,7 +211,8 @@ fn a_node_that_names_operators_accepts_only_those_and_requires_no_write_key() {
     let names = Names::default();
     let operator = smalti_base::id::SecretKey::from("operator");
     let id = operator.peer_id();
-    // "a" names another operator, and "c" has a group with a write key.
+    // Host "a" names a different operator. Hosts "b" and "c" name the operator of this test, and
+    // the group on "c" also has a write key.
     let other = PeerId::from_bytes([1; 32]);
     let of_host = [("a", other, false), ("b", id, false), ("c", id, true)];
     let mut simulation = Simulation::new(8).duration(Duration::from_secs(60));

@@ -12,7 +12,8 @@ use tokio::time::sleep;
 
 use crate::journal::{Line, Observations, join};
 
-/// For each discarded generation, the reporting host, the discarded state and its metadata.
+/// One report for each discarded generation. A report contains the reporting host, the discarded
+/// state and its metadata.
 type DiscardReports = Rc<RefCell<Vec<(&'static str, Vec<Line>, Discarded)>>>;
 
 /// Writes `lines` lines, and records the acknowledgements, the applied state and the generation

@@ -12,10 +12,10 @@ use smalti_sim::{AppResult, Simulation, sleep};
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 
-/// The number of voters and of keys that each node has while it is online.
+/// For each online node, the number of voters and the number of map entries that it sees.
 type Observed = Rc<RefCell<BTreeMap<&'static str, (usize, usize)>>>;
 
-/// Inserts one key that is unique to this run of the node.
+/// Inserts one map entry that is unique to this boot of the node.
 async fn node(network: Network, host: &'static str, observed: Observed) -> AppResult {
     let map: MapWriter<String, ()> = Map::builder(&network, "map").online_writer().await?;
     let key = network.local().id().to_string();
@@ -27,8 +27,9 @@ async fn node(network: Network, host: &'static str, observed: Observed) -> AppRe
     }
 }
 
-/// Kills and restarts two of three nodes. Returns the time until all nodes have the three old keys
-/// and the two new ones, or `None` if that takes more than a minute.
+/// Kills and restarts two of three nodes. Each boot inserts one map entry, so the map should end up
+/// with five. Returns the time until all nodes have all five entries, or `None` if that takes more
+/// than a minute.
 fn outage(seed: u64, name: fn(NetworkBuilder, &str) -> NetworkBuilder) -> Option<Duration> {
     let (observed, outage) = (Observed::default(), Rc::new(Cell::new(None)));
     let simulation = Simulation::new(seed).without_tokio_timers();

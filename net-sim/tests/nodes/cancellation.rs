@@ -15,7 +15,8 @@ use smalti_sim::{AppResult, Simulation, check, sleep, timeout};
 use crate::cancel::at_every_poll;
 
 const SEEDS: u64 = 3;
-/// The limit for a repeated call. It permits an election, but not a wait for a failure detector.
+/// The time limit for repeating a cancelled call. It is long enough for an election, but too short
+/// for a failure detector to time out.
 const PROMPTLY: Duration = Duration::from_secs(3);
 /// The time after which a new cluster has formed its groups.
 const STARTUP: Duration = Duration::from_secs(20);
@@ -52,7 +53,8 @@ async fn join(network: &Network, storage: Storage) -> Result<Group, JoinError> {
     group.with_storage(storage).join().await
 }
 
-/// Runs `client` with both kinds of storage, next to `members` nodes that hold what `hold` opens.
+/// Runs `client` with in-memory storage and with durable storage. Each of the `members` other nodes
+/// calls `hold` and keeps the returned handle open.
 fn check_with<H: 'static, E: Error + Send + Sync + 'static>(
     members: usize,
     hold: impl AsyncFn(&Network, Storage) -> Result<H, E> + Copy + Sync + 'static,
@@ -212,7 +214,8 @@ fn a_consumer_subscribes_after_a_dropped_subscription() {
     check(SEEDS, |seed| {
         Simulation::new(seed)
             .service("producer", |network| async move {
-                // A subscription that is left behind would occupy the only slot.
+                // Allow only one consumer, so that a subscription that was leaked by a cancelled
+                // call would block the next one.
                 let producer = network.streams().producer::<u64>().with_max_consumers(1);
                 let mut producer = producer.build()?;
                 for number in 0.. {

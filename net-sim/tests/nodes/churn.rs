@@ -1,4 +1,5 @@
-//! A node that opens and closes more streams and functions than its metrics have slots.
+//! Tests a node that opens and closes more streams and functions than its metrics can track at
+//! once.
 
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -31,7 +32,8 @@ async fn churn(network: Network) -> AppResult {
         sleep(Duration::from_secs(1)).await;
     }
     let _orders = open(&network, "orders");
-    // The number of all entries and of the entries for "orders", for streams and for functions.
+    // Counts the metrics entries for streams and for functions, both in total and for the name
+    // "orders".
     let counts = || {
         let reading = network.metrics().read();
         let streams = reading

@@ -234,7 +234,8 @@ fn leaving_releases_the_lock_and_gives_up_the_vote() {
             assert!(!lease.is_held());
             assert!(locks.try_acquire(1, String::new()).await.is_err());
         } else if host == 1 {
-            // The TTL is 10 s, so the lease has not expired.
+            // The lease has a TTL of 10 s, so acquiring the lock within 4 s shows that it was
+            // released rather than expired.
             let _lease = timeout(4 * SECOND, lock(&locks)).await.unwrap();
             sleep(3 * SECOND).await;
             *voters.lock().unwrap() = locks.status().voters.len();

@@ -1,4 +1,4 @@
-//! Changes to a node's own entry apply before the call returns.
+//! Tests that a change to a node's own catalog entry takes effect before the call returns.
 
 use std::future::pending;
 use std::time::Duration;

@@ -113,8 +113,8 @@ fn named_peer(octet: u8) -> NetworkBuilder {
 
 #[test]
 fn bootstrap_peer_is_found_after_its_dns_name_moves() {
-    // `away` is in seconds. It starts at 10, because detecting that the peer has failed requires
-    // ten seconds.
+    // `away` is the downtime of the peer in seconds. The shortest downtime is 10 s, because it
+    // takes that long to detect that the peer has failed.
     for (seed, away) in [(1, 10), (2, 13), (3, 40), (4, 400)] {
         let known = PeerCounts::default();
         let seen = known.clone();

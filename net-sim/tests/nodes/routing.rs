@@ -1,4 +1,5 @@
-//! Calls avoid full and unhealthy handlers, follow their keys, and do not stall each other.
+//! Tests that calls avoid full and unhealthy handlers, are routed by their keys, and do not stall
+//! each other.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::sync::{Arc, Mutex};

@@ -1,7 +1,7 @@
 //! Tests a node whose peers stop reading.
 //!
-//! The node must disconnect such peers within a bounded time, and incoming traffic must not cause
-//! its final messages to be lost.
+//! The node must disconnect such peers within a bounded time. The last messages that the node sends
+//! must not be lost, even if the peer keeps sending to it.
 
 #![expect(
     clippy::disallowed_methods,
@@ -163,8 +163,8 @@ impl FramedStream {
 
     /// Requests the entries of `peers` in a catalog sync session.
     async fn request_entries(&mut self, peers: &[PeerId]) -> Result<(), StreamError> {
-        // The fields are the questions, the wanted peers, the records, and whether the turn
-        // continues.
+        // Build one turn of the sync protocol. The fields are the questions, the wanted peers, the
+        // records, and whether the turn continues.
         let turn = ([(); 0].as_slice(), peers, [(); 0].as_slice(), false);
         let message = postcard::to_stdvec(&turn).expect("the turn is serializable");
         self.write_frame(&message).await

@@ -1,4 +1,4 @@
-//! A producer that ends immediately after sending loses no messages.
+//! Tests that no messages are lost if a producer closes immediately after sending.
 //!
 //! The runs have no faults, but the seeds vary the latency of each packet. This exercises a race
 //! between the reply to a subscription and the catalog update that removes the producer.
@@ -131,7 +131,8 @@ fn a_stalled_consumer_receives_its_backlog_after_the_producer_has_shut_down() {
                 let mut producer = node.streams().produce::<u64>();
                 for message in 0..MESSAGES {
                     producer.send(message).await?;
-                    // Separate segments fill the inbox, so that the rest waits in the transport.
+                    // Pause, so that each message travels in its own segment. The first segments
+                    // fill the consumer's inbox, and the rest wait in the transport.
                     sleep(Duration::from_millis(200)).await;
                 }
                 producer.close().await?;

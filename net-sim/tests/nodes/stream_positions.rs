@@ -24,7 +24,8 @@ enum NewRun {
     EmptyDisk,
 }
 
-/// Sends `0..100`, and `100..end` after the consumer has left. The next run sends `200..205`.
+/// In the first run, sends `0..100`, and then sends `100..end` once the consumer has left. In the
+/// next run, sends `200..205`.
 async fn produce(network: Network, new_run: NewRun, end: u32, is_first: bool) -> AppResult {
     let build = || {
         let history = match new_run {
@@ -64,7 +65,8 @@ async fn consume(network: Network, new_run: NewRun, end: u32) -> AppResult {
     sleep(SECONDS(55)).await;
     let is_lost = new_run != NewRun::Disk;
     let retained = if is_lost { 100..100 } else { 100..end };
-    // The second position belongs to the new run, so nothing is reported or delivered again.
+    // The consumer resumes twice. The second time, its position belongs to the producer's new run,
+    // so no loss is reported and no message is delivered again.
     for expected in [
         (retained.chain(200..205).collect(), usize::from(is_lost)),
         (Vec::new(), 0),

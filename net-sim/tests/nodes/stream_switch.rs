@@ -51,7 +51,7 @@ fn switching_to_preferred_producer_loses_no_messages() {
         })
         .host("consumer", move |network| async move {
             let builder = network.streams().consumer::<Raw>().with_stream_id(STREAM);
-            // Choose the first producer until the second has the tag, which takes precedence.
+            // Prefer the first producer until the second producer adds the `BETTER` tag.
             let mut consumer = builder
                 .with_max_producers(1)
                 .prefer_tags(Tag::from(BETTER))

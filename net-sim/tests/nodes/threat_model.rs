@@ -117,7 +117,7 @@ impl Party {
     }
 }
 
-/// The observations of the servers, and the results of the party.
+/// The events that the servers have observed, and the results of the party under test.
 #[derive(Default)]
 struct SharedObservations {
     prices: Option<GroupId>,
@@ -199,7 +199,8 @@ async fn until(condition: impl Fn() -> bool) -> AppResult {
     Ok(())
 }
 
-/// Completes successfully if the operation has taken effect. A party never checks its own ticket.
+/// Performs `operation` as `party`, and succeeds if the operation has taken effect. The party never
+/// validates its own ticket.
 async fn perform(
     operation: &str,
     (network, party): (&Network, Party),
@@ -285,7 +286,8 @@ async fn perform(
                 .with_config(party.config())
                 .online_writer()
                 .await?;
-            // With other keys, the same name denotes another group.
+            // Check that the party has joined the servers' group. With different keys, the same
+            // name refers to a different group.
             let is_real = |group: &GroupId| shared.borrow().groups.contains(group);
             until(|| network.groups().joined().iter().any(is_real)).await
         }
@@ -388,8 +390,8 @@ fn permissions_of_each_party_match_threat_model() {
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 
-    // Each protocol must be in the table. The table must allow an ordinary member if the protocol
-    // declares `Access::Network`, and must deny that member otherwise.
+    // Each protocol must appear in the table in `SECURITY.md`. The table must allow an ordinary
+    // member if the protocol declares `Access::Network`, and must deny that member otherwise.
     let member = header.iter().position(|it| *it == "Member").unwrap();
     assert!(!protocols.is_empty());
     for (protocol, access) in protocols {

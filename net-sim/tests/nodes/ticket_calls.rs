@@ -273,7 +273,8 @@ fn expiry_cancels_a_call_with_several_replies_on_both_sides() {
                     };
                     assert!((10..=20).contains(&count), "{count} replies");
                     assert_eq!(last, Some(Err(expiries.2.clone())));
-                    // Dropping the replies would cancel the call too.
+                    // Keep `replies` alive. Dropping it would also cancel the call, and the test
+                    // must show that the expiry does.
                     network.clock().sleep(secs(10)).await;
                     Ok(())
                 })

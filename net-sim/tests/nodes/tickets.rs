@@ -133,8 +133,9 @@ fn renewal_keeps_subscription_and_expiry_ends_it() {
     });
 }
 
-/// A misconfigured member that requires no tickets is connected to both sides. The information that
-/// it forwards about a node without a ticket must not admit that node.
+/// A misconfigured member that requires no tickets is connected both to the other members and to a
+/// node without a ticket. The other members must not admit that node, even though the misconfigured
+/// member forwards information about it.
 #[test]
 fn node_without_ticket_is_not_admitted_through_lax_member() {
     check(10, |seed| {
@@ -186,8 +187,8 @@ async fn open(network: &Network) -> Result<GuardedMap, smalti_core::collections:
         .await
 }
 
-/// The members' clocks are skewed, so only some of them see the tickets of the others expire before
-/// renewal.
+/// The members' clocks are skewed, so a ticket can appear expired to some members, but not to
+/// others, before it is renewed.
 #[test]
 fn collection_admits_only_ticket_holders_under_clock_skew() {
     check(10, |seed| {

@@ -1,4 +1,5 @@
-//! Waits report why they can no longer succeed, and event sources are streams.
+//! Tests that waiting for a condition returns an error once the condition can no longer be met, and
+//! that event sources implement `Stream`.
 
 use std::time::Duration;
 
@@ -89,7 +90,7 @@ fn every_wait_fails_and_every_stream_ends_when_the_node_shuts_down() {
         assert_eq!(group.events().recv().await, None);
         assert_eq!(network.local().online().await, Err(Stopped::ShutDown));
         assert_eq!(group.when().is_leader().await, Err(Stopped::ShutDown));
-        // A condition that is met still succeeds.
+        // Waiting for a condition that already holds still succeeds after the shutdown.
         assert_eq!(group.when().offline().await, Ok(()));
         assert_eq!(caller.when().offline().await, Ok(()));
         Ok(())

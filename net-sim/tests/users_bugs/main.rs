@@ -28,7 +28,7 @@ const CHURN: Churn = Churn {
     lasts: Duration::from_secs(2),
 };
 
-/// Returns a plan that crashes all hosts except the first `spared`.
+/// Returns a plan in which any host may crash, except for the first `spared` hosts.
 fn crashes(spared: u32) -> FaultPlan {
     FaultPlan::default().with_crashes(CHURN).with_spared(spared)
 }

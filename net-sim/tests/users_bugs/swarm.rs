@@ -125,7 +125,8 @@ fn an_acknowledgement_before_the_sync() {
         let acknowledged = Rc::new(Cell::new(0));
         Simulation::new(seed)
             .service("auditor", |network| async move {
-                // A live consumer would also receive the messages that a crash loses.
+                // Start late, so that the auditor reads only the stored history. A live consumer
+                // would receive messages before a crash can lose them.
                 sleep(40 * SECOND).await;
                 audit(network).await
             })

@@ -54,7 +54,7 @@ struct NodeHandle {
     leave: Rc<Notify>,
 }
 
-/// Unregisters the node when the application ends, including by a crash.
+/// A guard that unregisters the node when the application ends or crashes.
 struct RegistrationGuard {
     catalogs: Catalogs,
     host: usize,

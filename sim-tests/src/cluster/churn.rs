@@ -71,7 +71,8 @@ impl Scenario for DiscoveryChurn {
             .faults(plan)
             .faults_until(FAULT_PHASE)
             .duration(FAULT_PHASE + convergence_timeout(&config) + STABLE_PERIOD * 2);
-        // Only a node that retains its key can replace its own entry after a restart.
+        // Use stable keys in half of the runs. Only a node that retains its key can replace its own
+        // catalog entry after a restart.
         let simulation = match seed % 2 {
             0 => simulation.with_stable_keys(),
             _ => simulation,

@@ -1,6 +1,7 @@
-//! `streams-crowd`: one producer has 500 consumers, one of which never reads. The producer
-//! disconnects that consumer, and the others miss no message. With the full stack, 40 consumers
-//! share a few connections whose bandwidth cannot serve all of them simultaneously.
+//! `streams-crowd`: one producer has 500 consumers, one of which never reads. The producer must
+//! disconnect that consumer, and the others must miss no message. Runs over the full QUIC stack
+//! have only 40 consumers. These share a few connections, which lack the bandwidth to serve all of
+//! them simultaneously.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -60,7 +60,8 @@ impl Scenario for Deliver {
             format!("{producers} producers, each sending a reading every {pace:?}"),
         ];
         let (tracker, findings) = (DeliveryTracker::new(pace), Findings::default());
-        // The checker follows the runs of each producer by its node id.
+        // Hosts need stable keys, because the checker identifies a producer by its node id across
+        // restarts.
         let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
             .with_stable_keys()

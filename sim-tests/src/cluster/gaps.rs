@@ -1,10 +1,10 @@
 //! Checks that the losses reported to a consumer match the readings that it missed from one
 //! producer.
 //!
-//! A loss is reported before the reading that follows the gap, but the report can overtake readings
-//! that are still in the consumer's queue. The checker therefore distinguishes two kinds of
-//! reports. A report from before the consumer last drained its queue must belong to the next gap. A
-//! more recent report may belong to a later gap.
+//! A consumer receives a loss report before the reading that follows the gap. However, the report
+//! can overtake earlier readings that are still in the consumer's queue, so the checker
+//! distinguishes two cases. If the consumer has drained its queue since the report, the report must
+//! describe the next gap. Otherwise, it may describe a later gap.
 //!
 //! After a producer restarts, the count is not exact. The consumer may miss the last readings of
 //! the previous boot and the first readings of the new boot, and may report any number of them as
@@ -15,7 +15,8 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct GapChecker<L> {
     at: Option<ReceivePosition<L>>,
-    /// Losses reported before the queue was last drained, which no gap has confirmed yet.
+    /// Losses that were reported before the queue was last drained, and that have not been matched
+    /// to a gap yet.
     due: u64,
     /// Losses reported since the queue was last drained.
     fresh: u64,
@@ -102,7 +103,7 @@ impl<L: Copy + PartialEq> GapChecker<L> {
         Some(at.contiguous_from)
     }
 
-    /// Returns the number of reported losses that no gap has confirmed.
+    /// Returns the number of reported losses that have not been matched to a gap.
     pub(super) const fn unaccounted(&self) -> u64 {
         self.due + self.fresh
     }

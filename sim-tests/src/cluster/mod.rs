@@ -29,15 +29,15 @@ use smalti_sim::rng::{Streams, between, chance};
 
 use crate::{Coverage, Nodes, Options, Outcome};
 
-/// Runs with more hosts than the maximum are slow.
+/// The number of hosts per run. The maximum is limited because larger runs are slow.
 const HOSTS: Nodes = Nodes {
     default: 8,
     min: 4,
     max: 16,
 };
 
-/// The maximum initial clock offset, small enough that no entry is rejected for being in the
-/// future.
+/// The maximum initial clock offset. It is small enough that no catalog entry is rejected for
+/// having a timestamp in the future.
 const OFFSET_MAX: Duration = Duration::from_secs(2);
 
 /// The measurements, coverage and failure of a run, shared by its script and its applications.
@@ -98,8 +98,8 @@ pub(crate) fn random_faults(streams: &Streams) -> FaultPlan {
     plan
 }
 
-/// Returns either the default configuration or intervals short enough for peers to be purged and
-/// rediscovered within a run.
+/// Returns either the default configuration, or one with intervals so short that peers are purged
+/// and rediscovered within a run.
 fn random_config(streams: &Streams) -> Config {
     let mut rng = streams.stream("configuration");
     let mut config = Config::default();

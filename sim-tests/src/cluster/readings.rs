@@ -247,7 +247,7 @@ impl DeliveryTracker {
     }
 
     /// Checks that every consumer has received all final readings from the current boot of every
-    /// producer, and has no unconfirmed loss reports.
+    /// producer, and that each of its loss reports matches a gap.
     pub(super) fn all_received(&self) -> Result<(), String> {
         let state = self.state.borrow();
         for (producer, sent) in &state.sent {
@@ -282,7 +282,8 @@ impl DeliveryTracker {
         Ok(())
     }
 
-    /// How many readings were received and how many are known to be missing.
+    /// Returns the number of readings that were received, and the number that are known to be
+    /// missing.
     pub(super) fn totals(&self) -> (u64, u64) {
         let state = self.state.borrow();
         (state.readings, state.missing)

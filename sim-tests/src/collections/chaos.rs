@@ -32,8 +32,9 @@ const HOSTS: Nodes = Nodes {
 const FAULT_PHASE: Duration = Duration::from_secs(40);
 /// The maximum time until dead links are detected and redial backoffs have expired.
 const GRACE_PERIOD: Duration = Duration::from_secs(20);
-/// The time limit for all hosts to then complete a write and a read and to converge. The limit
-/// covers ten election timeouts plus the rediscovery of hosts that were unreachable.
+/// The time limit, after the grace period, for all hosts to complete a write and a read and to
+/// converge. The limit covers ten election timeouts plus the rediscovery of hosts that were
+/// unreachable.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The range of durations of the initial partition.
 const PARTITION_DURATION: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(25));
@@ -49,8 +50,8 @@ struct RunParameters {
     hosts: usize,
     setting: CollectionSetting,
     plan: FaultPlan,
-    /// The initial partition: the number of leading hosts that are separated from the others, and
-    /// the duration.
+    /// The initial partition, as a count `n` and a duration. The first `n` hosts are separated from
+    /// the others.
     partition: Option<(usize, Duration)>,
     kinds: Vec<WorkloadFactory>,
 }
@@ -131,8 +132,8 @@ fn random_kinds(rng: &mut ChaCha8Rng) -> Vec<WorkloadFactory> {
 /// Generates faults that leave a majority of each collection's members alive.
 ///
 /// A writer without a disk returns from a crash as a new member, so too many crashes would
-/// permanently lose the quorum. If the collections are in memory, only readers are therefore
-/// crashed or paused.
+/// permanently lose the quorum. For in-memory collections, the plan therefore crashes and pauses
+/// only readers.
 fn plan_for(setting: &CollectionSetting, streams: &Streams) -> FaultPlan {
     let mut plan = random_faults(streams);
     if setting.storage == Storage::InMemory && plan.crashes.is_some() {

@@ -15,7 +15,7 @@ pub(super) struct Follower<C: Modelled> {
 }
 
 impl<C: Modelled> Follower<C> {
-    /// Creates a follower for the changes after `at`, at which the collection held `contents`.
+    /// Creates a follower that starts at version `at`, where the collection held `contents`.
     pub(super) const fn new(at: Option<Version>, contents: C::Plain) -> Self {
         Self {
             at,
@@ -46,7 +46,7 @@ impl<C: Modelled> Follower<C> {
     ///
     /// # Errors
     ///
-    /// Fails if the lag is impossible, because the follower cannot have missed any change.
+    /// Fails if the feed reports a lag although the follower cannot have missed any change.
     pub(super) fn lag(&mut self, lagged: &Lagged<C>) -> Result<(), String> {
         self.replace(lagged.view.version(), lagged.view.plain())
     }

@@ -187,7 +187,8 @@ impl<C: Kind> CollectionClient<C> {
                 return std::future::pending().await;
             }
             // Skip the check if the host already knew a leader. The host may have queried that
-            // leader before `before` was captured, and could then lack some of those writes.
+            // leader before the writes in `before` were acknowledged, and could then lack some of
+            // them.
             if !has_leader {
                 self.check_has_all(&before)?;
             }
@@ -195,7 +196,7 @@ impl<C: Kind> CollectionClient<C> {
         }
     }
 
-    /// Checks that local reads on this online host see all writes that were acknowledged `before`.
+    /// Checks that local reads on this online host see all the acknowledged writes in `before`.
     fn check_has_all(&self, before: &Acknowledged) -> Result<(), String> {
         let Some(generation) = self.reader.status().generation else {
             return Err("the collection is online but has no generation".to_owned());

@@ -292,9 +292,10 @@ impl ItemHistory {
         )
     }
 
-    /// Checks that every missing item without a known removal is explained by a bulk removal or by
-    /// an operation with an unknown outcome. An unknown single removal explains at most one item.
-    /// An unknown bulk removal explains any number of items at one log index.
+    /// Checks the missing items for which no removal is known. Each must be explained by a bulk
+    /// removal, or by a removal whose outcome is unknown. A single removal with an unknown outcome
+    /// explains at most one item. A bulk removal with an unknown outcome explains any number of
+    /// items at one log index.
     fn check_missing(&self, generation: Generation, missing: &[u64]) -> Result<(), String> {
         let mut swept: BTreeMap<Index, u64> = BTreeMap::new();
         for (_, count, at) in self.bulk_removals_in(generation) {
@@ -472,7 +473,8 @@ impl ItemHistory {
 
     /// Checks that a bulk removal returns the number of items that change feeds report as removed.
     fn check_bulk_removals(&self, generation: Generation) -> Result<(), String> {
-        // Operations at the same log index cannot be distinguished.
+        // Skip the check if any bulk removal has an unknown outcome. That removal may share a log
+        // index with another one, and their changes could then not be distinguished.
         if self
             .bulk_removals
             .iter()

@@ -18,7 +18,7 @@ use super::world::{EVICTED, LOST_RACE};
 
 /// The number of map keys, and of set items, that are written individually.
 const KEYS: u64 = 3;
-/// The length above which writes only remove items.
+/// The length limit. If a collection is longer, the workload only removes items.
 const ITEMS: u64 = 20;
 /// The maximum number of items that a truncation removes.
 const TRUNCATED_MAX: u64 = 3;
@@ -111,7 +111,7 @@ fn random_value(rng: &mut ChaCha8Rng) -> Option<u64> {
     below(rng, 4).checked_sub(1)
 }
 
-/// Returns at least two distinct keys among those that are written individually.
+/// Returns at least two distinct keys from `0..KEYS`.
 fn random_keys(rng: &mut ChaCha8Rng) -> impl Iterator<Item = u64> + use<> {
     let without = below(rng, KEYS + 1);
     (0..KEYS).filter(move |key| *key != without)

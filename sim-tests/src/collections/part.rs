@@ -162,8 +162,8 @@ mod tests {
             .insert(0, (version(1, 5), contents.clone()));
         check_converged(&record, 1).unwrap();
         check_converged(&record, 2).unwrap_err();
-        // The strong read at index 7 is ahead of the last write at index 5. This is valid, because
-        // entries without a command do not change the version of a view.
+        // The strong read of host 1 has index 7, although the last write has index 5. This is
+        // valid, because log entries without a command do not change the version of a view.
         record.settled.insert(1, version(1, 7));
         check_converged(&record, 2).unwrap_err();
         for (shown, contents, is_valid) in [

@@ -20,9 +20,9 @@ pub(super) struct CollectionHistory<C: Modelled> {
     pub(super) slots: SlotHistory,
     pub(super) items: ItemHistory,
     pub(super) acknowledged: Acknowledged,
-    /// The value of `acknowledged` at the end of the previous step. Hosts run one after another
-    /// within a step, but at the same simulated time. Only the writes of earlier steps therefore
-    /// count as acknowledged before the current time.
+    /// The value of `acknowledged` at the end of the previous simulation step. Within a step, hosts
+    /// run one after another but share the same simulated time. A write therefore counts as
+    /// acknowledged before the current time only if it was acknowledged in an earlier step.
     pub(super) acknowledged_before: Acknowledged,
     /// The version of each host's final strong read.
     pub(super) settled: BTreeMap<usize, Version>,

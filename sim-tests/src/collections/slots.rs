@@ -19,7 +19,7 @@ pub(super) enum SlotOp {
     Write(Option<u64>),
     /// Sets or clears the value without returning the previous value (a blind write).
     Put(Option<u64>),
-    /// Sets the second value if the slot holds the first (compare-and-swap).
+    /// Compare-and-swap. If the slot holds the first value, replaces it with the second.
     Exchange(Option<u64>, Option<u64>),
 }
 

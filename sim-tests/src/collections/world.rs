@@ -138,8 +138,8 @@ impl RunContext {
         &self.0.streams
     }
 
-    /// Sets the simulation time. The script calls this at every step, because the hosts' clocks
-    /// drift.
+    /// Sets the simulation time. The hosts' own clocks drift, so the script provides a common time
+    /// by calling this at every step.
     pub(super) fn tick(&self, elapsed: Duration) {
         self.0.now.set(SimTime::ZERO + elapsed);
     }
@@ -246,8 +246,8 @@ impl RunContext {
     }
 }
 
-/// Returns whether `now` includes `version`. Versions of different generations cannot be compared,
-/// so the result is then `true`.
+/// Returns whether the state at version `now` includes the write at `version`. Versions of
+/// different generations cannot be compared, so the result is `true` for them.
 pub(super) fn includes(now: Version, version: Version) -> bool {
     now.generation != version.generation || now.index >= version.index
 }

@@ -1,4 +1,5 @@
-//! `calls-chaos`: `a` and `b` make calls and dispatch jobs, and `b`, `c` and `d` serve them.
+//! `calls-chaos`: hosts `a` and `b` make calls and dispatch jobs. Hosts `b`, `c` and `d` serve
+//! these requests.
 //!
 //! Host `c` is three times slower than the others, and host `d` fails every call immediately.
 
@@ -36,7 +37,7 @@ struct Request {
 #[derive(Default)]
 struct RequestLedger {
     requests: Vec<Request>,
-    /// The requests that have not ended at their client.
+    /// The requests for which the client has no result yet.
     open: BTreeSet<usize>,
     /// The number of running jobs at each worker.
     running: [usize; HOSTS.len()],
@@ -257,8 +258,8 @@ impl CallsRun {
             .await;
     }
 
-    /// Checks that no worker idles while both dispatchers have a backlog, and that they share
-    /// fairly.
+    /// Checks that no worker is idle while both dispatchers have a backlog, and that the
+    /// dispatchers share the workers fairly.
     async fn check_utilization(&self, control: &Control) {
         self.ledger.lock().started = Default::default();
         let mut busy_at = [control.elapsed(); HOSTS.len()];

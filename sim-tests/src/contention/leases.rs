@@ -1,4 +1,5 @@
-//! `leases-chaos`: four nodes take turns with one lock, and each holds a presence key.
+//! `leases-chaos`: four nodes take turns holding one lock. Each node also holds a lease on its own
+//! presence key, which shows that its process is alive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -93,7 +94,7 @@ impl LeasesRun {
                     continue;
                 }
             };
-            // A pause can end the lease before the application sees it.
+            // If the host was paused, the lease may have ended before the application received it.
             if lease.is_held() {
                 self.record_turn(host, &lease);
             }
@@ -144,7 +145,8 @@ impl LeasesRun {
         }
     }
 
-    /// Publishes this node's view, and checks that a resumed holder knows of its successor.
+    /// Records the keys that this node sees. Also checks that the node does not consider itself the
+    /// lock holder once a later holder exists, for example after a pause.
     async fn observe(&self, leases: &Leases<u64>, host: usize) -> AppResult {
         loop {
             {

@@ -64,7 +64,7 @@ struct Lifecycle {
 }
 
 impl Shared<Lifecycle> {
-    /// Marks the host as ready, and shuts its node down when the script deploys it.
+    /// Marks the host as ready, and shuts its node down when the script redeploys the host.
     async fn run_until_stopped(&self, network: &Network, host: usize) -> AppResult {
         self.lock().ready.insert(host);
         while !self.lock().stopping.contains(&host) {

@@ -35,7 +35,8 @@ pub(super) struct BoardState {
     pub(super) next_key: u64,
     /// When a replica last restarted without its disk, and therefore with a new key.
     pub(super) lost_disks_at: Option<Duration>,
-    /// The start of an expected split, and for each group the generation that must win it.
+    /// The time at which an expected split brain starts, and the generation of each group that must
+    /// survive it.
     pub(super) winners: Option<(Duration, Vec<Option<Generation>>)>,
 }
 
@@ -56,7 +57,8 @@ pub(super) struct GroupWrites {
     pub(super) times: Vec<Duration>,
     /// The operator's latest backup, and the time at which the operator requested it.
     pub(super) backup: Option<(Duration, Backup)>,
-    /// Whether the operator has replaced a generation whose disks may still exist.
+    /// Whether the operator has forcibly replaced a generation. The disks of the replaced
+    /// generation may still exist.
     pub(super) was_forced: bool,
 }
 

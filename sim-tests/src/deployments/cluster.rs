@@ -151,8 +151,9 @@ impl DeploymentChecker {
         }
     }
 
-    /// Declares that a split brain is expected, and that the current generations of the first
-    /// replica must win it. Writes that other generations acknowledge from now on may be lost.
+    /// Declares that a split brain is expected. In each group, the generation that the first
+    /// replica is in now must survive. Writes that other generations acknowledge from now on may be
+    /// lost.
     pub fn expect_first_replica_to_win(&self) {
         let first = &self.shop.replicas()[0];
         let board = &mut *self.board.get();
@@ -174,12 +175,13 @@ impl DeploymentChecker {
         self.setup.groups[group] == Storage::Durable
     }
 
-    /// Waits until all replicas are ready and write to all groups, and returns the measurement for
-    /// each group. Runs the permitted command for a group that does not recover automatically.
+    /// Waits until every replica is ready and can write to every group, and returns the measurement
+    /// for each group. If a group does not recover automatically, runs the operator command that
+    /// `limits` permits.
     ///
     /// # Errors
     /// Fails if an outage exceeds its limit, a replica does not recover, or a write was lost
-    /// without permission.
+    /// although its loss was not permitted.
     pub async fn check(&self, limits: impl Into<Limits>) -> Result<Vec<Measurement>, String> {
         let Limits { memory, durable } = limits.into();
         let groups = 0..self.setup.groups.len();

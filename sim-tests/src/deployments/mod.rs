@@ -95,7 +95,8 @@ async fn operate(
     })
     .await?;
     for number in 0..=below(rng, OPERATIONS_MAX) {
-        // Each operation has its own stream, so that shrinking can skip the others.
+        // Each operation has its own random stream, so that shrinking can skip one operation
+        // without changing the others.
         let rng = &mut streams.stream(&format!("operation {number}"));
         let operation = Operation::random(rng, cluster);
         if operation_enabled(format_args!("{operation:?}")) {
@@ -105,6 +106,7 @@ async fn operate(
             perform(operation).await?;
         }
     }
-    // A generation that was created by mistake may discard its writes only some seconds later.
+    // Wait before the last check. If a generation was created by mistake, several seconds may pass
+    // before its writes are discarded.
     perform(Operation::Idle(PAUSE_MAX)).await
 }

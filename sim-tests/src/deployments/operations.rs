@@ -18,7 +18,7 @@ const RESTART: Duration = Duration::from_secs(3);
 /// The maximum duration of a recovery, whether automatic or forced. A surviving leader first needs
 /// up to two election timeouts to step down.
 const RECOVERY: Duration = Duration::from_secs(13);
-/// The maximum time until stopped voters are removed from a set of five.
+/// The maximum time until a group with five voters has removed those that have stopped.
 const SHRINK: Duration = Duration::from_secs(8);
 /// The maximum time until a successor (a new process with the same node name) has replaced the
 /// registration of a failed node.
@@ -38,11 +38,11 @@ pub enum Operation {
     Idle(Duration),
     /// Restarts one replica at a time.
     RollingUpdate,
-    /// Replaces one replica at a time, starting with the new one.
+    /// Replaces one replica at a time. Each new replica starts before the old one stops.
     SurgeUpdate,
-    /// Replaces all replicas simultaneously, starting with the new ones.
+    /// Replaces all replicas simultaneously. The new replicas start before the old ones stop.
     BlueGreenUpdate,
-    /// Scales to at least three replicas.
+    /// Scales to the given number of replicas, which is at least three.
     Scale(usize),
     /// Stops some replicas with SIGTERM and starts them again.
     Evict(Vec<String>, Duration),
@@ -65,8 +65,8 @@ pub enum Operation {
     FullRestart(Duration),
     /// Scales to one replica with SIGTERM.
     ScaleToOne,
-    /// Kills the first replica, has all others call `leave()` on the durable groups in turn, and
-    /// then restarts every replica.
+    /// Kills the first replica. The other replicas then call `leave()` on the durable groups, one
+    /// after another. Finally, restarts every replica.
     LeaveWhileOneIsDown,
     /// Replaces the machine of one dedicated bootstrap peer.
     ReplaceSeed(usize, Duration),
@@ -170,7 +170,8 @@ impl DeploymentChecker {
                 planned.into()
             }
             Operation::Scale(count) => {
-                // The disks of a generation that the operator has replaced may return.
+                // Scaling up may bring back the disks of a generation that the operator has
+                // replaced, which causes a split brain.
                 let was_forced = self.board.get().groups.iter().any(|it| it.was_forced);
                 if was_forced {
                     self.expect_first_replica_to_win();
@@ -237,8 +238,8 @@ impl DeploymentChecker {
 
     /// Waits until every durable group has at most one more voter than there are replicas.
     ///
-    /// A group retains five voters for 5 s after two of them have stopped, because the stop may be
-    /// the start of a full stop. The group tolerates no further failure in that time.
+    /// If two of five voters stop, the group waits 5 s before it shrinks, because the remaining
+    /// voters may be about to stop too. The group tolerates no further failure in that time.
     async fn wait_for_shrink(&self) -> Result<(), String> {
         let has_shrunk = || {
             let groups = self.groups(true).into_iter();
@@ -269,8 +270,8 @@ impl DeploymentChecker {
     fn recreation(&self, began: Duration, keys_survive: bool) -> Duration {
         let setup = self.setup();
         // A replica that loses its disk returns with a new key, and its old key remains registered.
-        // That registration ends early only if the nodes have names, and the new process runs for
-        // `SUCCESSION` before it fails too.
+        // The new process can end that registration early, but only if the nodes have names and the
+        // process runs for at least `SUCCESSION`.
         let is_registered = |lost_at| !setup.has_names || began < lost_at + SUCCESSION;
         let has_stale_key = self.board.get().lost_disks_at.is_some_and(is_registered);
         let expiry = match (setup.has_names || keys_survive) && !has_stale_key {
@@ -343,8 +344,8 @@ impl DeploymentChecker {
         })
     }
 
-    /// Both sides create the groups. The writes of the first replica must survive, because its
-    /// generation is older.
+    /// Starts the replicas in two partitions, each of which creates the groups. The writes of the
+    /// first replica must survive, because its generation is older.
     async fn partitioned_start(&self) -> Result<Limits, String> {
         let creation = START_DELAY + RESTART + self.setup().bootstrap_wait();
         self.shop.scale_to(1).await;
@@ -386,7 +387,8 @@ impl DeploymentChecker {
         let durable = self.limit(START_DELAY + RESTART);
         have_left.dedup();
         for host in have_left {
-            // Stopping another replica is only safe after the first has returned.
+            // Wait until the replica that was down is ready. Before that, it is not safe to stop
+            // another one.
             let deadline = self.now() + RECOVERY + dns;
             let is_back = || self.shop.is_ready(down) || self.now() >= deadline;
             self.control.wait_until(is_back).await;

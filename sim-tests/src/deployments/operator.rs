@@ -57,8 +57,8 @@ impl DeploymentChecker {
         }
     }
 
-    /// Returns the operator command that `group` needs according to its status, provided that
-    /// `permitted` allows that command.
+    /// Returns the operator command that the status of `group` calls for, or `None` if no command
+    /// is needed or `permitted` does not allow it.
     pub(super) fn required(&self, group: usize, permitted: Remedy) -> Option<Remedy> {
         let statuses = self.statuses(group);
         let statuses = || statuses.iter().map(|(_, status)| status);

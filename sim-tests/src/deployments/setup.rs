@@ -215,9 +215,11 @@ impl DeploymentSetup {
             .progress_deadline(self.join_limit())
     }
 
-    /// Returns how long a new process may take to join groups that are available.
+    /// Returns the time limit for a new process to join the groups, provided that they are
+    /// available.
     pub(super) fn join_limit(&self) -> Duration {
-        // A new node requires a bootstrap peer, which may itself have restarted just before.
+        // A new node joins through a bootstrap peer. Allow extra time, because that peer may have
+        // just restarted too.
         let wait = match self.layout {
             Layout::FirstReplica | Layout::Single | Layout::Seeds => self.bootstrap_wait(),
             Layout::DnsName | Layout::List | Layout::Mdns => Duration::ZERO,

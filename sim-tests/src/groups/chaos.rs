@@ -87,7 +87,8 @@ impl Scenario for GroupsChaos {
         if plan.slow_nodes.is_some() {
             findings.reach(coverage_points::SLOW_NODE);
         }
-        // Some generated settings permit losing writes, so each generation is checked separately.
+        // Some generated settings permit the loss of acknowledged writes, so this scenario does not
+        // check for losses. It checks the history of each generation separately.
         let mut simulation =
             workload_simulation(seed, hosts, setting, FAULT_PHASE, |_| Ok(()), &findings)
                 .faults(plan)

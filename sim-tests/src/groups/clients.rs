@@ -99,8 +99,8 @@ impl GroupClients {
         }
     }
 
-    /// Sets the simulation time. The script calls this at every step, because the hosts' clocks
-    /// drift.
+    /// Sets the simulation time. The hosts' own clocks drift, so the script provides a common time
+    /// by calling this at every step.
     pub(super) fn tick(&self, elapsed: Duration) {
         self.record().now = SimTime::ZERO + elapsed;
     }
@@ -119,8 +119,9 @@ impl GroupClients {
         self.recovery_requests.send_replace(());
     }
 
-    /// Returns whether a generation has lost its quorum and none of the `hosts` hosts has a log.
-    /// The members then wait, because they cannot rule out that some other node still has a log.
+    /// Returns whether a generation has lost its quorum and no host has a log. `hosts` is the
+    /// number of hosts. In this state the members wait, because they cannot rule out that some
+    /// other node still has a log.
     pub(super) fn has_no_surviving_log(&self, hosts: usize) -> bool {
         let statuses = self.statuses.borrow();
         let mut all = statuses.values();
@@ -129,8 +130,8 @@ impl GroupClients {
             && all.all(|it| it.last.index == Index::ZERO)
     }
 
-    /// Returns whether one host can crash without data loss, because another host is online or no
-    /// write has been acknowledged.
+    /// Returns whether any one host can crash without data loss. This is the case if another host
+    /// is online, or if no write has been acknowledged.
     pub(super) fn is_replicated(&self) -> bool {
         let statuses = self.statuses.borrow();
         let online = statuses.values().filter(|status| status.is_online);
@@ -164,7 +165,8 @@ impl GroupClients {
         self.record().generations.count()
     }
 
-    /// Returns the reason why the `hosts` hosts have not converged, or `None` if they have.
+    /// Returns the reason why the hosts have not converged, or `None` if they have. `hosts` is the
+    /// number of hosts.
     pub(super) fn divergence(&self, hosts: usize) -> Option<String> {
         self.record().divergence(hosts)
     }
@@ -377,8 +379,8 @@ impl Listener {
         }
     }
 
-    /// Processes the pending generation changes. When an event reports a change, that change is
-    /// already in the queue, and later changes may be too.
+    /// Processes the queued generation changes. A change is queued before the event that announces
+    /// it is delivered, and the queue may already hold later changes too.
     async fn take_generation_changes(&mut self) {
         for (number, change) in self.group.take_generation_changes() {
             self.generation_changes += 1;
@@ -536,7 +538,7 @@ impl GroupClient {
             }
             sleep(REPORT_INTERVAL).await;
         }
-        // The listener receives the reason for the stop.
+        // The group has stopped. Do nothing further, because the listener reports the reason.
         std::future::pending::<()>().await;
     }
 

@@ -34,7 +34,7 @@ pub(super) const SWITCHED_LATE: &str = "a host switched to a generation that was
 pub(super) const LOST: &str = "an acknowledged write is missing from the final state";
 pub(super) const UNCHECKED: &str = "the initial state of a generation was never observed";
 
-/// All coverage points of `groups-chaos`, except for the one that only exempts a run from a check.
+/// All coverage points of `groups-chaos`, except for the one in `EXCUSES`.
 pub(super) const ALL: &[&str] = &[
     UNKNOWN,
     DURABLE,
@@ -67,7 +67,8 @@ pub(super) const ALL: &[&str] = &[
 pub(super) const EXCUSES: &[(&str, u32)] = &[(NO_SURVIVING_LOG, 60_000), (UNCHECKED, 30_000)];
 
 /// Returns the coverage point for a group that has stopped because of `error`. The production store
-/// also writes during a sync, so the error itself determines whether a write or a sync failed.
+/// also writes during a sync. The function therefore classifies the failure by the disk operation
+/// that `error` names, not by the store method that failed.
 pub(super) fn stopped_by(error: &StorageError) -> &'static str {
     match error {
         StorageError::Full { .. } => DISK_FULL,

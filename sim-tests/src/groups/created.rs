@@ -34,7 +34,7 @@ const OUTBOUND_BLOCKED: &str = "the bootstrap peer could not send to other hosts
 const RESTARTED: &str = "the bootstrap peer restarted";
 const OTHER_RESTARTED: &str = "another host restarted";
 
-/// The time in which members reconnect to a restarted bootstrap peer, which waits for them.
+/// The time for which a restarted bootstrap peer waits for the members to reconnect.
 const RECONNECT_TIME: Duration = Duration::from_secs(20);
 /// The time in which a host catches up after a pause or a partition.
 const CATCH_UP_TIME: Duration = Duration::from_secs(5);

@@ -1,13 +1,13 @@
-//! The generations of a group that a run has observed: their origins, their states, and the state
-//! that members received when they switched generation.
+//! Tracks the generations of a group during a run. For each generation, the checker records its
+//! origin, its observed states, and the previous state that each member received on leaving it.
 //!
 //! A generation ends in one of two ways:
 //!
-//! - The generation is discarded in favour of another one. Its members start from scratch, and each
-//!   receives its previous state.
-//! - The generation is recovered, and a new one continues from the surviving log. Either the new
-//!   generation contains everything that a member knew to be committed, or the member receives its
-//!   previous state.
+//! - The generation is discarded in favour of another one. Its members start from scratch in the
+//!   other generation, and each member's application receives the state that the member had before.
+//! - The generation is recovered, and a new one continues from the surviving log. If the new
+//!   generation lacks an entry that a member knew to be committed, that member's application
+//!   receives the state that the member had before.
 //!
 //! A member that switches generation therefore knows the fate of every write that it has seen.
 
@@ -46,9 +46,9 @@ struct GenerationInfo {
     /// The generations from which this one was recovered, with the index at which each log ended.
     /// There can be several, because a late member can skip intermediate generations.
     origins: BTreeMap<Generation, u64>,
-    /// The index up to which this generation inherited its log in a recovery without proof. The
-    /// previous generation may still be running, and may have discarded the last of the inherited
-    /// entries.
+    /// The index up to which this generation inherited its log, if it was recovered without proof
+    /// that the previous generation had ended. The previous generation may then still be running,
+    /// and may have discarded the last of the inherited entries.
     forked_at: u64,
     /// The most advanced state that was observed, with its index.
     seen: Option<(u64, Contents)>,
@@ -147,10 +147,10 @@ impl Generations {
         Some((*through, &*contents.applied))
     }
 
-    /// Returns the index up to which `generation` shares its log with the generation `with`. A
-    /// generation shares its whole log with itself. Otherwise, the function follows a chain of at
-    /// most `depth` recoveries between the two, and returns the lowest index at which one of them
-    /// took place.
+    /// Returns the index up to which the logs of `generation` and `with` are identical. A
+    /// generation shares its whole log with itself. For two different generations, the function
+    /// follows the chain of recoveries between them for at most `depth` steps, and returns the
+    /// lowest index at which a recovery took place.
     fn shares(&self, generation: &Generation, with: &Generation, depth: usize) -> u64 {
         if generation == with {
             return u64::MAX;
@@ -161,9 +161,9 @@ impl Generations {
         shared.max().unwrap_or(0)
     }
 
-    /// Returns whether `generation` or one of its ancestors inherited the entry at `index` in a
-    /// recovery without proof. The generation may then contain an entry that the original
-    /// generation later discarded.
+    /// Returns whether the entry at `index` reached `generation` through a recovery without proof,
+    /// either directly or through an ancestor. The original generation may then have continued and
+    /// discarded that entry.
     pub(super) fn is_forked(&self, generation: &Generation, index: u64) -> bool {
         self.is_forked_within(generation, index, DEPTH_MAX)
     }
@@ -195,8 +195,9 @@ impl Generations {
             None if at > 0 => return None,
             None => &[],
         };
-        // The node that created the generation may have crashed before any host reported its
-        // origin.
+        // The recorded origin may be incomplete, because the generation's creator may have crashed
+        // before any host reported it. Return `None` if the state contains a later command that
+        // another generation acknowledged.
         let own = self.seen_of(of).map_or(&[][..], |(_, applied)| applied);
         let own = &own[upto(own, at).len()..];
         let is_of_another =

@@ -30,10 +30,10 @@ const BY_SNAPSHOT: &str = "the late node caught up from a snapshot and the subse
 const INITIAL_HOSTS: usize = 3;
 /// The number of concurrent commands per initial host.
 const WRITERS: usize = 2;
-/// The threshold from which the seed sets the backlog. With a seed of at least this value, the late
-/// node starts that many entries behind.
+/// The lowest seed that directly sets the backlog. With such a seed, the late node starts `seed`
+/// entries behind.
 const SEED_IS_ENTRIES: u64 = 1_000;
-/// The range from which the backlog, in entries, is picked for smaller seeds.
+/// The range of backlogs, in entries, for seeds below `SEED_IS_ENTRIES`.
 const ENTRIES: (u64, u64) = (4_000, 20_000);
 /// The slowdown factor of the late node's disk, with which a sync takes 20 to 400 ms.
 const DISK_SLOWDOWN: u32 = 200;
@@ -147,7 +147,8 @@ struct Measured {
     committed: u64,
     /// The applied index of the late node, once it has joined the group.
     late: Option<u64>,
-    /// The commit latencies before the node joined. `since` holds the later latencies.
+    /// The commit latencies before the late node joined. `since` holds the latencies after it
+    /// joined.
     before: Vec<Duration>,
     since: Vec<Duration>,
     /// The maximum number of bytes that any node has queued for the late node.
@@ -184,8 +185,8 @@ async fn script(
     let (begun, behind) = (control.elapsed(), shared.measured.borrow().committed);
     let is_over = || {
         let measured = shared.measured.borrow();
-        // The node has caught up if it trails by no more than the entries that commit during one
-        // command.
+        // Writes continue, so the late node always trails slightly. Allow a lag of 50 entries,
+        // which covers the commits during one command.
         let is_caught_up = measured
             .late
             .is_some_and(|late| late + 50 >= measured.committed);

@@ -1,8 +1,8 @@
 //! `groups-power-cut`: all hosts of a durable group lose power simultaneously while clients are
 //! writing. Every acknowledged write must survive.
 //!
-//! In `groups-chaos`, hosts crash at different times, so the last host has usually completed its
-//! writes before it crashes.
+//! `groups-chaos` rarely tests this case. Its hosts crash at different times, so the last host has
+//! usually completed its writes before it crashes.
 
 use std::time::Duration;
 

@@ -167,7 +167,8 @@ impl GroupHistory {
         };
     }
 
-    /// Returns the reason why the `hosts` hosts have not converged, or `None` if they have.
+    /// Returns the reason why the hosts have not converged, or `None` if they have. `hosts` is the
+    /// number of hosts.
     pub(super) fn divergence(&self, hosts: usize) -> Option<String> {
         let Some((_, (version, contents))) = self.final_states.first_key_value() else {
             return Some("no host completed a write and a read".to_owned());
@@ -229,8 +230,10 @@ impl GroupHistory {
     /// Checks that acknowledged commands are present, rejected commands are absent, and no command
     /// is applied twice.
     ///
-    /// There is one exception. A recovery without proof may apply a command that was uncommitted in
-    /// the inherited log, while the original generation continues and rejects that command.
+    /// A rejected command may be present in one case. If a generation is recovered without proof
+    /// that it has ended, it may continue alongside the new generation. The new generation can then
+    /// apply an uncommitted command that it inherited, while the original generation rejects that
+    /// command.
     fn check_commands(
         &self,
         generation: Generation,
@@ -297,8 +300,9 @@ impl GroupHistory {
             .generations
             .seen_of(&generation)
             .filter(|(through, _)| {
-                // The observed state must cover all returned operations. Otherwise, a result may
-                // depend on a command that no observed state contains.
+                // Use the observed state only if it includes every operation that has returned in
+                // this generation. Otherwise, a result may depend on a command that no observed
+                // state contains.
                 self.operations.iter().all(|it| match it.end {
                     OperationEnd::Returned { version, .. } => {
                         version.generation != generation || version.index.0 <= *through

@@ -13,7 +13,7 @@ use smalti_sim::linearizability::Model;
 pub(super) enum Change {
     /// Replaces the value.
     Put(u64),
-    /// Replaces the value with the second number if it equals the first (compare-and-swap).
+    /// Compare-and-swap. If the value equals the first number, replaces it with the second.
     Swap(u64, u64),
     /// Adds to the value.
     Add(u64),

@@ -15,11 +15,12 @@ use crate::cluster::{Findings, name};
 
 /// The maximum time until dead links are detected and redial backoffs have expired.
 const GRACE_PERIOD: Duration = Duration::from_secs(20);
-/// The time limit for all hosts to then complete a write and a read and to converge. The limit
-/// covers ten election timeouts plus the rediscovery of hosts that were unreachable.
+/// The time limit, after the grace period, for all hosts to complete a write and a read and to
+/// converge. The limit covers ten election timeouts plus the rediscovery of hosts that were
+/// unreachable.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The additional time limit if several generations must merge. Their backoff doubles after each
-/// unsuccessful offer.
+/// The additional time limit if several generations must merge. The delay between their merge
+/// attempts doubles after each failure.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The maximum time that a group needs to converge.

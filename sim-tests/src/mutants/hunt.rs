@@ -20,7 +20,8 @@ const CONSENSUS: &str = "raft-chaos";
 const ROLLED_BACK: &str = "raft-rolled-back";
 /// The scenario for the merge of two generations.
 const MERGES: &str = "raft-meetings";
-/// The scenario for bugs that the other scenarios detect rarely, or only among many operations.
+/// The scenario for bugs that the other scenarios detect either rarely, or only in runs with many
+/// operations.
 const SMALL: &str = "raft-small";
 /// The scenario for full nodes.
 const NODES: &str = "groups-chaos";
@@ -36,8 +37,8 @@ const DETECTED_OF_TEN: u64 = 9;
 const FAULTS_MAX: usize = 10;
 const OPERATIONS_MAX: usize = 20;
 /// The number of runs for the first attempt to shrink a failure. If more than `PROMISING_MAX`
-/// faults and operations remain afterwards, the search continues with the next failing seed, which
-/// is more likely to shrink well.
+/// faults and operations remain afterwards, the failure is abandoned. Trying the next failing seed
+/// is then more likely to produce a small failure.
 const FIRST_RUNS: u32 = 120;
 const PROMISING_MAX: usize = 100;
 /// The number of runs for further shrinking of a promising failure.
@@ -51,8 +52,8 @@ struct SelectedMutant {
     scenario: &'static str,
 }
 
-/// Returns the scenario that must detect a mutant, or `None` if the mutant requires timing, a kind
-/// of peer or a rare schedule that no scenario provides.
+/// Returns the scenario that must detect a mutant. Returns `None` if no scenario provides what the
+/// mutant needs, such as particular timing, a kind of peer or a rare schedule.
 const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
     match mutant {
         Mutant::ReadBeforeApplied
@@ -122,8 +123,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::PreferenceNotAnnounced
         | Mutant::TransferIgnoresPreference
         | Mutant::CommandRetriedInLaterTerm
-        // This rule only saves time. Without it, a member that submits a request still detects the
-        // failed leader soon.
+        // The disabled rule is only an optimization. Without it, a member that submits a request
+        // still detects the failed leader soon.
         | Mutant::SuspectedLeaderIgnored
         | Mutant::ReaderStateNotVerified
         | Mutant::ReaderRelays
@@ -156,9 +157,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::BackupNotAwaited
         // Only two in 20,000 runs reach this case.
         | Mutant::LearnerNeverStartsElection
-        // This rule matters only if the leader alone can detect a rollback, by noticing that the
-        // member's log is too short. If that leader then fails, the other members misbehave even
-        // with the rule. Scenarios must therefore avoid this situation.
+        // The disabled rule matters only if the leader is the only member that can detect a
+        // rolled-back store, which it does by noticing that the log is too short. If that leader
+        // then fails, the other members misbehave even with the rule enabled. Scenarios must
+        // therefore avoid this situation.
         | Mutant::SuspicionEndsWithTerm => None,
         _ => Some(CONSENSUS),
     }
@@ -405,7 +407,8 @@ fn unmutated_passes(
     out: &mut dyn Write,
 ) -> io::Result<bool> {
     let (mut seeds, mut failures) = (0, 0);
-    // For each start, check the seeds up to the last one that was needed to detect a mutant.
+    // For each starting seed, rerun all seeds up to the last one that any search needed to detect
+    // its mutant.
     let count = |start| {
         let of_start = found.iter().filter(|hunt| hunt.start == start);
         let shown = of_start.filter(|hunt| hunt.cause.is_some());

@@ -28,8 +28,8 @@ fn encode(message: &impl Serialize) -> (u64, usize) {
         .expect("messages have no unserializable part")
 }
 
-/// Hashes and counts bytes without storing them. Single bytes are packed into words, since most of
-/// a message arrives in slices.
+/// A sink that hashes and counts bytes without storing them. Most of a message arrives in slices.
+/// Bytes that arrive individually are packed into words before they are hashed.
 #[derive(Default)]
 struct HashingSink {
     hasher: TraceHasher,
@@ -40,7 +40,7 @@ struct HashingSink {
 
 impl HashingSink {
     fn flush(&mut self) {
-        // The byte count distinguishes words that end in zeros.
+        // Hash the byte count too, so that trailing zero bytes are distinguished from unused bytes.
         self.hasher.write_u64(self.word);
         self.hasher.write_u32(self.filled);
         (self.word, self.filled) = (0, 0);

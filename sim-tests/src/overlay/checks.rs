@@ -96,8 +96,8 @@ fn describe_mismatch(node: NodeIndex, catalog: &Catalog, members: &OverlayMember
     format!("{node} is missing {missing:?} and has stale incarnations of {surplus:?}")
 }
 
-/// Checks that the live nodes are connected by links that both ends count as neighbour links, and
-/// that no node is isolated or has too many neighbours.
+/// Checks that the live nodes form a connected graph, and that no node is isolated or has too many
+/// neighbours. A link counts only if each end regards the other as a neighbour.
 pub(super) fn check_connectivity(world: &Overlay) -> Result<(), String> {
     let members = &world.environment().members;
     let machines: Vec<_> = members

@@ -33,12 +33,12 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay between a node leaving and its process exiting.
 const EXIT_DELAY: Duration = Duration::from_secs(1);
-/// The maximum initial clock offset, small enough that no entry is rejected for being in the
-/// future.
+/// The maximum initial clock offset. It is small enough that no catalog entry is rejected for
+/// having a timestamp in the future.
 const OFFSET_MAX: Duration = Duration::from_secs(2);
-/// The minimum `purge_after`, which exceeds the maximum delay of a link. If an entry were in flight
-/// for longer than `purge_after`, the receiver could purge and forget the peer in the meantime. The
-/// entry would then bring the peer back for the lifetime that it had left when it was sent.
+/// The minimum `purge_after`, which must exceed the maximum delay of a link. Otherwise, a node
+/// could purge and forget a peer while an entry of that peer is still in flight. On arrival, the
+/// entry would add the peer again, with the remaining lifetime that the entry had when it was sent.
 const PURGE_AFTER_MIN: Duration = Duration::from_secs(15);
 /// The number of bootstrap nodes.
 const BOOTSTRAP: u32 = 3;
@@ -132,8 +132,9 @@ fn await_convergence(
             (Err(cause), _) if is_late => {
                 return Err(format!("{limit:?} after the last fault: {cause}"));
             }
-            // A divergence counts only if the catalogs agreed after the grace period. Before that,
-            // a node that was partitioned can still be purged before its next announcement arrives.
+            // Catalogs that diverge again are a failure only if they reached agreement after the
+            // grace period. During the grace period, a node that was partitioned can still be
+            // purged before its next announcement arrives.
             (Err(cause), Some(since)) if since > faults_ended + GRACE_PERIOD => {
                 return Err(format!("the catalogs diverged after converging: {cause}"));
             }
@@ -189,8 +190,8 @@ enum NodeStep {
     Crash(NodeIndex),
     /// The node crashes and restarts with its clock set back by the given number of seconds.
     RolledBack(NodeIndex, u32),
-    /// The node's clock is corrected. Until then, the node considers the other entries to be in the
-    /// future.
+    /// The node's clock is corrected. Until then, the entries of other nodes appear to this node to
+    /// be from the future.
     CorrectClock(NodeIndex),
 }
 
@@ -227,8 +228,8 @@ impl ChurnPlan {
     }
 }
 
-/// Returns either the default configuration or intervals short enough for peers to be purged and
-/// rediscovered within a run.
+/// Returns either the default configuration, or one with intervals so short that peers are purged
+/// and rediscovered within a run.
 fn random_config(rng: &mut ChaCha8Rng) -> Config {
     let mut config = Config::default();
     if !chance(rng, 250_000) {
@@ -288,8 +289,8 @@ fn random_steps(rng: &mut ChaCha8Rng, nodes: u32) -> Vec<(SimTime, NodeStep)> {
 
 impl NodeStep {
     /// Returns the node that the step disrupts, or `None` if shrinking must not skip the step. A
-    /// step that ends a disruption is never skipped, because it has no effect without the
-    /// disruption.
+    /// step that ends a disruption is never skipped. If the disruption itself is skipped, that step
+    /// simply has no effect.
     const fn subject(self) -> Option<NodeIndex> {
         match self {
             Self::Leave(node) | Self::Crash(node) | Self::RolledBack(node, _) => Some(node),

@@ -160,9 +160,9 @@ impl Gossip {
         }
     }
 
-    /// Makes a link the active one. If both ends dialled simultaneously, the link opened by the
-    /// smaller peer id wins. A second link opened by the same end means that this end has lost the
-    /// first link.
+    /// Makes a link the active link to a peer. If both nodes dialled simultaneously, the link
+    /// opened by the node with the smaller peer id wins. If one node opened both links, it must
+    /// have lost the first, so the second wins.
     fn adopt(
         &mut self,
         node: NodeIndex,

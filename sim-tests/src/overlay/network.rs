@@ -250,7 +250,8 @@ impl Environment<Node> for OverlayEnvironment {
         let Some(input) = input else {
             return;
         };
-        // A paused node processes the message later, after other inputs.
+        // Do not record the message for a paused node, which processes it only later, after other
+        // inputs.
         if let (Some(views), Input::Message { message, .. }) = (&mut self.views, &input)
             && !ctx.is_paused(node)
         {

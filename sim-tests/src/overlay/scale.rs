@@ -286,9 +286,9 @@ fn join_knowing_most(
         "a node that knew all but {UNKNOWN} entries joined in {elapsed:?}, \
          with {bytes} bytes in {messages} messages of synchronisation"
     ));
-    // Check the limit only in runs without periodic announcements. With a thousand nodes,
-    // announcements in flight also make the catalogs differ, and that traffic is not a cost of
-    // joining.
+    // Check the limit only in runs without periodic announcements. With a thousand nodes, some
+    // announcements are always in flight. They make the catalogs differ and thereby add
+    // synchronisation traffic that is not a cost of joining.
     if plan.quiet && bytes >= SYNC_BYTES_MAX {
         return Err(format!(
             "a node that knew all but {UNKNOWN} entries cost {bytes} bytes of synchronisation; \

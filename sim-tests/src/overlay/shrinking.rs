@@ -8,8 +8,9 @@ use smalti_sim::{NodeIndex, OperationId};
 
 use crate::Options;
 
-/// Removes the steps that `options` does not allow, and returns the ids of the remaining optional
-/// steps. `subject` returns the node of a step if the step is optional.
+/// Removes the optional steps that `options` does not allow, and returns the ids of the optional
+/// steps that remain. `subject` returns the node that a step affects, or `None` if the step is not
+/// optional.
 pub(super) fn retain_allowed<T>(
     steps: &mut Vec<T>,
     options: &Options,

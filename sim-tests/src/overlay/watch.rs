@@ -15,8 +15,8 @@ use crate::Coverage;
 
 /// Each node's view of its peers since its last boot.
 ///
-/// A purged peer may only reappear with a newer entry. A peer whose departure the node has received
-/// must not reappear with an entry that is older than the departure.
+/// A purged peer may reappear only with a newer entry. Once a node has learned that a peer has
+/// departed, the peer must not reappear there with an entry that is older than the departure.
 pub(super) struct PeerViews {
     /// For each node, the last reported entry of each peer, and whether the peer has since been
     /// removed.
@@ -48,8 +48,8 @@ impl PeerViews {
         self.departures[node.0 as usize].clear();
     }
 
-    /// Records the departures in a `message` that `node` receives. The node accepts those that are
-    /// younger than `purge_after`.
+    /// Records the departures in a `message` that `node` receives. Like the node, this ignores a
+    /// departure whose age has reached `purge_after`.
     pub(super) fn message(
         &mut self,
         now: SimTime,

@@ -274,8 +274,8 @@ fn check_recovery(
     }
     let (environment, _) = sim.environment_mut();
     environment.close(&available);
-    // A history that the log order explains needs no search. Some runs pass it to the
-    // linearizability checker anyway, because each method may find bugs in the other.
+    // If the log order is a valid linearization, the linearizability checker is not needed. Some
+    // runs use it anyway, because each of the two methods may reveal bugs in the other.
     let cross_check = streams
         .stream("history")
         .next_u64()

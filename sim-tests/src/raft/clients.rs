@@ -35,7 +35,7 @@ pub(super) struct RaftWorkload {
     /// The share of operations that also cancel a pending call, in parts per million.
     pub(super) cancel_ppm: u32,
     /// The share of operations that also perform an admin action, in parts per million. A leader
-    /// transfers leadership or removes a voter, and any other node changes its preference.
+    /// transfers leadership or removes a voter. Any other node changes its leadership preference.
     pub(super) transfer_ppm: u32,
     /// The maximum total number of operations of all nodes.
     pub(super) operations_max: u64,
@@ -99,12 +99,13 @@ pub(super) struct ReadResult {
 struct RaftClient {
     /// The number of operations that have been due so far.
     acts: u32,
-    /// The client id of the current run.
+    /// The client id for the node's current boot.
     id: u32,
     commands: u32,
     pending: Vec<CallId>,
     pending_reads: usize,
-    /// The reads of the current run, indexed by read id. Each run numbers its reads from zero.
+    /// The reads of the node's current boot, indexed by read id. Read ids restart at zero with each
+    /// boot.
     reads: Vec<usize>,
     rng: ChaCha8Rng,
 }
@@ -183,7 +184,7 @@ impl RaftClients {
         }
         let workload = self.workload;
         let client = &mut self.clients[node.0 as usize];
-        // The mean of the distribution is 1.5 half-lives.
+        // The mean of the distribution is about 1.5 half-lives, so this yields a mean of `every`.
         let half_life = workload.every.as_nanos() as u64 / 3 * 2;
         let next = Duration::from_nanos(exponential(&mut client.rng, half_life).max(1));
         let id = OperationId {
@@ -231,7 +232,8 @@ impl RaftClients {
             submit(node, Input::SetPreference(preference), harness, ctx);
         }
         if is_administered && leads {
-            // An operator may remove a voter that is only unreachable, and has not failed.
+            // The chosen voter may be alive. This models an operator who removes a voter that is
+            // merely unreachable.
             let (is_removal, wanted) = (client.acts.is_multiple_of(2), client.acts / 2);
             let wanted = NodeIndex(wanted % nodes);
             let input = match is_removal {

@@ -188,8 +188,8 @@ impl RaftCluster {
     /// to apply all their committed entries.
     pub(super) fn close(&mut self, available: &BTreeSet<Generation>) {
         for (command, outcome) in std::mem::take(&mut self.unchecked) {
-            // If the generation has ended, the crashed member may have been the only one that
-            // applied the command.
+            // Skip a command that was never observed in a generation that has ended. The crashed
+            // member may have been the only one that applied it.
             if let Outcome::Applied(version, _) = &outcome {
                 let agreed = self.harness.ledger.find(&version.generation);
                 let is_seen = agreed.is_some_and(|it| it.effects().contains_key(&command));
@@ -254,8 +254,8 @@ impl RaftCluster {
         self.network.update(want, ctx);
     }
 
-    /// Stands in for an operator, who alternates between the two generations of a conflict until
-    /// one decision takes effect.
+    /// Simulates an operator who resolves a conflict. The operator chooses each of the two
+    /// generations in turn until one decision takes effect.
     fn resolve_conflict(&mut self, node: NodeIndex, ctx: &mut RaftContext) {
         let seen = &self.node(node).seen;
         let (GenerationPhase::Conflicted(winner), Some(ours), true) =
@@ -274,8 +274,8 @@ impl RaftCluster {
         ctx.deliver(node, Input::Resolve(keep));
     }
 
-    /// Answers a request to create the group, in place of the bootstrap quorum. Unlike a real
-    /// quorum, this lets both sides of a partition create the group.
+    /// Answers a request to create the group, in place of the bootstrap peers. Unlike a real quorum
+    /// of bootstrap peers, this lets both sides of a partition create the group.
     fn answer_claim(&mut self, node: NodeIndex, ctx: &mut RaftContext) {
         if let Some(generation) = self.node(node).unconfirmed() {
             ctx.deliver(node, Input::Confirm(generation));
@@ -303,7 +303,8 @@ impl RaftCluster {
         }
     }
 
-    /// Delivers a message to a member, or to the responder of a departed member.
+    /// Delivers a message to a member. If the member has left the group, the message goes to the
+    /// responder that answers on its behalf.
     fn arrived(&mut self, packet: InFlightMessage, ctx: &mut RaftContext) {
         if !self.network.accepts(&packet) {
             return;

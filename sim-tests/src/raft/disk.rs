@@ -39,7 +39,7 @@ impl Device {
         if !self.is_full || disk.has_failed() {
             return None;
         }
-        // The write that does not fit never survives.
+        // Exclude the write that exceeded the disk's capacity, which never survives.
         let surviving_writes = self.interrupt(disk.unsynced() - 1);
         Some(disk.fail(
             surviving_writes,

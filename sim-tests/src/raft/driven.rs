@@ -1,4 +1,5 @@
-//! The driver of a member's state machine, which records the inputs since it last polled outputs.
+//! The driver of a member's state machine. The driver records the inputs that it has delivered
+//! since it last polled for outputs.
 
 use std::ops::Deref;
 use std::time::Duration;
@@ -27,7 +28,7 @@ pub(super) struct MemberDriver {
     is_drained: bool,
 }
 
-/// The part of an input that can justify a member's decisions.
+/// The part of an input that the checks need in order to verify a member's decisions.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum InputSummary {
     /// A bond was established or has ended.
@@ -88,7 +89,8 @@ impl MemberDriver {
         }
     }
 
-    /// Returns whether a batch of inputs is open, whose outputs have not been polled yet.
+    /// Returns whether the driver has delivered a batch of inputs and has not yet polled for the
+    /// outputs.
     pub(super) const fn is_batching(&self) -> bool {
         self.until.is_some()
     }

@@ -1,4 +1,4 @@
-//! Checks that the messages that a member has received justify its decisions.
+//! Checks that each decision of a member is justified by the messages that it has received.
 //!
 //! - A leader has received the votes of a majority, for its term and in its current run.
 //! - A leader commits only entries that a majority has acknowledged to it.
@@ -32,8 +32,8 @@ pub(super) struct Evidence {
     /// The incarnation that each peer last announced on its current bond.
     known: [Option<Incarnation>; NODES_MAX],
     /// For each peer, whether a relayed hello has announced an incarnation other than the one in
-    /// `known`. The member ignores such a hello if it is stale, so the checker cannot tell which
-    /// incarnation the member expects.
+    /// `known`. The member may have accepted that hello or ignored it as stale, so the checker
+    /// cannot tell which incarnation the member now expects.
     doubted: [bool; NODES_MAX],
     /// The last known run of each peer.
     runs: [Option<Run>; NODES_MAX],
@@ -50,8 +50,8 @@ pub(super) struct Evidence {
     leading: Option<(Incarnation, Term)>,
     round: u64,
     round_before: u64,
-    /// The reads that arrived while the member was the leader, each with the latest round that had
-    /// been sent when the read arrived.
+    /// The reads that arrived while the member was the leader. Each value is the latest round of
+    /// appends that had been sent when the read arrived.
     pending_reads: BTreeMap<(Member, u64), u64>,
     /// The reads that were answered in this step.
     answered_reads: Vec<(Member, u64)>,
@@ -201,7 +201,8 @@ fn slot(peer: &PeerId) -> usize {
     peers::node(peer).0 as usize
 }
 
-/// Returns whether the voters that `is` accepts are a quorum of either configuration.
+/// Returns whether the voters that satisfy `is` form a quorum in at least one of the two
+/// configurations.
 fn is_quorum_of_either(configurations: [&Configuration; 2], is: impl Fn(&Member) -> bool) -> bool {
     configurations.iter().any(|it| it.is_quorum(&is))
 }
@@ -229,7 +230,8 @@ impl RaftCluster {
 }
 
 impl StepChecker<'_> {
-    /// Checks that the messages that the member has received justify the changes of a step.
+    /// Checks that the changes in a step are justified by the messages that the member has
+    /// received.
     pub(super) fn check_evidence(&self, machine: &MemberDriver, evidence: &mut Evidence) {
         let status = machine.status();
         let seen = StatusBefore {
@@ -270,8 +272,8 @@ impl StepChecker<'_> {
 
     /// Checks that a step has no effect if its only input is a message that must be ignored.
     fn check_no_effect(&self, letter: &ReceivedMessage, status: &Status<'_>, answers: u32) {
-        // Candidates and leaders react to elapsed time on any input, and a leaving member may
-        // finish leaving.
+        // Skip members whose state can change on any input. Candidates and leaders react to elapsed
+        // time, and a leaving member may finish leaving.
         let was_unattached = self.before.role == Role::Forming || self.before.generation.is_none();
         if was_unattached
             || self.before.leads()

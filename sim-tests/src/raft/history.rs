@@ -1,9 +1,9 @@
 //! Checks that the client history of each generation is linearizable.
 //!
-//! The log defines the order of commands, and the index of a read places it among them. If this
-//! order explains all outputs and is consistent with real time, it is a valid linearization.
-//! Otherwise, the linearizability checker searches for another order and reports the operations
-//! that it cannot explain.
+//! The log defines the order of commands, and each read is placed in that order by the index that
+//! it observed. If this order explains all outputs and is consistent with real time, it is a valid
+//! linearization. Otherwise, the linearizability checker searches for another order and reports the
+//! operations that it cannot explain.
 
 use std::collections::BTreeMap;
 

@@ -145,8 +145,8 @@ impl BondedNetwork {
         }
     }
 
-    /// Establishes and drops bonds according to which nodes can reach each other. Nodes that do not
-    /// `want` a bond close it without waiting for a timeout.
+    /// Establishes and drops bonds according to which nodes can reach each other. If `want` returns
+    /// `false` for two nodes, their bond is closed without waiting for a timeout.
     pub(super) fn update(
         &mut self,
         want: impl Fn(NodeIndex, NodeIndex) -> bool,
@@ -313,7 +313,8 @@ impl BondedNetwork {
     ) {
         let now = ctx.now();
         let sent = ctx.faults().reliable(now, from, to, len_of(&envelope));
-        // A stream that stalls for longer would time out and be replaced by a new bond.
+        // Cap the delay at the idle timeout. A real stream that stalled for longer would time out
+        // and be replaced by a new bond.
         let arrives = sent.arrives.min(now + self.rules.idle_timeout);
         let path = &mut self.paths[(from.0 * self.nodes + to.0) as usize];
         let (of, before) = path.last_arrival;
@@ -355,7 +356,7 @@ impl BondedNetwork {
     }
 
     /// Returns whether the receiver accepts a message. The receiver must have a bond with the
-    /// sender. With streams, it must be the bond on which the message was sent.
+    /// sender. In the delivery mode `Streams`, this must be the bond on which the message was sent.
     pub(super) fn accepts(&self, packet: &InFlightMessage) -> bool {
         let (slot, side) = self.slot(packet.to, packet.from);
         let bond = self.pairs[slot].sides[side].bond;

@@ -69,7 +69,8 @@ impl RaftPlan {
         Self::generate_with(streams, options, ExtraFaults::generate)
     }
 
-    /// Generates a plan in which two partitions create separate generations and then meet.
+    /// Generates a plan in which the two sides of a partition create separate generations and then
+    /// reconnect.
     pub(super) fn generate_meeting(streams: &Streams, options: &Options) -> Self {
         Self::generate_with(streams, options, ExtraFaults::generate_meeting)
     }
@@ -191,7 +192,7 @@ impl RaftPlan {
         config.storage = StorageClass::Durable;
         config.recover_after = None;
         self.trials.forced_recoveries.clear();
-        // This fault ends with a crash.
+        // Disable the slow creator too, because that fault ends with a crash.
         self.trials.slow_creator = None;
         self.disk_faults.failures = None;
         self.disk_faults.full = None;
@@ -209,8 +210,8 @@ impl RaftPlan {
         self
     }
 
-    /// Limits the plan to few operations, which start at an interesting event. Half of the plans
-    /// also take a snapshot every few entries.
+    /// Limits the plan to a few operations, which begin around a fault, a node's start or the end
+    /// of a partition. Half of the plans also take a snapshot every few entries.
     fn with_few_operations(mut self, streams: &Streams) -> Self {
         let rng = &mut streams.stream("plan/small");
         let config = &mut self.setup.config;
@@ -390,8 +391,8 @@ impl RaftPlan {
     }
 }
 
-/// A generator of related faults, usually of one node, that last about the given duration. Each
-/// fault has an offset from the first.
+/// A function that generates a sequence of related faults, usually for one node. The sequence lasts
+/// about the given duration, and each fault's time is an offset from the first fault.
 type FaultGenerator<'a> =
     dyn FnMut(&mut ChaCha8Rng, NodeIndex, Duration) -> Vec<(Duration, Fault)> + 'a;
 

@@ -25,7 +25,8 @@ pub(super) struct RecoveredOrigin {
     is_proved: bool,
     /// The node that created the generation.
     pub(super) creator: NodeIndex,
-    /// The members whose promises prove the recovery, if it is proved.
+    /// The members that have promised to stop participating in the parent, if these promises prove
+    /// that the parent has ended.
     promisers: BTreeSet<Member>,
     /// The initial register values and the last command of each client, or `None` until the creator
     /// has been observed.
@@ -92,9 +93,9 @@ impl Successors {
         inherited.map_or_else(BTreeMap::new, |(values, _)| values.clone())
     }
 
-    /// Follows the ancestry of the generation `of` back to `parent`, and returns the participants
-    /// of the recovery that started from `parent`. Returns `None` if there is no such recovery, or
-    /// if it was not proved.
+    /// Finds the child of `parent` from which the generation `of` descends, and returns the
+    /// participants of the recovery that created this child. Returns `None` if there is no such
+    /// child, or if its recovery had no proof.
     fn participants_of_child(
         &self,
         parent: &Generation,
@@ -110,9 +111,10 @@ impl Successors {
         }
     }
 
-    /// Returns whether the generation of `version` was recovered with a proof, and every generation
-    /// that was recovered in this way has inherited the commands at `version`. The caller needs
-    /// this because a non-voter may learn of a commit only after the recovery.
+    /// Returns whether the commands at `version` survived the recovery of their generation. Only
+    /// successors that were recovered with a proof count. There must be at least one, and each must
+    /// have inherited the commands. The caller needs this because a non-voter may learn of a commit
+    /// only after the recovery.
     pub(super) fn have_inherited(&self, version: &Version, ledger: &Ledger) -> bool {
         let Some(agreed) = ledger.find(&version.generation) else {
             return false;
@@ -146,8 +148,8 @@ pub(super) struct RecoveryPromises {
     probed: BTreeMap<u64, BTreeSet<Member>>,
     /// The members that have promised, each with the generation and the participants.
     promised: BTreeMap<Member, (Generation, BTreeSet<Member>)>,
-    /// The latest request for promises of each member, with the generation and the participants. A
-    /// request is also a promise of its sender.
+    /// The latest request for promises that each member has sent, with the generation and the
+    /// participants. By sending a request, a member also makes the promise itself.
     requested: BTreeMap<Member, (Generation, BTreeSet<Member>)>,
 }
 
@@ -189,8 +191,9 @@ impl RecoveryPromises {
                 let Some((of, participants)) = self.promised.get(&member) else {
                     return;
                 };
-                // If a non-participant turns out to have a log, the promise was made in error.
-                // Earlier incarnations of the participants do not count.
+                // A promise is invalid, and may be broken, if a member outside the recovery turns
+                // out to have a log. An earlier incarnation of a participant does not count as such
+                // a member.
                 let is_known = |other: &Member| participants.iter().any(|it| it.peer == other.peer);
                 let agreed = ledger.find(of);
                 let is_wrong = agreed.is_some_and(|it| !it.members().iter().all(is_known));
@@ -229,7 +232,8 @@ impl RecoveryPromises {
     }
 }
 
-/// Checks and records a member's switch to a generation that was recovered from its own.
+/// Checks and records a member's switch from a generation to the successor that was recovered from
+/// it.
 pub(super) fn recovered(cluster: &mut RaftCluster, node: NodeIndex, recovered: &Recovery) {
     let RaftCluster {
         harness,
@@ -267,8 +271,9 @@ pub(super) fn recovered(cluster: &mut RaftCluster, node: NodeIndex, recovered: &
         coverage.reach(rare::FOLLOWED_LATE);
         return;
     }
-    // The member promised before the new generation was created, so that generation must have every
-    // entry that the member knew to be committed.
+    // A member may switch without fetching the new state only if it made a promise before the new
+    // generation was created. That generation must then have every entry that the member knew to be
+    // committed.
     let promisers = successors.participants_of_child(&parent, &recovered.generation);
     assert!(
         recovered.parent.index == Index::ZERO
@@ -294,10 +299,12 @@ pub(super) fn recovered(cluster: &mut RaftCluster, node: NodeIndex, recovered: &
     }
 }
 
-/// Checks the proof of `creator` that a generation can never have a leader again.
+/// Checks that the generation `of` can never have a leader again, as `creator` claims to have
+/// proved.
 ///
-/// Returns `false` if the generation can continue with voters that joined while all participants
-/// were partitioned. The participants do not know those voters, so no proof can exclude them.
+/// Returns `false` if the generation can continue with voters that joined while all participants of
+/// the recovery were partitioned. The participants have never heard of those voters, so no proof
+/// can account for them.
 fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
     let members = || {
         // A member that has left responds that it has departed.
@@ -318,8 +325,8 @@ fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
         );
     }
     // A member whose store was rolled back does not count, because the other members neither elect
-    // it nor count its vote. If they wrongly do, the ledger detects the writes that the resulting
-    // leader acknowledges.
+    // it nor count its vote. If a bug makes them do so, the ledger detects it from the writes that
+    // the resulting leader acknowledges.
     let counts = |me: &Member, configuration: &Configuration| {
         configuration.voters.contains(me) && !harness.ledger.was_rolled_back(me)
     };

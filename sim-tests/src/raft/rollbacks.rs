@@ -1,11 +1,12 @@
 //! Rolls back stores. A node starts with a copy of its store from an earlier boot, such as an
 //! operator's backup or a VM snapshot.
 //!
-//! The member loses the votes and acknowledgements that it sent after the copy was made, and cannot
-//! detect this itself. The other members detect the rollback because the store does not contain the
-//! last run that they know of. A scenario must therefore meet three conditions for the group to be
-//! safe. The member's last run began after the copy was made. All other members know of that run.
-//! They remember the run until the member is demoted.
+//! The member forgets the votes and acknowledgements that it sent after the copy was made, and
+//! cannot detect this itself. However, the other members remember the member's latest run (one
+//! start of its process). They detect the rollback because the restored store has no record of that
+//! run. The group is therefore safe only if the latest run began after the copy was made, all other
+//! members know of it, and they remember it until the member is demoted. Scenarios must ensure all
+//! three conditions.
 
 use std::time::Duration;
 
@@ -20,12 +21,14 @@ use smalti_sim::time::SimTime;
 use super::cluster::{RaftCluster, RaftContext, RaftEvent};
 use super::{peers, rare};
 
-/// The minimum number of voters for a rollback. With two voters, both are required.
+/// The minimum number of voters for a rollback. With only two voters, there is no quorum without
+/// the member that was rolled back.
 const VOTERS_MIN: usize = 3;
 
-/// The maximum number of restarts after a rollback that no other member observes. A member reports
-/// only its most recent runs. After a few more restarts, the other members could no longer tell
-/// whether its store contains the run that they know of.
+/// The maximum number of times that a member restarts after a rollback without any other member
+/// noticing. The limit is needed because a member reports only its most recent runs. After a few
+/// more restarts, the other members could no longer tell whether its store contains the run that
+/// they remember.
 const UNOBSERVED_MAX: u64 = 4;
 
 /// The rollbacks of one node's store.
@@ -47,7 +50,8 @@ struct RollbackTimes {
     rolled_back: SimTime,
     down: Duration,
     /// The restarts after the rollback, which happen in a partition so that no other node observes
-    /// them. They raise the node's boot count past the run that the others know.
+    /// them. They raise the node's boot count above that of the last run that the other nodes know
+    /// of.
     unobserved: UnobservedRestarts,
 }
 
@@ -233,9 +237,10 @@ impl RaftCluster {
         self.harness.roll_back(peers::peer(node), copied.image);
     }
 
-    /// Returns whether all other nodes are running and know of the last run of `node`, and that run
-    /// is later than `boot`. The run must be later because nodes detect a rollback only by a
-    /// missing run. They cannot detect a rollback to an earlier point of the same run.
+    /// Returns whether all other nodes are running and know of the last run of `node`, and whether
+    /// that run began after `boot`. The second condition is needed because nodes detect a rollback
+    /// only if a whole run is missing from the store. They cannot detect a rollback to an earlier
+    /// point of the same run.
     fn all_know_a_run_since(&self, boot: u64, node: NodeIndex, ctx: &RaftContext) -> bool {
         let run = self.stores.runs[node.0 as usize].filter(|run| run.boot > boot);
         let mut others = (0..self.setup.nodes)

@@ -22,14 +22,14 @@ use super::{peers, rare};
 /// The time limit, in election timeouts, for a write to be acknowledged. The members then have the
 /// same time again to converge.
 const TIMEOUTS: u32 = 10;
-/// The time, in election timeouts, that generations may need after a failed merge attempt to back
-/// off and then wait for a response.
+/// The time, in election timeouts, that generations may need to retry a failed merge. It covers the
+/// backoff and the wait for a response.
 const MERGE_TIMEOUTS: u32 = 2 * (2 + 2) * 8;
 /// The interval at which the checks poll the group.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Ends all faults. If `breaks_minority` is set, then crashes or partitions a minority for the rest
-/// of the run, and returns those nodes.
+/// Ends all faults. If `breaks_minority` is set, the function then crashes or partitions a minority
+/// of the nodes for the rest of the run, and returns those nodes.
 pub(super) fn heal(
     sim: &mut RaftSim,
     breaks_minority: bool,
@@ -83,7 +83,7 @@ pub(super) fn heal(
     broken
 }
 
-/// Picks random nodes whose loss leaves every available generation available.
+/// Picks random nodes that can fail without making any generation unavailable.
 fn minority(sim: &RaftSim, rng: &mut ChaCha8Rng) -> BTreeSet<NodeIndex> {
     let nodes = sim.context().nodes_count();
     let viable = |broken: &BTreeSet<NodeIndex>| {
@@ -173,8 +173,8 @@ fn survivors(sim: &RaftSim, broken: &BTreeSet<NodeIndex>) -> Vec<LiveGeneration>
         let may_have = |configuration: &Configuration| {
             [is_only_one, true].map(|all_join| has_majority(configuration, all_join))
         };
-        // Include the configurations of faulty members. Even if no live member has such a
-        // configuration yet, it may be in flight to one.
+        // Include the configurations that only faulty members have, because such a configuration
+        // may still be in flight to a live member.
         let statuses = all
             .iter()
             .filter_map(|node| Some(sim.machine(*node)?.status()));
@@ -186,8 +186,8 @@ fn survivors(sim: &RaftSim, broken: &BTreeSet<NodeIndex>) -> Vec<LiveGeneration>
         let committed = environment.harness.ledger.find(&generation);
         configurations.extend(committed.and_then(|agreed| agreed.configuration()));
         let outlooks: Vec<bool> = configurations.iter().copied().flat_map(may_have).collect();
-        // A faulty voter's leave message may also be in flight, after which the others no longer
-        // need that voter.
+        // A faulty voter may also have sent a leave message that is still in flight. Once that
+        // message arrives, the other members no longer need the voter for a quorum.
         let may_be_left = || {
             configurations.iter().any(|configuration| {
                 let voters = configuration.voters.iter();
@@ -251,8 +251,8 @@ pub(super) fn wait_until_settled(
                     Err(cause) => return Err(cause),
                 };
                 measured.push(format!("a write took {taken:?} after the last fault"));
-                // The members may have left a generation without acknowledged writes for another
-                // one.
+                // If the generation has committed no writes, its members may have switched to
+                // another generation, so look them up again.
                 let next = if has_committed(sim, &survivor.generation) {
                     vec![survivor]
                 } else {
@@ -270,9 +270,10 @@ pub(super) fn wait_until_settled(
                             let (environment, _) = sim.environment_mut();
                             environment.coverage.reach(rare::CAUGHT_IN_CHANGE);
                         }
-                        // Non-members may have created another generation before they discovered
-                        // this one, and the two must then merge. An earlier request may also have
-                        // recovered this generation in the meantime.
+                        // Another generation can exist for two reasons. Non-members may have
+                        // created it before they discovered the surviving generation, and the two
+                        // must then merge. Alternatively, an earlier recovery request may have
+                        // taken effect in the meantime.
                         Err(_) if alone && has_another(sim, survivor, broken) => {
                             let live_generations = survivors(sim, broken);
                             let live_generations =
@@ -312,9 +313,9 @@ fn has_another(sim: &RaftSim, survivor: &LiveGeneration, broken: &BTreeSet<NodeI
     survivors(sim, broken).iter().any(is_other)
 }
 
-/// Returns whether the group is unavailable because of a configuration change. This happens if a
-/// voter was unreachable just before the faults ended, the leader demoted it, and the remaining
-/// voters have no majority without the nodes that stay faulty.
+/// Returns whether the group is unavailable because of a configuration change. This happens if the
+/// leader demotes a voter that was unreachable just before the faults ended. The remaining voters
+/// may then need the permanently faulty nodes for a majority.
 ///
 /// A configuration takes effect when it is appended, so the group is then unavailable although a
 /// majority of the previous voters is alive.
@@ -429,8 +430,9 @@ fn is_proved(sim: &RaftSim, survivor: &LiveGeneration, broken: &BTreeSet<NodeInd
     let live = environment.live(sim.context());
     let members = survivor.members.iter();
     let members: Vec<&MemberDriver> = members.filter_map(|node| sim.machine(*node)).collect();
-    // If a member has restarted with an empty log, a departed member is not proof, because the
-    // restarted member may have known of voters that joined later.
+    // A departed member's response normally counts towards the proof. It does not count if any
+    // member has restarted with an empty log, because that member may have forgotten voters that
+    // joined later.
     let trusts_departed = !members
         .iter()
         .any(|machine| machine.status().last.index == Index::ZERO);
@@ -440,14 +442,14 @@ fn is_proved(sim: &RaftSim, survivor: &LiveGeneration, broken: &BTreeSet<NodeInd
     };
     let mut named = members.iter().flat_map(|machine| named(machine));
     let has_log = |machine: &&MemberDriver| machine.status().last.index > Index(1);
-    // A faulty node may know of other voters.
+    // No proof is expected while any node is faulty, because that node may know of other voters.
     members.iter().any(has_log)
         && broken.is_empty()
         && named.all(|voter| answers(&peers::node(&voter.peer)))
 }
 
-/// Returns the voters of the member's committed configuration and of all later ones. This can
-/// include a voter that has left, because a restarted member no longer knows that the voter's
+/// Returns the voters of the member's committed configuration and of all later configurations. The
+/// result can include a voter that has left, because a member forgets at a restart that the voter's
 /// removal was committed.
 fn named(machine: &MemberDriver) -> BTreeSet<Member> {
     let status = machine.status();
@@ -500,8 +502,8 @@ fn wait_for_merge(
         sim.run_until(sim.now() + POLL_INTERVAL);
         live_generations = survivors(sim, broken);
     }
-    // Wait for the remaining members of a losing generation. That generation has no quorum once its
-    // voters have switched, but its other members must still switch too.
+    // Wait for the remaining members of the generation that lost the merge. That generation has no
+    // quorum once its voters have switched, but its other members must still switch too.
     let deadline = sim.now() + sim.environment().config().election_timeout * TIMEOUTS;
     while live_generations.len() > 1 && sim.now() < deadline {
         sim.run_until(sim.now() + POLL_INTERVAL);
@@ -598,8 +600,9 @@ fn wait_for_write(
                 return Ok(sim.now().since(begun));
             }
             CallOutcome::Pending if sim.now() < deadline => {}
-            // A session may have expired with all its pending calls, or the group may have been
-            // sealed temporarily after it met another generation.
+            // The write can fail without a bug. Its session may have expired with all pending
+            // calls, or the group may have temporarily refused writes while it was sealed for a
+            // merge.
             CallOutcome::Unknown | CallOutcome::NotApplied if sim.now() < deadline => {
                 call = write(sim, survivor, rng);
             }

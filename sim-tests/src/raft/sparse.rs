@@ -98,8 +98,8 @@ pub(super) fn check_availability(
     let pairs = if is_ring {
         ring(&order)
     } else {
-        // The middle node reaches all nodes and must be eligible to lead, because neither half may
-        // have a majority.
+        // Put a node that is eligible to lead in the middle. Only the middle node reaches all
+        // nodes, and it is possible that neither half has a majority.
         let may_lead = order.iter().position(|node| may_lead(sim, *node));
         let Some(index) = may_lead else {
             return Ok(());

@@ -1,7 +1,7 @@
 //! Additional fault classes that only some runs use.
 //!
-//! Each class is generated from its own random stream, so a run without a class is the same as if
-//! the class did not exist.
+//! Each class is generated from its own random stream, so adding a class does not change the runs
+//! that do not use it.
 
 use std::time::Duration;
 
@@ -49,7 +49,8 @@ pub(super) struct ExtraFaults {
     pub(super) majorities: Option<Churn>,
     /// The network is partially connected: a ring, or two halves that share one node.
     pub(super) sparse: Option<Churn>,
-    /// The disk of the sole creator falls behind the other members, and then the node crashes.
+    /// The group is created by a single node, whose disk falls behind those of the other members.
+    /// That node then crashes.
     pub(super) slow_creator: Option<Churn>,
     /// Forced recoveries, which operators request whether or not they are appropriate.
     pub(super) forced_recoveries: Vec<(SimTime, NodeIndex)>,
@@ -118,8 +119,8 @@ impl ExtraFaults {
         }
     }
 
-    /// Generates the faults for two partitions that create separate generations and then meet,
-    /// usually with high latency.
+    /// Generates the faults for a run in which the two sides of a partition create separate
+    /// generations and then reconnect, usually with high latency.
     pub(super) fn generate_meeting(streams: &Streams, members: u32, config: &mut Config) -> Self {
         let mut extra = Self::generate(streams, members, config);
         let unit = config.election_timeout;
@@ -146,7 +147,8 @@ impl ExtraFaults {
         let extra = Self::generate(streams, members, config);
         let unit = config.election_timeout;
         let rng = &mut streams.stream("plan/losses");
-        // The delay is short enough that a recovery without proof may overtake one with proof.
+        // Make the delay short, so that a recovery without proof can start before a recovery with
+        // proof has completed.
         config.recover_after = chance(rng, 750_000).then(|| between(rng, unit, unit * 3));
         Self {
             majorities: Some(generate_majorities(rng, unit)),
@@ -154,7 +156,7 @@ impl ExtraFaults {
         }
     }
 
-    /// Generates the faults for a durable group that a single node with a slow disk creates.
+    /// Generates the faults for a durable group whose only initial member has a slow disk.
     pub(super) fn generate_alone(streams: &Streams, members: u32, config: &mut Config) -> Self {
         config.storage = StorageClass::Durable;
         let extra = Self::generate(streams, members, config);

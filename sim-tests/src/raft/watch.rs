@@ -23,13 +23,14 @@ pub(super) struct Watch {
     pub(super) transfer_term: Option<Term>,
     /// The node from which the member last requested a snapshot chunk.
     pub(super) fetches_from: Option<NodeIndex>,
-    /// The peers that the member is looking for since its group lost its quorum.
+    /// The peers that the member has been looking for since its group lost its quorum.
     pub(super) missing_peers: BTreeSet<PeerId>,
 }
 
 impl Watch {
-    /// Resets the observations for the next run. A request to start an election may still be in
-    /// flight, and is valid for a durable member after a restart.
+    /// Resets the observations when the node restarts. `transfer_term` is retained, because the
+    /// leader's request to start an election may still be in flight, and a durable member may act
+    /// on it after the restart.
     pub(super) fn reset(&mut self) {
         *self = Self {
             transfer_term: self.transfer_term,

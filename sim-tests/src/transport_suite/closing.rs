@@ -115,8 +115,9 @@ pub async fn closed_endpoint_notifies_peers_and_rejects_operations(world: Transp
     assert!(again.is_some(), "a second close has nothing to wait for");
 }
 
-/// A close releases the socket even if handles of old connections remain. A node that binds the
-/// address again with the same key is the same peer.
+/// Closing an endpoint releases its socket, even if the application still holds handles to old
+/// connections. A node that then binds the same address with the same key is reachable as the same
+/// peer.
 pub async fn node_is_reachable_after_rebinding(world: TransportEnv) {
     let ConnectedPair {
         a,

@@ -178,8 +178,8 @@ impl ConnectedPair {
         }
     }
 
-    /// Opens a stream and returns both ends. The first byte, which opens the stream at the
-    /// acceptor, has already been read.
+    /// Opens a stream and returns both ends. The acceptor sees a stream only once it carries data,
+    /// so this function also sends and reads one byte.
     async fn stream(&self) -> (BiStream, BiStream) {
         let open = async {
             let mut stream = self.a_to_b.open().await.expect("the connection is open");

@@ -36,7 +36,8 @@ pub async fn bytes_arrive_in_order_and_end(world: TransportEnv) {
     assert_eq!(ended, Ok(None));
 }
 
-/// A write empties the chunks that it accepts and leaves the remaining bytes in order.
+/// A partial write consumes the bytes that it accepts from the caller's chunks, and leaves the
+/// remaining bytes in order.
 pub async fn partial_write_consumes_a_prefix(world: TransportEnv) {
     let pair = ConnectedPair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
@@ -242,7 +243,8 @@ pub async fn many_streams_run_concurrently_in_both_directions(world: TransportEn
     pair.a.within("the streams", join(requests, answered)).await;
 }
 
-/// Two nodes can plausibly have this many subscriptions between them.
+/// A connection supports 100 open streams. Two nodes can plausibly have that many subscriptions
+/// between them.
 pub async fn a_hundred_streams_may_be_open_at_once(world: TransportEnv) {
     const COUNT: usize = 100;
     let pair = ConnectedPair::start(&world).await;

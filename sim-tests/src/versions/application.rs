@@ -1,5 +1,5 @@
-//! The application that both versions run. Each node counts in a durable group and in a durable
-//! map, and publishes heartbeats on a stream.
+//! The application that both versions run. Each node writes consecutive numbers to a durable group
+//! and to a durable map, and publishes heartbeats on a stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub trait AppVersion: 'static {
     /// Returns the command that records `number` for `writer`.
     fn count(writer: u32, number: u64) -> <Self::Machine as StateMachine>::Command;
     /// Returns a command that only this version knows, if there is one. The command does not affect
-    /// the compared state.
+    /// the counts that the checks compare.
     fn new_command(writer: u32) -> Option<<Self::Machine as StateMachine>::Command>;
     /// Returns a heartbeat from `writer`.
     fn tick(writer: u32) -> Self::Tick;
@@ -135,8 +135,9 @@ async fn count<V: AppVersion>(
             // The group had no leader for a while. Retrying the number is safe, because duplicates
             // are ignored.
             Err(CommandError::TimedOut(_) | CommandError::Unknown) => {}
-            // A voter that has just joined has not yet reported which fields its version sets. The
-            // harness checks that writes are not rejected for longer than a failover takes.
+            // Writes are rejected briefly after a voter joins, until that voter has reported which
+            // fields its version sets. The harness checks that this lasts no longer than a
+            // failover.
             Err(CommandError::IncompatibleSchema { .. }) => {}
             Err(error) => return Err(format!("number {number}: {error}").into()),
         }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::application::Counts;
 
-/// The replicated state in which nodes count.
+/// The replicated state to which nodes write their consecutive numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CountTarget {
     /// A group with the application's state machine.
@@ -30,7 +30,8 @@ pub enum NodeReport {
     Heard(u32),
     /// The node has applied these counts.
     Holds(CountTarget, Counts),
-    /// A command that only the new version knows was executed (`None`) or rejected with this error.
+    /// The result of a command that only the new version knows: `None` if it was executed, or the
+    /// error if it was rejected.
     Tried(Option<String>),
     /// The node has failed with this error.
     Failed(String),
@@ -65,7 +66,7 @@ impl PauseMeter {
             let count = reports.count(target);
             let (counted, since) = self.latest.entry(target).or_insert((count, now));
             longest = longest.max(now.saturating_sub(*since));
-            // The group may not exist before the first write.
+            // Do not measure a pause before the first write, because the group may not exist yet.
             if count > *counted || count == 0 {
                 (*counted, *since) = (count, now);
             }

@@ -137,7 +137,8 @@ impl Scenario for Rolling {
                 steps.push(((first + host) % hosts, down));
             }
         }
-        // With more than three hosts, a host that stays down may be removed from the voters.
+        // Let a host stay down only if there are three hosts. With more, the group may remove that
+        // host from the voters.
         let stays_down = hosts == 3 && chance(rng, 250_000);
         let generated = vec![format!(
             "{hosts} hosts, {steps:?}, extended downtime of the last old host: {stays_down}"
@@ -196,7 +197,8 @@ impl RollingRun {
             self.check_available_for(*down, "while a host was down")
                 .await?;
             if self.stays_down && step + 1 == self.hosts {
-                // The host is still a voter, and could return with its old version.
+                // The host that is down is still a voter and could return with the old version, so
+                // it must still block the new command.
                 self.check_available_for(
                     DISCONNECTED_AFTER,
                     "during the extended downtime of a host",
@@ -217,8 +219,8 @@ impl RollingRun {
                 self.findings.reach(REJECTED);
             }
         }
-        // All hosts run the new version, so the new command must be accepted. The last host may not
-        // have announced its version to every node yet.
+        // All hosts run the new version, so the new command must be accepted. Retry for a while,
+        // because the last host may not have announced its version to every node yet.
         let begun = self.control.elapsed();
         while let Some(reason) = self.try_new_command().await? {
             if self.control.elapsed() - begun > GAP_MAX {

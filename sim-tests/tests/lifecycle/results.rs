@@ -36,7 +36,8 @@ enum Loss {
 #[derive(Clone, Copy)]
 struct Expected {
     loss: Loss,
-    /// The maximum outage, from the operator's command if there is one.
+    /// The maximum outage. If an operator command is needed, the outage is measured from that
+    /// command.
     outage: Duration,
     remedy: Option<Remedy>,
 }
@@ -118,7 +119,8 @@ async fn measure(cluster: &DeploymentChecker, operation: Operation) -> Measured 
     cluster.perform(&operation).await
 }
 
-/// Returns the leader, followed by the other replicas. Failures of the leader are the worst case.
+/// Returns `count` replicas, starting with the leader, because a failure of the leader is the worst
+/// case.
 fn leader_first(cluster: &DeploymentChecker, count: usize) -> Vec<String> {
     let mut statuses = cluster.statuses(0);
     statuses.sort_by_key(|(_, status)| status.role != smalti_core::groups::Role::Leader);
@@ -627,7 +629,8 @@ fn one_machine_is_cloned() {
             cluster.shop.scale_to(4).await;
             cluster.sleep(seconds(10)).await;
             cluster.shop.scale_to(3).await;
-            // The original may have stopped because of its clone.
+            // Restart `shop-1`, which may have stopped when `shop-3` started with a copy of its
+            // disk.
             cluster.shop.evict("shop-1", Duration::ZERO).await;
             cluster.check(limit).await
         },

@@ -57,7 +57,8 @@ fn duration(starts: &[Start], stage: fn(&Start) -> u64) -> Duration {
     Duration::from_micros(last(stage) - last(|start| start.began))
 }
 
-/// Returns the duration of the first start without leases, and that of a full restart with leases.
+/// Returns two durations: the time until the collections are open at the first start, and the time
+/// until the leases are open too after a full restart.
 fn start_and_restart(seed: u64, links: LinkFaults) -> [Duration; 2] {
     let starts = Starts::default();
     let (written, read) = (starts.clone(), starts.clone());

@@ -12,7 +12,8 @@ use smalti_sim::rng::Streams;
 use crate::script::{Change, ChangeGenerator, Model};
 use crate::{Contents, contents, open};
 
-/// A simulated disk, with a model of the writes to its store and of the part that must be durable.
+/// A simulated disk, with a model of its store. The model tracks all writes, and which of them must
+/// be durable.
 pub(crate) struct StoreRun {
     pub(crate) disk: SimDisk,
     pub(crate) rng: ChaCha8Rng,

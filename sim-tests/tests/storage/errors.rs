@@ -22,9 +22,9 @@ fn assert_closed(store: &mut dyn Storage) {
     assert_eq!(write, Err(StorageError::Closed));
 }
 
-/// Writes to a disk with `faults` until an operation fails. The store must then be closed, and must
-/// have all durable writes when it is reopened, with or without a loss of power. Returns the last
-/// error.
+/// Writes to a disk with `faults` until an operation fails, and returns the last error. Asserts
+/// that the failure closes the store. The reopened store must contain all durable writes, whether
+/// or not power was lost in between.
 fn fail(seed: u64, faults: &DiskFaults) -> Option<StorageError> {
     let mut run = StoreRun::new(seed);
     let mut failure = None;
@@ -91,7 +91,8 @@ fn full_disk_is_reported_without_losing_durable_writes() {
     let used = run.disk.contents(crate::FILE).map_or(0, |file| file.len());
     run.disk
         .set_faults(DiskFaults::default().with_capacity_bytes(Some(used as u64 + 100_000)));
-    // The file has some free space before it must grow.
+    // Many writes are needed to fill the disk, because the file reuses its free space before it
+    // grows.
     let filled = (0..1_000).try_for_each(|number| {
         let position = Position {
             term: Term(1),

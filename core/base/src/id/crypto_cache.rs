@@ -31,7 +31,8 @@ pub fn cache_signatures(is_enabled: bool) {
 /// Returns the key that `derive` computes from a network secret.
 ///
 /// A simulation starts many nodes with the same secret, so a thread that caches signatures also
-/// caches the latest key. No other thread stores the secret.
+/// caches the latest secret and its key. Threads without the signature cache never store the
+/// secret.
 pub(crate) fn derive_once(
     text: &str,
     network: NetworkId,

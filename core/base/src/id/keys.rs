@@ -78,9 +78,9 @@ impl PeerId {
 crate::text_and_serde!(
     impl [] for PeerId, "peer id",
     ///
-    /// If this process has learned the node's name, returns the name instead, as does `Debug`. If
-    /// a node that started later has the same name, the result is `name#digits`. Use the result
-    /// only for display, because it can change and a node chooses its own name.
+    /// If this process has learned the node's name, this method and `Debug` use the name instead of
+    /// the digits. If a node that started later has the same name, the result is `name#digits`. Use
+    /// the result only for display, because it can change and a node chooses its own name.
     label = super::node_names::label
 );
 
@@ -137,7 +137,8 @@ impl fmt::Debug for Signature {
 /// ```
 #[derive(Clone, ZeroizeOnDrop)]
 pub struct SecretKey(
-    // Includes the public key. Deriving it again would double the cost of every signature.
+    // Includes the public key, because deriving the public key for each signature would double the
+    // cost of signing.
     SigningKey,
 );
 

@@ -1,8 +1,9 @@
 //! Detects application values that the wire format cannot represent.
 //!
-//! The format contains no field names, so a field that a value skips would be decoded from the
-//! bytes of the next field. serde reports each skipped field, but postcard ignores the report. This
-//! module wraps the serializer to turn it into an error, at no cost for valid values.
+//! The format contains no field names. If a value skips a field, the decoder would therefore read
+//! that field from the bytes of the next one. serde reports each skipped field, but postcard
+//! ignores the report. This module wraps the serializer to turn the report into an error, at no
+//! cost for valid values.
 
 use std::cell::Cell;
 

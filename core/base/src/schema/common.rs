@@ -6,15 +6,16 @@ use super::content::{Content, Parts};
 use super::filled::Field;
 use super::shape::{Body, Schema, Shape, Type};
 
-/// The number of shapes and names after which no more fields are removed. A type is copied once
-/// for each counterpart in the other schema, so the result could otherwise grow to the product of
-/// the sizes of both schemas.
+/// The limit on the number of copied shapes and names. Beyond it, no more fields are removed. A
+/// type is copied once for each counterpart in the other schema, so without the limit the size of
+/// the result could reach the product of the sizes of both schemas.
 const COPIED_MAX: usize = 1 << 16;
 
-/// Returns `schema` without the fields that have a default and are missing from `other`. `filled`
-/// lists the fields that have a default.
+/// Returns a copy of `schema` that omits each field that has a default and is missing from `other`.
+/// `filled` lists the fields that have a default.
 ///
-/// A value that is encoded with the result contains every field that the type of `schema` requires.
+/// Only fields with a default are omitted, so the type that `schema` describes can still decode a
+/// value that is encoded with the result.
 pub fn common(schema: &Schema, filled: &[Field], other: &Schema) -> Schema {
     let mut common = SchemaIntersection {
         schema,
@@ -25,7 +26,8 @@ pub fn common(schema: &Schema, filled: &[Field], other: &Schema) -> Schema {
         copied: 0,
     };
     let root = common.shape(&schema.root, Some(&other.root));
-    // Named types are queued, because recursion would follow every cycle through both schemas.
+    // Copy named types from a queue, because a recursive copy would follow every cycle through both
+    // schemas.
     let mut types = Vec::new();
     while let Some((at, other)) = common.pending.pop_front() {
         types.push(common.copy_type(at, other));
@@ -39,7 +41,8 @@ struct SchemaIntersection<'s> {
     other: &'s Schema,
     /// The types that remain to be copied, each with its counterpart, in the order of the result.
     pending: VecDeque<(usize, Option<&'s Shape>)>,
-    /// The index in the result of each pair of a type and a counterpart.
+    /// For each pair of a type and its counterpart in the other schema, the index of the copy in
+    /// the result.
     indexes: BTreeMap<(usize, Option<*const Shape>), usize>,
     /// The number of shapes and names in the types that were queued.
     copied: usize,

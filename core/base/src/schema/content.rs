@@ -53,8 +53,8 @@ impl Schema {
     ) -> Result<(Content<'s>, u32), ResolveError> {
         loop {
             // Limit the depth, because a recursive type has values of any depth. Levels are counted
-            // as in `decode_bounded`, so a value that can be decoded directly can also be decoded
-            // by name.
+            // as in `decode_bounded`, so any value that passes that function's limit also passes
+            // this one.
             if depth > DEPTH_MAX {
                 return Err(ResolveError::malformed(DecodeError::Unbounded));
             }

@@ -390,8 +390,9 @@ mod tests {
             }
             for depth in [0, depth] {
                 let [typed, copied] = both::<Tree>(&bytes, depth);
-                // Map entries may be unordered or duplicated. The schema does not show that the
-                // type sorts them.
+                // If the value contains a map, compare only the number of remaining bytes. The type
+                // sorts and deduplicates the map's entries, whereas a copy that uses the schema
+                // preserves them.
                 let read = Values::new(&bytes).next_nested::<Tree>(depth);
                 let has_map = read.is_ok_and(|tree| format!("{tree:?}").contains("Named"));
                 if has_map {

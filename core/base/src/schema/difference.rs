@@ -145,11 +145,11 @@ enum MismatchCause {
     /// The types are incompatible, but the description of the encoded type has not been added yet.
     Unnamed,
     /// The number or the names of the elements differ. The enclosing deserializer reclassifies this
-    /// as `Types` or `Value`. If it remains `Parts`, the type has rejected a value after decoding
-    /// it, and may accept other values.
+    /// cause as `Types` or `Value`. The cause remains `Parts` only if the type has rejected a value
+    /// after decoding it. Such a type may accept other values.
     Parts,
     Types,
-    /// Another value of the same type could be decoded.
+    /// The mismatch is specific to this value. Another value of the same type could be decoded.
     Value,
 }
 
@@ -283,7 +283,8 @@ impl fmt::Display for ResolveError {
 
 impl std::error::Error for ResolveError {}
 
-/// The constructor that serde calls determines whether the type or the value causes the error.
+/// serde calls a different constructor for each kind of failure. Each constructor attributes the
+/// error either to the type or to the individual value.
 impl de::Error for ResolveError {
     fn custom<T: fmt::Display>(reason: T) -> Self {
         Self::from(ResolveErrorKind::Refused(reason.to_string()))

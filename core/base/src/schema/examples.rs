@@ -1,8 +1,9 @@
 //! Generates encoded example values that together cover a schema.
 //!
-//! Every branch of every enum, option, sequence and map is taken at least once. A branch that
-//! cannot be decoded is not taken again, so that the examples reach every position that a decodable
-//! value can reach.
+//! The examples take every branch of every enum, option, sequence and map at least once. Decoding
+//! stops at the first error, so a branch that cannot be decoded would hide everything after it.
+//! Later examples avoid such a branch, and therefore reach every position that a decodable value
+//! can reach.
 
 use super::shape::{Body, Primitive, Schema, Shape};
 use crate::wire;
@@ -70,7 +71,7 @@ impl Branch {
 }
 
 impl Fork {
-    /// Chooses the least visited open branch, or otherwise a branch that can be decoded.
+    /// Chooses the least visited branch that has not been rejected, and prefers open branches.
     fn choose(&mut self) -> Option<&mut Branch> {
         let branches = self.branches.iter().enumerate();
         let left = branches.filter(|(_, branch)| !branch.is_rejected);
@@ -95,8 +96,9 @@ pub(super) struct Examples<'s> {
 impl<'s> Examples<'s> {
     pub(super) fn new(schema: &'s Schema) -> Self {
         let mut smallest = vec![Vec::new(); schema.types.len()];
-        // Each round finds the types whose smallest values need one more level of nesting. Inner
-        // types usually come later in the list.
+        // Each round finds the types whose smallest values are nested one level deeper than those
+        // of the previous round. Iterate in reverse, because inner types usually come later in the
+        // list.
         for _ in 0..wire::DEPTH_MAX {
             let mut has_found = false;
             for at in (0..smallest.len()).rev() {

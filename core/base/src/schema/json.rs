@@ -15,7 +15,7 @@ use crate::wire::DecodeError;
 /// The maximum number of output bytes per input byte. Names and empty values have no encoding, so a
 /// short value could otherwise expand without limit.
 const OUTPUT_PER_BYTE: usize = 256;
-/// The number of output bytes that every value is allowed in addition.
+/// The number of output bytes that every value may use in addition to its allowance per input byte.
 const OUTPUT_FREE: usize = 64 << 10;
 /// The maximum output for one value, in bytes.
 const OUTPUT_MAX: usize = 128 << 20;

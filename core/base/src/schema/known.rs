@@ -19,7 +19,8 @@ use super::tracer::{self, TraceResult};
 use crate::sync::IgnorePoison;
 use crate::wire::{self, DecodeError, EncodeError};
 
-/// The number of initial values of each type that are decoded again before they are sent.
+/// The first this many values of each type are decoded after encoding, to check that they
+/// round-trip.
 const READ_BACK_FIRST: u32 = 8;
 
 /// The number of slots in the thread-local cache.
@@ -30,12 +31,12 @@ struct TypeRecord {
     schema: Schema,
     /// A variant that would be decoded as a different variant.
     shifted: Option<ShiftedVariant>,
-    /// Whether a traced value failed to round-trip, so that every value must be compared after
-    /// decoding.
+    /// Whether a value that the tracer generated failed to round-trip. If so, every encoded value
+    /// is decoded and compared with the original.
     compares_values: bool,
-    /// Whether a value failed to decode, so that every value must be decoded again.
+    /// Whether a value has failed the round-trip check. If so, all later values are checked too.
     checks_all_values: AtomicBool,
-    /// The remaining number of values that are decoded again unconditionally.
+    /// The number of upcoming values that are checked even if no check has failed.
     to_read_back: AtomicU32,
     /// The fields that have defaults, computed on first use.
     filled: OnceLock<Vec<Field>>,
@@ -168,8 +169,8 @@ fn analyze<T: Serialize + DeserializeOwned + 'static>() -> TypeRecord {
 
 /// Appends the encoding of `value` to `out`.
 ///
-/// The first values of each type are decoded again as a check. If a type has failed that check, all
-/// of its values are checked.
+/// For the first few values of each type, this function checks that the encoding can be decoded.
+/// Once a value has failed that check, all later values of its type are checked.
 ///
 /// # Errors
 /// Returns an [`EncodeError`] that names the unsupported serde attribute. `out` may then end with a
@@ -212,7 +213,8 @@ pub fn encode_readable<T: Serialize + DeserializeOwned + 'static>(
 /// Appends the encoding of `value` to `out`, and always checks that decoding and re-encoding it
 /// produces the same bytes.
 ///
-/// This keeps replicas that store the value consistent with replicas that store its encoding.
+/// The check ensures that a replica that stores the decoded value agrees with a replica that stores
+/// the bytes.
 ///
 /// # Errors
 /// Fails like [`encode_into`], and also if the value does not round-trip exactly.

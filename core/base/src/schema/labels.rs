@@ -155,8 +155,9 @@ impl<'a> NameRecorder<'a> {
         };
         let mut found = self.context.found.borrow_mut();
         let read_by = node.variants.unwrap_or_default();
-        // Aliases can only move a name to a later position in the list of accepted names. A
-        // position below the serialized index therefore shows that an earlier variant is skipped.
+        // Detect a skipped variant. Aliases can only move a name to a later position in the list of
+        // accepted names. If the name's position is below its serialized index, an earlier variant
+        // must therefore be skipped.
         if read_by.iter().position(|it| *it == name) < Some(index) {
             let of = node.name;
             found.shifted = Some(ShiftedVariant { of, variant: name });

@@ -249,7 +249,8 @@ impl<'t> Recaster<'t> {
                     starts.push(source.rest);
                     self.write(source, &shapes[at], to, depth)
                 }
-                // Options are the only fields that serde fills without an attribute.
+                // A missing option becomes `None`. serde fills in no other missing field unless an
+                // attribute requests it.
                 None if matches!(to, Shape::Option(_)) => {
                     self.put(&false);
                     Ok(())

@@ -65,8 +65,9 @@ impl<'de, 's> ValueDeserializer<'_, 'de, 's> {
         }
     }
 
-    /// Marks a conversion that succeeds only for some lengths, keys or strings. Returns an error
-    /// during a compatibility check, and `Ok` otherwise.
+    /// Reports that a conversion succeeds only for some lengths, keys or strings. This is an error
+    /// during a compatibility check, which must hold for all values. It is not an error when real
+    /// data is decoded.
     fn depends_on_value(&self, here: &dyn Expected) -> Result<(), ResolveError> {
         match self.source.compares_types {
             false => Ok(()),
@@ -592,8 +593,8 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'_, 'de, '_> {
         _: &'static str,
         visitor: V,
     ) -> Result<V::Value, ResolveError> {
-        // A newtype on both sides counts as one level. The depth limit stops a newtype that
-        // contains only itself.
+        // If the writer's type is a newtype too, the two newtypes together count as one level. The
+        // depth limit ends the recursion of a newtype that contains only itself.
         if let Some(inner) = self.source.schema.newtype(self.shape) {
             self.shape = inner;
         }

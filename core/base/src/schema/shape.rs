@@ -20,8 +20,9 @@ const TYPES_MAX: usize = 4_096;
 const NAME_LEN_MAX: usize = 256;
 /// The maximum number of nested shapes in one named type. `Vec<Option<u8>>` has three.
 const NESTING_MAX: u32 = 32;
-/// The nesting depth that is allowed when a schema is decoded. It suffices for [`NESTING_MAX`],
-/// because a shape takes up to three levels and the list of types takes six.
+/// The decoder's depth limit for an encoded schema. It allows for [`NESTING_MAX`] nested shapes,
+/// because each shape uses up to three levels of the encoding and the enclosing list of types uses
+/// six.
 const DECODED_LEVELS: u32 = 3 * NESTING_MAX + 8;
 
 /// The serde name of a type, a field or a variant.
@@ -394,7 +395,8 @@ impl Shape {
         }
     }
 
-    /// Appends an injective encoding, with a named type written as its digest in `types`.
+    /// Appends an encoding that differs for any two different shapes. A named type is written as
+    /// its digest in `types`.
     fn write(&self, types: &[Digest], out: &mut Vec<u8>) {
         let kind = match self {
             Self::Unknown => 0,
@@ -452,10 +454,10 @@ fn is_well_formed(root: &Shape, types: &[Type]) -> bool {
 
 /// Returns whether a [well-formed](is_well_formed) schema is within the depth limits.
 ///
-/// [`NESTING_MAX`] bounds the stack of all code that stays within one type. In addition, the
-/// shortest path from the root to each named type must be within [`DEPTH_MAX`], because no value
+/// [`NESTING_MAX`] bounds the stack usage of code that does not follow named types. In addition,
+/// each named type must be reachable from the root within [`DEPTH_MAX`] levels, because no value
 /// could contain a deeper type. Recursive types still have paths of any length, so code that
-/// follows named types must also count its depth or use a queue.
+/// follows named types must count its depth or use a queue.
 fn is_shallow(root: &Shape, types: &[Type]) -> bool {
     fn nesting(shape: &Shape) -> u32 {
         1 + shape.children().into_iter().map(nesting).max().unwrap_or(0)

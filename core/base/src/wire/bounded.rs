@@ -63,8 +63,8 @@ impl<'a> Values<'a> {
         }
     }
 
-    /// Creates a decoder without limits. `bytes` must be derived from values that were within the
-    /// limits, and may exceed them slightly.
+    /// Creates a decoder without limits. Use it only for bytes that are derived from values that
+    /// were within the limits. Such bytes may exceed the limits slightly.
     pub const fn trusted(bytes: &'a [u8]) -> Self {
         Self {
             rest: bytes,
@@ -180,7 +180,8 @@ impl Bounds {
 struct DepthGuard<'b, X> {
     inner: X,
     depth: u32,
-    /// Whether elements are counted, because the input and not the type determines their number.
+    /// Whether elements count towards the element limit. They do if the input determines their
+    /// number, as in a sequence, and not if the type does.
     counts: bool,
     bounds: &'b Bounds,
 }

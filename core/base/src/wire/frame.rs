@@ -6,8 +6,8 @@ use serde::Serialize;
 use super::chunks::Chunks;
 use super::codec::{EncodeError, encode_into};
 
-/// The length below which a chunk is copied. Retaining a chunk retains its whole packet, and a peer
-/// could send one byte per packet.
+/// Chunks shorter than this are copied instead of retained. A retained chunk keeps its whole packet
+/// in memory, so a peer that sent one byte per packet could otherwise waste memory.
 const COPIED_LEN_MAX: usize = 256;
 
 /// The size of the length prefix, which is a little-endian `u32`.

@@ -104,7 +104,8 @@ impl HelloError {
 }
 
 impl Hello {
-    /// Creates the hello of the node at `side`, which proves `secret` or only the network id.
+    /// Creates the hello of the node at `side`. The hello proves knowledge of `secret`, or of the
+    /// network id if `secret` is `None`.
     #[must_use]
     pub fn new(
         side: Side,
@@ -154,9 +155,10 @@ impl Hello {
 /// The key that the nodes of a private network share. It is zeroized on drop, and is never printed
 /// or sent.
 ///
-/// Only a slow hash of the secret string is stored. An observed proof allows an offline guessing
-/// attack, in which each guess costs [`KDF_ROUNDS`](Self::KDF_ROUNDS) rounds. The string
-/// must nevertheless be hard to guess.
+/// The key is a slow hash of the secret string, which itself is not stored. An attacker who has
+/// observed a proof can test guesses of the string offline, at a cost of
+/// [`KDF_ROUNDS`](Self::KDF_ROUNDS) rounds each. The slow hash only delays this attack, so the
+/// string must be hard to guess.
 #[derive(Clone, Zeroize, ZeroizeOnDrop)]
 pub struct NetworkSecret([u8; 32]);
 

@@ -153,7 +153,8 @@ impl<K: ContentsKind> Contents for K {
                 if let Some(before) = before {
                     *self = before;
                 }
-                // The outcome may differ once the writer has resolved the pending comparisons.
+                // Report pending comparisons instead of the failure, because the outcome may differ
+                // once the writer has resolved them.
                 return Ok(match caller.pending_comparisons.is_empty() {
                     true => failed,
                     false => Outcome::PendingComparison(caller.pending_comparisons),
@@ -163,8 +164,8 @@ impl<K: ContentsKind> Contents for K {
         if caller.pending_comparisons.is_empty() {
             return Ok(Outcome::Applied(replies));
         }
-        // A single operation needs no rollback. Its pending comparison counted as a mismatch, so it
-        // has changed nothing.
+        // Roll back the batch. A single operation needs no rollback, because its pending comparison
+        // counted as a mismatch and it therefore changed nothing.
         if let Some(before) = before {
             *self = before;
         }

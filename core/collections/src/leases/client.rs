@@ -46,7 +46,7 @@ pub struct Settings {
     pub local: PeerId,
     /// The TTL of the node's sessions.
     pub ttl: Duration,
-    /// The lowest token that the node's requests may receive.
+    /// The lowest fencing token that the node's requests may receive.
     pub min_token: u64,
 }
 
@@ -218,7 +218,8 @@ impl Client {
         let must_renew = now.monotonic >= self.renew_at || self.has_lapsed(now);
         let is_urgent = self.session.is_some() && (must_renew || self.is_closed);
         let may_update = now.monotonic >= self.retry_at;
-        // Expiries precede ordinary requests, or else a busy node would never send one.
+        // Send expiries before ordinary requests. Otherwise, a busy node would never expire a
+        // session.
         if !(is_urgent && may_update) {
             let due = self.expiry.take_due(now.monotonic, is_leader);
             if !due.is_empty() {
@@ -296,9 +297,10 @@ impl Client {
         if !mutant!(self, FailedReleaseForgotten) {
             self.releases.extend(header.releases);
         }
-        // Safety: abandon the session if the failed update was meant to open it. That update may
-        // still be applied later, and could then recreate the session after it has expired. If the
-        // abandoned session exists in the table, it expires.
+        // Safety: abandon the session if the failed update was meant to open it. The update may
+        // still be applied later. If this client reused the session, that late update could
+        // recreate the session after it had expired. If the abandoned session does exist in the
+        // table, it expires because it is no longer renewed.
         if header.opens.is_some() || self.is_closed {
             self.end_session();
         }
@@ -318,7 +320,7 @@ impl Client {
         self.releases.append(&mut self.held);
     }
 
-    /// Forgets the session. Its waiters are queued again in the next one.
+    /// Forgets the session. Its waiting requests are queued again in the next session.
     fn end_session(&mut self) {
         self.lose_leases();
         self.events.extend(

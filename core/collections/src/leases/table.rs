@@ -92,7 +92,8 @@ pub(super) struct Session {
 
 #[derive(Clone)]
 pub(super) struct Claim {
-    /// Assigned when the claim is queued. The queue is FIFO, so each holder has a higher token.
+    /// The fencing token, which is assigned when the claim is queued. The queue is FIFO, so each
+    /// holder of a key has a higher token than the previous holder.
     pub(super) token: u64,
     pub(super) session: SessionId,
     pub(super) id: ClaimId,
@@ -170,11 +171,12 @@ impl LeaseTable {
         AnyChange::Queue(held.unwrap_or_else(|| QueueChange::Removed(key.clone())))
     }
 
-    /// Restores a backup, which only raises the tokens.
+    /// Restores a backup. The only effect is that `last_token` may increase.
     ///
     /// Safety: the claims in the backup are ignored. Their holders lost their leases long ago, and
-    /// the current holders do not learn of the restore. Replacing the claims would therefore grant
-    /// a held key a second time. `last_token` never decreases, because that would defeat fencing.
+    /// the current holders do not learn of the restore. Replacing the current claims would
+    /// therefore grant a held key a second time. The restore also never lowers `last_token`,
+    /// because fencing requires tokens to increase.
     pub(crate) fn restore_backup(&mut self, backup: &Self) {
         self.last_token = match mutant!(self, RestoreLowersToken) {
             true => backup.last_token,
@@ -222,9 +224,9 @@ impl LeaseTable {
             self.sessions.entry(id).or_insert(session);
         }
         let session = self.sessions.get_mut(&id)?;
-        // Safety: ignore a stale update. An update whose outcome was unknown can be applied after a
-        // later update, which has already released its requests. If those requests were queued now,
-        // nothing would ever release them.
+        // Safety: ignore a stale update. An update whose outcome was unknown to the client can be
+        // applied after a later update. The later update has already released the stale update's
+        // requests, so nothing would ever release them if they were queued now.
         if header.sequence <= session.sequence && !mutant!(self, StaleUpdateApplied) {
             return None;
         }
@@ -310,7 +312,8 @@ impl LeaseTable {
 
     fn close(&mut self, id: SessionId, changes: &mut ChangeCollector<AnyChange>) {
         let claims = self.sessions.get(&id).map(|it| it.claims.clone());
-        // The newest claim goes first, so that no waiter of this session briefly holds a key.
+        // Release the newest claim first. Otherwise, releasing a holder could briefly grant its key
+        // to a waiter of the same session.
         for claim in claims.unwrap_or_default().keys().rev() {
             self.release(id, *claim, changes);
         }

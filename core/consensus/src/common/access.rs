@@ -1,10 +1,11 @@
 //! Filters the messages of read-only members.
 //!
-//! In a group with a [write verifier](crate::keys::WriteVerifier), some members have not proved
-//! write access. Any node that knows the group key can be such a member, so no decision of the
-//! group may depend on their messages. They receive everything that other members receive, but only
-//! their messages about themselves are accepted. An honest read-only member sends nothing else, so
-//! any other message is a protocol violation that ends the bond.
+//! In a group with a [write verifier](crate::keys::WriteVerifier), members that have not proved
+//! write access are read-only. Any node that knows the group key can be such a member, so no
+//! decision of the group may depend on their messages. Read-only members receive everything that
+//! other members receive, but may only send messages about themselves, such as their progress and
+//! their requests. An honest read-only member sends nothing else, so any other message is a
+//! protocol violation that ends the bond.
 
 use super::certificate::CertifiedMessage;
 use super::config::LeadershipPreference;
@@ -27,7 +28,8 @@ pub(crate) const fn reader_may_send(message: &Message) -> bool {
         | Message::FetchChunk { .. } => true,
         // The sender has left or wants to stop.
         Message::Leave | Message::RequestStop => true,
-        // Retained state is not trusted, but verified against a certificate.
+        // A reader may offer the state that it has retained, because the receiver verifies that
+        // state against a certificate.
         Message::Certified(certified) => matches!(
             **certified,
             CertifiedMessage::Offer(_)

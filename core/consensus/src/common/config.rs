@@ -129,10 +129,10 @@ pub struct Config {
     /// another member if possible. Default: 15 s.
     #[serde(with = "humantime_serde")]
     pub snapshot_request_timeout: Duration,
-    /// The time for which a snapshot and the log after it are retained for a member that is
-    /// fetching them, measured from that member's last request. If this time expires while the
-    /// member restores the snapshot, it is multiplied by four for the member's next attempt.
-    /// Default: 10 s.
+    /// How long a snapshot and the log after it are retained for a member that is fetching them,
+    /// measured from that member's last request. If the time runs out while the member is still
+    /// restoring the snapshot, the member gets four times as long for its next attempt. Default: 10
+    /// s.
     #[serde(with = "humantime_serde")]
     pub snapshot_ttl: Duration,
     /// The maximum number of voters, from 1 to 7. Additional members are learners. Default: 5.
@@ -248,8 +248,8 @@ impl Config {
         self.fetch_batch_size.min(FETCH_BATCH_MAX).into()
     }
 
-    /// Returns the minimum time that followers must wait for this member's heartbeats. It covers
-    /// four heartbeat intervals, and two intervals with maximum jitter.
+    /// Returns the minimum time that followers must wait for this member's heartbeats. This is four
+    /// heartbeat intervals, or two intervals with maximum jitter if that is longer.
     pub(crate) fn min_leader_timeout(&self) -> Duration {
         let longest = self
             .heartbeat_interval

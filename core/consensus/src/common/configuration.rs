@@ -127,9 +127,10 @@ impl Configuration {
 
     /// Returns the configuration that completes the change in progress.
     ///
-    /// Demotions are counted here and not in the joint configuration, in which the demoted member
-    /// still votes. A rolled-back voter is trusted again as soon as its demotion is counted and
-    /// committed, and that must not happen while it votes.
+    /// Demotions are counted here and not in the joint configuration, because the demoted member
+    /// still votes in the joint configuration. A voter whose store was rolled back is trusted again
+    /// as soon as the increased count is committed. Counting earlier would restore that trust while
+    /// the member still votes.
     #[must_use]
     pub fn completed(&self) -> Self {
         let mut next = Self {

@@ -106,9 +106,10 @@ impl Summary {
         if theirs.generation == self.generation {
             return theirs.at.index <= self.last_write.index;
         }
-        // Otherwise, both must have inherited their writes from the same generation. Comparing
-        // indexes is not enough, because an inherited entry may never have been committed. The
-        // terms must be equal too, which proves that the logs are identical up to the lower index.
+        // Otherwise, both generations must have inherited their writes from the same ancestor.
+        // Comparing the indexes of their last inherited writes is not enough, because an inherited
+        // entry may never have been committed. The terms must be equal too, which proves that the
+        // logs are identical up to the lower index.
         self.inherited.is_some_and(|ours| {
             let is_prefix = theirs.at.term == ours.at.term && theirs.at.index <= ours.at.index;
             ours.generation == theirs.generation
@@ -118,8 +119,9 @@ impl Summary {
 
     /// Returns the key that orders generations. The greater key wins.
     fn rank(&self) -> impl Ord + use<> {
-        // A generation outranks one that was automatically recovered from it. If the two meet, the
-        // original still has a leader, so the recovery was a mistake.
+        // A generation outranks any generation that was automatically recovered from it. The two
+        // can meet only if the original still has a leader, which means that the recovery was a
+        // mistake.
         let age = Reverse((self.created_at, self.recoveries));
         (self.epoch, self.is_established, age, self.generation)
     }
@@ -185,7 +187,8 @@ pub enum GenerationPhase {
     /// The generation accepts commands.
     #[default]
     Open,
-    /// Its members switch to another generation. The seal is lifted if none accepts them.
+    /// The generation has ended, and its members switch to another one. The seal is lifted if no
+    /// other generation accepts them.
     Sealed(Seal),
     /// The generation retains its state, and rejects commands until an operator decides.
     Conflicted(Winner),
@@ -202,7 +205,8 @@ impl GenerationPhase {
     }
 }
 
-/// Two generations of a durable group that both have writes which the other lacks.
+/// A conflict between two generations of a durable group, in which each has writes that the other
+/// lacks.
 ///
 /// The active generation stays available. The sealed generation keeps its data, but rejects
 /// commands and strong queries until an operator chooses which of the two to keep.

@@ -5,7 +5,7 @@ use smalti_base::time::WallTime;
 
 use super::types::Generation;
 
-/// A node's relation to a group, as the node reports it to its bootstrap peers.
+/// A node's status in a group, which the node reports to its bootstrap peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Claim {
     /// The node neither holds the group's log as a writer nor can create the group.
@@ -30,8 +30,8 @@ pub struct Registration {
     pub generation: Generation,
     /// The generation's epoch, which operator commands increment.
     pub epoch: u32,
-    /// The generations from which this one was recovered, and those that the node has left in order
-    /// to join this one.
+    /// The generations that this one replaces. These are the generations from which it was
+    /// recovered, and the generations that the node has left in order to join it.
     pub replaces: Vec<Generation>,
     /// Set if the generation rejects commands until it is [confirmed](crate::Input::Confirm).
     pub unconfirmed: Option<Unconfirmed>,

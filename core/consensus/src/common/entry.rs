@@ -72,13 +72,14 @@ pub enum Payload {
     Commands(Batch),
     /// Makes all members take a snapshot at this entry.
     SnapshotPoint,
-    /// Seals this generation, so that it yields to `target`. The entry takes effect only if this
-    /// generation loses the conflict, which is decided from the preceding entries.
+    /// Seals this generation against further commands, so that its members switch to `target`. The
+    /// entry takes effect only if this generation loses the conflict with `target`, based on the
+    /// log up to this entry.
     Sealed {
         /// The latest known summary of the other generation.
         target: Box<Summary>,
     },
-    /// Lifts a seal, because no other generation has accepted the members.
+    /// Lifts a seal, because no other generation has accepted this generation's members.
     Reopened {
         /// The position of the `Sealed` entry. The entry has no effect on another seal.
         seal: Position,
@@ -107,8 +108,8 @@ pub struct SessionId(pub Index);
 
 /// The owner of a session, which is one run of a member.
 ///
-/// A durable member retains its incarnation across a restart, but knows nothing of the commands of
-/// its previous run that are still in flight.
+/// The member alone does not identify the owner. A durable member retains its incarnation across a
+/// restart, but forgets which of its commands are still in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SessionOwner {
     /// The member.

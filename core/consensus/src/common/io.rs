@@ -26,9 +26,9 @@ pub enum Input {
     BondedReader(PeerId),
     /// The bond with the peer has ended.
     Unbonded(PeerId),
-    /// The failure detector reports a bonded peer as reachable. A later failure will be reported,
-    /// either [explicitly](Self::Unreachable) or by the end of the bond. An idle group can quiesce
-    /// if this holds for all members.
+    /// The failure detector reports a bonded peer as reachable. If the peer fails later, the driver
+    /// will report that with [`Unreachable`](Self::Unreachable) or by ending the bond. An idle
+    /// group can quiesce once all members are reported as reachable.
     Reachable(PeerId),
     /// The failure detector reports a bonded peer as unreachable. The peer may have failed.
     Unreachable(PeerId),
@@ -86,7 +86,8 @@ pub enum Input {
     /// recovers automatically, or if this member is read-only.
     Recover,
     /// An operator keeps this generation of a [conflict](crate::Status::conflict) and discards the
-    /// other. Ignored at a reader, and if the generation to keep has no reachable leader.
+    /// other generation. Ignored if this member is read-only, or if the generation to keep has no
+    /// reachable leader.
     Resolve(Generation),
 }
 
@@ -291,8 +292,9 @@ pub enum TransferError {
         .0.short()
     )]
     Unavailable(PeerId),
-    /// No other voter is reachable, the most preferred ones are lagging, or this node is reluctant
-    /// and no voter is more preferred. The transfer was not started.
+    /// No voter is a suitable target, so the transfer was not started. There are three possible
+    /// causes. No other voter is reachable, the most preferred voters are lagging, or this node is
+    /// a reluctant leader and no voter has a higher leadership preference.
     #[error("failed to transfer leadership: no suitable voter is reachable and caught up")]
     NoCandidate,
     /// Another transfer is in progress, or has timed out within the last two election timeouts.
@@ -318,8 +320,8 @@ pub enum TransferError {
 pub enum Event {
     /// The node has joined a generation.
     Joined(Generation),
-    /// The node has left a generation that was deleted, or that has lost its quorum before the node
-    /// received any entry.
+    /// The node has left a generation. Either the generation was deleted, or it lost its quorum
+    /// while this node's log was still empty.
     LeftGeneration(Generation),
     /// The leader has changed. It is `None` while no leader is known.
     Leader(Term, Option<Member>),
@@ -382,7 +384,7 @@ pub struct Discarded {
     /// The number of client commands in the discarded state.
     pub commands: u64,
     /// The total number of client commands that the generation has applied. It exceeds `commands`
-    /// if the member learned of the end before it had applied all entries.
+    /// if the member learned that the generation had ended before applying all of its entries.
     pub total_commands: u64,
     /// The state, as chunks for [`StateMachine::restore`](crate::StateMachine::restore).
     pub state: Vec<Bytes>,

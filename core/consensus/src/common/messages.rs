@@ -69,8 +69,9 @@ impl Envelope {
         match &self.message {
             Message::Append(append) => append.can_wait,
             Message::AppendReply(reply) => reply.can_wait,
-            // `Quiesce` and `Certificate` accompany an append, and may be delayed with it. If that
-            // append is urgent, it flushes the delayed messages before it.
+            // `Quiesce` and `Certificate` are sent along with an append, and may be delayed with
+            // it. If that append is urgent, the transport sends them immediately, ahead of the
+            // append.
             Message::Quiesce { .. } => true,
             Message::Certified(certified) => {
                 matches!(**certified, CertifiedMessage::Certificate(_))
@@ -191,14 +192,14 @@ pub enum Message {
     /// Requests the manifest of a snapshot with which the sender can switch to the addressee's
     /// generation. Processed in any generation.
     FetchState {
-        /// The summary of the sender's sealed generation. The snapshot must win a conflict against
-        /// this summary. If it is `None`, any snapshot is accepted.
+        /// The summary of the sender's sealed generation. The snapshot must come from a generation
+        /// that wins a conflict against the sealed one. With `None`, any snapshot is accepted.
         above: Option<Box<Summary>>,
     },
     /// A recovery probe or its response. Processed in any generation.
     Recovery(Box<ProbeMessage>),
-    /// The leader has made all voter changes that this intent requires, so the addressee may
-    /// proceed with it. Repeated with each heartbeat.
+    /// The leader has made all voter changes that the addressee's intent requires, so the addressee
+    /// may finish starting, stopping or leaving. Repeated with each heartbeat.
     Cleared(Intent),
     /// Requests the leader's permission to stop.
     RequestStop,
@@ -233,7 +234,7 @@ pub enum ProbeMessage {
         round: u64,
         /// An entry that is known to be committed. The addressee reports whether it has it.
         floor: Position,
-        /// Set if the group must recover without proof.
+        /// Set if the group must recover even without proof that its quorum is permanently lost.
         forced: Option<ForceReason>,
         /// The promise that the addressee must make if it is a participant.
         promise: Option<RecoveryPromise>,
@@ -267,7 +268,7 @@ impl RecoveryPromise {
     }
 }
 
-/// The cause of a recovery without proof.
+/// The reason why a group recovers without proof that its quorum is permanently lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ForceReason {
     /// [`recover_after`](crate::Config::recover_after) has elapsed.
@@ -291,7 +292,8 @@ pub enum Merge {
         /// The summary of the sender's generation.
         summary: Box<Summary>,
     },
-    /// An operator's decision, for the leader of the generation to keep.
+    /// An operator's resolution of a conflict. It is sent to the leader of the generation that the
+    /// operator keeps.
     Resolve {
         /// The generation to keep.
         keep: Generation,
@@ -401,7 +403,7 @@ pub struct Hello {
     /// The version of this hello, which increases whenever the sender's status changes.
     pub ping: u64,
     /// The highest `ping` that the sender has received from this incarnation of the addressee. It
-    /// distinguishes a response from a hello that was sent before the request.
+    /// shows whether the sender had seen the addressee's latest hello when it sent this one.
     pub pong: u64,
     /// Whether the addressee has yet to acknowledge this hello.
     pub awaits_ack: bool,
@@ -413,10 +415,11 @@ pub struct Hello {
     pub leader: Option<PeerId>,
     /// The sender's commit index.
     pub commit: Index,
-    /// The seal of the generation that the addressee has announced, if the sender knows of one.
+    /// The seal that has ended the addressee's generation, if the sender knows of one. This refers
+    /// to the generation that the addressee has announced.
     pub sealed: Option<Seal>,
-    /// The generation that the addressee has announced, if the sender's generation was recovered
-    /// from it.
+    /// Set if the sender's generation was recovered from the generation that the addressee has
+    /// announced. Holds the addressee's generation.
     pub succeeds: Option<Generation>,
     /// Set if the sender's generation has lost a conflict that waits for an operator.
     pub winner: Option<Winner>,
@@ -465,9 +468,9 @@ pub struct Append {
     /// The leader's latest round, or [`NO_ROUND`](Self::NO_ROUND). By echoing a round, a follower
     /// confirms that it still followed the leader when that round began.
     pub round: u64,
-    /// Whether this is a periodic heartbeat of an idle group, which may be delayed together with
-    /// its reply. A follower cannot infer this from an empty append, because the urgent appends
-    /// that confirm a strong read are empty too.
+    /// Whether the transport may delay this append and its reply, which is the case for the
+    /// periodic heartbeats of an idle group. An empty append does not imply this, because the
+    /// urgent appends that confirm a strong read are empty too.
     pub can_wait: bool,
 }
 

@@ -12,8 +12,8 @@ use smalti_base::{text, wire};
 
 use super::entry::{Commands, CommandsBuilder};
 
-/// The [label](Commands::label) of restore steps. An application's schema could only have this
-/// label through a 64-bit hash collision.
+/// The [label](Commands::label) of restore steps. Application commands use a 64-bit hash of their
+/// schema as the label, so they could have this label only through a hash collision.
 const LABEL: u64 = u64::MAX;
 
 /// One step of a restore.

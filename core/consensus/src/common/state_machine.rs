@@ -126,13 +126,13 @@ pub trait StateMachine {
 
 /// A state that can be encoded as chunks.
 pub trait FrozenState {
-    /// Encodes the state as chunks of about `len` bytes. Returns `None` if the state could not be
-    /// restored from them.
+    /// Encodes the state as chunks of about `len` bytes. Returns `None` if restoring the state from
+    /// those chunks would fail.
     fn chunks(&self, len: usize) -> Option<Vec<Bytes>>;
 
-    /// Returns whether the state could be restored from chunks of about `len` bytes, according to a
-    /// cheap check. If not, the log entries that produced this state are not compacted. The default
-    /// is `true`.
+    /// Cheaply checks whether restoring the state from chunks of about `len` bytes would succeed.
+    /// If this returns `false`, the log entries that produced the state are not compacted. The
+    /// default is `true`.
     fn is_restorable(&self, len: usize) -> bool {
         let _ = len;
         true

@@ -52,9 +52,9 @@ pub struct Status<'a> {
     /// Whether the member is fetching missing entries from other members.
     pub is_catching_up: bool,
     /// Whether the member has a leader and has applied all writes that were acknowledged before it
-    /// found that leader. To become ready for the first time, a member that is eligible to vote
-    /// must also be a voter, unless the group does not need its vote. Always `false` unless the
-    /// readiness check is enabled.
+    /// found that leader. The first time, there is one more condition: a member that is eligible to
+    /// vote must have become a voter, unless the group does not need its vote. Always `false` if
+    /// the readiness check is disabled.
     pub is_ready: bool,
     /// Whether the member is caught up, but not ready because the group may need its vote.
     pub awaits_vote: bool,
@@ -67,8 +67,9 @@ pub struct Status<'a> {
     pub conflict: Option<Conflict>,
     /// The reason for the loss of quorum, if the member has detected one.
     pub quorum_loss: Option<&'a QuorumLoss>,
-    /// The peers that have been missing at any time since the loss of quorum and are still
-    /// relevant. The node tries to stay connected to them, although they may have left the group.
+    /// The peers that have been missing at any time since the loss of quorum, and that the
+    /// surviving members still name as members. The node tries to stay connected to these peers,
+    /// although they may have left the group.
     pub missing_peers: &'a BTreeSet<PeerId>,
     /// Whether the leader has confirmed that the group stays available if this node stops now.
     pub may_stop: bool,

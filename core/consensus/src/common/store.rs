@@ -66,8 +66,8 @@ pub struct Snapshot {
     pub chunks: Vec<Bytes>,
 }
 
-/// A chunk of a snapshot that is being written. It has no effect until a write contains the
-/// manifest, and is discarded when the store is reopened.
+/// A chunk of a snapshot that is being written. The chunk has no effect until a write contains the
+/// snapshot's manifest. If the store is reopened before that, the chunk is discarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StagedChunk {
     /// The position of the snapshot. A chunk with another position starts a new snapshot and

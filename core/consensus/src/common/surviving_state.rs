@@ -12,8 +12,8 @@ pub struct QuorumLoss {
     /// The member's generation.
     pub generation: Generation,
     /// The unresponsive members that could still continue the generation, because there is no proof
-    /// that their incarnations have ended. The list is empty if no surviving member has a log that
-    /// names them.
+    /// that their incarnations have ended. The list is empty if none of the surviving members has a
+    /// log from which to learn who is missing.
     pub missing: Vec<Member>,
 }
 

@@ -164,8 +164,8 @@ pub struct Run {
 }
 
 impl Run {
-    /// Returns whether the member's store must have been rolled back, given that this run started
-    /// after `other`.
+    /// Returns whether this run proves that the member's store was rolled back. The caller must
+    /// know that this run started after `other`.
     #[must_use]
     pub const fn is_rolled_back_from(self, other: Self) -> bool {
         self.boot < other.boot || (self.boot == other.boot && self.id != other.id)
@@ -267,8 +267,8 @@ impl Genesis {
     /// Returns the id of the generation that this entry starts.
     #[must_use]
     pub fn generation(&self) -> Generation {
-        // A zero nonce is a deliberate bug that makes generation ids repeat. The id must then omit
-        // the creator's incarnation, which is random too.
+        // A deliberate bug sets the nonce to zero in order to make generation ids repeat. The
+        // creator's incarnation is random too, so the id omits it in that case.
         #[cfg(feature = "testing")]
         if self.nonce == [0; 32] {
             return Generation(Digest::of("smalti generation", &[self.group.as_bytes()]));

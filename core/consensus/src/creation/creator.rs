@@ -140,8 +140,9 @@ impl Creator {
         match input {
             GroupInput::Claim(claim) => {
                 let is_member = |claim: &Claim| matches!(claim, Claim::Member(_));
-                // Only a member's claim restarts the timeouts. A candidate's claim changes briefly
-                // whenever it queries a reader, which must not restart them.
+                // Restart the timeouts only if the node is or was a member. A candidate's claim
+                // changes briefly whenever it queries a reader, and the timeouts must keep running
+                // in that case.
                 if is_member(&claim) || is_member(&self.claim) {
                     self.since = now;
                 }
@@ -182,8 +183,8 @@ impl Creator {
         if Some(view.sequence) != self.sequence {
             return;
         }
-        // A member that is deleting the group ignores tombstones here. They would stop it, and it
-        // must keep running until a quorum has stored its own tombstone.
+        // A member that is deleting the group ignores the tombstones in a view. A tombstone would
+        // stop the member, which must keep running until a quorum has stored its own tombstone.
         if self.deletion.is_none() && self.tombstones.merge(self.group, &view.tombstones) {
             return self.report_deleted(now);
         }
@@ -240,9 +241,10 @@ impl Creator {
     }
 
     fn has_quorum(&self, now: Instant, peers: &Peers, agreeing: BTreeSet<PeerId>) -> bool {
-        // The fallback quorum, which a node uses after losing its only bootstrap peer, need not
-        // intersect the real quorum. It must therefore not create a second generation of a group
-        // that has data.
+        // A node that has lost its only bootstrap peer falls back to the quorum of the nodes
+        // without a bootstrap list. That quorum need not intersect the original one, so it may be
+        // unaware of an existing generation. Do not use it to create a group that may already have
+        // data.
         let is_new = !self.was_registered || !matches!(self.claim, Claim::Candidate { .. });
         let allows_fallback = self.settings.storage == StorageClass::Volatile && is_new;
         peers.has_quorum(
@@ -326,9 +328,10 @@ impl Creator {
         if self.settings.has_readers && has_readers && !has_state && waited < READERS_TIMEOUT {
             return Some(Waiting::Readers);
         }
-        // The catalog may list a member that this quorum does not know, for example because its
-        // registration has expired. Such an entry only delays the attempt. It proves nothing,
-        // because it remains after its node fails and is not signed by a writer.
+        // The catalog may list a member that this quorum does not know, for example because the
+        // member's registration has expired. Such a catalog entry delays the attempt but does not
+        // prevent it. The entry does not prove that the group exists, because it is not signed by a
+        // writer and remains after its node has failed.
         if is_due && (!self.is_advertised || waited >= ADVERTISED_TIMEOUT) {
             let views = self.views.iter();
             let versions = views.filter_map(|(peer, view)| Some((*peer, view.version?)));
@@ -403,7 +406,8 @@ impl Creator {
             .tombstone(epoch.max(after_last), generations)
     }
 
-    /// Returns the highest registered epoch, and the generations of the registrar that reports it.
+    /// Returns the highest epoch that any registrar reports as registered, and the generations that
+    /// this registrar reports.
     fn registered(&self) -> Option<(u32, &[Generation])> {
         let registered = self.views.values().filter_map(|view| match &view.obstacle {
             Some(Obstacle::Registered {

@@ -100,8 +100,8 @@ pub enum Input {
     SessionClosed(PeerId),
     /// This run of a node has announced its departure from the network.
     Departed(PeerId, Incarnation),
-    /// The oldest nodes without a bootstrap list, oldest first, including this one. The first such
-    /// input marks the end of the search for other nodes.
+    /// The oldest nodes that have no bootstrap list, oldest first. This node is included. The first
+    /// input of this kind also signals that the search for other nodes has ended.
     Unlisted(Vec<PeerId>),
     /// The node has received the catalog of another node.
     CatalogSynced,

@@ -37,9 +37,10 @@ impl BootstrapList {
 
     /// Returns whether the nodes in `agreeing` are a majority of the entries.
     ///
-    /// A DNS name counts only if the nodes at all of its addresses agree, because majorities of a
-    /// growing set need not intersect. A majority of the addresses suffices if the remaining ones
-    /// have failed, or if `is_overdue` is set.
+    /// An entry that is a DNS name counts only if the nodes at all of its addresses agree. A
+    /// majority of the addresses is normally not enough, because the set of addresses can grow, and
+    /// majorities of two different sets need not intersect. A majority does suffice if the
+    /// remaining addresses have failed, or if `is_overdue` is set.
     pub(super) fn has_quorum(&self, agreeing: &BTreeSet<PeerId>, is_overdue: bool) -> bool {
         let agrees = |seat: &Seat| seat.peer.is_some_and(|peer| agreeing.contains(&peer));
         let entry_agrees = |seats: &&Vec<Seat>| {

@@ -107,10 +107,10 @@ pub(super) struct View {
     /// The sequence of the client's latest statement.
     pub(super) sequence: u64,
     pub(super) tombstones: Tombstones,
-    /// Set if the registrar would accept an attempt with this version.
+    /// Set if the registrar would accept an attempt. Holds the version that the attempt must name.
     pub(super) version: Option<u64>,
-    /// Whether the registrar has accepted the client's attempt, or has stored its registration and
-    /// knows of no rival.
+    /// Whether the registrar has accepted the client's statement. A registration counts as accepted
+    /// once the registrar has stored it and knows of no rival generation.
     pub(super) is_accepted: bool,
     pub(super) obstacle: Option<Obstacle>,
     /// Whether a connected reader holds certified state.
@@ -131,7 +131,8 @@ pub(super) enum Obstacle {
     Full,
 }
 
-/// The rows of one group that block its creation, for the first sync and for the disk.
+/// The rows that block the creation of one group, as they are sent in a first sync and stored on
+/// disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Export {
     pub(super) record: Option<DurableRegistration>,

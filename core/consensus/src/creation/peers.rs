@@ -135,8 +135,8 @@ impl Peers {
 
     /// Returns whether `agreeing` contains a quorum of this node's list.
     ///
-    /// A registrar counts only if its own list has a quorum too. Otherwise two nodes that list
-    /// different members of one network would have disjoint quorums.
+    /// A registrar counts only if `agreeing` also contains a quorum of that registrar's own list.
+    /// Otherwise, two nodes that list different members of one network would have disjoint quorums.
     pub(super) fn has_quorum(
         &self,
         mut agreeing: BTreeSet<PeerId>,
@@ -253,7 +253,8 @@ impl Peers {
         true
     }
 
-    /// Retries everything that is down soon, because a node has just started.
+    /// Brings forward the retries of all failed lookups, addresses and links, because a node has
+    /// just started.
     pub(super) fn retry_soon(&mut self, now: Instant) {
         let links = self.links.values_mut().filter_map(|link| match link {
             RegistrarLink::Down(down) => Some(down),

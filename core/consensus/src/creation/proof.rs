@@ -16,7 +16,7 @@ pub struct Prover {
     node: SecretKey,
 }
 
-/// Proves that one run of one node may write to a group. Another node cannot replay it, because
+/// A proof that one run of one node may write to a group. Another node cannot replay it, because
 /// the link authenticates the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Credential(PublicKey, Signature);
@@ -27,7 +27,8 @@ pub(super) struct Tombstone {
     pub(super) epoch: u32,
     pub(super) generations: Vec<Generation>,
     proof: Credential,
-    /// The node that has deleted the group. Members check its tickets, which registrars cannot do.
+    /// The node that has deleted the group. Registrars cannot validate this node's tickets, so the
+    /// group's members do that.
     author: PeerId,
     /// The author's signature. Without it, a holder of the group's keys could name any author.
     signature: Signature,

@@ -74,8 +74,8 @@ pub(super) struct Registrar {
 struct TableStore {
     /// The table that the next save writes.
     groups: BTreeMap<GroupId, Export>,
-    /// The total number of changes. The next two fields count the changes that the save in progress
-    /// and the last completed save include.
+    /// The total number of changes. The next field counts the changes that the save in progress
+    /// includes, and the field after it counts those that are already saved.
     changes: u64,
     saving: u64,
     saved: u64,
@@ -217,9 +217,9 @@ impl Registrar {
         }
     }
 
-    /// Schedules a sweep for the time at which a restarted node with the same name can replace a
-    /// row. The row should be removed promptly: if it is still on disk when this registrar
-    /// restarts, it expires only after the full failure timeout.
+    /// Schedules a sweep for the earliest time at which a row can be removed because its node has
+    /// restarted under the same name. Prompt removal matters. If the row is still on disk when this
+    /// registrar restarts, it expires only after the full failure timeout.
     fn sweep_soon(&mut self, last_contact: Instant) {
         self.sweep_at = self.sweep_at.min(last_contact + LINK_TIMEOUT);
     }
@@ -273,8 +273,8 @@ impl Registrar {
         entry.add_tombstones(group, &statement.tombstones);
         entry.expire(now, &self.config);
         // Accept an attempt only if the version is unchanged, which proves that the registrar has
-        // learned nothing since the query. Finding no rows would not prove that, because rows
-        // expire and registrars restart.
+        // learned of no other attempt or member since the query. Checking that the group has no
+        // rows would not prove this, because a row can expire or be lost in a restart.
         let version = entry.version.max(self.synced_at);
         let is_current =
             |it: Option<u64>| it == Some(version) || mutant!(self.config, VersionNotCompared);
@@ -332,9 +332,10 @@ impl Registrar {
     // ---- First sync ----
 
     fn send_table(&mut self, now: Instant, peer: PeerId) {
-        // Invalidate all versions, so that attempts in flight are refused here. The peer may have
-        // accepted such an attempt before it lost its state. If this registrar accepted it after
-        // sending the table, the attempt would reach a quorum without the peer knowing of it.
+        // Invalidate all versions, so that this registrar refuses the attempts that are in flight.
+        // The syncing peer may have accepted such an attempt before it lost its state. If this
+        // registrar accepted the same attempt after sending its table, the attempt would reach a
+        // quorum, but the syncing peer would never learn of it.
         if !mutant!(self.config, VersionSurvivesSync) {
             self.counter += 1;
             self.synced_at = self.counter;
@@ -409,9 +410,10 @@ impl Registrar {
     ) -> bool {
         let has_restarted = match self.sessions.get(&peer) {
             _ if peer == self.config.local => row.incarnation != self.config.incarnation,
-            // The row and the open session belong to different runs of the node. A row that was
-            // loaded from disk looks more recent than it is, so the session wins unless it may be
-            // dead.
+            // The row and the open session belong to different runs of the node, and the one with
+            // the more recent contact wins. A row that was loaded from disk looks more recent than
+            // it is. The session therefore also wins if its process started so recently that it
+            // cannot have timed out.
             Some(it) if it.incarnation != row.incarnation => {
                 now.since(it.last_contact) <= silence || it.started.age(now) < LINK_TIMEOUT
             }
@@ -477,8 +479,9 @@ impl Registrar {
                 groups: disk.groups.clone().into_iter().collect(),
             }));
         }
-        // Replies wait until their changes are durable. A registrar with stored state skips the
-        // first sync, so it would not recover an acknowledged row that a crash has erased.
+        // Hold each reply until the changes that it acknowledges are durable. A registrar with
+        // stored state skips the first sync. If a crash erased an acknowledged row, the registrar
+        // would therefore not get that row back from its peers.
         let is_early = mutant!(self.config, ReplyBeforeSave);
         let ready = disk
             .held

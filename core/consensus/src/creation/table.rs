@@ -117,8 +117,8 @@ impl GroupRows {
             let Some(longest_uptime) = namesakes.map(|it| it.2).max() else {
                 return silence < FAILURE_TIMEOUT;
             };
-            // Two processes that have held a name at the same time are different nodes, for example
-            // on two machines with the same host name.
+            // If the two processes have held the name at the same time, neither is a restart of the
+            // other. They may, for example, run on two machines with the same host name.
             if longest_uptime >= silence && !mutant!(config, SuccessorUptimeNotChecked) {
                 slot.row.name = None;
                 return silence < FAILURE_TIMEOUT;

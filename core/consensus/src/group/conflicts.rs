@@ -10,8 +10,8 @@ use super::state::Group;
 use crate::{Conflict, Generation, Merge, Message, Payload};
 
 impl Group {
-    /// Returns the conflict that involves this member's generation. Also returns the winner's
-    /// highest epoch, as far as the losing (sealed) generation knows it.
+    /// Returns the conflict that involves this member's generation, and the highest epoch of the
+    /// winner that is known to the losing (sealed) generation.
     pub(super) fn find_conflict(&self) -> Option<(Conflict, u32)> {
         let ours = self.raft.generation()?;
         let other_generation = |id| {

@@ -67,8 +67,8 @@ impl Group {
         if self.config.storage == StorageClass::Volatile {
             // Only an in-memory member also reports the departures of other members. A durable
             // member sends its leave message before it deletes its store, so the message does not
-            // prove that the store is deleted. That member reports its own departure after the
-            // deletion.
+            // prove that the store is deleted. Each durable member therefore reports only its own
+            // departure, once it has deleted its store.
             departed.extend(&self.ctx.departed);
         }
         Some(DepartedMember {

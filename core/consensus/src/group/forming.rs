@@ -10,8 +10,8 @@ use crate::raft::RaftPeer;
 use crate::replica::ConflictState;
 use crate::{Event, Generation, Genesis, Hello, Index, Manifest, Member, Position, Term};
 
-/// The number of dead generations that a node remembers. If it remembered only one, members without
-/// a log could alternate between two dead generations forever.
+/// The number of dead generations that a node remembers, so that it does not rejoin them. If it
+/// remembered only one, members without a log could alternate between two dead generations forever.
 const LEFT_MAX: usize = 16;
 
 impl Group {
@@ -64,8 +64,7 @@ impl Group {
             return;
         };
         // The write that discards the log also stores a new incarnation. The node therefore never
-        // acts as the old incarnation again, and cannot contradict the votes that it has cast
-        // (schedules A-ii and A-iii).
+        // acts as the old incarnation again, and cannot contradict the votes that it has cast.
         let incarnation = self.next_incarnation();
         self.reincarnate(now, incarnation, None);
         self.stage = GroupStage::Forming;

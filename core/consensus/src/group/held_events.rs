@@ -1,7 +1,7 @@
 //! Holds back the events that report a generation change until the change is durable.
 //!
-//! An application acts on such an event, for example by resubmitting discarded writes. A crash must
-//! not undo the change afterwards.
+//! An application acts on such an event, for example by resubmitting discarded writes. Once it has
+//! done so, a crash must not be able to undo the generation change.
 
 use std::collections::VecDeque;
 

@@ -158,7 +158,8 @@ impl Group {
                     .is_some_and(|it| it.liveness != Liveness::Unreachable)
         };
         let has_quorum = raft.configuration().is_quorum(is_present);
-        // A follower waits for its leader. Other voters wait only if an election can succeed.
+        // A follower that has a leader waits until the leader clears it. Any other voter waits only
+        // if a quorum is reachable and another member could take over its vote.
         let waits = match raft.leader_state() {
             None if self.has_leader() => true,
             None if !raft.is_voter() => false,

@@ -206,7 +206,8 @@ impl Group {
         if let Some(seal) = self.generation_status.seal() {
             return self.is_final(seal).then_some(*seal);
         }
-        // A member with an active leader learns the status of the generation from the log.
+        // Ignore seals that peers have reported while this member has a live leader. The member
+        // then learns the status of the generation from the log.
         if self.raft.has_live_leader(now) {
             return None;
         }
@@ -219,11 +220,11 @@ impl Group {
     /// Returns whether this member may still leave under `seal`. A later entry may have reopened
     /// the generation.
     ///
-    /// The member must stay once its log contains the entry that reopens the generation, even if
-    /// that entry is uncommitted. The member has acknowledged the entry, and may belong to a quorum
-    /// that has acknowledged later commands. There is one exception. If so many voters have left
-    /// under the seal that the remaining voters form no quorum, the entry cannot have been
-    /// committed, and the member may leave.
+    /// The member must stay once its log contains the entry that reopens the generation, even if it
+    /// does not know that entry to be committed. The member has acknowledged the entry, so the
+    /// generation may have reopened and may rely on this member for the quorum of later commands.
+    /// There is one exception. If so many voters have left under the seal that the remaining voters
+    /// form no quorum, the entry cannot have been committed, and the member may leave.
     fn is_final(&self, seal: &Seal) -> bool {
         let reopens = |index| {
             let payload = self

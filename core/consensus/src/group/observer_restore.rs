@@ -278,7 +278,8 @@ impl Group {
             self.send(from, Message::Certified(Box::new(next)));
             return;
         }
-        // Without this check, a reader could forge a state that all members would then accept.
+        // Verify the download against the certified digest. Otherwise, a reader could forge a state
+        // that all members would then accept.
         let is_proved =
             download.segment == download.expected || mutant!(self.config, ReaderStateNotVerified);
         if is_proved {

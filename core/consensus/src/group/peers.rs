@@ -280,8 +280,9 @@ impl Group {
     }
 
     /// Returns whether a hello is older than one that was already received from the peer. A hello
-    /// from an earlier run is either a delayed message or the result of a rollback of the peer's
-    /// store. If a delay is ruled out, a leader records the rollback.
+    /// from an earlier run of the peer was either delayed, or sent after the peer's store was
+    /// rolled back. If the hello cannot have been delayed and this member leads, it records the
+    /// rollback.
     fn is_late(&mut self, now: Instant, received: &ReceivedHello<'_>) -> bool {
         let sender = received.sender;
         let (Some(peer), Some(handshake)) = (
@@ -388,12 +389,13 @@ impl Group {
         handshake.winner = hello.winner;
         handshake.ping = hello.ping;
         handshake.pong = handshake.pong.max(received.pong);
-        // If the peer repeats its hello, this member's reply was lost and must be resent. Without
-        // this check, a peer that acknowledged the latest hello and then changed its incarnation
+        // A repeated hello means that this member's reply was lost, so resend the reply. Otherwise,
+        // a peer that acknowledged this member's latest hello and then changed its incarnation
         // would never get a reply.
         let repeats = !is_new && hello.awaits_ack && hello.pong == handshake.last_pong;
         handshake.last_pong = hello.pong;
-        // The peer may also have received the hello on an earlier connection and forgotten it.
+        // Also resend if the peer has not acknowledged this member's current hello. The peer may
+        // have received it on an earlier connection and forgotten it.
         let has_forgotten = received.pong < our_ping;
         let is_idle = handshake.hello_at == Instant::FAR_FUTURE;
         if is_new || (is_idle && (repeats || has_forgotten)) {
@@ -405,8 +407,8 @@ impl Group {
             // the peer's latest run.
             handshake.booted_at_ping = our_ping + 1;
         }
-        // A peer whose generation has ended must be notified with a new hello number. The peer may
-        // already have acknowledged the current number, at a time when the hello did not report the
+        // Use a new hello number to notify a peer that its generation has ended. The current number
+        // would not do, because the peer may have acknowledged it before the hello reported the
         // end.
         if received.may_have_promised && ((is_new_run && is_same) || (has_ended && is_elsewhere)) {
             self.broadcast_new_hello(now);

@@ -1,10 +1,11 @@
 //! Decides when a member is ready. A member is ready once it has applied all writes that were
 //! acknowledged before it found its current leader.
 //!
-//! The commit index is not enough to decide this. A follower's commit index never exceeds its own
-//! log. A new leader's commit index may be far below the writes that its predecessors acknowledged.
-//! After a restart, the commit index falls back to the latest snapshot. The member therefore
-//! performs one strong read for each leader that it follows.
+//! Comparing the applied index with the commit index cannot establish this, because the commit
+//! index may be too low. A follower's commit index never exceeds the end of its own log. A new
+//! leader's commit index may be far below the writes that its predecessors acknowledged. After a
+//! restart, the commit index falls back to the latest snapshot. The member therefore performs one
+//! strong read for each leader that it follows.
 
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
@@ -51,7 +52,8 @@ impl ReadinessCheck {
             Self::Reading(_, read) => reads.cancel(read),
             Self::Waiting | Self::Confirmed(_) => {}
         }
-        // If too many reads are open, the turn that completes one of them tries again.
+        // Starting the read fails if too many reads are pending. It is retried in the turn that
+        // completes one of them.
         let started = current.and_then(|under| {
             let read = reads.start(now, ReadOrigin::Readiness, timeout).ok()?;
             Some(Self::Reading(under, read))

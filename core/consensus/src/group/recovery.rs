@@ -285,8 +285,8 @@ impl Group {
         }
     }
 
-    /// Handles a round whose participants cannot elect a leader. `has_successor` specifies whether
-    /// another generation has already been recovered from this one.
+    /// Handles a round whose participants cannot elect a leader. `has_successor` is set if another
+    /// generation has already been recovered from this one.
     fn on_quorum_lost(
         &mut self,
         now: Instant,
@@ -306,8 +306,8 @@ impl Group {
             survivors.candidate == self.raft.me() || mutant!(self.config, RecoveryFromAnyLog);
         if is_proved {
             if has_successor {
-                // Quorum loss is proved, so this member loses no additional data by switching to
-                // the recovered generation.
+                // The quorum is proved to be permanently lost, so switching to the recovered
+                // generation loses no additional data.
                 self.recovering.may_switch = true;
             } else if is_ours {
                 self.advance_proven_recovery(now, of, promise, survivors);
@@ -343,7 +343,8 @@ impl Group {
         }
     }
 
-    /// Advances a recovery for which this member has the proof and is the candidate.
+    /// Advances a recovery after this member has proved the loss of the quorum and was selected to
+    /// create the next generation.
     ///
     /// Before the member creates the next generation, all participants must promise that their
     /// answers in this round remain valid.
@@ -361,11 +362,12 @@ impl Group {
             self.report_quorum_loss(now, of, Vec::new());
             return;
         }
-        // Check that this member's own promise still holds. A member that is no longer connected
-        // may have caused its revocation since the round began.
+        // Check that this member's own promise still holds. Since the round began, a message from
+        // an unknown member may have revoked the promise, even if that member is no longer
+        // connected.
         let has_promised = self.recovering.has_promised() || mutant!(self.config, PromiseBroken);
-        // The promise must list exactly the current participants. If it lists a member that did not
-        // answer in this round, that member may know of further members.
+        // The promise must list exactly the current participants. A listed member that did not
+        // answer in this round may know of members that the others do not know.
         let valid_promise = promise.filter(|promise| {
             survivors.participants == promise.participants
                 && survivors.ended.is_subset(&promise.ended)
@@ -393,8 +395,8 @@ impl Group {
         let is_new = before.is_none();
         // Accumulate the missing peers across rounds, so that their connections stay open even
         // after they have answered. A proof requires answers from all members in the same round. If
-        // a departed node were disconnected once it had answered, two such nodes could answer in
-        // alternating rounds forever.
+        // each departed node were disconnected as soon as it had answered, two such nodes could
+        // answer in alternating rounds forever, and no round would be complete.
         let RecoveryState {
             missing_peers,
             known,
@@ -554,8 +556,8 @@ impl Group {
         if promise.participants.contains(from) {
             return true;
         }
-        // The sender is alive but was unknown to the participants. The promise was therefore a
-        // mistake, and the generation may need this member for its quorum.
+        // The sender is alive, but the participants did not know of it. The generation may
+        // therefore still reach a quorum, and may need this member for it.
         self.recovering.revoke_promise();
         false
     }

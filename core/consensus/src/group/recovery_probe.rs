@@ -38,9 +38,9 @@ pub(crate) struct RecoveryProbe<'a> {
     pub(crate) ours: &'a SurvivingState,
     /// The log position that the probe queried. Each participant reports whether it has this entry.
     pub(crate) floor: Position,
-    /// The incarnations that were known before the round began. An answer from another incarnation
-    /// of the same peer proves that a known incarnation has ended. It proves nothing about an
-    /// incarnation that became known later, because the answer may come from the older of the two.
+    /// The incarnations that were known before the round began. If a peer answers as another
+    /// incarnation, its known incarnation has ended. The same does not hold for an incarnation that
+    /// became known during the round, because the answer may come from an older incarnation.
     pub(crate) known: &'a BTreeSet<Member>,
     pub(crate) answers: &'a BTreeMap<PeerId, ProbeAnswer>,
     /// The members that were probed and have not answered.
@@ -100,9 +100,9 @@ impl RecoveryProbe<'_> {
         let commits = parts.values().map(|part| part.commit);
         let highest = commits.max_by_key(|commit| commit.index);
         // Retry with a new floor if no participant has the queried entry. This happens if the
-        // member that reported the entry has started a new incarnation since. With the old floor,
-        // no member would be eligible as the candidate, and an empty log would rank as high as any
-        // other.
+        // member that reported the entry has since started a new incarnation. With the old floor,
+        // all members would be equally ineligible as the candidate, and even a member with an empty
+        // log could be selected.
         let is_lost = !parts.values().any(|part| part.has_floor);
         if let Some(highest) = highest.filter(|it| it.index > self.floor.index || is_lost) {
             return ProbeOutcome::RetryWithFloor(highest);
@@ -115,10 +115,10 @@ impl RecoveryProbe<'_> {
             mentioned.extend(surviving_state.log.iter().flat_map(|part| &part.named));
         }
         let absent: BTreeSet<Member> = mentioned.difference(&participants).copied().collect();
-        // The answer of a departed member lists only the members that it knew when it left. Members
-        // that joined later may be known only to a member that has since restarted without its
-        // state. If any member has lost its state in this way, the answers of departed members
-        // therefore prove nothing.
+        // A departed member's answer lists only the members that it knew when it left. More members
+        // may have joined later, and the only node that knew of them may have since restarted
+        // without its state. If any member has lost its state, the answers of departed members
+        // therefore do not count as proof.
         let trusts_departed = !absent.iter().any(|it| self.has_forgotten(it))
             || mutant!(self.config, DepartedTrustedDespiteStateLoss);
         let (ended, missing) = absent
@@ -151,8 +151,8 @@ impl RecoveryProbe<'_> {
     /// Returns whether the peer of an ended incarnation has lost all knowledge of the group.
     ///
     /// Returns `false` if the peer has switched to a generation that was recovered from this one.
-    /// This is safe because no member creates another generation in that case. The proof then only
-    /// allows this member to switch to the recovered generation too.
+    /// This is safe because no member creates another generation once a recovered one exists. A
+    /// proof of quorum loss then only allows this member to switch to the recovered generation too.
     fn has_forgotten(&self, incarnation: &Member) -> bool {
         let surviving_state = if incarnation.peer == self.me.peer {
             self.ours
@@ -231,9 +231,10 @@ impl RecoveryProbe<'_> {
 /// Returns the members that would campaign in an election.
 ///
 /// A learner counts only if a campaigning member needs its vote and has a less up-to-date log.
-/// Counting every learner could block recovery forever. For example, a learner may be the only
-/// member whose log has a configuration in which the survivors form a quorum. The voters lack that
-/// configuration, so the group would appear to be available, but would never elect a leader.
+/// Counting every learner could block recovery forever. For example, suppose that only a learner
+/// has the configuration in which the survivors form a quorum. If that learner counted, the group
+/// would appear to be available. It would never elect a leader, however, because the voters lack
+/// that configuration.
 fn campaigners(parts: &BTreeMap<Member, &SurvivingLog>) -> BTreeSet<Member> {
     let mut by_log: Vec<(&Member, &&SurvivingLog)> = parts.iter().collect();
     by_log.sort_by_key(|(_, part)| part.last);
@@ -507,7 +508,7 @@ mod tests {
 
     #[test]
     fn generation_that_can_elect_a_leader_is_not_recovered() {
-        // Schedule D1b: only peer 4 knows that peers 1 and 3 are voters, and peer 1 has started a
+        // Only peer 4 knows that peers 1 and 3 are voters, and peer 1 has started a
         // new incarnation.
         let ours = part(at(5, 1), at(4, 1), &[1, 2, 3]);
         let two = part(at(5, 1), at(4, 1), &[1, 2, 3]);

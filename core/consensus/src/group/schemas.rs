@@ -26,8 +26,9 @@ pub type Decoders = Vec<(PeerId, Option<Arc<CommandType>>)>;
 /// The messages that an announcement requires in response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SchemaResponse {
-    /// Whether to send all known schemas to the sender. They were already sent on connection, but
-    /// the sender may have dropped them, because one end of a bond is established before the other.
+    /// Whether to send all known schemas to the sender of the announcement. They were already sent
+    /// when the bond was established on this node. The peer may have dropped them, because its end
+    /// of the bond may not have been established yet.
     pub(super) reply: bool,
     /// Whether to forward the announcement to the other peers. An upgraded member may be connected
     /// to only one peer for a while. The remaining peers must still learn its schema, so that they

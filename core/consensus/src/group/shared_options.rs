@@ -20,7 +20,7 @@ pub(crate) struct Capabilities {
     pub(super) supported_release: u16,
 }
 
-/// The release that is used if the releases that the voters support are unknown.
+/// The release to use if it is unknown which releases the voters support.
 const FIRST_RELEASE: u16 = 1;
 
 impl Capabilities {
@@ -78,9 +78,9 @@ impl Group {
         is_compatible
     }
 
-    /// Returns whether a writer with incompatible options is connected and belongs to a generation.
-    /// This node must then not create the group, because it would create a second, empty
-    /// generation.
+    /// Returns whether a connected writer has incompatible options and belongs to a generation.
+    /// This node must not create the group in that case, because the result would be a second,
+    /// empty generation.
     pub(super) fn has_incompatible_member(&self) -> bool {
         self.handshakes.iter().any(|(id, handshake)| {
             let differs = handshake.difference.is_some();

@@ -90,8 +90,8 @@ pub(crate) struct Handshake {
     pub(super) is_formed: bool,
     /// The seal under which the peer has left this node's generation, if any.
     pub(super) left_by: Option<Seal>,
-    /// This node's generation as announced to the peer, if the peer reports that its own generation
-    /// was recovered from it.
+    /// Set if the peer reports that its generation was recovered from this node's generation. Holds
+    /// the generation that this node had announced to the peer.
     pub(super) succeeds: Option<Generation>,
     /// The winner of a conflict that the peer's generation has lost. It is set while the conflict
     /// waits for an operator.
@@ -108,8 +108,8 @@ pub(crate) struct Handshake {
     /// restart. An acknowledgement of this or a higher number comes from the restarted run or a
     /// later one.
     pub(super) booted_at_ping: u64,
-    /// The number of the first hello that this node sent after it suspected a rollback. This covers
-    /// rollbacks of the peer's store that happened while the peer was disconnected.
+    /// The number of the first hello that this node sent after it began to suspect that the peer's
+    /// store was rolled back while the peer was disconnected.
     pub(super) suspected_at_ping: Option<u64>,
 }
 
@@ -390,8 +390,8 @@ impl Group {
         self.reset_recovery_if_led(now);
     }
 
-    /// Probes a quiescent leader that a peer has reported as lost. If the leader does not respond,
-    /// this member soon times out too.
+    /// Probes a quiescent leader after a peer has reported losing contact with it. If the leader
+    /// does not respond, this member soon stops following it too.
     pub(super) fn probe_quiescent_leader(&mut self, now: Instant) {
         self.expect_leader_response(now);
         self.resend_hello_to_voters(now);
@@ -411,8 +411,8 @@ impl Group {
     /// Returns whether safety may depend on the votes or acknowledgements of this incarnation of a
     /// connected peer.
     ///
-    /// Returns `false` for a read-only member, unless it is still a voter. Rollback checks are
-    /// skipped if the result is `false`. Otherwise, a read-only member could trigger them
+    /// Returns `false` for a read-only member, unless it is still a voter. Callers skip the
+    /// rollback checks for such a member. If they did not, the member could trigger the checks
     /// repeatedly, and make this node send hellos to all other peers indefinitely.
     pub(super) fn may_have_promised(&self, member: &Member) -> bool {
         let peer = self.ctx.peers.get(&member.peer);

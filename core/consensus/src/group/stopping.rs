@@ -1,8 +1,8 @@
 //! Decides whether a node may be stopped during a rolling restart.
 //!
 //! The leader grants permission to one member at a time, and only while all members are caught up.
-//! The next member must wait until the number of caught-up members is back at its earlier level, or
-//! until the previous grant has expired.
+//! It grants the next permission once the previous member has stopped and the group again has as
+//! many caught-up members as before, or once the previous permission has expired.
 
 use smalti_base::time::{Duration, Instant};
 
@@ -22,8 +22,9 @@ pub(crate) struct StopPermission {
     /// The permission that this member has granted as the leader.
     grant: Option<StopGrant>,
     /// A request that woke this leader from quiescence, and the time at which its sender will
-    /// repeat it. The leader grants the request as soon as the followers have replied, so that
-    /// stopping takes no longer in an idle group.
+    /// repeat it. The leader grants the request as soon as the followers have replied, without
+    /// waiting for the repetition. Stopping is therefore as fast in an idle group as in an active
+    /// one.
     deferred: Option<(Member, Instant)>,
 }
 
@@ -158,8 +159,8 @@ impl Group {
     fn caught_up_count(&self, now: Instant) -> Option<usize> {
         let leading = self.raft.leader_state()?;
         let timeout = self.config.election_timeout;
-        // After quiescence, each member must respond before it counts. A node may still be alive
-        // although its member of this group has stopped.
+        // After quiescence, a member counts only once it has responded again. The failure detector
+        // is not enough, because a node can be alive although this group has stopped on it.
         let has_answered = |round| !leading.is_quiescent && round >= leading.resumed_in;
         let is_settled = self.raft.has_committed_in_term()
             && self.raft.is_stable()

@@ -25,8 +25,8 @@ impl Group {
     }
 
     /// Appends a `SharedName` entry if two members use the same name at the same time. Without the
-    /// entry, a member that never sees both at once could mistake one for the restarted successor
-    /// of the other, although they are only partitioned.
+    /// entry, a third member that never sees both at once could mistake one for a restart of the
+    /// other. It would then consider a member failed that is only partitioned.
     pub(super) fn log_shared_name(&mut self, now: Instant) {
         if let Some(name) = self.ctx.unlogged_shared_name(now)
             && !mutant!(self.config, SharedNameNotLogged)

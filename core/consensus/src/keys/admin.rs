@@ -1,8 +1,8 @@
 //! The proofs that an operator and a member exchange for an admin command.
 //!
-//! The operator proves that it has the keys of a writer. The member proves that it is a writer with
-//! a signature. That signature can be verified against the group id alone, because a named operator
-//! may have no group key.
+//! The operator proves that it has the keys of a writer. The member proves with a signature that it
+//! is a writer. The group id alone suffices to verify that signature. This is necessary because an
+//! operator that is authorized by its identity may not have the group key.
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Signature};

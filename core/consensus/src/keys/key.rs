@@ -79,7 +79,8 @@ impl GroupKey {
     #[must_use]
     pub fn named(name: &'static str) -> Self {
         let mut key = Self::from(UniqueId::from(name));
-        // The id has no name if the process's table of names is full.
+        // Set the name from the argument, because a `UniqueId` does not retain its name if the
+        // process's table of names is full.
         key.name = Some(name).filter(|it| (1..=100).contains(&it.len()));
         key
     }
@@ -189,7 +190,8 @@ impl PublicKey {
         Digest::of("group id 3", &[&self.key, self.salt.as_bytes()]).into()
     }
 
-    /// Returns the key as a verifier, which is the group's verifier if the group has a write key.
+    /// Returns this key as a [`WriteVerifier`]. If the group has a write key, the result is the
+    /// verifier of that write key.
     pub(super) const fn verifier(&self) -> WriteVerifier {
         WriteVerifier::from_bytes(self.key)
     }

@@ -297,7 +297,8 @@ impl SessionClient {
         self.deadline
     }
 
-    /// Returns the next outcome, with the id of its first call.
+    /// Returns the next outcome and the id of the first call that it covers. An `Applied` outcome
+    /// can cover several consecutive calls.
     pub(crate) fn poll_ended(&mut self) -> Option<(CallId, Outcome)> {
         self.ended.pop_front()
     }

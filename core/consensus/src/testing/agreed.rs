@@ -372,8 +372,8 @@ impl GenerationHistory {
         self.duplicates
     }
 
-    /// Returns the number of commands that were rejected at the index of their first commit, and
-    /// applied at a later index.
+    /// Returns the number of commands that were committed more than once, and were applied at a
+    /// later commit after being rejected at the first.
     #[must_use]
     pub fn resent(&self) -> u64 {
         let later = self.effects.iter().filter(|(command, (index, _))| {

@@ -39,8 +39,9 @@ impl Ledger {
 
     /// Checks a command that a member is about to acknowledge.
     ///
-    /// If the generation has ended, the acknowledgement is late. It is valid only
-    /// if all successors contain the command, which `is_inherited` reports.
+    /// The acknowledgement is late if the generation has already ended. A late acknowledgement is
+    /// valid only if all successor generations contain the command. `is_inherited` reports whether
+    /// they do.
     pub fn check_late_acknowledgement(
         &self,
         version: &Version,

@@ -74,7 +74,8 @@ impl Harness {
         self.nodes.values()
     }
 
-    /// Returns whether a node can create the group, and has no bond with a lower node that can.
+    /// Returns whether a node can create the group and is not bonded with another candidate that
+    /// has a lower id.
     ///
     /// This rule stands in for the bootstrap quorum. Nodes without a bond create separate
     /// generations, which lets tests cover conflicts.
@@ -232,8 +233,8 @@ impl Harness {
             check_index_order(&status);
         } else {
             let (node, ledger) = self.parts(&status.me.peer);
-            // A follower applies the rest of its old log for a backup, and then replaces that
-            // state. Those effects belong to no generation.
+            // Before a follower switches generation, it applies the rest of its old log in order to
+            // back up the resulting state. The effects of those entries belong to no generation.
             let has_switched = node
                 .seen
                 .generation

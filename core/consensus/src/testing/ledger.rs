@@ -241,8 +241,8 @@ impl Ledger {
         let has_it = |voter: &Member| {
             let image = disk(&voter.peer);
             let hard_state = image.and_then(Image::hard_state);
-            // Count a voter that has switched to a generation that was recovered without this
-            // leader. The voter may have done so while its acknowledgement was in flight.
+            // Count a voter that has switched to a recovered generation in which this leader did
+            // not participate. The voter may have switched while its acknowledgement was in flight.
             let stored_generation = hard_state.and_then(|state| state.generation);
             let is_recovered = status
                 .generation
@@ -250,9 +250,9 @@ impl Ledger {
                 .is_some_and(|(this, now)| this != now && self.descends(&this, &now));
             let is_same = hard_state.is_some_and(|state| state.incarnation == voter.incarnation);
             // Count a voter whose disk was rolled back, because it may have had the entry when it
-            // acknowledged it. Also count a learner that left without knowing of its promotion.
-            // That learner never votes again, so every later quorum includes a voter that has the
-            // entry.
+            // sent its acknowledgement. Also count a voter that has left, which happens if a
+            // learner leaves without knowing of its promotion. That member never votes again, so
+            // every later quorum includes another voter that has the entry.
             self.was_rolled_back(voter)
                 || self.left.contains(voter)
                 || is_recovered

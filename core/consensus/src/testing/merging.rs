@@ -177,7 +177,8 @@ impl Ledger {
         let Some(agreed) = discarded.and_then(|it| self.find(&it)) else {
             return;
         };
-        // A member that lags may leave under the first seal, although that seal was lifted.
+        // A lagging member may leave under the generation's first seal, even if that seal was later
+        // lifted.
         let first_seal = agreed.merging.seals.keys().next();
         for (index, command) in &agreed.acknowledged {
             assert!(

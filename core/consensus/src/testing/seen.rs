@@ -44,7 +44,7 @@ pub struct LastStatus {
     pub(super) stays_sealed: Option<Seal>,
     /// The durable generation that the member discarded in this step.
     pub(super) discarded: Option<Generation>,
-    /// The number of the generation's acknowledgements that the member was checked against.
+    /// How many of the generation's acknowledged commands have been checked against this member.
     pub(super) acks: usize,
     /// Acknowledged commands that the member has not applied yet.
     pub(super) unapplied: BTreeSet<(Index, Bytes)>,

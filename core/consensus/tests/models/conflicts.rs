@@ -8,7 +8,7 @@
 //! The search checks three properties:
 //!
 //! - Members discard their writes only if the new generation has those writes, or if an operator
-//!   has discarded them.
+//!   has discarded the members' generation.
 //! - If a generation that has writes loses a conflict, it accepts no commands until an operator
 //!   decides to keep it.
 //! - Two generations never both wait for an operator, each as the loser against the other.
@@ -62,7 +62,8 @@ struct Generation {
     /// The winner of a conflict that needs an operator, and its epoch.
     winner: Option<(usize, u8)>,
     has_switched: bool,
-    /// For the checks: the generation has lost with writes, and no operator has kept it since.
+    /// For the checks: the generation has writes and has lost a conflict, and no operator has
+    /// decided to keep it since.
     must_stay_closed: bool,
     /// For the checks: an operator has discarded the generation.
     is_discarded: bool,

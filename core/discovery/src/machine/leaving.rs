@@ -22,8 +22,9 @@ const CONCURRENT_DIALS: usize = 3;
 /// during this time, the leave message may be lost.
 const LINGER: Duration = Duration::from_millis(250);
 
-/// How long a peer counts as a first contact. After this time, the peer is assumed to be connected
-/// to the overlay and to receive its broadcasts.
+/// How long a peer that was met through a catalog sync counts as a first contact, to which the
+/// leave message is sent directly. After this time, the peer is assumed to be connected to the
+/// overlay and to receive its broadcasts.
 const FIRST_CONTACT_TTL: Duration = Duration::from_secs(10);
 
 /// Peers that this node has recently met through a catalog sync, oldest first.
@@ -83,11 +84,11 @@ impl Discovery {
 
     /// Sends the leave message to every neighbour and stops the node.
     ///
-    /// A node with fewer than two neighbours does not stop immediately. A node that has just joined
-    /// may briefly have none, because other nodes displace it. It first finds a neighbour to
-    /// notify, or else its peers would list it until its entry expires, as after a crash. A single
-    /// neighbour may be about to evict the node and would then miss the message, so the node waits
-    /// one round trip for the message to be received.
+    /// A node with fewer than two neighbours does not stop immediately. If it has no neighbour,
+    /// which can happen briefly after it has joined, it first finds one to notify. Otherwise, its
+    /// peers would list it until its entry expires, as after a crash. If it has a single neighbour,
+    /// it waits one round trip for the message to be received, because that neighbour may be about
+    /// to evict the node and would then miss the message.
     pub(super) fn leave(&mut self, now: Instant, request: RequestId) {
         self.own.depart(self.records.wall(now));
         self.records.put_own(now, self.own.entry().clone());
@@ -158,8 +159,9 @@ impl Discovery {
 
     /// Handles the loss of the link to `peer`, which acknowledges the leave message.
     ///
-    /// A neighbour closes the link when it receives the leave message. A neighbour that only evicts
-    /// this node sends `Disconnect` first, and is no longer in the active view at this point.
+    /// A neighbour closes the link when it receives the leave message. An eviction also closes the
+    /// link, but is not mistaken for an acknowledgement. The evicting neighbour sends `Disconnect`
+    /// first, so it has already been removed from the active view.
     pub(super) fn acknowledge_leave(&mut self, now: Instant, peer: &PeerId) {
         if let Some(leaving) = &mut self.leaving
             && self.views.is_active(peer)

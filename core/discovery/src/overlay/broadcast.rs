@@ -209,7 +209,8 @@ impl Broadcast {
         let Some(neighbour) = self.neighbour(from) else {
             return;
         };
-        // Do not announce these entries back to the sender. Lists are sent in descending order.
+        // Do not announce these entries back to the sender. The binary search relies on `entries`
+        // being sent in descending order.
         neighbour
             .announced
             .retain(|mine| entries.binary_search_by(|theirs| mine.cmp(theirs)).is_err());

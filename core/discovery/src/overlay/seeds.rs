@@ -54,15 +54,16 @@ pub(in super::super) struct Seeds {
 struct Seed {
     /// The address to dial. For a bootstrap peer without an id, the id is a placeholder.
     address: PeerAddr,
-    /// The peer that last responded to the placeholder id. Another peer may respond next time.
+    /// The peer that last responded at the address of a seed without an id. Another peer may
+    /// respond next time.
     identified: Option<PeerId>,
     next_at: Instant,
     /// The earliest time of the next attempt if the current one fails.
     retry_at: Instant,
     backoff: Duration,
     expiry: SeedExpiry,
-    /// The version of the peer's entry when it was last lost as a neighbour. Only a newer entry
-    /// indicates that the peer is alive.
+    /// The version that the peer's entry had when this node last lost the peer as a neighbour. Only
+    /// a newer entry indicates that the peer is alive.
     lost: Option<EntryVersion>,
 }
 
@@ -258,7 +259,8 @@ impl Seeds {
             let known = ctx.records.catalog().record(seed.peer());
             let is_present = !matches!(seed.expiry, SeedExpiry::Attempts(_))
                 && known.is_some_and(|r| {
-                    // The entry of a peer that has crashed stays in the catalog for minutes.
+                    // The presence of an entry does not show that the peer is alive, because the
+                    // entry of a crashed peer stays in the catalog for minutes.
                     !r.entry.is_departed()
                         && Some(r.version) > seed.lost
                         && ctx.records.age(ctx.now, r) <= self.fresh_age
@@ -267,9 +269,9 @@ impl Seeds {
                 seed.expiry = SeedExpiry::Now;
                 continue;
             }
-            // For a seed without a configured id, ignore a dial in progress to the peer that last
-            // responded at its address. That peer may have been removed permanently, and another
-            // peer may now use the address.
+            // If the seed has no configured id, dial its address even while the peer that last
+            // responded there is being dialled by id. That peer may have been removed permanently,
+            // and another peer may now use the address.
             let counts_dials = seed.identified.is_none();
             if is_linked(seed.peer(), counts_dials)
                 || is_present

@@ -249,7 +249,7 @@ impl Views {
             let current = ctx.records.address_of(peer).unwrap_or(address);
             self.seeds.lost(ctx, current);
         } else if matches!(link.state, OverlayLinkState::Dialing { .. }) {
-            // An earlier link has ended, and the dial is still in progress.
+            // The disconnect concerns an earlier link. The current dial is still in progress.
             return;
         }
         self.links.remove(peer);
@@ -518,7 +518,8 @@ impl Views {
             self.connect(ctx, address, priority);
         }
         // The fewer neighbours a node has, the more urgent the repair. A node with only one free
-        // slot retries rarely, because it retries forever if all other nodes have full views.
+        // slot uses a long backoff, because it may never fill the slot if all other nodes have full
+        // views.
         let longest = match self.active.len() {
             0 | 1 => Duration::from_secs(2),
             2 | 3 => Duration::from_secs(8),

@@ -40,8 +40,9 @@ const PROBES_AFTER: [u64; 8] = [0, 50, 100, 200, 400, 800, 1_600, 3_200];
 /// The interval between probes after the initial schedule.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// The idle time after which a direct path is abandoned in favour of the relay. It is longer than
-/// QUIC's keepalive interval of 3 s. It is shorter than QUIC's idle timeout of 10 s, so that a
-/// packet can arrive through the relay before the connection closes.
+/// QUIC's keepalive interval of 3 s, so that a working path never appears idle. It is shorter than
+/// QUIC's idle timeout of 10 s, so that a packet can arrive through the relay before the connection
+/// closes.
 const DIRECT_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum interval between probes of a new source address of a peer.
 const REVERSE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -310,7 +311,8 @@ impl PathTable {
                 } else if from != peer.path.relay
                     && now.since(peer.reverse_probed_at) >= REVERSE_PROBE_INTERVAL
                 {
-                    // The peer has a new address, or reaches this end at a different address.
+                    // Probe the source address. Either the peer has a new address, or it reaches
+                    // this node at a different address.
                     peer.reverse_probed_at = now;
                     outgoing.push(peer.probe(from, number()));
                 }
@@ -324,7 +326,8 @@ impl PathTable {
             PROBE => {
                 if let Some(nonce) = peer.verify(packet) {
                     outgoing.push((from, peer.build_probe(PROBE_RESPONSE, nonce), PROBE_LEN));
-                    // This node may see the peer at a different address than the relay does.
+                    // Probe the source address too, because this node may see the peer at a
+                    // different address than the relay does.
                     if peer.direct != Some(from) {
                         outgoing.push(peer.probe(from, number()));
                     }

@@ -415,7 +415,8 @@ fn anti_entropy_traffic_is_bounded() {
     net.run(secs(20));
     net.sync_bytes = Some(0);
     net.run(secs(150));
-    // Each node performs ten syncs, while a few announcements are in flight.
+    // In 150 s, each of the 100 nodes performs ten syncs, so there are 1,000 in total. A few
+    // announcements are in flight during these syncs.
     let each = net.sync_bytes.unwrap() / 1_000;
     assert!(each < 4_000, "{each} bytes per sync");
 }

@@ -587,7 +587,7 @@ fn slow_clock_is_reported_once_a_minute() {
     let mut reports = Vec::new();
     for second in 0..90 {
         for index in 0..2 {
-            // One peer's clock is ahead by 100 s, and the other's by more.
+            // The clock of peer 0 is ahead by 100 s, and that of peer 1 by 101 s.
             let started = (second + 100 + index) * 1_000_000;
             let outputs = single.gossip(0, entry(index, started, 0, 0, false));
             reports.extend(behind(&outputs).into_iter().map(|report| (second, report)));

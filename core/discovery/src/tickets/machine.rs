@@ -18,11 +18,12 @@ const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const ABSENT_PEER_TTL: Duration = Duration::from_secs(600);
 /// The maximum number of tracked peers that are not in the catalog. The oldest is evicted first.
 const ABSENT_PEERS_MAX: usize = 4_096;
-/// The maximum interval between two readings of the wall clock, which determines expiry and can
-/// jump.
+/// The maximum interval between two readings of the wall clock. Tickets expire by the wall clock,
+/// so a jump of that clock must be noticed.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The initial backoff for validating rejected tickets again, which doubles each time. A ticket may
-/// become valid later, or the clock may have been wrong.
+/// The initial delay before rejected tickets are validated again. The delay doubles after each
+/// rejection. Validation is repeated because a ticket may become valid later, or the clock may have
+/// been wrong.
 const REVALIDATE_BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The maximum backoff for validating rejected tickets again.
 const REVALIDATE_BACKOFF_MAX: Duration = Duration::from_secs(60);
@@ -317,9 +318,9 @@ impl Machine {
         }
         self.fetch_changed(now, peer);
         if is_back {
-            // Validate the peer now, which gates could not do while it was absent from the catalog.
-            // Skip gates that have already admitted the peer, however often it leaves and re-enters
-            // the catalog.
+            // Gates could not validate the peer while it was absent from the catalog, so validate
+            // it now. Skip gates that have already admitted the peer, so that a peer that
+            // repeatedly leaves and re-enters the catalog is not validated each time.
             self.validate_if(peer, |it| {
                 it.decision != Decision::Admitted && it.revalidate_at.is_none_or(|at| at <= now)
             });
@@ -615,8 +616,9 @@ impl smalti_base::Machine for Machine {
                     if holder.is_some_and(|holder| holder.version_tags.is_some()) {
                         self.validate(gate, peer);
                     } else {
-                        // The peer cannot be validated until it is back in the catalog, and the old
-                        // keys must not admit it.
+                        // The peer cannot be validated until it is back in the catalog. Reset the
+                        // decision, so that an admission that was based on the old keys does not
+                        // remain in effect.
                         self.decide(gate, peer, Decision::Undecided, Expiration::Never);
                     }
                 }

@@ -29,7 +29,8 @@ impl<K: Key, V: Value> Collection for TypedLeases<K, V> {
     const KIND: &'static str = "smalti leases 1";
     type Change = ();
 
-    /// The holder takes the position of a queue's priority, so that exported rows include it.
+    /// Declares the lease's holder where a queue declares its priority, so that exported rows
+    /// include the holder.
     fn types() -> ElementTypes {
         ElementTypes::new::<V>(vec![
             ("lease", Schema::of::<Holder>()),

@@ -52,5 +52,6 @@ impl<C: PartialEq, T> PartialEq for TypedContents<C, T> {
     }
 }
 
-/// The wrapping collection types add the required bounds on the elements.
+/// `T` needs no bound here, because the public collection types that wrap this type add the bounds
+/// on their elements.
 impl<C: PartialEq, T> Eq for TypedContents<C, T> {}

@@ -102,7 +102,7 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
         self
     }
 
-    /// Ignores the handler on this node, which is called like any other by default.
+    /// Excludes the handler on this node. By default, the local handler is called like any other.
     pub const fn exclude_local(mut self) -> Self {
         self.excludes_local = true;
         self

@@ -122,10 +122,10 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// refuses a different request with the same key
     /// ([`KeyReused`](super::CallRefusal::KeyReused)).
     ///
-    /// A single call never runs the function twice. If the handler restarts or stays unreachable,
-    /// the call fails with [`CallError::Unknown`]. A later call with the same key goes to the same
-    /// handler if that handler is reachable. Otherwise it goes to another handler, which runs the
-    /// function again.
+    /// A single call with a key never runs the function twice. If the handler restarts or stays
+    /// unreachable, the call fails with [`CallError::Unknown`]. If the application then makes a new
+    /// call with the same key, that call goes to the same handler if the handler is reachable.
+    /// Otherwise it goes to another handler, which runs the function again.
     ///
     /// # Examples
     /// ```no_run

@@ -70,7 +70,8 @@ impl CallerCore {
         self.state.lock().ignore_poison()
     }
 
-    /// Runs a step of a state machine with the current candidates.
+    /// Runs a step of the router or the scheduler, and passes it the handlers that may currently be
+    /// called.
     pub(in crate::functions) fn decide<T>(
         &self,
         step: impl FnOnce(Instant, &mut Pool, &Candidates<'_>) -> T,
@@ -99,7 +100,8 @@ impl CallerCore {
         output
     }
 
-    /// Tries to reach a suspected handler in the background, so that no call has to.
+    /// Probes a suspected handler in the background, so that no call has to be spent on finding out
+    /// whether the handler has recovered.
     fn recheck(&self, peer: PeerId) {
         let shared = self.functions.0.clone();
         self.functions
@@ -187,7 +189,8 @@ impl CallerCore {
         ServedFunctions::of(entry).get(&self.function)
     }
 
-    /// Waits until the catalog lists a handler that the last decision has not seen. Cancel safe.
+    /// Waits until the catalog lists a handler that was not known at the last routing decision.
+    /// Cancel safe.
     pub(super) async fn wait_for_new_handler(&self) {
         let (seen, handlers) = self.state().seen();
         let mut catalog = self

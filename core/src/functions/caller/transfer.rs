@@ -22,7 +22,8 @@ use crate::observer::Outcome;
 use crate::runtime::StreamError;
 use crate::tickets::while_admitted;
 
-/// An attempt that a state machine has started. Dropping it reports its result to the pool.
+/// An attempt that the router or the scheduler has started. Dropping it records the handler's
+/// latency and health in the function's pool.
 pub(in crate::functions) struct RunningAttempt {
     pub(super) core: Arc<CallerCore>,
     pub(super) attempt: Attempt,
@@ -181,7 +182,8 @@ impl RunningAttempt {
         }
     }
 
-    /// Runs `future` until `deadline`, or until the attempt should leave a suspected handler.
+    /// Runs `future` until `deadline`. Stops earlier if the handler is suspected to have failed and
+    /// the attempt should move to another handler.
     async fn supervise<F: Future>(
         &self,
         deadline: Instant,
@@ -190,8 +192,8 @@ impl RunningAttempt {
     ) -> Result<F::Output, AttemptError> {
         let (tasks, mut future) = (&self.core.functions.0.tasks, pin!(future));
         let left = || deadline.since(self.core.now());
-        // Wait for one detector period before watching the handler. Most calls end sooner, and
-        // never involve the failure detector.
+        // Run for one sampling period of the failure detector before watching the handler. Most
+        // calls end sooner, and never involve the detector.
         let period = self.core.functions.0.connections.liveness().period();
         if let Some(output) = tasks
             .timeout(left().min(period), "call", future.as_mut())

@@ -1,7 +1,7 @@
 //! The task that runs the [`Scheduler`] of a dispatcher.
 //!
-//! The tasks of jobs are not cancelled with the node, because each job must reach a callback. They
-//! end automatically when the node's functions close.
+//! The tasks that run jobs are not cancelled when the node shuts down, because every job must end
+//! in a callback. The tasks end on their own once the node's `Functions` are closed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -90,7 +90,7 @@ struct DispatcherDriver<Q, R, E> {
     events: mpsc::UnboundedSender<Event<Q>>,
     scheduler: Scheduler,
     waiting: BTreeMap<JobId, DispatchedJob<Q>>,
-    /// The links of the granted reservations.
+    /// The link to each worker that has reserved a slot for a job.
     slots: BTreeMap<PeerId, Link<FunctionProtocol>>,
     is_closed: bool,
 }

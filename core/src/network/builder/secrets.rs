@@ -26,7 +26,8 @@ impl NetworkBuilder {
             return Err(Error::EmptyKey);
         }
         match self.network_secret {
-            // The node would admit every peer that knows the network id.
+            // Without a network secret, the node would ignore the accepted secrets and admit every
+            // peer that knows the network id.
             None if !self.accepted_secrets.is_empty() => Err(Error::AcceptedSecretWithoutPrimary),
             Some(_) if self.is_open => Err(Error::OpenNetworkWithSecret),
             _ => Ok(()),

@@ -9,7 +9,7 @@ use crate::Result;
 /// Returns the builder for a node that listens on a free loopback port.
 pub(crate) fn builder() -> NetworkBuilder {
     Network::builder("quickstart")
-        // Without local discovery, two quickstarts on one machine do not join each other.
+        // Disable local discovery, so that two quickstarts on one machine do not join each other.
         .no_auto_bootstrap()
         .with_addresses([([127, 0, 0, 1], 0).into()])
 }
@@ -43,7 +43,8 @@ impl Node {
     }
 }
 
-/// Stops a runtime when dropped. Dropping a [`Runtime`] directly would panic in async code.
+/// A wrapper that stops a runtime when dropped. Dropping a [`Runtime`] directly would panic in
+/// async code.
 struct Executor(Option<Runtime>);
 
 impl Drop for Executor {

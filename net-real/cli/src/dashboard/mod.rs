@@ -51,17 +51,19 @@ async fn refresh_state(observer: &mut Observer, state: &Mutex<String>) {
     }
 }
 
-/// Returns whether the dashboard may be requested under the name `host`.
+/// Returns whether the dashboard accepts a request whose `Host` header is `host`.
 ///
-/// In a DNS rebinding attack, a web page points its own host name at the dashboard and then reads
-/// the state. An attacker cannot rebind an IP address or `localhost`.
+/// This check prevents DNS rebinding, in which a malicious web page points its own host name at the
+/// dashboard and then reads the state. IP addresses and `localhost` are always allowed, because an
+/// attacker cannot rebind them.
 fn is_allowed(host: &str, allowed: &[String]) -> bool {
     let mut names = allowed.iter().map(String::as_str).chain(["localhost"]);
     host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
         || names.any(|name| name.eq_ignore_ascii_case(host))
 }
 
-/// Parses a value of `--allowed-host`. A URL or a name with a port would never match.
+/// Parses a value of `--allowed-host`. Rejects a URL or a name with a port, which would never match
+/// a request.
 pub(crate) fn parse_host(text: &str) -> Result<String, String> {
     let is_valid = |it: char| it.is_ascii_alphanumeric() || "-_.".contains(it);
     if text.is_empty() || !text.chars().all(is_valid) {

@@ -128,7 +128,8 @@ impl Key {
         key == self.text
             || match serde_json::from_str(key) {
                 Ok(Value::String(key)) if key == self.text => true,
-                // The parser rounds 128-bit integers, so numbers must match as text.
+                // The JSON parser rounds 128-bit integers to floats, so a key that parses as a
+                // float can match only as text.
                 Ok(key) => !has_float(&key) && self.json == Some(key),
                 Err(_) => false,
             }

@@ -57,8 +57,8 @@ pub(crate) struct TapArguments {
     tickets: TicketOptions,
 }
 
-/// Builds a JSON object from values that are already JSON, which preserves their field order and
-/// their 128-bit integers.
+/// A builder for a JSON object whose values are already JSON text. The values are not parsed again,
+/// which preserves their field order and their 128-bit integers.
 #[derive(Default)]
 struct Line(Vec<String>);
 
@@ -78,8 +78,8 @@ impl Line {
     }
 }
 
-/// Treats a closed pipe as success, as in `smalti get prices | head`. For a command that
-/// `is_endless`, a signal is also a normal end.
+/// Treats a closed pipe as success, as in `smalti get prices | head`. If `is_endless` is set, the
+/// command runs until it is stopped, so a signal also counts as success.
 fn finish(result: Result<bool, Failure>, is_endless: bool) -> Result<bool, Failure> {
     match result {
         Err(Failure::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(true),

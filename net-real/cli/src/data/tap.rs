@@ -32,7 +32,8 @@ pub(crate) async fn tap(arguments: TapArguments) -> Result<bool, Failure> {
 /// Returns the produced stream whose name is `wanted`, or whose id starts with `wanted`.
 fn find(streams: &[Stream], wanted: &str) -> Result<StreamId, Failure> {
     let produced = || streams.iter().filter(|it| !it.producers.is_empty());
-    // Names are not authenticated, so the id that is derived from the name takes precedence.
+    // Prefer the stream whose id is derived from `wanted`, because the names that peers report are
+    // not authenticated.
     let mut found = Vec::from_iter(produced().filter(|it| it.id == StreamId::from(wanted)));
     if found.is_empty() {
         found.extend(produced().filter(|it| it.name == wanted));
@@ -57,7 +58,8 @@ async fn print_messages(
 ) -> Result<bool, Failure> {
     let (mut events, mut refusals) = (consumer.events(), BTreeMap::new());
     let line = |event, peer: PeerId| Line::event(event).with("producer", Some(quoted(peer)));
-    // The worker may have subscribed before `events` was created.
+    // List the current producers too, because the consumer may have subscribed to them before
+    // `events` was created.
     for peer in consumer.producers() {
         eprintln!("subscribed to {}", peer.short());
     }

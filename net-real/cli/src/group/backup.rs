@@ -84,8 +84,8 @@ fn write(file: &Path, bytes: &[u8]) -> io::Result<()> {
         .open(file)?;
     let written = open.write_all(bytes).and_then(|()| open.sync_all());
     if written.is_err() {
-        // The partial file is not a valid backup. The write error is reported even if the removal
-        // fails.
+        // Remove the partial file, which is not a valid backup. If the removal fails too, report
+        // the original write error.
         let _ = std::fs::remove_file(file);
     }
     written
@@ -110,8 +110,9 @@ pub(super) async fn restore(
     };
     let bytes = std::fs::read(file).map_err(|error| unreadable(&error))?;
     let backup = Backup::from_bytes(&bytes).map_err(|error| unreadable(&error))?;
-    // A name alone must not select a different group than the one that was backed up. Any peer can
-    // create a group with that name, and would then receive all data in the backup.
+    // To restore into a group other than the one that was backed up, the user must select it by id
+    // or by key. A name is not enough, because any peer can create a group with that name and would
+    // then receive all data in the backup.
     if backup.group() != target.group() && !target.is_pinned {
         let (source, target) = (backup.group(), target.group());
         return Err(Failure::Impossible(format!(

@@ -35,16 +35,17 @@ pub(crate) struct CredentialArguments {
 
     /// Set the collection's name or store id [default: as reported]
     ///
-    /// The key of a collection, or of a group with a named key, is derived from its name. This
-    /// option is required only if the nodes report a different name, for example because the
-    /// application uses a raw id.
+    /// The key of a collection is derived from its name, as is the key of a group that uses
+    /// `GroupKey::named`. This option is required only if the nodes report a different name, for
+    /// example because the application uses a raw id.
     #[arg(long, env = "SMALTI_COLLECTION", value_name = "NAME")]
     collection: Option<String>,
 
     /// Trust members without verifying their tickets
     ///
-    /// Use this option if --ticket-key cannot verify the group's tickets. A node that has the
-    /// group's keys but no ticket can then receive the command, including a backup.
+    /// Use this option if --ticket-key cannot verify the group's tickets. With this option, a node
+    /// that has the group's keys but no ticket can receive the command and any backup that it
+    /// contains.
     #[arg(long, env = "SMALTI_NO_TICKET_CHECK", conflicts_with = "ticket_key")]
     no_ticket_check: bool,
 

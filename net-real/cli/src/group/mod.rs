@@ -70,9 +70,9 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
             eprintln!("warning: {UNCHECKED_TICKETS}");
         }
         let report = match action {
-            // Read-only members also stop at the entry, so use the reports of all peers that claim
-            // membership, not only of verified writers. A false report is harmless. Every stopped
-            // peer receives the command and checks it against its own state.
+            // Use the reports of all peers that claim membership, not only those of verified
+            // writers, because read-only members also stop at the entry. A false report is
+            // harmless, because each stopped peer checks the command against its own state.
             Action::Skip(_) => (observer.observe_group(target.group(), &target.claimants)).await,
             _ => target.observe(observer).await,
         };

@@ -117,7 +117,7 @@ impl Plan {
                     .missing
                     .as_ref()
                     .ok_or_else(|| format!("group {name} has its quorum and needs no recovery"))?;
-                // Non-voters may be read-only, so their state does not count.
+                // Consider only voters, because a non-voter may be a read-only member.
                 let survivors = group
                     .members
                     .iter()
@@ -174,7 +174,8 @@ impl Plan {
         let is_done = match self.operation {
             Operation::TransferLeadership => !self.peers.contains(&leader),
             Operation::Remove(voter) => !group.voters.contains(&voter),
-            // The discarded generation keeps its leader until it has learned the decision.
+            // Wait until only one leader remains. The discarded generation still has a leader until
+            // it has learned of the decision.
             Operation::Resolve(_) => {
                 let leaders = group.members.iter().filter(|it| it.role == "leader");
                 leaders.count() <= 1 && group.members.iter().all(|it| it.conflict.is_none())
@@ -188,7 +189,8 @@ impl Plan {
     }
 }
 
-/// Returns the members that wait for a quorum of another generation.
+/// Returns the members that have lost quorum in their own generation while another generation is
+/// online.
 fn stranded(group: &Group) -> Vec<PeerId> {
     let members = group.members.iter().filter(|it| it.stranded);
     members.map(|it| it.peer).collect()
@@ -197,7 +199,8 @@ fn stranded(group: &Group) -> Vec<PeerId> {
 /// Returns the member to contact, the operation and its effect for `resolve --keep wanted`.
 fn resolve(group: &Group, wanted: &str) -> Result<(Vec<PeerId>, Operation, String), String> {
     let name = &group.name;
-    // Unlike other members, a leader is certainly a writer.
+    // Use only the reports of leaders. A leader is certainly a writer, whereas other members may be
+    // read-only.
     let leaders = group.members.iter().filter(|it| it.role == "leader");
     let reports: Vec<_> = leaders
         .filter_map(|it| Some((it.peer, it.conflict?)))

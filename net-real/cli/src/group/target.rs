@@ -45,14 +45,14 @@ impl Target {
     ) -> Result<Self, Failure> {
         let claims = observer.claims().await;
         let (groups, is_by_id) = select(&claims, wanted).map_err(Failure::Impossible)?;
-        // Without keys, a name that matches several groups is ambiguous, even if only one of them
-        // would accept this operator. Otherwise, if the real group refused the operator, the
-        // command would go to an impostor's open group of the same name.
+        // If the user has passed no keys, reject a name that matches several groups. Do not pick
+        // the group that accepts this operator. If the real group refused the operator, the command
+        // would then go to an impostor's open group of the same name.
         if groups.len() > 1 && !credentials.has_keys() {
             return Err(ambiguous(wanted, groups.iter()));
         }
-        // A short id prefix does not pin the group, because an impostor can cheaply generate a
-        // group id with the same prefix.
+        // A short id prefix does not identify the group securely, because an impostor can cheaply
+        // generate a group id with the same prefix.
         let is_pinned = (is_by_id && wanted.len() >= SHORT_ID_LEN) || credentials.has_keys();
         let claims = claims.iter().filter(|it| groups.contains(&it.group));
         let observer = &*observer;

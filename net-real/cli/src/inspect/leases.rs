@@ -13,7 +13,8 @@ use crate::data::source::{self, Read};
 use crate::group::Credentials;
 use crate::observer::{Claim, Group, Lease, Leases, Observer};
 
-/// The timeout for reading the leases of one group. It exceeds a member's wait for tickets.
+/// The timeout for reading the leases of one group. It is longer than the time for which a member
+/// waits for this node's tickets.
 const TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The maximum number of leases that are listed for one group.
@@ -29,7 +30,7 @@ struct Entry {
     token: u64,
 }
 
-/// Sets the leases of each group that holds leases.
+/// Reads the leases of each group that is a lease collection, and stores them in `groups`.
 pub(super) async fn add(observer: &Observer, credentials: &Credentials, groups: &mut [Group]) {
     let claims = &observer.latest_claims();
     let groups = groups.iter_mut();

@@ -29,7 +29,8 @@ use crate::node::{configure, runtime};
 /// two or three round trips.
 const SETTLE_PERIOD: Duration = Duration::from_millis(300);
 
-/// The maximum time to wait for RTT measurements, from the start of settling.
+/// The maximum time to wait for RTT measurements. It starts when the observer begins to wait for
+/// discovery to settle.
 const RTT_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The timeout of an inspection request.
@@ -245,9 +246,9 @@ async fn inspect_peers(
     });
     let answers: BTreeMap<_, _> = join_all(requests).await.into_iter().flatten().collect();
     for (voter, name) in answers.values().flat_map(|it| &it.departed_voters) {
-        // Record the name of a departed voter only if the catalog has no entry for it, because a
-        // node's own entry is authoritative. If a running node has the same name, the running node
-        // takes precedence.
+        // Peers also report the names of departed voters. Use such a name only if the catalog has
+        // no entry for the voter, because a node's own entry is authoritative. If a running node
+        // has the same name, the running node takes precedence.
         if catalog.get(voter).is_none() {
             record_node_name(*voter, name, WallTime::default());
         }

@@ -105,7 +105,8 @@ pub(crate) struct Function {
 pub(crate) struct UnreadableStream {
     pub(crate) producer: PeerId,
     pub(crate) consumer: PeerId,
-    /// The location at which the types differ, with the consumer's and the producer's type there.
+    /// The place where the consumer's and the producer's message types differ, and the type that
+    /// each has there.
     pub(crate) difference: String,
 }
 
@@ -131,7 +132,8 @@ pub(crate) struct Group {
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Leases {
-    /// Whether `held` lists all leases. It does not if the read was refused, or if there are many.
+    /// Whether `held` lists all leases. The list is incomplete if the read was refused or there are
+    /// too many leases.
     pub(crate) complete: bool,
     pub(crate) held: Vec<Lease>,
 }
@@ -299,7 +301,7 @@ impl Report {
 
 impl Group {
     /// Marks the quorum as lost if no member is online and the responsive voters are not a
-    /// majority. The members take longer to detect this.
+    /// majority. The members would report this too, but take longer to detect it.
     fn detect_lost_quorum(&mut self, answers: impl Fn(&PeerId) -> bool) {
         let missing = self.voters.iter().filter(|voter| !answers(voter));
         let missing: Vec<PeerId> = missing.copied().collect();
@@ -324,13 +326,14 @@ impl Group {
                     .then(|| format!("group {name} on {peer}: {behind} entries behind"));
             };
             let remedy = match (reason.code, &lost) {
-                // The group's lost quorum is reported once for the whole group, which covers these
-                // reasons.
+                // Skip these reasons, because they result from the lost quorum, which is reported
+                // once for the whole group.
                 ("quorum_lost" | "no_leader" | "catching_up", Some(_)) => return None,
                 ("quorum_lost", None) if member.stranded => {
                     "this member belongs to an earlier generation; run `smalti group recover`"
                 }
-                // The other members have a quorum, so `recover` would fork the group.
+                // Do not suggest `recover`. The other members have a quorum, so a recovery would
+                // fork the group.
                 ("quorum_lost", None) => "this member is partitioned; check its network",
                 _ => reason.remedy,
             };
@@ -356,12 +359,13 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
         }
     }
     let group = |(id, members): (GroupId, Vec<(PeerId, &GroupReport)>)| {
-        // A partitioned member knows less than those that are still online.
+        // Describe the group using the most up-to-date report. Prefer online members, because a
+        // partitioned member may have stale information.
         let freshness =
             |it: &GroupReport| (it.is_online, it.missing.is_none(), it.term, it.committed);
         let (_, latest) = members.iter().max_by_key(|(_, it)| freshness(it))?;
-        // Members are not sampled at the same instant, so only entries committed before this round
-        // count as missing.
+        // Members are not sampled at the same instant. To avoid reporting a false lag, compare each
+        // member with the commit index of the previous inspection round.
         let before = answers.first.values().flat_map(|it| &it.groups);
         let before = before.filter(|it| it.group == id);
         let before = before.map(|it| it.committed.0).max().unwrap_or(0);

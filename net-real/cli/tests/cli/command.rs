@@ -215,7 +215,7 @@ async fn an_operator_creates_deletes_and_restores_a_group() {
     operate(&["create", "stock"], 1, "exists").await;
     operate(&["backup", "stock", file], 0, "done").await;
     operate(&["delete", "stock"], 0, "the group is deleted").await;
-    // Completes once the group has stopped.
+    // The group is already deleted. This call only waits until it has stopped on this node.
     stock.delete().await.unwrap();
 
     let stock = open().await;
@@ -362,7 +362,8 @@ async fn signalled_node_leaves_gracefully_and_exits_with_zero() {
         let id = node.address().id;
         bounded(wait_for_peer(&mut events, id, true)).await;
         node.signal(signal);
-        // Without a tombstone, the entry would remain for five minutes.
+        // The node must announce its departure. Otherwise, its catalog entry would remain for five
+        // minutes.
         bounded(wait_for_peer(&mut events, id, false)).await;
         assert_eq!(node.process.wait().unwrap().code(), Some(0));
     }
@@ -371,8 +372,8 @@ async fn signalled_node_leaves_gracefully_and_exits_with_zero() {
 
 #[test]
 fn node_exits_with_zero_if_signalled_right_after_printing_its_address() {
-    // A shell reads the line and sends the signal, because spawning `kill` would be too slow to hit
-    // the race.
+    // The signal must arrive immediately after the address is printed. A shell that is already
+    // running reads the address and sends the signal, because spawning `kill` would take too long.
     let script = r#"read -r address && kill -TERM "$0""#;
     for _ in 0..10 {
         let mut command = smalti(&["node", "-n", "at once", LISTEN[0], LISTEN[1]]);

@@ -289,7 +289,8 @@ fn vector_keys() -> [(&'static str, VerifyingKey); 7] {
 #[test]
 fn each_key_accepts_only_its_own_token_from_pyjwt() {
     let keys = vector_keys();
-    // The last two are signed with the 2048-bit RSA key, but with other algorithms.
+    // No key may accept the tokens `RS384` and `PS256`. They are signed with the 2048-bit RSA key,
+    // but that key is only for RS256.
     let tokens = keys.iter().map(|(name, _)| *name).chain(["RS384", "PS256"]);
     for name in tokens {
         let token = vector(name);

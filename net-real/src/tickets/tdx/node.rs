@@ -20,7 +20,7 @@ const LIFETIME: Duration = Duration::from_secs(24 * 3_600);
 /// collateral may become available.
 const UNVERIFIED_LIFETIME: Duration = Duration::from_secs(3_600);
 
-/// A grace period that accepts a machine regardless of how long it has been out of date.
+/// A grace period so long that an out-of-date machine is always accepted.
 const ANY_AGE: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
 
 /// An extension trait that adds TDX attestation to [`Network`].

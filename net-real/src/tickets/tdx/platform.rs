@@ -106,7 +106,8 @@ impl TrustedServices {
 
 impl Quoter for TrustedServices {
     fn quote(&self, report_data: &[u8; 64]) -> io::Result<Vec<u8>> {
-        // Use a unique directory, so that no other process writes between the write and the read.
+        // Use a unique directory, so that no other process can overwrite the report data before the
+        // quote is read.
         let random: [u8; 32] = random_bytes();
         let random = random
             .iter()

@@ -57,8 +57,8 @@ pub struct Tdx {
 #[must_use]
 pub struct Variant {
     required: BTreeMap<Register, Measurement>,
-    /// The registers that must match this node's own measurements, if reading those measurements
-    /// failed.
+    /// The registers that must match this node's own measurements, but whose own values could not
+    /// be read. No peer can meet such a requirement.
     unknown: BTreeSet<Register>,
 }
 
@@ -129,8 +129,8 @@ impl Tcb {
     /// Also accepts out-of-date machines, until `timeout` after the date of their TCB level
     /// (`tcbDate`).
     ///
-    /// That date indicates how recent the machine's fixes are. It is not the day on which the
-    /// machine became out of date, which is months later. A `timeout` of one year is therefore a
+    /// That date is when the machine's latest fixes were released. The machine becomes out of date
+    /// only months later, so a short `timeout` would already have elapsed by then. One year is a
     /// reasonable starting point.
     pub const fn or_out_of_date_for(mut self, timeout: Duration) -> Self {
         self.out_of_date_for = Some(timeout);
@@ -283,7 +283,7 @@ impl Tdx {
     /// upgrade of the image.
     ///
     /// For registers that the variant does not specify, the validator's own requirements apply. If
-    /// the validator has none, a trust domain must match one of the variants.
+    /// the validator has no requirements of its own, a trust domain must match one of the variants.
     ///
     /// # Examples
     /// ```

@@ -134,7 +134,7 @@ fn real_quotes_verify_against_the_intel_root() {
         let verified = tdx.verify(&evidence, WallTime::from_micros(at * 1_000_000));
         verified.map(drop).map_err(|error| error.to_string())
     };
-    // The times are one day after the collateral was issued.
+    // The timestamp for each quote is one day after its collateral was issued.
     assert_eq!(verify("tdx_quote", 1_750_414_563), Ok(()));
     assert_eq!(verify("tdx_quote_td15ex", 1_791_504_586), Ok(()));
     let late = verify("tdx_quote", 1_750_414_563 + 90 * 86_400).unwrap_err();
@@ -149,8 +149,8 @@ fn quote_with_a_modified_signed_byte_is_rejected() {
     let tdx = Tdx::on(&machine.platform().unwrap());
     let evidence = ticket(&machine, node(), NOW);
     let quote = machine.quote(&[0; 64]).unwrap();
-    // Flip bits only in the header, report, signature and key. Some bytes of the certificates' text
-    // are insignificant.
+    // Flip bits only in the header, report, signature and key. The certificates are excluded,
+    // because changing some bytes of their text has no effect.
     let begin = evidence
         .windows(48)
         .position(|it| *it == quote[..48])

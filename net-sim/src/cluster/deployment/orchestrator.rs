@@ -13,9 +13,9 @@ use crate::cluster::{Control, HostNames};
 /// Starts, stops and replaces the replicas of a [`Deployment`](super::Deployment).
 ///
 /// [`Control::deployment`] returns the orchestrator. Rolling, surge and blue/green updates wait for
-/// each new replica to become ready. All other operations return when they have started their
-/// replicas, so follow them with [`ready`](Self::ready). The faults of [`Control`], such as
-/// partitions, also apply to replicas.
+/// each new replica to become ready. All other operations return as soon as they have started their
+/// replicas. Call [`ready`](Self::ready) afterwards to wait until the replicas are ready. The
+/// faults of [`Control`], such as partitions, also apply to replicas.
 ///
 /// # Panics
 /// An operation panics, which fails the run, if it names a host outside this deployment or requires
@@ -48,7 +48,7 @@ impl fmt::Debug for Orchestrator {
 /// [progress deadline](super::Deployment::progress_deadline).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotReady {
-    /// The name of each such replica, and the result of its latest readiness probe.
+    /// The name of each replica that was not ready, and the result of its latest readiness probe.
     pub replicas: Vec<(String, String)>,
 }
 
@@ -142,15 +142,18 @@ impl Orchestrator {
     /// ready.
     ///
     /// # Errors
-    /// Returns [`NotReady`] if a new replica does not become ready. Both sets then remain replicas.
+    /// Returns [`NotReady`] if a new replica does not become ready. The old and the new replicas
+    /// then all remain in the deployment.
     pub async fn blue_green_update(&self) -> Result<(), NotReady> {
         self.with_fleet(|fleet| fleet.revision += 1);
         self.replace(&self.current()).await
     }
 
-    /// Starts additional replicas or stops the last ones, all simultaneously.
+    /// Scales the deployment to `count` replicas, by starting additional replicas or stopping the
+    /// last ones. The affected replicas start or stop simultaneously.
     ///
-    /// A stopped replica retains its name and disk, and is the first to return when scaling up.
+    /// A stopped replica retains its name and disk. Scaling up restarts stopped replicas before it
+    /// adds new ones.
     pub async fn scale_to(&self, count: usize) {
         let removed = self.with_fleet(|fleet| {
             let removed = fleet.current.split_off(count.min(fleet.current.len()));
@@ -176,7 +179,8 @@ impl Orchestrator {
         self.evict(self.replicas(), downtime).await;
     }
 
-    /// Kills a replica `crashes` times. It is down for `downtime` and runs for `uptime` in between.
+    /// Kills a replica `crashes` times. After each kill, the replica is down for `downtime`. It
+    /// runs for `uptime` between a restart and the next kill.
     pub async fn crash_loop(
         &self,
         replica: &str,

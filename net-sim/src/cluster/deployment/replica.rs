@@ -20,7 +20,8 @@ use crate::cluster::state::Run;
 use crate::cluster::{AppResult, CurrentRun, PORT, sleep};
 use crate::rng::between;
 
-/// Bootstrap peers that are listed without a node id require a network secret.
+/// The network secret of all deployments. A secret is required because their bootstrap peers are
+/// listed without a node id.
 const NETWORK_SECRET: &str = "the secret of all simulated deployments";
 
 /// The environment of one process of a [`Deployment`]: its name, its revision and its signals.
@@ -144,7 +145,7 @@ pub(super) async fn run(
         never = replica.probe(&network, deployment.settings.probe_period) => match never {},
     }
     run.lock().kill_replica(node);
-    // Never return, because that would drop the node, which would notify its peers. A process that
-    // has exited cannot send notifications.
+    // Never return. Returning would drop the node, and a dropped node notifies its peers. A real
+    // process cannot do that after it has exited.
     std::future::pending().await
 }

@@ -26,7 +26,7 @@ pub(in crate::cluster) struct Fleet {
     pub(super) settings: Arc<Settings>,
     /// The hosts of the current replicas, by ordinal.
     pub(super) current: Vec<NodeIndex>,
-    /// The hosts that scaling down has freed. The last one returns first.
+    /// The hosts that were freed by scaling down. Scaling up reuses them, starting with the last.
     pub(super) freed: Vec<NodeIndex>,
     pub(super) unused: VecDeque<NodeIndex>,
     pub(super) revision: u32,
@@ -44,7 +44,7 @@ pub(in crate::cluster) struct ReplicaState {
     pub(super) process: Process,
 }
 
-/// The state that ends with a process.
+/// The state of one process, which is discarded when the process ends.
 pub(super) struct Process {
     pub(super) is_terminating: bool,
     pub(super) sigterm: Arc<Notify>,

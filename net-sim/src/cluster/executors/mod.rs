@@ -43,7 +43,8 @@ pub(super) struct Executors {
     run: Run,
     progress_probe: Arc<ProgressProbe>,
     uses_turmoil: bool,
-    /// The length of every step with turmoil, which cannot change its tick. The first step sets it.
+    /// The fixed step length that turmoil requires, because it cannot change its tick. The first
+    /// step determines the value.
     tick: Option<Duration>,
     hosts: Vec<(App, Option<Box<dyn Executor>>)>,
 }
@@ -92,8 +93,8 @@ impl Executors {
     /// Runs each host that is not paused for one step, and returns the length of that step.
     ///
     /// `stride` is the longest step that the network's latency permits, and `next_fault` is the
-    /// time until the next fault. The step lasts for the shorter of the two, except with turmoil,
-    /// whose steps all have the same length.
+    /// time until the next fault. The step lasts for the shorter of the two. With turmoil, every
+    /// step has the same length as the first.
     pub(super) fn step(&mut self, stride: Duration, next_fault: Duration) -> Duration {
         let duration = match self.uses_turmoil {
             true => *self.tick.get_or_insert(stride),
@@ -119,7 +120,8 @@ impl Executors {
 
 impl Drop for Executors {
     fn drop(&mut self) {
-        // The destructors of sockets require the socket stacks, which are installed on this thread.
+        // Stop the hosts now, while the socket stacks are still installed on this thread. The
+        // destructors of sockets require those stacks.
         let nodes = (0..).map(NodeIndex).take(self.hosts.len());
         nodes.for_each(|node| self.stop(node));
         self.run.lock().fabric = None;

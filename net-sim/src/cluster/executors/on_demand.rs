@@ -15,8 +15,8 @@ use crate::cluster::timers::Timers;
 use crate::time::SimTime;
 
 pub(super) struct OnDemandExecutor {
-    // This field is dropped first, which cancels all tasks, including those that the application
-    // has spawned.
+    // This field is declared first so that it is dropped first. Dropping it cancels all tasks,
+    // including those that the application has spawned.
     runtime: Runtime,
     application: Application,
     metrics: RuntimeMetrics,

@@ -15,7 +15,8 @@ use crate::cluster::state::Run;
 use crate::time::SimTime;
 
 pub(super) struct TurmoilExecutor {
-    /// Present until the first step, which provides the tick that a `Sim` requires.
+    /// The parameters for starting the host. They are held until the first step, because a `Sim`
+    /// cannot be created before the step length is known.
     boot: Option<BootParams>,
     host: Option<TurmoilHost>,
 }
@@ -77,8 +78,8 @@ impl Executor for TurmoilExecutor {
             host.clock += pause;
         }
         run.lock().stepped_at = Some(host.clock);
-        // Turmoil returns an error only if the main task has panicked. The run fails in that case
-        // because the panic hook has recorded the panic.
+        // The result can be ignored. Turmoil returns an error only if the main task has panicked,
+        // and the panic hook already fails the run in that case.
         let _ = host.sim.step();
         run.lock().stepped_at = None;
         (host.now, host.clock) = (now + tick, host.clock + tick);

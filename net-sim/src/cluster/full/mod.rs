@@ -1,9 +1,10 @@
 //! The production QUIC stack on the simulated network.
 //!
 //! The production endpoint is assembled from simulated parts: a socket that uses the fault layer,
-//! the executor and clock of the host, and seeded cryptography. Ed25519 signatures require no
-//! randomness. The key exchange is reimplemented, because ring takes its randomness from the
-//! operating system. These parts exist only in this crate, so production code cannot use them.
+//! the executor and clock of the host, and seeded cryptography. The key exchange is reimplemented,
+//! because ring takes its randomness from the operating system. Ed25519 signatures are
+//! deterministic and need no replacement. The simulated parts exist only in this crate, so
+//! production code cannot use them.
 
 mod crypto;
 mod quinn_runtime;

@@ -159,8 +159,8 @@ impl AsyncUdpSocket for QuicSocket {
     }
 }
 
-/// A poller that is always ready. The send queue is unbounded, and the network drops excess
-/// packets.
+/// A poller that always reports the socket as writable. Sending never has to wait, because the send
+/// queue is unbounded and the network drops excess packets.
 #[derive(Debug)]
 struct AlwaysWritable;
 

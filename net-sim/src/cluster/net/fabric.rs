@@ -1,8 +1,9 @@
 //! Moves packets between the socket stacks of the hosts, through the fault layer.
 //!
-//! The TCP of `turmoil-net` 0.1 discards segments that arrive out of order and does not acknowledge
-//! duplicates, so a single lost acknowledgement can time a connection out. The fabric therefore
-//! retransmits and orders the segments, and the stacks see a reliable network with varying delay.
+//! Each host has a socket stack from `turmoil-net` 0.1. Its TCP discards segments that arrive out
+//! of order and does not acknowledge duplicates, so a single lost acknowledgement can make a
+//! connection time out. This module, the *fabric*, therefore retransmits and orders the segments
+//! itself. The stacks see a reliable network with varying delay.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -52,7 +53,7 @@ struct Flow {
 struct Segment {
     packet: Packet,
     first_sent: SimTime,
-    /// The time of the arrival, or of the next transmission if `arrival` is `None`.
+    /// The time at which the segment arrives or, if `arrival` is `None`, is transmitted next.
     due: SimTime,
     arrival: Option<Arrival>,
     timeout: Duration,
@@ -78,8 +79,9 @@ impl RunState {
         if self.fabric.is_some() {
             return;
         }
-        // A stack measures its retransmission timeout in steps. The stack's own retransmissions are
-        // disabled, so its first timeout fails the connection.
+        // Use the stack's retransmission timeout, which is measured in steps, as the connection
+        // timeout. With retransmissions disabled in the stack, the first timeout fails the
+        // connection.
         let steps = CONNECTION_TIMEOUT.as_nanos() / self.step.as_nanos().max(1);
         let config = KernelConfig::default()
             .recv_buf_cap(RECEIVE_BUFFER)
@@ -109,7 +111,8 @@ impl RunState {
     pub(in crate::cluster) fn discard_connections(&mut self, node: NodeIndex) {
         let Some(fabric) = &self.fabric else { return };
         connections(node).for_each(|(local, peer)| fabric.reset(local, peer));
-        // The stack frees the ports when its packets are collected.
+        // The stack frees the ports of these connections only when its outgoing packets are
+        // collected.
         self.exchange_packets();
     }
 
@@ -160,8 +163,8 @@ impl Fabric {
         let (from, to) = addresses(&packet);
         if segment.flags.syn && segment.flags.ack {
             // Complete the server's side of the handshake immediately, with a synthetic ACK. A
-            // stack never frees a connection that fails during the handshake, so the server could
-            // not bind its port again after a restart.
+            // stack never frees a connection that fails during the handshake. Such a connection
+            // would prevent the server from binding its port again after a restart.
             let flags = TcpFlags {
                 ack: true,
                 ..TcpFlags::default()
@@ -189,7 +192,8 @@ impl Fabric {
                 continue;
             }
             if !state.is_live(sender) || now.since(segment.first_sent) > CONNECTION_TIMEOUT {
-                // The receiver cannot use any data after the gap.
+                // This segment will never arrive, so the receiver cannot use the later segments
+                // either.
                 segments.truncate(index);
                 break;
             }
@@ -209,8 +213,9 @@ impl Fabric {
             }
             segments.pop_front();
             if is_syn {
-                // Let `connect` return first. The stack reports a refused connection if the
-                // server's FIN arrives in the same step as its SYN-ACK.
+                // Deliver the remaining segments in a later step, so that `connect` returns first.
+                // The stack reports a refused connection if the server's FIN arrives in the same
+                // step as its SYN-ACK.
                 break;
             }
         }
@@ -257,7 +262,8 @@ impl Fabric {
     }
 }
 
-/// Returns the local and the peer address of each TCP connection of a host that is not closed.
+/// Returns the local address and the peer address of each TCP connection on `node`, except for
+/// closed connections.
 fn connections(node: NodeIndex) -> impl Iterator<Item = (SocketAddr, SocketAddr)> {
     let sockets = turmoil_net::netstat(first_address_of(node)).entries;
     let tcp = sockets.into_iter().filter(|it| it.proto == Proto::Tcp);
@@ -290,7 +296,8 @@ fn transmit(
     copies.into_iter().flatten()
 }
 
-/// Hashes only the addresses. Payloads often contain the real time, as in HTTP's `Date` header.
+/// Returns the trace digest of a packet, which covers only its addresses. The payload is excluded
+/// because it often contains the real time, as in HTTP's `Date` header.
 fn trace_digest(packet: &Packet) -> u64 {
     let (from, to) = addresses(packet);
     digest(&format!("{from} {to}"))

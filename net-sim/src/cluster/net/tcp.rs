@@ -59,8 +59,9 @@ pub struct TcpStream(BufReader<stack::TcpStream>);
 
 impl TcpStream {
     fn new(stream: stack::TcpStream) -> Self {
-        // `turmoil-net` reopens a closed window only after a single read of half its buffer, and
-        // sends no window probes. Without this buffer, small reads would stall the connection.
+        // Read through a large buffer. `turmoil-net` reopens a closed receive window only if a
+        // single read takes half of its receive buffer, and it sends no window probes. Small
+        // unbuffered reads would therefore stall the connection.
         Self(BufReader::with_capacity(RECEIVE_BUFFER, stream))
     }
 

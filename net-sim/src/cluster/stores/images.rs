@@ -1,9 +1,9 @@
 //! A fast simulated store, which holds in-memory images of the written data instead of files.
 //!
 //! The simulated disk determines failures, latency and the point at which a crash occurs. A crash
-//! retains a prefix of the writes that were not yet durable, and never tears a write. This covers
-//! every outcome that the storage contract allows, which is more than the production store
-//! produces.
+//! retains a prefix of the writes that were not yet durable, and never tears a write. This store
+//! can produce every outcome that the storage contract allows, including outcomes that never occur
+//! with the production store.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -105,8 +105,8 @@ pub(super) struct PersistedStore {
 }
 
 impl PersistedStore {
-    /// Returns the contents that a process finds when it opens the store. Changes that no earlier
-    /// process has synced are lost.
+    /// Returns the contents that a process finds when it opens the store. Any changes that earlier
+    /// processes left unsynced are lost.
     fn open(&mut self) -> BTreeMap<GroupId, StoreImage> {
         self.end_syncs(DiskSequence::MAX);
         self.changes.clear();
@@ -135,7 +135,7 @@ impl PersistedStore {
         }
     }
 
-    /// Marks the store as corrupt, which the next node that opens it detects.
+    /// Marks the store as corrupt. The next node that opens the store detects the corruption.
     pub(super) fn corrupt(&mut self) {
         self.is_corrupt = self.owner.is_some();
     }

@@ -31,7 +31,7 @@ fn write(boot: u64) -> Write {
     }
 }
 
-/// A store that is accessed in the same way as by the storage worker of a node.
+/// A wrapper that accesses a store in the same way as the storage worker of a node.
 struct Store {
     runtime: Arc<dyn Backend>,
     storage: Option<Box<dyn Storage>>,

@@ -104,7 +104,8 @@ fn transports_close_idle_connections() {
     const PARTITION: Duration = Duration::from_secs(30);
     on_each(Some(PARTITION), |runtime, connection| async move {
         connection.closed().await;
-        // QUIC restarts the idle timer once more, when it sends the first unanswered keep-alive.
+        // The connection may close up to one keep-alive interval late, because QUIC restarts the
+        // idle timer when it sends the first unanswered keep-alive.
         let expected = IDLE_TIMEOUT - KEEP_ALIVE_INTERVAL..=IDLE_TIMEOUT + KEEP_ALIVE_INTERVAL;
         let after = runtime.now().since(Instant::ZERO + PARTITION);
         assert!(expected.contains(&after), "{after:?}");

@@ -375,7 +375,8 @@ fn crashed_host_sends_nothing_and_its_next_boot_resets_connections() {
                 let endpoint = bind(&*runtime, 1).await;
                 let connection = dial(&*endpoint, 0).await?;
                 assert_eq!(connection.closed().await, ConnectionError::Reset);
-                // The restart happened at 3 s, and b only detects it by sending a packet.
+                // Host "a" restarts at 3 s. This host receives the reset only when it sends a
+                // packet after that.
                 assert!(runtime.now() > Instant::from_nanos(3_000_000_000));
                 Ok(())
             })
@@ -602,8 +603,9 @@ fn run_twice_detects_nondeterminism() {
     else {
         panic!("{cause}");
     };
-    // Each run sleeps 10 ms longer than the previous one. The third run (20 ms) and the fourth (30
-    // ms) locate the difference, so it is reported at 20 ms.
+    // The first run does not sleep, and each later run sleeps 10 ms longer. The first two runs
+    // reveal that there is a difference, and two more runs locate it. Those sleep for 20 ms and 30
+    // ms, so the difference is reported at 20 ms.
     assert_eq!(divergence.host.as_deref(), Some("a"));
     assert_eq!(divergence.time, Duration::from_millis(20).into());
     let text = cause.to_string();

@@ -86,8 +86,8 @@ impl Endpoint for SimEndpoint {
         })
     }
 
-    /// Returns `None` if no host is behind a NAT, so that nodes do not search for relays
-    /// unnecessarily.
+    /// Returns the handle for managing relayed paths. Returns `None` if no host is behind a NAT, so
+    /// that nodes do not search for relays unnecessarily.
     fn relay_paths(&self) -> Option<Arc<dyn RelayPaths>> {
         let has_routers = !self.0.run.lock().routers.is_empty();
         has_routers.then(|| Arc::new(SimRelayPaths(self.0.clone())) as _)

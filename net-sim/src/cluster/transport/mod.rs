@@ -1,5 +1,4 @@
-//! The simulated transport, which runs one driver task for the `link` state machine of each
-//! endpoint.
+//! The simulated transport. Each endpoint has a `link` state machine and a task that drives it.
 
 mod connection;
 mod endpoint;

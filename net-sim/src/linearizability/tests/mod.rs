@@ -308,7 +308,8 @@ fn assert_linearizable_panics_on_violation() {
 
 #[test]
 fn check_that_exceeds_budget_is_undecided() {
-    // Finding the unknown additions that produce the sum is a subset-sum problem.
+    // The checker must find a subset of the unknown additions that produces the observed sum, which
+    // is an instance of the subset-sum problem.
     let mut history = History::new();
     for client in 0..40 {
         let id = history.call(

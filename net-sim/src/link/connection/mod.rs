@@ -71,8 +71,8 @@ struct Stream {
 
 /// The delayed acknowledgement state.
 ///
-/// Two packets are acknowledged immediately. A single packet is acknowledged with the next outgoing
-/// packet, or after [`ACK_DELAY_MAX`] (RFC 9000, section 13.2).
+/// An acknowledgement is sent immediately once two packets await one. A single packet is
+/// acknowledged with the next outgoing packet, or after [`ACK_DELAY_MAX`] (RFC 9000, section 13.2).
 #[derive(Debug, Default)]
 struct PendingAcks {
     /// The arrival time of the oldest packet that awaits an acknowledgement.
@@ -117,7 +117,8 @@ pub(in crate::link) struct Connection {
     pub(in crate::link) closed: Option<ConnectionError>,
     pub(in crate::link) events: VecDeque<ConnectionEvent>,
     streams: BTreeMap<u64, Stream>,
-    /// The streams that had arrived completely when the connection closed and can still be read.
+    /// The streams that can still be read after the connection has closed, because all their data
+    /// had already arrived.
     unread: BTreeMap<u64, RecvHalf>,
     next_stream: u64,
     peer_max_streams: u64,

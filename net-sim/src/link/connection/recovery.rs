@@ -169,8 +169,9 @@ impl Connection {
         });
     }
 
-    /// Returns the age at which a packet is declared lost once a later packet is acknowledged. This
-    /// is the threshold of section 6.1.2, extended to allow for RTT variation.
+    /// Returns the time threshold for loss detection. A packet is declared lost if it is this old
+    /// and a later packet has been acknowledged. This is the threshold of section 6.1.2, extended
+    /// to allow for RTT variation.
     fn loss_delay(&self) -> Duration {
         let (smoothed, variation) = self.rtt.unwrap_or((RTT_INITIAL, RTT_INITIAL / 2));
         (smoothed / 8 * 9).max(smoothed + variation * 4)

@@ -141,7 +141,8 @@ impl Endpoint {
         let secret = secret((self.peer_id, dial.nonce), (peer, nonce), &dial.protocol);
         let mut connection =
             Connection::new(Side::Dialer, peer, dial.protocol, remote, secret, now);
-        // After a retransmission, the RTT sample would be ambiguous.
+        // Take an RTT sample only if the dial was sent once. After a retransmission, it is unknown
+        // which attempt the reply belongs to.
         if dial.backoff == DIAL_RETRY_INITIAL {
             connection.set_first_rtt(now.since(dial.started_at));
         }

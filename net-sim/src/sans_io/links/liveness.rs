@@ -74,8 +74,9 @@ impl<P> Links<P> {
             return;
         }
         let round_trip = context.faults.latency(to, from) + context.faults.latency(from, to);
-        // The reset comes from a running node. Set `leaves` to zero, so that the reset is not
-        // discarded because of an earlier crash of that node.
+        // A notice is discarded if its sender crashed before the time `leaves`. This reset comes
+        // from a running node, so set `leaves` to zero to prevent an earlier crash from discarding
+        // it.
         let (at, leaves) = (context.now() + round_trip, SimTime::ZERO);
         let close_notice = LinkEvent::Gone {
             link: id,

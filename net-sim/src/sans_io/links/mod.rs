@@ -524,8 +524,8 @@ impl<P> Links<P> {
     fn remove_if_closed(&mut self, id: LinkId) {
         let closed = |link: &mut Link<P>| {
             let [dialer, acceptor] = &link.ends;
-            // An acceptor that has not seen the link yet may still receive the dial, unless nothing
-            // is in flight to it.
+            // If the acceptor has not seen the link yet, retain the link while anything is in
+            // flight to the acceptor, because the dial may still arrive.
             dialer.state.is_closed()
                 && (acceptor.state.is_closed()
                     || acceptor.state == LinkEndState::Waiting && acceptor.in_flight == 0)

@@ -163,7 +163,8 @@ pub(super) struct LinkEnd<P> {
     pub(super) batch: u32,
     /// Whether this end exceeded the queue limit and is about to be closed.
     pub(super) overflowed: bool,
-    /// Whether this end receives no traffic. `silence` counts the changes, to detect stale timers.
+    /// Whether this end is receiving no traffic. `silence` counts the changes of this flag, so that
+    /// stale idle timers can be detected.
     pub(super) silent: bool,
     pub(super) silence: u32,
     /// The time at which the sender crashed. Items that would have been transmitted later are lost.

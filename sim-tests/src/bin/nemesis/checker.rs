@@ -28,7 +28,8 @@ pub(crate) struct CheckReport {
 }
 
 impl CheckReport {
-    /// Creates the result of a schedule that has dedicated checks and has passed them.
+    /// Creates a passing report. Schedules that run their own checks use this instead of the
+    /// history checker.
     pub(crate) fn passed(acknowledged: usize, longest_pause: Duration) -> Self {
         Self {
             operations: acknowledged,

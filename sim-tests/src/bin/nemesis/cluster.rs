@@ -38,7 +38,8 @@ const READ_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between checks for exited processes and for Ctrl-C.
 const TURN: Duration = Duration::from_millis(50);
 
-/// The most events that one turn processes, so that busy clients cannot delay the schedule.
+/// The maximum number of events that one call to `turn` processes, so that busy clients cannot
+/// delay the schedule.
 const EVENTS_PER_TURN: usize = 1_000;
 
 /// A running node.
@@ -74,7 +75,7 @@ pub(crate) struct StartParameters {
     pub(crate) key: u32,
     /// The number of settings that differ from their defaults.
     pub(crate) changed: usize,
-    /// Whether the node runs the other build.
+    /// Whether the node runs the build that was passed with `--other`.
     pub(crate) is_other: bool,
     workload: Workload,
 }
@@ -83,7 +84,7 @@ pub(crate) struct StartParameters {
 pub(crate) struct RunEnv<'a> {
     pub(crate) hosts: Hosts<'a>,
     pub(crate) interrupted: &'a AtomicBool,
-    /// The executable of the other build, if any.
+    /// The executable that was passed with `--other`, if any.
     pub(crate) other: Option<&'a Path>,
     /// The directory for logs and data.
     pub(crate) directory: &'a Path,
@@ -145,7 +146,8 @@ impl<'a> ProcessCluster<'a> {
         let program = other.map_or_else(std::env::current_exe, |it| Ok(it.to_owned()))?;
         let mut command = self.env.hosts.node_command(number, &program);
         command.args(["--node-key", &secret(number, key)]);
-        // Older builds, which the upgrade schedules start, do not have this option.
+        // Pass this option only if it is needed. The upgrade schedules start older builds, which do
+        // not have it.
         if workload != Workload::Map {
             command.args(["--workload", &name(&workload)]);
         }
@@ -436,8 +438,8 @@ impl<'a> ProcessCluster<'a> {
 
     /// Ends the run. All nodes must resume writing and then complete a final read.
     ///
-    /// Clients continue for `aftermath` once all have resumed writing, to reveal delayed effects of
-    /// faults.
+    /// After all clients have resumed writing, they continue for `aftermath`, to reveal delayed
+    /// effects of the faults.
     pub(crate) fn conclude(&mut self, aftermath: Duration) -> Result<(), Failure> {
         self.record(0, Event::Healed);
         if self.all_write()? {
@@ -448,7 +450,8 @@ impl<'a> ProcessCluster<'a> {
         self.wait_until(OUTCOME_TIMEOUT, |it| {
             it.nodes.values().all(|it| it.has_settled)
         })?;
-        // The checker reports the clients that cannot read.
+        // A timeout is not an error here, because the checker reports each client that has no final
+        // read.
         self.all_read().map(drop)
     }
 

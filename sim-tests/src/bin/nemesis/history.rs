@@ -69,9 +69,9 @@ pub(crate) enum Event {
 
 /// An event in a history.
 ///
-/// Entries are ordered by when the parent process learned of them. An event that was reported
-/// before the parent requested a read happened before that read, so the checker does not depend on
-/// clocks.
+/// Entries are in the order in which the parent process learned of them. If an event was reported
+/// before the parent requested a read, the event certainly happened before that read. The checker
+/// therefore does not depend on clocks.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Entry {
     /// The time since the start of the run.

@@ -20,7 +20,7 @@ const PRODUCER: u32 = 2;
 const LATE_CONSUMER: u32 = 3;
 
 /// The maximum number of messages that one producer process sends. The limit ensures that the
-/// history can retain the messages of all processes.
+/// stream's history can retain the messages from all restarts of the producer.
 const MESSAGES_MAX: u64 = 10_000;
 
 /// The number of messages per sync. Nodes report only the last value before each sync. The other
@@ -105,7 +105,8 @@ pub(crate) async fn consume(network: &Network) -> Result<()> {
     Err("the stream ended".into())
 }
 
-/// Returns whether `value` is the next value of the same process, or the first of a later process.
+/// Returns whether `value` may follow `previous`. It must be either the next value from the same
+/// producer process, or the first value from a later one.
 fn may_follow(previous: u64, value: u64) -> bool {
     value == previous + 1 || (value > previous && value.is_multiple_of(VALUES_MAX))
 }

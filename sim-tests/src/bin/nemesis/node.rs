@@ -24,7 +24,8 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum number of pending writes.
 const WRITES_MAX: u32 = 32;
 
-/// The request to stop writing. Each request is one line, and a number requests a strong read.
+/// The request to stop writing. Each request is one line on standard input. A line that contains
+/// only a number requests a strong read.
 pub(crate) const STOP: &str = "stop";
 /// The request to report when the node is safe to stop.
 pub(crate) const MAY_STOP: &str = "may stop";

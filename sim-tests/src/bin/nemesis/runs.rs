@@ -162,8 +162,8 @@ pub(crate) fn name(value: &impl ValueEnum) -> String {
     value.map_or_else(String::new, |it| it.get_name().to_owned())
 }
 
-/// Returns a flag that Ctrl-C and SIGTERM set. These signals end the run but not the process, which
-/// must clean up.
+/// Returns a flag that is set on Ctrl-C or SIGTERM. These signals only end the run, so that the
+/// process can clean up before it exits.
 fn watch_signals() -> Result<Arc<AtomicBool>, Failure> {
     let interrupted = Arc::new(AtomicBool::new(false));
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -13,7 +13,7 @@ use crate::{Failure, kill_all, kill_producer, settings, versions};
 /// How long new faults are injected. The last fault may end later.
 const FAULT_PHASE: Duration = Duration::from_secs(20);
 
-/// How long clients continue after the faults, to reveal group merges and evictions that come late.
+/// How long clients continue after the faults, to reveal delayed group merges and evictions.
 const AFTERMATH: Duration = Duration::from_secs(10);
 
 /// The number of settings that each restart changes.

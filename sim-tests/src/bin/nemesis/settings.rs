@@ -23,7 +23,7 @@ macro_rules! changes {
     };
 }
 
-/// A change to a non-default value for every setting.
+/// One change for each setting, which sets it to a non-default value.
 const ALL: &[SettingChange] = changes! {
     consensus {
         heartbeat_interval = millis(400),

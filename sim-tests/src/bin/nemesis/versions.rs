@@ -17,7 +17,8 @@ use crate::history::{Event, client_of, node_of};
 use crate::node::{Requests, STOP, Workload, emit};
 use crate::{Failure, Result};
 
-/// The request to submit a command that only the new version knows, until [`STOP`] is requested.
+/// The request to repeatedly submit a command that only the new version knows. [`STOP`] ends the
+/// attempts.
 const TRY_NEW_COMMAND: &str = "try new command";
 
 /// The longest time for which the group or the map may acknowledge no writes.
@@ -50,7 +51,8 @@ pub(crate) fn run(cluster: &mut ProcessCluster<'_>) -> Result<CheckReport, Failu
             }
         }
     }
-    // The other nodes may not have learned the version of the last node yet.
+    // Retry for a while, because the other nodes may not yet know that the last node has been
+    // upgraded.
     let deadline = Instant::now() + PAUSE_MAX;
     while let Some(error) = monitor.try_new_command(cluster)? {
         if Instant::now() > deadline {
@@ -66,7 +68,7 @@ pub(crate) fn run(cluster: &mut ProcessCluster<'_>) -> Result<CheckReport, Failu
     Ok(CheckReport::passed(writes as usize, monitor.longest_pause))
 }
 
-/// Follows the reports of the nodes.
+/// A monitor that processes the reports of the nodes.
 #[derive(Default)]
 struct Monitor {
     reports: ReportLog,
@@ -113,7 +115,8 @@ impl Monitor {
         self.require(cluster, goal, |reports| reports.is_settled(size, &mark))
     }
 
-    /// Has the upgraded nodes submit a new command. Returns the error if the group rejected it.
+    /// Instructs the upgraded nodes to submit a command that only the new version knows. Returns
+    /// the error if the group rejected the command.
     fn try_new_command(
         &mut self,
         cluster: &mut ProcessCluster<'_>,

@@ -21,7 +21,8 @@ struct PathsOptions {
     /// The relay to use; without this option, the node is a relay
     #[arg(long)]
     relay: Option<BootstrapPeer>,
-    /// Run a private DHT of ten nodes instead of BitTorrent's until killed, and print its addresses
+    /// Run a private DHT of ten nodes until killed, as a substitute for the Mainline DHT, and print
+    /// its addresses
     #[arg(long)]
     directory: bool,
     /// How long to wait for a direct path, in seconds
@@ -58,7 +59,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     println!("connected after {} ms", discovered.elapsed().as_millis());
     let direct = async {
         while !matches!(network.path_to(other), Some(PeerPath::Direct(_))) {
-            // An idle connection does not look for a direct path.
+            // Send a request, because an idle connection does not look for a direct path.
             let _ = timeout(Duration::from_millis(100), network.inspect(other)).await;
             sleep(Duration::from_millis(2)).await;
         }
@@ -67,7 +68,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         Ok(()) => println!("direct after {} ms", discovered.elapsed().as_millis()),
         Err(_) => println!("relayed"),
     }
-    // The other node may still be looking for a direct path.
+    // Stay up briefly, because the other node may still be looking for a direct path.
     sleep(Duration::from_secs(1)).await;
     network.shutdown().await;
     Ok(())

@@ -26,8 +26,8 @@ use super::edges::EdgeChecker;
 const LAST_PACE: Duration = Duration::from_millis(20);
 /// The interval at which a consumer records its subscriptions.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
-/// The range of lifetimes of a producer or consumer. `DOWNTIME` is the range of pauses between
-/// them.
+/// The range of lifetimes of a producer or consumer. `DOWNTIME` is the range of delays until its
+/// replacement is created.
 const LIFETIME: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(20));
 const DOWNTIME: (Duration, Duration) = (Duration::ZERO, Duration::from_secs(3));
 /// The maximum duration of a pause in which a consumer does not read.

@@ -35,10 +35,10 @@ pub(super) const COVERAGE_POINTS: &[&str] = &[
     EDGES,
 ];
 
-/// A consumer with criteria selects one in this many readings.
+/// The number of kinds of readings. A consumer with a filter selects one kind.
 pub(super) const KINDS: u64 = 4;
-/// Identifies a producer instance by the incarnation of its node and the number of producers that
-/// this incarnation created earlier.
+/// The id of a producer instance. It consists of the node's incarnation and the number of producers
+/// that this incarnation created earlier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Life {
     pub(super) node: Incarnation,
@@ -105,10 +105,10 @@ struct ConsumerProgress {
     filtered: BTreeMap<PeerId, FilteredProgress>,
 }
 
-/// The progress of a consumer with criteria for one producer.
+/// The receive progress of a filtering consumer for one producer.
 ///
-/// Loss reports count every reading that was sent while the consumer was not subscribed, whether or
-/// not it matches the criteria. The reported count is therefore an upper bound of the actual loss.
+/// A loss report counts every reading that was sent while the consumer was not subscribed, whether
+/// or not it matches the filter. The reported count is therefore an upper bound of the actual loss.
 #[derive(Clone, Copy, Default)]
 struct FilteredProgress {
     at: Option<(Life, u64)>,
@@ -119,8 +119,8 @@ struct FilteredProgress {
 }
 
 impl FilteredProgress {
-    /// Returns whether all matching readings among the first `next` readings of `life` have been
-    /// received or, if `may_miss` is set, reported as lost.
+    /// Returns whether the consumer has every reading of this `kind` among the first `next`
+    /// readings of `life`. If `may_miss` is set, a reading that was reported as lost also counts.
     fn has_all_of(&self, life: Life, next: u64, kind: u64, may_miss: bool) -> bool {
         let Some((_, due)) = self.at.filter(|(at, _)| *at == life) else {
             return false;
@@ -306,8 +306,8 @@ impl ChaosTracker {
     }
 
     /// Returns whether a consumer has received a reading from the current instance of each of its
-    /// producers. Being subscribed is not enough, because the subscription may belong to a previous
-    /// instance whose end has not reached the consumer yet.
+    /// producers. Being subscribed is not enough. The subscription may belong to a previous
+    /// instance, if the consumer has not yet learned that this instance has ended.
     fn is_up_to_date(
         received: &ConsumerProgress,
         sent: &BTreeMap<PeerId, ProducerProgress>,

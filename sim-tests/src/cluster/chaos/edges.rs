@@ -6,8 +6,8 @@ use std::task::{Context, Poll};
 
 use smalti_core::streams::{Subscribed, When};
 
-/// Watches a condition and its negation, which must complete alternately and only when they are
-/// true.
+/// A checker that waits for a condition and for its negation. The two waits must complete
+/// alternately, and each only when its condition is true.
 pub(super) struct EdgeChecker {
     subscribed: Subscribed,
     unsubscribed: Subscribed,

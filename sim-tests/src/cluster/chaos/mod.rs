@@ -1,6 +1,6 @@
-//! `streams-chaos`: producers and consumers are created and dropped, stall, wait for slots and
-//! switch producers, while all kinds of faults are injected. The last phase runs
-//! [short-lived](short_lived) producers and consumers.
+//! `streams-chaos`: producers and consumers are repeatedly created and dropped while all kinds of
+//! faults are injected. Consumers also stall, wait for a free slot at a producer, and switch
+//! producers. The last phase runs [short-lived](short_lived) producers and consumers.
 
 mod apps;
 mod board;
@@ -123,13 +123,14 @@ impl Scenario for StreamsChaos {
             format!("{config:?}"),
             format!("{setup:?}"),
         ];
-        // QUIC's loss recovery treats reordered packets as lost, which reduces throughput below
-        // what these applications need.
+        // With the full stack, clear the link faults at the end of the fault phase. QUIC treats
+        // reordered packets as lost, which reduces throughput below what these applications need.
         let clears_links = options.full_stack;
         let findings = Findings::default();
         let board = ChaosTracker::new(setup.clone(), findings.clone());
         let short_lived = ShortLived::new(&setup, &streams, findings.clone());
-        // The checker follows the runs of each producer by its node id.
+        // Hosts need stable keys, because the checker identifies a producer by its node id across
+        // restarts.
         let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
             .with_stable_keys()

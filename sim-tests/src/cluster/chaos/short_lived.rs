@@ -31,7 +31,7 @@ use super::{POLL_INTERVAL, StreamsSetup};
 const ROUNDS: u32 = 3;
 /// The number of producers that each producer host creates in a round.
 const PRODUCERS_PER_ROUND: u32 = 3;
-/// How often an unstable consumer host replaces its consumer in a round.
+/// The number of times that a host replaces its consumer in a round, unless the host is stable.
 const REPLACEMENTS: u32 = 3;
 /// The maximum lifetime of a replaced consumer, and the maximum pause between two producers.
 const PAUSE_MAX: Duration = Duration::from_millis(300);
@@ -77,8 +77,9 @@ struct RoundState {
     rng: ChaCha8Rng,
     /// The number of producer hosts that have finished the current round.
     finished: usize,
-    /// The nodes that use a single consumer for the whole current round. A producer sees only the
-    /// nodes of its subscribers, so it cannot distinguish a consumer from its replacement.
+    /// The stable nodes, which use a single consumer for the whole current round. Delivery is
+    /// checked only for these nodes. A producer sees only the nodes of its subscribers, so it
+    /// cannot distinguish a consumer from its replacement.
     stable: BTreeSet<PeerId>,
     /// The number of messages that each stable consumer must receive from each producer.
     expected: BTreeMap<(PeerId, ProducerId), u64>,
@@ -197,7 +198,8 @@ impl ShortLived {
             .streams()
             .producer()
             .with_stream_id(stream(id.round));
-        // Sending must not wait if the only subscriber is replaced between two messages.
+        // Stay online without subscribers. Otherwise, `send` would wait if the only subscriber were
+        // replaced between two messages.
         let builder = builder.online_when(|subscribers| subscribers.minimum_of(0));
         let mut producer = builder.build().map_err(|error| error.to_string())?;
         let events = producer.events();
@@ -226,7 +228,8 @@ impl ShortLived {
     /// Waits until `producer` has drained, and records which consumers must receive its messages.
     async fn expect_messages(&self, mut producer: Ended) -> AppResult {
         while let Some(event) = producer.events.recv().await.transpose()? {
-            // On a very slow link the drain timeout can expire, which the producer reports.
+            // On a very slow link, the drain can time out. The producer then reports the subscriber
+            // as too slow, and that subscriber may miss messages.
             if let ProducerEvent::Unsubscribed { peer, code, .. } = event
                 && code == Some(CloseCode::STREAM_TOO_SLOW)
             {

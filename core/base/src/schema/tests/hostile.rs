@@ -56,7 +56,8 @@ fn chain(len: usize, last: &Shape, body: impl Fn(Shape) -> Body) -> Vec<Body> {
     (1..=len).map(|at| body(next(at))).collect()
 }
 
-/// Returns a cycle of types. The root is an enum of all of them, so that the schema is shallow.
+/// Returns a cycle of types. The root is an enum with a variant for each of them, so that every
+/// type is close to the root and the schema passes the depth limit.
 fn ring(len: usize, link: impl Fn(Shape) -> Shape) -> Vec<Body> {
     let all = (1..=len).map(|at| newtype(Shape::Type(at))).collect();
     let links = (1..=len).map(|at| Body::Struct(link(Shape::Type(at % len + 1))));

@@ -36,7 +36,7 @@ fn choices(len: usize) -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(any::<u8>(), 0..len)
 }
 
-/// The property tests rely on this equivalence.
+/// The property tests rely on dynamic types behaving like derived types.
 #[test]
 fn dynamic_type_behaves_like_a_derived_type() {
     #[derive(Serialize, Deserialize)]

@@ -5,10 +5,11 @@
 //! generates the smallest value that it can. It uses the finishing mode inside types that are
 //! already known, and for recursive occurrences of a type.
 //!
-//! If no value can be generated for a type, the whole pass fails, so the tracer cannot backtrack
-//! within a pass. Instead, a failed pass updates the tracer's state (the next sample at that
-//! position, or the attempt count of that variant), and the next pass makes different choices.
-//! Tracing ends when passes no longer update the state.
+//! Each attempt to generate a value is a *pass*. If any part of the value cannot be generated, the
+//! whole pass fails, so the tracer cannot backtrack within a pass. Instead, a failed pass updates
+//! the tracer's state, by selecting the next sample at the failed position or by counting an
+//! attempt of the failed variant. The next pass then makes different choices. Tracing ends when
+//! passes no longer update the state.
 
 mod deserializer;
 mod error;
@@ -165,8 +166,9 @@ struct Tracer {
     updates: usize,
     nodes: Vec<TracedType>,
     progress: Vec<Vec<BodyProgress>>,
-    /// For each node, the first body for which a value was generated. That value used only nodes
-    /// that already had such a body, so following these bodies always terminates.
+    /// For each node, the first body for which a value was generated. That value contained only
+    /// nodes that already had such a body. Choosing these bodies therefore always produces a finite
+    /// value.
     known_body: Vec<Option<usize>>,
     keys: BTreeMap<TypeKey, usize>,
     /// The index of the sample for each position that does not use its first sample.
@@ -187,7 +189,8 @@ impl Tracer {
         self.unfinished = (0..self.known)
             .filter(|&node| self.progress[node].iter().any(BodyProgress::is_open))
             .collect();
-        // Each round adds a node or is the last, so one round per node is sufficient.
+        // Each round except the last adds a node, so the number of nodes bounds the number of
+        // rounds.
         for _ in 0..self.known {
             let more: Vec<usize> = (0..self.known)
                 .filter(|node| !self.unfinished.contains(node))
@@ -331,7 +334,8 @@ impl Tracer {
         }
     }
 
-    /// Resets all failures, because a value can now be generated for one more type.
+    /// Resets all failure counts. A value can now be generated for one more type, so attempts that
+    /// failed earlier may succeed.
     fn reset_failures(&mut self) {
         self.updates += 1;
         for progress in self.progress.iter_mut().flatten() {

@@ -65,8 +65,8 @@ fn a_cold_peer_waits_for_members(mutant: Option<Mutant>) {
     ));
 }
 
-/// Peer 0 accepts an attempt and is wiped. Peer 1 serves its first sync and then receives the same
-/// attempt, which it must refuse.
+/// Peer 0 accepts an attempt and then loses its state. Peer 1 sends its table for peer 0's first
+/// sync, and only then receives the same attempt. Peer 1 must refuse it.
 fn a_sync_invalidates_versions(mutant: Option<Mutant>) {
     let mut cluster = started(5, 3, mutant);
     cluster.partition(&[3], &[2]);

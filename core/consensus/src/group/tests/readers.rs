@@ -266,7 +266,7 @@ fn reader_is_served_but_its_term_is_ignored() {
         answers(emitted)[..],
         [Message::Chunk { bytes: None, .. }]
     ));
-    // A writer with such a term would depose the leader.
+    // A reader's reply with a higher term must not depose the leader, although a writer's would.
     let reply = Message::AppendReply(AppendReply {
         term: Term(1_000),
         round: 1,

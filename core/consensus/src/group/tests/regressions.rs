@@ -77,7 +77,8 @@ fn follower_that_conflicts_at_the_leaders_first_index_catches_up() {
     let first_retained = |cluster: &Net| cluster.status(next).first_retained;
     let status = cluster.status(leader);
     let (shared, last) = (status.commit, status.last.index);
-    // Compact the new leader's log until it starts within the old leader's conflicting entries.
+    // Compact the new leader's log until its first retained index is one at which the old leader
+    // has a conflicting entry.
     while first_retained(&cluster) <= shared.next() {
         cluster.execute(next, call);
         call += 1;

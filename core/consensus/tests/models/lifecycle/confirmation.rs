@@ -75,7 +75,8 @@ impl Confirmation {
             });
         }
         if is_own && self.attempts_expire {
-            // The attempt of a failed node certainly expires, and that of a slow node may.
+            // The attempt of a failed node always expires eventually. The attempt of a slow node
+            // may expire too.
             let has_ended = node.phase == Phase::Ended;
             steps.add(("expire", i, p), has_ended, |next| {
                 next.peers[p].attempt = None;

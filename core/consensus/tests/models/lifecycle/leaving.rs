@@ -77,7 +77,8 @@ impl Model for Leaving {
                 continue;
             }
             steps.fault(("crash", node), |next| next.running &= !node);
-            // A sole voter has the last copy, and no majority would remain.
+            // This also stops a sole voter from deleting the last copy, because no majority would
+            // remain.
             let retains_majority = is_majority(from.running, from.voters & !node);
             if has_leader && from.leaving == 0 && (retains_majority || !self.checks_majority) {
                 steps.fault(("leave", node), |next| {

@@ -69,8 +69,9 @@ struct Bounds {
     promotions: u8,
     /// Generations that become established.
     establishments: u8,
-    /// Entries that are based on stale information. Such an entry is either a seal whose target has
-    /// since lost its majority or been sealed, or a reopening although the target is reachable.
+    /// Entries that are based on stale information. There are two kinds. A `Sealed` entry is stale
+    /// if its target has since lost its majority or been sealed. A `Reopened` entry is stale if the
+    /// target is in fact reachable.
     stale_entries: u8,
     /// Generations that an operator recovers.
     recoveries: u8,

@@ -79,8 +79,8 @@ impl Log {
         self.points[self.last as usize] = point;
     }
 
-    /// Adds an open position between two sealed ones to the set `used`, if the log was reopened
-    /// between them.
+    /// Adds positions to the set `used` so that separate seals stay distinguishable. If the log was
+    /// reopened between two sealed positions, one open position between them is added.
     fn separate_seals(&self, mut used: u32) -> u32 {
         let mut after_seal = false;
         let mut open = 0;

@@ -268,8 +268,8 @@ impl Merging {
         seals.retain(|&seal| {
             let reopened = |point| log.at(point).sealed.is_none();
             let is_last = !member.reopens && !(seal..=member.accepted).any(reopened);
-            // Voters that left under the seal have not accepted a later reopening. The member knows
-            // the required voters from its own log.
+            // Voters that left under the seal cannot have accepted a later `Reopened`. The member
+            // knows from its own log which voters that entry requires.
             let has_left = |other: &&Member| {
                 let departure = other.departures[id];
                 departure.voted && departure.seal <= seal

@@ -150,8 +150,8 @@ impl Model for WithoutCycle {
         self.0.steps(state, steps);
     }
 
-    /// Detects a cycle in which a recovered generation is sealed with some target, and that target
-    /// is sealed with the recovered generation's parent as its target.
+    /// Detects a cycle of seals. A recovered generation is sealed in favor of a second generation,
+    /// which is sealed in favor of the recovered generation's parent.
     fn broken_by(&self, state: &State) -> Option<&'static str> {
         let target = |id| state.log(id).newest().sealed;
         let mut generations = state.generations();

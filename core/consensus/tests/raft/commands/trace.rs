@@ -75,8 +75,8 @@ impl Hooks<List> for Trace {
             }
             Output::Event(event @ Event::Committed(_)) => (Detail::All, self.names.event(event)),
             Output::Event(event) => {
-                // In a script, the parent of a proved recovery must never continue. Randomized
-                // campaigns are less strict about this.
+                // After a recovery with proof, a script must never see the parent generation make
+                // progress. Randomized campaigns are less strict about this.
                 if let Event::Recovered(recovery) = event
                     && recovery.is_proved
                 {

@@ -172,7 +172,8 @@ enum Nested {
 
 #[test]
 fn deeply_nested_values_are_rejected() {
-    // A deeply nested cell value. Each level takes one byte as a box, or two as a sequence.
+    // A deeply nested cell value. Each level of nesting is encoded in one byte if it is a box, and
+    // in two bytes if it is a sequence.
     for (branch, byte_max) in [(&[1][..], 4 << 20), (&[2, 1], 2 << 20)] {
         let deep = [branch.repeat(byte_max), vec![0]].concat();
         let write = [&[0, 1][..], &deep].concat();
@@ -208,7 +209,7 @@ fn long_sequences_of_zero_sized_items_are_rejected() {
     let mut machine = MachineUnderTest::<Items<()>>::default();
     let outcome = machine.apply(Index(1), &raw::<Items<()>>(1, &endless));
     assert_eq!(outcome, Outcome::Malformed);
-    // The limit also applies to the total of many long sequences.
+    // Many sequences are also rejected if they are too long in total.
     let long = wire::encode(&(8_u8, 1_000_000_u32)).unwrap();
     let many = raw::<Items<()>>(10_000, &long.repeat(10_000));
     assert_eq!(machine.apply(Index(1), &many), Outcome::Malformed);
@@ -246,7 +247,7 @@ fn batch_results_are_limited_to_the_command_size() {
     let (_, lost) = repeat::<Once<String>>(once, OnceOperation::Write(String::new()), 1_000);
     assert_eq!(lost, Outcome::ResultsTooLong);
 
-    // The limit does not apply to a single operation.
+    // The size limit on results does not apply to a batch with a single operation.
     let longest = "x".repeat(9 << 20);
     let write = CellOperation::Write(Some(longest));
     let (machine, cleared) = repeat::<Cell<String>>(write, CellOperation::Write(None), 1);

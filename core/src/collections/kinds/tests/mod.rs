@@ -120,7 +120,7 @@ fn from_items<C: Collection>(
     Ok(C::of(contents.into()))
 }
 
-/// Returns the schemas of a collection that only the types of `C` have written to.
+/// Returns the schemas that a collection has if all its writers use the element types of `C`.
 fn schemas_of<C: Collection>() -> Schemas {
     let mut machine = MachineUnderTest::<C>::default();
     assert_eq!(
@@ -177,7 +177,8 @@ fn reply<R: Serialize>(value: R) -> Reply {
     }
 }
 
-/// A batch and, if a member is restored from a snapshot afterwards, the chunk length.
+/// One step of a test: a batch, and an optional chunk length. If the length is set, a member is
+/// restored after the batch from a snapshot with chunks of that length.
 type Step<M> = (Vec<OperationOf<M>>, Option<usize>);
 
 fn steps<M: Model>(operations: BoxedStrategy<OperationOf<M>>) -> impl Strategy<Value = Vec<Step<M>>>

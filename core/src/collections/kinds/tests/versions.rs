@@ -63,7 +63,8 @@ mod third {
     }
 }
 
-/// A version that requires the note, so it cannot decode most values of the others.
+/// A version in which the field `note` is required, so it cannot decode most values that the other
+/// versions write.
 mod fourth {
     use super::{Deserialize, Serialize};
 
@@ -328,7 +329,8 @@ fn add_once_op<V: Version>(batch: &mut Batch<Once<V>>, rng: &mut ChaCha8Rng) {
     };
 }
 
-/// Applies random writes of two versions on members of four versions, and compares their `counts`.
+/// Applies random writes on four members, each of which runs a different version, and compares
+/// their `counts`. Only two of the versions write.
 fn check<A: Collection, B: Collection, C: Collection, D: Collection, S: PartialEq + Debug>(
     seed: u64,
     (add_a, add_b): (AddOperation<A>, AddOperation<B>),
@@ -369,7 +371,8 @@ fn check<A: Collection, B: Collection, C: Collection, D: Collection, S: PartialE
     let seen = (counts.0)(&members.seen(0));
     assert_eq!(seen, (counts.1)(&members.seen(1)));
     assert_eq!(seen, (counts.2)(&members.seen(2)));
-    // Only the values that are present decide whether the fourth version can continue.
+    // The member with the fourth version can continue if it can decode the values that the
+    // collection contains now. Values that were removed or overwritten do not matter.
     let present = smalti_collections::collection::<D>(&members.all[0].freeze().chunks(64));
     let strict = &mut members.all[3];
     strict.validate();
@@ -520,8 +523,8 @@ fn undecodable_value_stops_only_the_affected_version() {
     let difference = "`Order.kind::Stop`: a variant there, unknown here";
     assert!(message.contains(difference), "{message}");
     assert_eq!(second.conflict(), None);
-    // `first` still shows the previous value. A member of the same version that restores a snapshot
-    // reports the same conflict.
+    // `first` still shows the previous value. A new member with the types of `first` reports the
+    // same conflict after it restores a snapshot.
     let seen: Orders<first::Order> = first.visible().into_collection();
     assert_eq!(seen.get(&1).map(|it| it.count), Some(1));
     let chunks = second.freeze().chunks(64);
