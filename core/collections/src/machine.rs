@@ -215,11 +215,11 @@ impl CollectionMachine {
             found: BTreeSet::new(),
             undecodable: None,
         });
-        self.contents.for_each_item(&mut |item| {
-            // The scan does not encode elements, so it cannot fail.
-            let _ = item.encode(&mut encoder);
+        let mut encode_next = self.contents.item_cursor();
+        // The scan does not encode elements, so it cannot fail.
+        while encode_next(&mut encoder).is_some() {
             encoder.bytes.clear();
-        });
+        }
         match encoder.purpose {
             EncodePurpose::SchemaScan {
                 found, undecodable, ..

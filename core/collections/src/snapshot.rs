@@ -21,6 +21,13 @@ use super::types::{ElementTypes, SchemaConflict};
 /// The maximum number of items in a chunk.
 const ITEMS_MAX: u32 = 65_536;
 
+/// The number of chunks after which the chunk length doubles. This keeps the manifest of a very
+/// large collection within [its limit](smalti_consensus::CHUNKS_MAX).
+const CHUNKS_PER_DOUBLING: usize = 16_384;
+
+/// The maximum number of times that the chunk length doubles, from 64 KiB to 4 MiB.
+const DOUBLINGS_MAX: usize = 6;
+
 /// An immutable snapshot of a collection's contents and schemas.
 #[derive(Clone)]
 pub struct FrozenContents {
@@ -34,42 +41,50 @@ impl FrozenContents {
         C::of(self.contents)
     }
 
-    /// Encodes the snapshot as chunks of about `len` bytes. A chunk exceeds `len` by at most one
-    /// item.
+    /// Encodes the snapshot as chunks of about `len` bytes. The length doubles after every
+    /// 16,384 chunks, and a chunk exceeds it by at most one item.
     ///
     /// An item that is larger than a command gets its own chunk, because members reject chunks that
     /// exceed twice the maximum command size. A queue entry can be that large if two commands have
     /// each written a part of it.
     #[must_use]
     pub fn chunks(&self, len: usize) -> Vec<Bytes> {
+        self.lazy_chunks(len).collect()
+    }
+
+    /// Returns an iterator that encodes the [chunks](Self::chunks) one at a time.
+    pub fn lazy_chunks(&self, len: usize) -> impl Iterator<Item = Bytes> + Send + use<> {
         let schemas = wire::encode(&self.schemas.encoded());
         let schemas = schemas.expect("numbers and byte strings can always be encoded");
-        let mut chunks = vec![Bytes::from(schemas)];
         let ours = self.schemas.ours();
         let mut chunk = Encoder::new(EncodePurpose::Item { ours });
-        let mut count = 0;
-        self.contents.for_each_item(&mut |item| {
-            let before = chunk.bytes.len();
-            // The elements were decoded before, so an encoding failure is a bug in the element
-            // type.
-            let appended = item.encode(&mut chunk);
-            appended.expect("a decoded value must be encodable");
-            if count > 0 && chunk.bytes.len() - before > COMMAND_LEN_MAX {
-                let long = chunk.bytes.split_off(before);
-                chunks.push(finish_chunk(count, &chunk.bytes));
-                (chunk.bytes, count) = (long, 0);
+        let mut encode_next = self.contents.item_cursor();
+        // The number of items in `chunk`, and the number of finished chunks.
+        let (mut count, mut finished) = (0, 0);
+        let items = std::iter::from_fn(move || {
+            let len = len.saturating_mul(1 << DOUBLINGS_MAX.min(finished / CHUNKS_PER_DOUBLING));
+            finished += 1;
+            while count == 0 || (chunk.bytes.len() < len && count < ITEMS_MAX) {
+                let before = chunk.bytes.len();
+                let Some(appended) = encode_next(&mut chunk) else {
+                    break;
+                };
+                // The elements were decoded before, so an encoding failure is a bug in the element
+                // type.
+                appended.expect("a decoded value must be encodable");
+                if count > 0 && chunk.bytes.len() - before > COMMAND_LEN_MAX {
+                    let long = chunk.bytes.split_off(before);
+                    let items = std::mem::replace(&mut chunk.bytes, long);
+                    return Some(finish_chunk(std::mem::replace(&mut count, 1), &items));
+                }
+                count += 1;
             }
-            count += 1;
-            if chunk.bytes.len() >= len || count == ITEMS_MAX {
-                chunks.push(finish_chunk(count, &chunk.bytes));
-                chunk.bytes.clear();
-                count = 0;
-            }
+            let full = (count > 0).then(|| finish_chunk(count, &chunk.bytes));
+            chunk.bytes.clear();
+            count = 0;
+            full
         });
-        if count > 0 {
-            chunks.push(finish_chunk(count, &chunk.bytes));
-        }
-        chunks
+        std::iter::once(Bytes::from(schemas)).chain(items)
     }
 }
 

@@ -255,7 +255,7 @@ fn encode_groups(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -
     });
     let help = "1 for the reason why the group cannot serve on this node. Absent if it can.";
     metrics.gauge("group_unavailable", help, reasons)?;
-    let histograms: [GroupMetric<&HistogramSnapshot>; 3] = [
+    let histograms: [GroupMetric<&HistogramSnapshot>; 4] = [
         (
             "group_command",
             "Latency of this node's commands until they are applied locally.",
@@ -265,6 +265,11 @@ fn encode_groups(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -
             "group_strong_read",
             "Latency of this node's strong reads.",
             |it| &it.strong_reads,
+        ),
+        (
+            "group_apply",
+            "Time to apply each batch of committed entries.",
+            |it| &it.applies,
         ),
         (
             "group_election",

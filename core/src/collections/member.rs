@@ -190,6 +190,12 @@ impl StateMachine for CollectionMember {
         self.is_hidden.set(machine.is_hidden());
     }
 
+    /// Leaves a view, so that reads do not block until the job has finished.
+    fn prepare_for_job(&self) {
+        self.lock()
+            .get_or_insert_with(|| self.shared.snapshot.take(true));
+    }
+
     fn publish(&self, version: Option<Version>) {
         let machine = self.lock().take();
         if self.is_hidden.get() {
@@ -234,6 +240,13 @@ impl Snapshot for CollectionSnapshot {
         match self {
             Self::Taken(frozen) => frozen.chunks(len),
             Self::Received(chunks) => chunks.clone(),
+        }
+    }
+
+    fn lazy_chunks(&self, len: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
+        match self {
+            Self::Taken(frozen) => Some(Box::new(frozen.lazy_chunks(len))),
+            Self::Received(_) => None,
         }
     }
 

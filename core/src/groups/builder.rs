@@ -272,7 +272,7 @@ impl<M: StateMachine> GroupBuilder<M> {
         let variation = self.options.groups.0.tasks.runtime().variation();
         variation.apply_to(&mut self.options.config);
         let machine = ErasedMachine::new(self.machine).skipping(self.skipped);
-        let machine = machine.with_chunk_len(variation.chunk_len);
+        let machine = machine.with_variation(&variation);
         let membership = self.options.join(machine).await?;
         Ok(Group::new(Arc::new(membership)))
     }

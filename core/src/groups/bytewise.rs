@@ -2,7 +2,7 @@
 //! machine type.
 
 use std::any::Any;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -17,7 +17,11 @@ use smalti_consensus::{
 
 use super::commands::{CommandReadError, CommandReader, CommandWriter};
 use super::error::Stopped;
+use super::frozen::{FrozenSnapshot, SnapshotSizes, digest};
 use super::machine::{Snapshot, StateMachine};
+
+/// The approximate chunk size, in bytes, with which the simulator digests states for comparison.
+const DIGEST_CHUNK_LEN: usize = 64 << 10;
 
 /// The encoded result of a command, which must be identical on every member.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +39,7 @@ pub(super) enum CommandReply<T> {
 pub(super) struct PendingDigests(Mutex<Vec<(Index, Digest)>>);
 
 impl PendingDigests {
-    fn record(&self, digest: (Index, Digest)) {
+    pub(super) fn record(&self, digest: (Index, Digest)) {
         let mut all = self.0.lock().ignore_poison();
         if all.last() != Some(&digest) {
             all.push(digest);
@@ -60,8 +64,8 @@ pub(super) trait Bytewise: Any + Send {
         commands: &mut dyn Iterator<Item = &[u8]>,
         answers: &mut OutputsBuilder,
     );
-    fn snapshot(&self, chunk_len: Option<usize>) -> Box<dyn FrozenState + Send>;
-    fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError>;
+    fn snapshot(&self, sizes: SnapshotSizes) -> Box<dyn FrozenState + Send>;
+    fn restore(&mut self, chunks: &[Bytes], sizes: SnapshotSizes) -> Result<(), RestoreError>;
     /// Replaces the state with that of a backup. The command schemas of the log are retained.
     fn restore_backup(&mut self, state: &[Bytes]) -> Result<(), RestoreError>;
     /// Checks that [`restore_backup`](Self::restore_backup) would succeed.
@@ -69,6 +73,7 @@ pub(super) trait Bytewise: Any + Send {
     fn is_canonical(&self) -> bool;
     fn needs_validation(&self) -> bool;
     fn validate(&self);
+    fn prepare_for_job(&self);
     fn publish(&self, version: Option<Version>);
     /// Returns the state digests that have not been collected yet.
     fn digests(&self) -> &PendingDigests;
@@ -82,8 +87,8 @@ pub(super) trait Bytewise: Any + Send {
 pub(super) struct TypedMachine<M> {
     pub(super) machine: M,
     commands: CommandReader,
-    /// The encoded size of the state in the last snapshot that was encoded, in bytes.
-    state_len: Arc<AtomicUsize>,
+    /// Whether the state was large when its size was last known.
+    is_large: Arc<AtomicBool>,
     /// The state digests to compare with other members.
     digests: Arc<PendingDigests>,
     /// The index of the last applied command, or `None` if the state was restored since then.
@@ -98,7 +103,7 @@ impl<M: StateMachine> TypedMachine<M> {
         Self {
             machine,
             commands: CommandReader::new(writer),
-            state_len: Arc::default(),
+            is_large: Arc::default(),
             digests: Arc::default(),
             latest: None,
             unreadable: None,
@@ -172,13 +177,13 @@ impl<M: StateMachine> Bytewise for TypedMachine<M> {
         }
     }
 
-    fn snapshot(&self, chunk_len: Option<usize>) -> Box<dyn FrozenState + Send> {
+    fn snapshot(&self, sizes: SnapshotSizes) -> Box<dyn FrozenState + Send> {
         let is_compared = M::Snapshot::CANONICAL && M::COMMANDS_DESCRIBE_THEMSELVES;
         Box::new(FrozenSnapshot {
             commands: self.commands.chunk(),
-            state: self.machine.snapshot(),
-            len: self.state_len.clone(),
-            chunk_len,
+            state: Arc::new(Mutex::new(self.machine.snapshot())),
+            is_large: self.is_large.clone(),
+            sizes,
             digests: self
                 .latest
                 .filter(|_| is_compared)
@@ -186,13 +191,15 @@ impl<M: StateMachine> Bytewise for TypedMachine<M> {
         })
     }
 
-    fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+    fn restore(&mut self, chunks: &[Bytes], sizes: SnapshotSizes) -> Result<(), RestoreError> {
         let (commands, chunks) = chunks
             .split_first()
             .ok_or_else(|| RestoreError("the snapshot is empty".to_owned()))?;
         let state = M::Snapshot::from_chunks(chunks)?;
         self.commands.restore(commands)?;
         self.machine.restore(state);
+        self.is_large
+            .store(sizes.is_large(chunks), Ordering::Relaxed);
         self.latest = None;
         // Replace the digest queue, so that digests which earlier snapshots compute later are
         // ignored. They describe the replaced state, such as that of a discarded generation.
@@ -223,6 +230,10 @@ impl<M: StateMachine> Bytewise for TypedMachine<M> {
         self.machine.validate();
     }
 
+    fn prepare_for_job(&self) {
+        self.machine.prepare_for_job();
+    }
+
     fn publish(&self, version: Option<Version>) {
         self.machine.publish(version);
     }
@@ -248,62 +259,4 @@ fn push<T: Serialize>(answers: &mut OutputsBuilder, answer: &CommandReply<T>) {
     answers
         .push_with(|buffer| wire::encode_into(answer, buffer))
         .expect("the output of a command must be encodable");
-}
-
-/// A snapshot of an application's state machine, with the command schemas.
-struct FrozenSnapshot<S> {
-    commands: Bytes,
-    state: S,
-    len: Arc<AtomicUsize>,
-    /// See [`Variation::chunk_len`](crate::runtime::Variation::chunk_len).
-    chunk_len: Option<usize>,
-    /// The index of the last applied command, and the destination of the state's digest. `None` if
-    /// other versions of the application may encode the same state differently.
-    digests: Option<(Index, Arc<PendingDigests>)>,
-}
-
-/// The approximate chunk size, in bytes, with which members digest their states for comparison.
-const DIGEST_CHUNK_LEN: usize = 64 << 10;
-
-fn digest(state: &[Bytes]) -> Digest {
-    let parts: Vec<&[u8]> = state.iter().map(|chunk| &**chunk).collect();
-    Digest::of("state of a group", &parts)
-}
-
-/// States of up to this many bytes are test-decoded at each snapshot point. Larger states are
-/// test-decoded only when the snapshot is requested.
-const EAGER_VERIFY_LEN_MAX: usize = 1 << 20;
-
-/// The maximum number of chunks when a simulation shortens the chunk length. A state that would
-/// need more keeps the usual length, because the number of chunks in a snapshot is limited.
-const SHORT_CHUNKS_MAX: usize = 64;
-
-impl<S: Snapshot> FrozenState for FrozenSnapshot<S> {
-    /// Also decodes the chunks, because a snapshot that cannot be restored must not replace the
-    /// log.
-    fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
-        let mut state = self.state.chunks(len);
-        let len = state.iter().map(Bytes::len).sum();
-        self.len.store(len, Ordering::Relaxed);
-        if let Some((after, digests)) = &self.digests {
-            digests.record((*after, digest(&state)));
-        }
-        if let Some(short) = self
-            .chunk_len
-            .filter(|short| len <= short * SHORT_CHUNKS_MAX)
-        {
-            state = self.state.chunks(short);
-        }
-        if let Err(error) = S::from_chunks(&state) {
-            tracing::error!(%error, "failed to decode a new snapshot; the log cannot be compacted");
-            return None;
-        }
-        let mut chunks = vec![self.commands.clone()];
-        chunks.extend(state);
-        Some(chunks)
-    }
-
-    fn is_restorable(&self, len: usize) -> bool {
-        self.len.load(Ordering::Relaxed) > EAGER_VERIFY_LEN_MAX || self.chunks(len).is_some()
-    }
 }

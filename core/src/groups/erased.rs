@@ -12,15 +12,17 @@ use smalti_base::id::{Digest, UniqueId};
 use smalti_base::wire;
 use smalti_consensus as consensus;
 use smalti_consensus::{
-    self, ApplyContext, FrozenState, Index, LeadershipPreference, OutputsBuilder, Position,
-    RestoreError, Version,
+    self, ApplyContext, ChunkStream, FrozenState, Index, LeadershipPreference, OutputsBuilder,
+    Position, RestoreError, Version,
 };
 
 use super::bytewise::{Bytewise, CommandReply, TypedMachine};
 use super::commands::CommandWriter;
 use super::error::Stopped;
+use super::frozen::SnapshotSizes;
 use super::machine::StateMachine;
 use crate::observer::{self, Event};
+use crate::runtime::Variation;
 
 /// The reason why a state machine has stopped, which is set at most once.
 type FailureCell = Arc<OnceLock<Stopped>>;
@@ -31,7 +33,7 @@ pub(super) struct ErasedMachine {
     writer: Arc<CommandWriter>,
     /// The log entries that an operator has told the members to skip.
     skipped: BTreeSet<Position>,
-    chunk_len: Option<usize>,
+    sizes: SnapshotSizes,
     failed: FailureCell,
     /// Whether the state has changed since it was last published.
     changed: Cell<bool>,
@@ -49,7 +51,7 @@ impl ErasedMachine {
             machine: Box::new(TypedMachine::new(machine, writer.clone())),
             writer,
             skipped: BTreeSet::new(),
-            chunk_len: None,
+            sizes: SnapshotSizes::new(&Variation::default()),
             failed: FailureCell::default(),
             changed: Cell::new(false),
             published: Cell::new(None),
@@ -67,9 +69,9 @@ impl ErasedMachine {
         self
     }
 
-    /// Sets the [chunk length](crate::runtime::Variation::chunk_len) of small snapshots.
-    pub(super) const fn with_chunk_len(mut self, len: Option<usize>) -> Self {
-        self.chunk_len = len;
+    /// Applies a simulation's snapshot sizes.
+    pub(super) fn with_variation(mut self, variation: &Variation) -> Self {
+        self.sizes = SnapshotSizes::new(variation);
         self
     }
 
@@ -118,6 +120,11 @@ impl ErasedMachine {
             guard(&self.failed, || self.machine.validate());
             self.check_refusal();
         }
+    }
+
+    /// See [`StateMachine::prepare_for_job`].
+    pub(super) fn prepare_for_job(&self) {
+        guard(&self.failed, || self.machine.prepare_for_job());
     }
 
     /// Marks the state as changed, and records a failure if the state machine refuses the state.
@@ -232,7 +239,7 @@ impl consensus::StateMachine for ErasedMachine {
 
     fn freeze(&self) -> Frozen {
         Frozen {
-            snapshot: guard(&self.failed, || self.machine.snapshot(self.chunk_len)),
+            snapshot: guard(&self.failed, || self.machine.snapshot(self.sizes)),
             failed: self.failed.clone(),
         }
     }
@@ -240,7 +247,7 @@ impl consensus::StateMachine for ErasedMachine {
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
         observer::report(Event::SnapshotRestored);
         let machine = &mut self.machine;
-        let restored = guard(&self.failed, || machine.restore(chunks));
+        let restored = guard(&self.failed, || machine.restore(chunks, self.sizes));
         self.check_refusal();
         match self.failed() {
             Some(reason) => Err(RestoreError(reason.to_string())),
@@ -276,6 +283,10 @@ impl consensus::StateMachine for ErasedMachine {
         self.machine.is_canonical()
     }
 
+    fn small_len_max(&self) -> u64 {
+        self.sizes.small_len_max as u64
+    }
+
     fn take_digests(&self) -> Vec<(Index, Digest)> {
         self.machine.digests().take()
     }
@@ -298,6 +309,19 @@ impl FrozenState for Frozen {
         let snapshot = self.snapshot.as_ref();
         let checked = snapshot.and_then(|it| guard(&self.failed, || it.is_restorable(len)));
         checked.unwrap_or_default()
+    }
+
+    fn large_chunks(&self, len: usize) -> Option<ChunkStream> {
+        let (mut chunks, failed) = (
+            self.snapshot.as_ref()?.large_chunks(len)?,
+            self.failed.clone(),
+        );
+        let next = move || guard(&failed, || chunks.next()).unwrap_or(Some(None));
+        Some(Box::new(std::iter::from_fn(next)))
+    }
+
+    fn is_large(&self) -> bool {
+        self.snapshot.as_ref().is_some_and(|it| it.is_large())
     }
 }
 

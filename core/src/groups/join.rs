@@ -9,7 +9,7 @@ use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{
-    Config, Identity, LocalName, NodeName, Recovered, RestoreError, StorageClass,
+    Config, Identity, LocalName, NodeName, Recovered, RestoreError, StateMachine as _, StorageClass,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -24,7 +24,7 @@ use super::registry::{Groups, JoinedGroup};
 use super::view::GroupStatus;
 use super::worker::{Backups, GroupWorker, GroupWorkerParts, WorkerExit};
 use crate::meters::GroupMeter;
-use crate::runtime::BoxFuture;
+use crate::runtime::{BoxFuture, run_blocking};
 use crate::store::GroupStore;
 use crate::task::Tasks;
 use crate::task::events::BACKLOG;
@@ -248,7 +248,16 @@ impl JoinOptions {
             state = state.skipping(node.skipped.of(group, generation).await);
         }
         let (now, config) = (node.tasks.runtime().now(), self.config.clone());
-        let machine = GroupMachine::new(now, identity, config, recovered, state, self.groups.rng());
+        let (rng, small_len_max) = (self.groups.rng(), state.small_len_max());
+        let snapshot = recovered.as_ref().and_then(|it| it.snapshot.as_ref());
+        let is_large = snapshot.is_some_and(|it| it.len_bytes() > small_len_max);
+        let build = move || GroupMachine::new(now, identity, config, recovered, state, rng);
+        let machine = if is_large {
+            let built = run_blocking(&**node.tasks.runtime(), "group: load the state", build);
+            built.await.ok_or(JoinError::ShuttingDown)?
+        } else {
+            build()
+        };
         let machine = machine
             .map_err(|RestoreError(reason)| JoinError::Restore { group, reason })?
             .with_readiness_check()

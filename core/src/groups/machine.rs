@@ -105,6 +105,9 @@ pub trait StateMachine: Send + 'static {
     fn signature(&self) -> UniqueId;
 
     /// Applies a committed command, and returns its output. This method must be deterministic.
+    ///
+    /// By default, it runs on the group's async task and must not block. If it can be slow, enable
+    /// [`blocking_apply`](smalti_consensus::Config::blocking_apply).
     fn apply(&mut self, command: Self::Command, context: ApplyContext) -> Self::Output;
 
     /// Applies consecutive commands, and passes their outputs to `output` in order.
@@ -166,6 +169,10 @@ pub trait StateMachine: Send + 'static {
     #[doc(hidden)]
     fn validate(&self) {}
 
+    /// Prepares for changes on another thread, which are published only after they are complete.
+    #[doc(hidden)]
+    fn prepare_for_job(&self) {}
+
     /// Returns this member's initial leadership preference. It is read once, when the node joins.
     /// Use [`Group::set_leadership_preference`](super::Group::set_leadership_preference) to change
     /// it later. The default is [`LeadershipPreference::Normal`].
@@ -215,6 +222,17 @@ pub trait Snapshot: Send + Sized + 'static {
     ///
     /// The chunks are decoded once before the log is compacted. If that fails, the log is retained.
     fn chunks(&self, len: usize) -> Vec<Bytes>;
+
+    /// Returns an iterator that encodes the same chunks as [`chunks`](Self::chunks) one at a time.
+    /// The default returns `None`.
+    ///
+    /// Implement this method for a large state. A state of more than 1 MiB is encoded on a blocking
+    /// thread in either case, but with an iterator it is written to disk without a complete encoded
+    /// copy in memory. Its chunks are then not decoded as a check. This call itself must be cheap.
+    fn lazy_chunks(&self, len: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
+        let _ = len;
+        None
+    }
 
     /// Decodes a state from its chunks.
     ///

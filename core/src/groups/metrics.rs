@@ -24,6 +24,8 @@ pub struct GroupMetrics {
     pub commands: HistogramSnapshot,
     /// The latency of this node's strong reads.
     pub strong_reads: HistogramSnapshot,
+    /// The time that this node has taken to apply each batch of committed entries.
+    pub applies: HistogramSnapshot,
     /// The duration of each period in which this node knew no leader.
     pub elections: HistogramSnapshot,
 }

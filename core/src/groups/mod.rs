@@ -74,6 +74,7 @@ mod creation;
 mod erased;
 mod error;
 mod event;
+mod frozen;
 mod generation_changes;
 mod handle;
 mod health;

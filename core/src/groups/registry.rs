@@ -233,6 +233,7 @@ impl Groups {
                 unavailable: Unavailable::of(&status, stall.filter(|_| joined.is_durable)),
                 status,
                 commands: joined.meter.commands.read(),
+                applies: joined.meter.applies.read(),
                 strong_reads: joined.meter.strong_reads.read(),
                 elections: joined.meter.elections.read(),
             }

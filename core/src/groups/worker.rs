@@ -1,6 +1,7 @@
 //! The task that runs a group's consensus state machine on a node.
 
 mod backups;
+mod jobs;
 mod observed;
 mod validation;
 
@@ -23,6 +24,7 @@ use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::backups::Backups;
+use self::jobs::Jobs;
 use super::announcement::Announcement;
 use super::backup::Backup;
 use super::calls::{Outcomes, PendingCalls};
@@ -97,6 +99,7 @@ pub(super) struct WorkerExit {
 pub(super) struct GroupWorker {
     parts: GroupWorkerParts,
     calls: PendingCalls,
+    jobs: Jobs,
     /// The pending strong reads, each with its start time.
     reads: BTreeMap<ReadId, (Instant, Query)>,
     next_read_id: u64,
@@ -132,6 +135,7 @@ impl GroupWorker {
     pub(super) fn new(parts: GroupWorkerParts) -> Self {
         Self {
             calls: PendingCalls::new(parts.command_timeout, parts.budget.clone()),
+            jobs: Jobs::default(),
             reads: BTreeMap::new(),
             next_read_id: 0,
             weak_reads: Vec::new(),
@@ -164,10 +168,15 @@ impl GroupWorker {
         loop {
             self.end_turn();
             if let Some(reason) = self.stopped.clone() {
-                return self.end(reason);
+                let exit = self.end(reason);
+                self.jobs.stop_applying().await;
+                return exit;
             }
+            self.start_jobs();
             let deadline = self.deadline();
             let parts = &mut self.parts;
+            let is_paused = parts.machine.is_paused();
+            let events = parts.events.recv_many(&mut batch, EVENTS_PER_TURN_MAX);
             crate::select! {
                 () = only_if(!is_closing, closing.as_mut()) => {
                     is_closing = true;
@@ -175,7 +184,8 @@ impl GroupWorker {
                 },
                 _ = timer.until(deadline) => self.handle_timeout(),
                 result = parts.backups.finished() => self.backed_up(result),
-                taken = parts.events.recv_many(&mut batch, EVENTS_PER_TURN_MAX) => {
+                job = self.jobs.finished() => self.job_finished(job),
+                taken = only_if(!is_paused, events) => {
                     // The queue has no senders left. The handles and the bonds drop their senders
                     // only after `closing` is cancelled, so the group is already stopping.
                     if taken == 0 {
@@ -355,7 +365,9 @@ impl GroupWorker {
 
     fn query(&mut self, now: Instant, consistency: Consistency, query: Query) {
         match consistency {
-            Consistency::Weak if mutant!(self.config(), QueryWithinTurn) => {
+            Consistency::Weak
+                if mutant!(self.config(), QueryWithinTurn) && self.state().is_some() =>
+            {
                 self.read(query, self.version());
             }
             Consistency::Weak => self.weak_reads.push(query),
@@ -404,18 +416,22 @@ impl GroupWorker {
 
     /// Executes the state machine's outputs, and publishes the status.
     fn end_turn(&mut self) {
+        let (started, applied) = (self.now(), self.parts.machine.status().applied);
         self.drain_outputs();
-        while self.validate_state() {
+        if self.parts.machine.status().applied > applied {
+            self.record_inline_apply(started);
+        }
+        while self.state().is_some() && self.validate_state() {
             self.drain_outputs();
         }
-        let state = self.parts.machine.state();
-        state.publish(self.version());
-        for query in std::mem::take(&mut self.weak_reads) {
-            self.read(query, self.version());
+        if let Some(state) = self.state() {
+            state.publish(self.version());
+            for query in std::mem::take(&mut self.weak_reads) {
+                self.read(query, self.version());
+            }
         }
-        let state = self.parts.machine.state();
-        if let Some(reason) = state.failed() {
-            self.stopped.get_or_insert_with(|| reason.clone());
+        if let Some(reason) = self.state().and_then(ErasedMachine::failed).cloned() {
+            self.stopped.get_or_insert(reason);
             if !mutant!(self.config(), TornStateReported) {
                 self.outgoing.clear();
                 return;
@@ -424,7 +440,7 @@ impl GroupWorker {
         if let Some(decoders) = self.parts.machine.poll_decoders() {
             self.parts.writer.set_readers(decoders);
         }
-        if observer::is_observed() {
+        if observer::is_observed() && self.state().is_some() {
             self.report_state();
         }
         if !self.outgoing.is_empty() {
@@ -468,9 +484,12 @@ impl GroupWorker {
 
     fn drain_outputs(&mut self) {
         while let Some(output) = self.parts.machine.poll_output() {
+            let Some(state) = self.state() else {
+                self.handle_output(output);
+                continue;
+            };
             // Outputs derived from an inconsistent state must reach neither the disk nor another
             // member.
-            let state = self.parts.machine.state();
             if state.failed().is_some() && !mutant!(self.config(), TornStateReported) {
                 break;
             }
@@ -696,7 +715,8 @@ impl GroupWorker {
             }
         }
         self.calls.end_all();
-        for (_, (_, query)) in std::mem::take(&mut self.reads) {
+        let reads = std::mem::take(&mut self.reads).into_values();
+        for query in reads.map(|it| it.1).chain(self.weak_reads.drain(..)) {
             query(Err(QueryError::Stopped(reason.clone())));
         }
         self.notice(GroupEvent::Stopped(reason));
@@ -730,10 +750,10 @@ impl Drop for GroupWorker {
 }
 
 /// Awaits `future` if `is_enabled` is `true`, and otherwise never completes.
-async fn only_if(is_enabled: bool, future: impl Future<Output = ()>) {
+async fn only_if<T>(is_enabled: bool, future: impl Future<Output = T>) -> T {
     if is_enabled {
-        future.await;
+        future.await
     } else {
-        std::future::pending::<()>().await;
+        std::future::pending().await
     }
 }

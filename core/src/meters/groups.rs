@@ -9,6 +9,7 @@ use super::Histogram;
 pub(crate) struct GroupMeter {
     pub(crate) commands: Histogram,
     pub(crate) strong_reads: Histogram,
+    pub(crate) applies: Histogram,
     pub(crate) elections: Histogram,
 }
 

@@ -20,6 +20,9 @@ pub struct Variation {
     pub fetch_batch_size: Option<u32>,
     /// The length of the chunks of a small snapshot, in bytes.
     pub chunk_len: Option<usize>,
+    /// The size in bytes above which a state is encoded and installed in the background, and is
+    /// served from disk. It also scales the backlog that is applied in the background.
+    pub small_state_len: Option<usize>,
     /// The number of messages in the queue of a stream's producer or consumer.
     pub queue_len: Option<usize>,
     /// The minimum time for which a durable history buffers a message before writing it, unless

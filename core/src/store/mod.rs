@@ -18,8 +18,9 @@ mod write_queue;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use smalti_base::id::GroupId;
-use smalti_consensus::{Recovered, Storage, StorageError, Write, WriteId};
+use smalti_consensus::{Position, Recovered, Storage, StorageError, Write, WriteId};
 use tokio::sync::oneshot;
 
 use self::round::StoreJob;
@@ -39,7 +40,7 @@ pub(crate) type DurabilityCallback = Box<dyn Fn(Result<WriteId, StorageError>) +
 /// - A leader rejects commands while too many entries or bytes are not both committed and durable.
 /// - A follower acknowledges only durable entries, and receives only a few appends beyond them.
 /// - Catch-up pauses while the disk is behind.
-/// - Snapshots are saved one chunk at a time.
+/// - Snapshots are saved at most one mebibyte at a time.
 ///
 /// A queued write is small, because it shares its commands and chunks with the in-memory log.
 #[derive(Clone)]
@@ -136,6 +137,24 @@ impl GroupStore {
             id,
             write,
         }));
+    }
+
+    /// Queues a read of one chunk of the snapshot at `position`, which follows all earlier writes.
+    /// The result is `None` if the store lacks the chunk or has failed.
+    pub(crate) fn read_chunk(
+        &self,
+        position: Position,
+        number: u32,
+    ) -> impl Future<Output = Option<Bytes>> + use<> {
+        let (reply, found) = oneshot::channel();
+        self.request(StoreRequest::Run(StoreJob::ReadChunk {
+            group: self.group,
+            position,
+            number,
+            found: None,
+            reply,
+        }));
+        async { found.await.ok()?.ok()? }
     }
 
     /// Permanently deletes the group's data, and waits until the deletion is durable.

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use smalti_base::id::GroupId;
-use smalti_consensus::{Recovered, Storage, StorageError, Write, WriteId};
+use smalti_consensus::{Position, Recovered, Storage, StorageError, Write, WriteId};
 use tokio::sync::oneshot;
 
 use super::write_queue::WriteQueue;
@@ -19,6 +20,14 @@ pub(super) enum StoreJob {
         group: GroupId,
         found: Box<Option<Recovered>>,
         reply: JobReply<Option<Recovered>>,
+    },
+    /// Reads a chunk of a group's snapshot.
+    ReadChunk {
+        group: GroupId,
+        position: Position,
+        number: u32,
+        found: Option<Bytes>,
+        reply: JobReply<Option<Bytes>>,
     },
     /// Executes a write, which is moved out of the job.
     Write {
@@ -86,6 +95,13 @@ fn execute(storage: &mut dyn Storage, jobs: &mut [StoreJob]) -> Result<(), Stora
     for job in jobs {
         match job {
             StoreJob::Load { group, found, .. } => **found = storage.load(group)?,
+            StoreJob::ReadChunk {
+                group,
+                position,
+                number,
+                found,
+                ..
+            } => *found = storage.read_chunk(group, *position, *number)?,
             StoreJob::Write { group, write, .. } => {
                 storage.write(group, std::mem::take(&mut **write))?;
                 has_changed = true;

@@ -7,9 +7,10 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 
+use bytes::Bytes;
 use smalti_base::id::{Incarnation, NetworkId, SecretKey};
 use smalti_base::time::{Instant, WallTime};
-use smalti_consensus::{HardState, Runs, Term};
+use smalti_consensus::{HardState, Position, Runs, Term};
 
 use super::*;
 use crate::runtime::{
@@ -110,6 +111,16 @@ impl Storage for MockStorage {
     fn load(&mut self, group: &GroupId) -> Result<Option<Recovered>, StorageError> {
         self.record(format!("load {}", name(group)))?;
         Ok((*group == GroupId::from("a")).then(found))
+    }
+
+    fn read_chunk(
+        &mut self,
+        group: &GroupId,
+        position: Position,
+        number: u32,
+    ) -> Result<Option<Bytes>, StorageError> {
+        self.record(format!("read {number} at {position} of {}", name(group)))?;
+        Ok(None)
     }
 
     fn write(&mut self, group: &GroupId, write: Write) -> Result<(), StorageError> {

@@ -290,6 +290,9 @@ impl WriteQueueState {
                 StoreJob::Load { found, reply, .. } => {
                     self.reply_with(reply, result.clone().map(|()| *found));
                 }
+                StoreJob::ReadChunk { found, reply, .. } => {
+                    self.reply_with(reply, result.clone().map(|()| found));
+                }
                 StoreJob::Write { number, id, .. } => drop(durable.insert(number, id)),
                 StoreJob::Forget { reply, .. } => self.reply_with(reply, result.clone()),
             }

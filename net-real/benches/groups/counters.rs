@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use smalti::Bytes;
 use smalti::backend::QuicRuntime;
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
 use smalti_base::time::{Instant as NodeInstant, WallTime};
-use smalti_consensus::{Recovered, Storage, StorageError, Write};
+use smalti_consensus::{Position, Recovered, Storage, StorageError, Write};
 use smalti_core::network::Backend;
 use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, Endpoint, EndpointConfig, Entropy, OpenStore,
@@ -113,6 +114,15 @@ struct CountedStorage {
 impl Storage for CountedStorage {
     fn load(&mut self, group: &GroupId) -> Result<Option<Recovered>, StorageError> {
         self.inner.load(group)
+    }
+
+    fn read_chunk(
+        &mut self,
+        group: &GroupId,
+        position: Position,
+        number: u32,
+    ) -> Result<Option<Bytes>, StorageError> {
+        self.inner.read_chunk(group, position, number)
     }
 
     fn write(&mut self, group: &GroupId, write: Write) -> Result<(), StorageError> {

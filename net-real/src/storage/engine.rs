@@ -11,14 +11,18 @@ use super::backend::RedbBackend;
 use super::file::{CommitMarker, JOURNAL_AT, StoreFile};
 use super::guard::{DatabaseError, disk_error, drop_guarded, guard};
 use super::journal::Journal;
-use super::rows::{COMMITS, RowReader, Step, TableId, Tables};
+use super::rows::{COMMITS, LOG_BYTES, RowReader, Step, TableId, Tables};
 
 /// The maximum size of the database's read and write cache, in bytes.
 const CACHE_BYTES: usize = 32 << 20;
 
+/// The size in bytes below which a database is not worth shrinking.
+const SHRINK_LEN_MIN: u64 = 16 << 20;
+
 const OPENING: &str = "opening the store";
 const READING: &str = "reading the store";
 const SYNCING: &str = "syncing writes";
+const SHRINKING: &str = "shrinking the store";
 const CLOSING: &str = "closing the store";
 
 /// An open database and its journal. The first failure closes the engine, and all later operations
@@ -32,6 +36,8 @@ pub(super) struct Engine {
     /// The steps that are in the journal but not yet in the database.
     pending: Vec<Step>,
     commits: u64,
+    /// The total size of the log's rows in the database, in bytes.
+    log_bytes: u64,
 }
 
 impl Engine {
@@ -48,8 +54,10 @@ impl Engine {
         let backend = backend.map_err(|error| disk_error(&error, OPENING))?;
         let mut engine = Self::with_backend(file, backend)?;
         let description = engine.file.description.clone();
-        engine.commits = engine.view(&[], |tables| {
-            RowReader(&description).get(TableId::Node, tables.get(TableId::Node), COMMITS)
+        (engine.commits, engine.log_bytes) = engine.view(&[], |tables| {
+            let get =
+                |key| RowReader(&description).get(TableId::Node, tables.get(TableId::Node), key);
+            Ok((get(COMMITS)?, get(LOG_BYTES)?))
         })?;
         engine.read_journal()?;
         Ok(engine)
@@ -91,6 +99,7 @@ impl Engine {
             database: Some(database),
             pending: Vec::new(),
             commits: 0,
+            log_bytes: 0,
         })
     }
 
@@ -167,18 +176,38 @@ impl Engine {
 
     /// Applies all pending steps to the database in one transaction with a single fsync. The
     /// journal may be overwritten only after that transaction is durable.
-    fn checkpoint(&mut self) -> Result<(), StorageError> {
+    pub(super) fn checkpoint(&mut self) -> Result<(), StorageError> {
         let mut steps = std::mem::take(&mut self.pending);
         if steps.is_empty() {
             return Ok(());
         }
         steps.push(Step::put(TableId::Node, COMMITS.to_vec(), &self.commits)?);
+        let mut log_bytes = self.log_bytes;
         let (transaction, ()) = self.transact(SYNCING, |tables| {
-            steps.iter().try_for_each(|step| tables.apply(step))
+            for step in &steps {
+                log_bytes = log_bytes.saturating_add_signed(tables.apply(step)?);
+            }
+            let total = Step::put(TableId::Node, LOG_BYTES.to_vec(), &log_bytes);
+            tables
+                .apply(&total.map_err(DatabaseError::Storage)?)
+                .map(drop)
         })?;
         self.guarded(SYNCING, |_| Ok(transaction.commit()?))?;
+        self.log_bytes = log_bytes;
         self.journal.reset();
         Ok(())
+    }
+
+    /// Returns the free space of the database to the file system, if most of the file is free.
+    /// Returns whether it did. This takes time proportional to the data that remains.
+    pub(super) fn shrink(&mut self) -> Result<bool, StorageError> {
+        let len = self.file.file.len();
+        if self.check_disk(len, SHRINKING)? < 3 * self.log_bytes + SHRINK_LEN_MIN {
+            return Ok(false);
+        }
+        self.checkpoint()?;
+        self.guarded(SHRINKING, |database| Ok(database.compact()?))?;
+        Ok(true)
     }
 
     /// Calls `read` on the tables with the pending steps and `steps` applied, without committing
@@ -191,7 +220,7 @@ impl Engine {
         let pending = std::mem::take(&mut self.pending);
         let viewed = self.transact(READING, |tables| {
             let mut steps = pending.iter().chain(steps);
-            steps.try_for_each(|step| tables.apply(step))?;
+            steps.try_for_each(|step| tables.apply(step).map(drop))?;
             read(tables)
         });
         self.pending = pending;
@@ -249,9 +278,9 @@ impl Engine {
     fn guarded<T>(
         &mut self,
         doing: &'static str,
-        call: impl FnOnce(&Database) -> Result<T, DatabaseError>,
+        call: impl FnOnce(&mut Database) -> Result<T, DatabaseError>,
     ) -> Result<T, StorageError> {
-        let Some(database) = &self.database else {
+        let Some(database) = &mut self.database else {
             return Err(StorageError::Closed);
         };
         let first_error = self.backend.first_error();

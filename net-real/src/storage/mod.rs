@@ -1,6 +1,6 @@
 //! Durable storage for a node's groups and its secret key.
 //!
-//! One [`RedbStorage`] serves all groups of a node. It uses a single file on a [`Disk`], which is
+//! One [`RedbStorage`] serves all groups of a node. It uses one main file on a [`Disk`], which is
 //! an [`OsDisk`] in production, so one fsync makes the pending writes of all groups durable. The
 //! file consists of a header page, two pages of commit markers, a journal and a redb database
 //! (`file.rs`):
@@ -26,6 +26,8 @@
 //! - Each row has a checksum over its table, key and value (`rows.rs`), which is verified on every
 //!   read.
 //!
+//! Snapshots of more than 64 KiB are stored in separate files (`snapshots.rs`).
+//!
 //! redb may panic on a file that was modified externally. The panic is caught and reported as
 //! corruption, unless the binary is built with `panic = "abort"`.
 
@@ -38,6 +40,7 @@ mod network_file;
 mod os_disk;
 mod redb_storage;
 mod rows;
+mod snapshots;
 
 use std::sync::Arc;
 

@@ -14,6 +14,9 @@ use super::guard::disk_error;
 /// The name of the lock file. The node that holds the lock owns the directory.
 const LOCK: &str = "lock";
 
+/// The size in bytes above which a removed file is freed in the background.
+const LARGE_FILE_LEN: u64 = 16 << 20;
+
 /// A data directory, locked for exclusive use. The operating system releases the lock when the
 /// process exits, even after a crash.
 #[derive(Debug)]
@@ -110,8 +113,18 @@ impl Disk for OsDisk {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.path(name)?)?;
-        self.sync_directory()
+        let path = self.path(name)?;
+        // Freeing the blocks of a large file takes long, and happens when its last handle is
+        // closed. Another thread closes it, so that the store's writes do not wait.
+        let is_large = |file: &File| file.metadata().is_ok_and(|it| it.len() > LARGE_FILE_LEN);
+        let large = File::open(&path).ok().filter(is_large);
+        fs::remove_file(path)?;
+        self.sync_directory()?;
+        if let Some(file) = large {
+            // If no thread can be started, the file is closed here.
+            let _ = std::thread::Builder::new().spawn(move || drop(file));
+        }
+        Ok(())
     }
 
     fn list(&self) -> io::Result<Vec<String>> {

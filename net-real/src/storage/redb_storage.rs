@@ -8,7 +8,7 @@ use redb::ReadableTable;
 use smalti_base::id::{GroupId, SecretKey};
 use smalti_consensus::raft::LogMetadata;
 use smalti_consensus::{
-    Entry, Index, Manifest, Payload, Recovered, Snapshot, Storage, StorageError, Write,
+    Entry, Index, Payload, Position, Recovered, Snapshot, Storage, StorageError, Write,
 };
 use smalti_core::Bytes;
 use smalti_core::runtime::{Disk, OpenStore};
@@ -16,7 +16,11 @@ use smalti_core::runtime::{Disk, OpenStore};
 use super::engine::Engine;
 use super::file::StoreFile;
 use super::guard::{DatabaseError, disk_error};
-use super::rows::{GroupHead, RowReader, SECRET_KEY, Step, TableId, Tables, chunk_key, log_key};
+use super::rows::{GroupHead, RowReader, SECRET_KEY, Step, TableId, Tables, log_key};
+use super::snapshots::{SnapshotFiles, StagedSnapshot, StoredSnapshot};
+
+/// The size of a snapshot in bytes above which its log may be too long to remove in one checkpoint.
+const LONG_LOG_SNAPSHOT_LEN: u64 = 1 << 20;
 
 /// The durable store for all groups of a node and for the node's secret key.
 ///
@@ -34,6 +38,11 @@ pub struct RedbStorage {
     steps: Vec<Step>,
     /// The groups whose heads the next commit writes.
     changed: BTreeSet<GroupId>,
+    files: SnapshotFiles,
+    /// Whether the next commit compacts a log that may be very long.
+    compacts_long_log: bool,
+    /// Whether data has been deleted, so that the free space of the database may not be reused.
+    may_shrink: bool,
     /// Holds the lock on the data directory while the store is open.
     disk: Arc<dyn Disk>,
 }
@@ -43,6 +52,27 @@ pub struct RedbStorage {
 struct StoredGroup {
     head: GroupHead,
     log_metadata: LogMetadata,
+    /// The snapshot, once it has been loaded or written.
+    snapshot: Option<StoredSnapshot>,
+    staged: Option<StagedSnapshot>,
+}
+
+impl StoredGroup {
+    const fn new(head: GroupHead, log_metadata: LogMetadata) -> Self {
+        Self {
+            head,
+            log_metadata,
+            snapshot: None,
+            staged: None,
+        }
+    }
+
+    /// Discards the saved and the staged snapshot.
+    fn discard_snapshots(&mut self, files: &mut SnapshotFiles) {
+        self.snapshot = None;
+        files.discard(self.head.snapshot_file.take());
+        files.abandon(self.staged.take());
+    }
 }
 
 impl fmt::Debug for RedbStorage {
@@ -63,7 +93,10 @@ impl RedbStorage {
     /// or the result of `fresh` if `configured_key` is `None`. Reopening the store returns the
     /// stored key.
     ///
-    /// The whole file is read and verified. A corrupt file may briefly cause an allocation of up to
+    /// The database is read and verified, but snapshot files are read only by
+    /// [`load`](Storage::load).
+    ///
+    /// A corrupt file may briefly cause an allocation of up to
     /// 4 GiB, because redb trusts the page length in its header before it checks the size of the
     /// file.
     ///
@@ -112,7 +145,11 @@ impl RedbStorage {
                 "it belongs to peer {owner}, but the configured key is that of peer {configured_key}"
             )));
         }
+        let used = found.groups.values().filter_map(|it| it.head.snapshot_file);
+        let mut files = SnapshotFiles::open(Arc::clone(&disk), &used.collect())?;
         engine.finish_recovery(mark)?;
+        files.remove_obsolete()?;
+        engine.shrink()?;
         Ok(Self {
             engine,
             secret_key: found.secret_key,
@@ -120,6 +157,9 @@ impl RedbStorage {
             groups: found.groups,
             steps: Vec::new(),
             changed: BTreeSet::new(),
+            files,
+            compacts_long_log: false,
+            may_shrink: false,
             disk,
         })
     }
@@ -151,34 +191,38 @@ impl RedbStorage {
             // it to empty log metadata returns the appropriate error.
             return LogMetadata::default().apply(write);
         };
-        let StoredGroup { head, log_metadata } =
-            self.groups.entry(*group).or_insert_with(|| StoredGroup {
-                head: GroupHead::new(hard_state),
-                log_metadata: LogMetadata::default(),
-            });
-        let (log, staged) = (log_metadata.log(), log_metadata.staged());
-        log_metadata.apply(write)?;
-        head.hard_state = hard_state;
-        let steps = &mut self.steps;
+        let stored = self.groups.entry(*group).or_insert_with(|| {
+            StoredGroup::new(GroupHead::new(hard_state), LogMetadata::default())
+        });
+        let (log, before) = (stored.log_metadata.log(), known.map(|_| stored.head));
+        stored.log_metadata.apply(write)?;
+        let (steps, files) = (&mut self.steps, &mut self.files);
         if write.reset {
-            steps.extend(remove_log_and_snapshots(group));
+            steps.extend(remove_log_and_snapshot(group));
+            stored.discard_snapshots(files);
+            self.may_shrink = true;
         }
         if let Some(chunk) = &write.staged {
-            if staged != Some(chunk.position) {
-                steps.push(Step::remove_slot(group, !head.slot));
-            }
-            let key = chunk_key(group, !head.slot, chunk.number);
-            let bytes = chunk.bytes.to_vec();
-            steps.push(Step::put_bytes(TableId::Chunks, key, bytes));
+            files.abandon(stored.staged.take_if(|it| it.position != chunk.position));
+            let staged = &mut stored.staged;
+            let staged = staged.get_or_insert_with(|| StagedSnapshot::new(chunk.position));
+            files.stage(staged, chunk.number, &chunk.bytes)?;
         }
         if let Some(manifest) = &write.snapshot {
+            let staged = stored.staged.take_if(|it| it.position == manifest.position);
+            let staged = staged.unwrap_or_else(|| StagedSnapshot::new(manifest.position));
+            let snapshot = SnapshotFiles::complete(staged, manifest)?;
             let key = group.as_bytes().to_vec();
-            steps.push(Step::put(TableId::Manifests, key, manifest)?);
-            steps.push(Step::remove_slot(group, head.slot));
-            head.slot = !head.slot;
-            let count = manifest.chunks.len() as u32;
-            steps.push(Step::remove_chunks_from(group, head.slot, count));
+            steps.push(Step::put(TableId::Manifests, key, &snapshot)?);
+            let previous = stored.snapshot.as_ref();
+            self.may_shrink |= previous.is_some_and(|it| snapshot.len < it.len / 2);
+            stored.discard_snapshots(files);
+            stored.head.snapshot_file = snapshot.file;
+            stored.snapshot = Some(snapshot);
         }
+        let snapshot_len = stored.snapshot.as_ref().map_or(0, |it| it.len);
+        let may_be_long = self.may_shrink || snapshot_len > LONG_LOG_SNAPSHOT_LEN;
+        self.compacts_long_log |= write.compact_through.is_some() && may_be_long;
         if let Some((first, last)) = log {
             if write.drop_log {
                 steps.push(Step::remove_log(group, first, last));
@@ -198,9 +242,13 @@ impl RedbStorage {
             let key = log_key(group, entry.index);
             steps.push(Step::put(TableId::Log, key, entry)?);
         }
-        head.log = log_metadata.log();
-        head.snapshot = log_metadata.snapshot();
-        self.changed.insert(*group);
+        stored.head.hard_state = hard_state;
+        stored.head.log = stored.log_metadata.log();
+        stored.head.snapshot = stored.log_metadata.snapshot();
+        // Staging a chunk does not change the head, and requires no commit.
+        if before != Some(stored.head) {
+            self.changed.insert(*group);
+        }
         Ok(())
     }
 
@@ -223,14 +271,40 @@ impl RedbStorage {
 impl Storage for RedbStorage {
     fn load(&mut self, group: &GroupId) -> Result<Option<Recovered>, StorageError> {
         self.run_or_close(|this| {
-            let Some(StoredGroup { head, .. }) = this.groups.get(group) else {
+            let Some(stored) = this.groups.get_mut(group) else {
                 return Ok(None);
             };
             let description = this.engine.file().description.clone();
-            let found = this.engine.view(&this.steps, |tables| {
-                read_group(tables, RowReader(&description), group, head)
+            let entries;
+            (stored.snapshot, entries) = this.engine.view(&this.steps, |tables| {
+                read_group(tables, RowReader(&description), group, &stored.head)
+            })?;
+            let snapshot = stored.snapshot.as_ref().map(|snapshot| {
+                let chunks = this.files.read(snapshot, 0, usize::MAX)?;
+                let manifest = snapshot.manifest.clone();
+                Ok(Snapshot { manifest, chunks })
             });
-            found.map(Some)
+            Ok(Some(Recovered {
+                hard_state: stored.head.hard_state,
+                snapshot: snapshot.transpose()?,
+                entries,
+            }))
+        })
+    }
+
+    /// The group must have been loaded since the store was opened.
+    fn read_chunk(
+        &mut self,
+        group: &GroupId,
+        position: Position,
+        number: u32,
+    ) -> Result<Option<Bytes>, StorageError> {
+        self.run_or_close(|this| {
+            let snapshot = this.groups.get(group).and_then(|it| it.snapshot.as_ref());
+            match snapshot.filter(|it| it.manifest.position == position) {
+                Some(snapshot) => Ok(this.files.read(snapshot, number as usize, 1)?.pop()),
+                None => Ok(None),
+            }
         })
     }
 
@@ -252,17 +326,29 @@ impl Storage for RedbStorage {
                 }
             }
             let steps = std::mem::take(&mut this.steps);
-            if steps.is_empty() {
-                return Ok(());
+            if !steps.is_empty() {
+                this.engine.commit(steps)?;
             }
-            this.engine.commit(steps)
+            this.files.remove_obsolete()?;
+            let is_compacting = std::mem::take(&mut this.compacts_long_log);
+            if is_compacting {
+                // A long log is compacted in steps. The journal would otherwise merge the steps
+                // into one checkpoint, which would delay all writes.
+                this.engine.checkpoint()?;
+            }
+            if this.may_shrink && this.engine.shrink()? {
+                this.may_shrink = is_compacting;
+            }
+            Ok(())
         })
     }
 
     fn forget(&mut self, group: &GroupId) -> Result<(), StorageError> {
         self.run_or_close(|this| {
-            if this.groups.remove(group).is_some() {
-                this.steps.extend(remove_log_and_snapshots(group));
+            if let Some(mut stored) = this.groups.remove(group) {
+                stored.discard_snapshots(&mut this.files);
+                this.may_shrink = true;
+                this.steps.extend(remove_log_and_snapshot(group));
                 let head = Step::remove(TableId::Groups, group.as_bytes());
                 this.steps.push(head);
             }
@@ -304,12 +390,10 @@ fn create_store(disk: &dyn Disk, secret_key: &SecretKey) -> Result<(), StorageEr
     file.finish(disk)
 }
 
-fn remove_log_and_snapshots(group: &GroupId) -> [Step; 4] {
+fn remove_log_and_snapshot(group: &GroupId) -> [Step; 2] {
     [
         Step::remove_log(group, Index::ZERO, Index(u64::MAX)),
         Step::remove(TableId::Manifests, group.as_bytes()),
-        Step::remove_slot(group, false),
-        Step::remove_slot(group, true),
     ]
 }
 
@@ -338,7 +422,7 @@ impl StoreMetadata {
                 ));
             };
             let log_metadata = LogMetadata::recovered(head.log, head.snapshot);
-            groups.insert(group, StoredGroup { head, log_metadata });
+            groups.insert(group, StoredGroup::new(head, log_metadata));
         }
         Ok(Self {
             secret_key: SecretKey::from_bytes(*secret_key),
@@ -353,43 +437,33 @@ fn read_group(
     store: RowReader<'_>,
     group: &GroupId,
     head: &GroupHead,
-) -> Result<Recovered, DatabaseError> {
+) -> Result<(Option<StoredSnapshot>, Vec<Entry>), DatabaseError> {
     let snapshot = match head.snapshot {
-        Some(index) => Some(read_snapshot(tables, store, group, head.slot, index)?),
+        Some(index) => Some(read_snapshot(tables, store, group, index)?),
         None => None,
     };
     let entries = match head.log {
         Some((first, last)) => read_log(tables, store, group, first, last)?,
         None => Vec::new(),
     };
-    Ok(Recovered {
-        hard_state: head.hard_state,
-        snapshot,
-        entries,
-    })
+    Ok((snapshot, entries))
 }
 
 fn read_snapshot(
     tables: &Tables<'_>,
     store: RowReader<'_>,
     group: &GroupId,
-    slot: bool,
     index: Index,
-) -> Result<Snapshot, DatabaseError> {
+) -> Result<StoredSnapshot, DatabaseError> {
     let key = group.as_bytes();
-    let manifest: Manifest = store.get(TableId::Manifests, tables.get(TableId::Manifests), key)?;
-    if manifest.position.index != index {
-        let found = manifest.position.index;
+    let table = tables.get(TableId::Manifests);
+    let snapshot: StoredSnapshot = store.get(TableId::Manifests, table, key)?;
+    let found = snapshot.manifest.position.index;
+    if found != index {
         let how = format!("it has index {found} instead of {index}");
         return Err(store.damaged(TableId::Manifests, key, how));
     }
-    let mut chunks = Vec::new();
-    for number in 0..manifest.chunks.len() as u32 {
-        let key = chunk_key(group, slot, number);
-        let chunk = store.get_bytes(TableId::Chunks, tables.get(TableId::Chunks), &key)?;
-        chunks.push(Bytes::from(chunk));
-    }
-    Ok(Snapshot { manifest, chunks })
+    Ok(snapshot)
 }
 
 fn read_log(

@@ -16,27 +16,19 @@ type BytesTable<'txn> = Table<'txn, &'static [u8], &'static [u8]>;
 /// A table of the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TableId {
-    /// Node-wide values, which are the commit count and the secret key.
+    /// Node-wide values, such as the commit count and the secret key.
     Node,
     /// The [`GroupHead`] of each group.
     Groups,
     /// Log entries, by group and index.
     Log,
-    /// The manifest of each group's snapshot.
+    /// The snapshot of each group, without the chunks that are in its file.
     Manifests,
-    /// Snapshot chunks, by group, slot and number.
-    Chunks,
 }
 
 impl TableId {
     /// All tables, in the order of their discriminants.
-    pub(super) const ALL: [Self; 5] = [
-        Self::Node,
-        Self::Groups,
-        Self::Log,
-        Self::Manifests,
-        Self::Chunks,
-    ];
+    pub(super) const ALL: [Self; 4] = [Self::Node, Self::Groups, Self::Log, Self::Manifests];
 
     pub(super) const fn definition(self) -> Definition {
         TableDefinition::new(self.name())
@@ -48,7 +40,6 @@ impl TableId {
             Self::Groups => "groups",
             Self::Log => "log",
             Self::Manifests => "manifests",
-            Self::Chunks => "chunks",
         }
     }
 
@@ -65,11 +56,6 @@ impl TableId {
                 let index = rest.first_chunk().copied().map_or(0, u64::from_be_bytes);
                 format!("entry {index} of the log of group {group}")
             }
-            (Self::Chunks, Some(group)) => {
-                let number = rest.get(1..).and_then(|number| number.first_chunk());
-                let number = number.copied().map_or(0, u32::from_be_bytes);
-                format!("chunk {number} of a snapshot of group {group}")
-            }
             (_, None) | (Self::Node, _) => format!("row {key:?} of table {}", self.name()),
         }
     }
@@ -80,26 +66,23 @@ pub(super) const COMMITS: &[u8] = &[0];
 /// The key of the row that holds the secret key.
 pub(super) const SECRET_KEY: &[u8] = &[1];
 
+/// The key of the row that holds the total size of the log's rows.
+pub(super) const LOG_BYTES: &[u8] = &[2];
+
 /// A group's stored state other than its log and its snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GroupHead {
     pub(super) hard_state: HardState,
     /// The indexes of the first and the last log entry.
     pub(super) log: Option<(Index, Index)>,
-    /// The index of the snapshot, whose chunks are in `slot`.
+    /// The index of the snapshot.
     pub(super) snapshot: Option<Index>,
-    /// Which of the two slots holds the chunks of the current snapshot. The chunks of the next
-    /// snapshot are staged in the other slot.
-    pub(super) slot: bool,
+    /// The number of the snapshot's file, if it has one.
+    pub(super) snapshot_file: Option<u64>,
 }
 
 pub(super) fn log_key(group: &GroupId, index: Index) -> Vec<u8> {
     [&group.as_bytes()[..], &index.0.to_be_bytes()].concat()
-}
-
-pub(super) fn chunk_key(group: &GroupId, slot: bool, number: u32) -> Vec<u8> {
-    let slot = [u8::from(slot)];
-    [&group.as_bytes()[..], &slot, &number.to_be_bytes()].concat()
 }
 
 impl GroupHead {
@@ -109,7 +92,7 @@ impl GroupHead {
             hard_state,
             log: None,
             snapshot: None,
-            slot: false,
+            snapshot_file: None,
         }
     }
 }
@@ -151,20 +134,6 @@ impl Step {
         Self::Put { rows, key, value }
     }
 
-    /// Removes all chunks of one slot.
-    pub(super) fn remove_slot(group: &GroupId, slot: bool) -> Self {
-        Self::remove_chunks_from(group, slot, 0)
-    }
-
-    /// Removes the chunks of one slot, starting at `number`.
-    pub(super) fn remove_chunks_from(group: &GroupId, slot: bool, number: u32) -> Self {
-        Self::Remove {
-            rows: TableId::Chunks,
-            first: chunk_key(group, slot, number),
-            last: chunk_key(group, slot, u32::MAX),
-        }
-    }
-
     /// Removes an inclusive range of log entries.
     pub(super) fn remove_log(group: &GroupId, first: Index, last: Index) -> Self {
         Self::Remove {
@@ -185,26 +154,33 @@ impl Step {
 }
 
 /// All tables of the database, open in one transaction.
-pub(super) struct Tables<'txn>([BytesTable<'txn>; 5]);
+pub(super) struct Tables<'txn>([BytesTable<'txn>; 4]);
 
 impl<'txn> Tables<'txn> {
     pub(super) fn open(transaction: &'txn WriteTransaction) -> Result<Self, DatabaseError> {
-        let [node, groups, log, manifests, chunks] =
+        let [node, groups, log, manifests] =
             TableId::ALL.map(|rows| transaction.open_table(rows.definition()));
-        Ok(Self([node?, groups?, log?, manifests?, chunks?]))
+        Ok(Self([node?, groups?, log?, manifests?]))
     }
 
-    pub(super) fn apply(&mut self, step: &Step) -> Result<(), DatabaseError> {
-        match step {
+    /// Applies `step`, and returns by how many bytes it has grown the log.
+    pub(super) fn apply(&mut self, step: &Step) -> Result<i64, DatabaseError> {
+        let (rows, growth) = match step {
             Step::Put { rows, key, value } => {
-                self.0[*rows as usize].insert(&key[..], &value[..])?;
+                let old = self.0[*rows as usize].insert(&key[..], &value[..])?;
+                let old_len = old.map_or(0, |old| old.value().len());
+                (rows, value.len() as i64 - old_len as i64)
             }
             Step::Remove { rows, first, last } => {
-                let range = &first[..]..=&last[..];
-                self.0[*rows as usize].retain_in::<&[u8], _>(range, |_, _| false)?;
+                let (range, mut removed) = (&first[..]..=&last[..], 0);
+                self.0[*rows as usize].retain_in::<&[u8], _>(range, |_, value| {
+                    removed += value.len() as i64;
+                    false
+                })?;
+                (rows, -removed)
             }
-        }
-        Ok(())
+        };
+        Ok(if *rows == TableId::Log { growth } else { 0 })
     }
 
     pub(super) const fn get(&self, rows: TableId) -> &BytesTable<'txn> {

@@ -137,7 +137,12 @@ impl Spawner for SimRuntime {
         let failures = disk.failures();
         let end = work();
         let failures = disk.failures() - failures;
-        let (counts, cost) = (disk.counts(), disk.take_cost());
+        let (counts, mut cost) = (disk.counts(), disk.take_cost());
+        if name.starts_with("group: ") {
+            // These jobs need CPU time, during which the group handles other events.
+            let now = run.lock().sim_time(boot);
+            cost += std::time::Duration::from_micros(digest(&format!("{now:?}")) % 20_000);
+        }
         {
             let mut state = run.lock();
             state.effects.disk_used(boot.node);

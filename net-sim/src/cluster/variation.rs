@@ -24,6 +24,7 @@ pub(super) fn generate(streams: &Streams) -> Variation {
     // within that time.
     let millis = pick([None, Some(50), Some(100), Some(100)]);
     variation.write_delay = millis.map(|millis| Duration::from_millis(millis.into()));
+    variation.small_state_len = pick([None, None, None, Some(32)]).map(|len| len as usize);
     variation
 }
 
@@ -37,6 +38,7 @@ pub(crate) fn describe(variation: &Variation) -> Vec<String> {
         show("log_window", variation.log_window),
         show("fetch_batch_size", variation.fetch_batch_size),
         show("chunk_len", variation.chunk_len),
+        show("small_state_len", variation.small_state_len),
         show("queue_len", variation.queue_len),
         show("write_delay", variation.write_delay),
     ];

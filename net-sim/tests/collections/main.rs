@@ -9,6 +9,7 @@ mod changes;
 mod conditions;
 mod deleting;
 mod kinds;
+mod large_state;
 mod map;
 mod migration;
 mod online;

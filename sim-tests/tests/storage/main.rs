@@ -6,6 +6,7 @@ mod corruption;
 mod crashes;
 mod errors;
 mod script;
+mod snapshot_files;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -167,7 +167,7 @@ impl ChangeGenerator {
             .map(|number| StagedChunk {
                 position,
                 number,
-                bytes: self.bytes(9_000),
+                bytes: self.bytes(200_000),
             })
             .collect();
         let digest = |chunk: &StagedChunk| Digest::of("chunk", &[&chunk.bytes]);

@@ -118,8 +118,8 @@ impl ContentsKind for Cell {
         })
     }
 
-    fn items(&self) -> impl Iterator<Item = impl Encode> {
-        self.value.iter()
+    fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static {
+        self.value.into_iter()
     }
 
     fn restore_item(&mut self, item: AnyValue) -> Result<(), RestoreError> {

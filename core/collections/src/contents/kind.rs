@@ -7,15 +7,15 @@ use smalti_base::schema::ReadError;
 use smalti_consensus::RestoreError;
 
 use super::AnyChange;
-use crate::Reply;
 use crate::caller::CommandCaller;
-use crate::codec::{Decode, Decoder, ElementDecodeError, Encode, unknown_variant};
+use crate::codec::{Decode, Decoder, ElementDecodeError, Encode, Encoder, unknown_variant};
 use crate::command::{Command, OperationFailure, Outcome, RESULTS_LEN_MAX};
 use crate::element::{AnyKey, type_mismatch};
 use crate::fingerprint::Fingerprint;
 use crate::history::ChangeCollector;
 use crate::order::KeyOrderCheck;
 use crate::schemas::{Schemas, ValueSchema};
+use crate::{ElementEncodeError, Reply};
 
 /// The contents of a collection of any kind and any element types.
 ///
@@ -36,10 +36,10 @@ pub trait Contents: Any + Send + Sync {
         changes: &mut ChangeCollector<AnyChange>,
     ) -> Result<Outcome, ReadError>;
 
-    /// Visits all snapshot items, in an order that depends only on the contents.
-    fn for_each_item(&self, visit: &mut dyn FnMut(&dyn Encode));
+    /// Returns a cursor over the current snapshot items, whose order depends only on the contents.
+    fn item_cursor(&self) -> ItemCursor;
 
-    /// Decodes and adds the next [snapshot item](Self::for_each_item).
+    /// Decodes and adds the next [snapshot item](Self::item_cursor).
     ///
     /// # Errors
     /// Fails if the item is malformed, is out of order, or is rejected by the local types.
@@ -48,6 +48,10 @@ pub trait Contents: Any + Send + Sync {
     /// Returns the lowest key of the key type with the given index.
     fn lowest(&self, key_type: u8) -> Option<&AnyKey>;
 }
+
+/// Encodes the next snapshot item on each call, and returns `None` after the last one.
+pub(crate) type ItemCursor =
+    Box<dyn FnMut(&mut Encoder) -> Option<Result<(), ElementEncodeError>> + Send>;
 
 /// The schemas that are needed to apply a command: the collection's, the writer's and the local
 /// one.
@@ -106,8 +110,8 @@ pub(crate) trait ContentsKind: Clone + Send + Sync + 'static {
         changes: &mut ChangeCollector<AnyChange>,
     ) -> Result<Reply, OperationFailure>;
 
-    /// See [`Contents::for_each_item`].
-    fn items(&self) -> impl Iterator<Item = impl Encode>;
+    /// See [`Contents::item_cursor`].
+    fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static;
 
     /// See [`Contents::restore_next`].
     ///
@@ -171,8 +175,9 @@ impl<K: ContentsKind> Contents for K {
         Ok(Outcome::PendingComparison(caller.pending_comparisons))
     }
 
-    fn for_each_item(&self, visit: &mut dyn FnMut(&dyn Encode)) {
-        self.items().for_each(|item| visit(&item));
+    fn item_cursor(&self) -> ItemCursor {
+        let mut items = ContentsKind::into_items(self.clone());
+        Box::new(move |to| Some(items.next()?.encode(to)))
     }
 
     fn restore_next(&mut self, from: &mut Decoder<'_>) -> Result<(), RestoreItemError> {

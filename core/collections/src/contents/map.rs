@@ -246,8 +246,8 @@ impl ContentsKind for Map {
         })
     }
 
-    fn items(&self) -> impl Iterator<Item = impl Encode> {
-        self.entries.iter()
+    fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static {
+        self.entries.into_iter()
     }
 
     fn restore_item(&mut self, (key, value): (AnyKey, AnyValue)) -> Result<(), RestoreError> {

@@ -83,8 +83,8 @@ impl ContentsKind for Once {
         Ok(caller.reply(&written))
     }
 
-    fn items(&self) -> impl Iterator<Item = impl Encode> {
-        self.0.items()
+    fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static {
+        self.0.into_items()
     }
 
     fn restore_item(&mut self, item: AnyValue) -> Result<(), RestoreError> {

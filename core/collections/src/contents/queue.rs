@@ -499,10 +499,11 @@ impl ContentsKind for PriorityQueue {
         })
     }
 
-    fn items(&self) -> impl Iterator<Item = impl Encode> {
+    fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static {
         let capacity = self.capacity.map(QueueItem::Capacity);
-        let entries = self.iter().map(|(priority, key, value)| {
-            QueueItem::Entry(priority.clone(), key.clone(), value.clone())
+        let entries = self.order.into_iter().filter_map(move |(priority, key)| {
+            let (_, value) = self.entries.get(&key)?;
+            Some(QueueItem::Entry(priority, key, value.clone()))
         });
         capacity.into_iter().chain(entries)
     }

@@ -171,8 +171,8 @@ impl ContentsKind for Set {
         })
     }
 
-    fn items(&self) -> impl Iterator<Item = impl Encode> {
-        self.items.iter()
+    fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static {
+        self.items.into_iter()
     }
 
     fn restore_item(&mut self, item: AnyKey) -> Result<(), RestoreError> {

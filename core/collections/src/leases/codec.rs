@@ -139,16 +139,16 @@ impl ContentsKind for LeaseTable {
         Ok(caller.reply(&self.execute(operation, changes)))
     }
 
-    fn items(&self) -> impl Iterator<Item = impl Encode> {
+    fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static {
         let last_token = (self.last_token > 0).then_some(Item::LastToken(self.last_token));
-        let sessions = self.sessions.iter();
+        let sessions = self.sessions.into_iter();
         let sessions =
-            sessions.map(|(id, it)| Item::Session((*id, it.owner, it.ttl_ms, it.sequence)));
-        let claims = self.queues.iter().flat_map(|(key, queue)| {
+            sessions.map(|(id, it)| Item::Session((id, it.owner, it.ttl_ms, it.sequence)));
+        let claims = self.queues.into_iter().flat_map(|(key, queue)| {
             let item = |it: &Claim| {
                 Item::Claim((it.token, it.session, it.id), key.clone(), it.value.clone())
             };
-            queue.iter().map(item)
+            queue.iter().map(item).collect::<Vec<_>>()
         });
         last_token.into_iter().chain(sessions).chain(claims)
     }

@@ -141,7 +141,9 @@ pub struct Config {
     #[doc(hidden)]
     #[serde(skip)]
     pub storage: StorageClass,
-    /// The number of committed entries between snapshots. Default: 16,384.
+    /// The number of committed entries between snapshots. A durable group with more than 1 MiB of
+    /// state saves a snapshot only if its log has also grown by about the size of the previous one.
+    /// Default: 16,384.
     pub snapshot_interval: u64,
     /// The approximate number of committed bytes that triggers a snapshot before
     /// `snapshot_interval` is reached. It also limits the size of the log that is retained below a
@@ -166,6 +168,13 @@ pub struct Config {
     /// immediately regardless of this setting. Default: `None`.
     #[serde(with = "humantime_serde")]
     pub recover_after: Option<Duration>,
+    /// Whether commands are applied on a blocking thread instead of the group's async task.
+    ///
+    /// Enable this if `apply` can take longer than about 100 ms, for example because it performs
+    /// I/O. The member then keeps sending heartbeats and votes, and other tasks keep running. Each
+    /// batch of commands costs two more thread wake-ups, and queries wait for the running batch.
+    /// Default: `false`.
+    pub blocking_apply: bool,
     /// The deliberate bug that is enabled on this member.
     #[cfg(feature = "testing")]
     #[serde(skip)]
@@ -195,6 +204,7 @@ impl Default for Config {
             sessions_max: 4_096,
             session_bytes_max: 1 << 20,
             recover_after: None,
+            blocking_apply: false,
             #[cfg(feature = "testing")]
             mutant: None,
         }
@@ -224,6 +234,7 @@ impl Config {
         with_sessions_max(sessions_max: u32);
         with_session_bytes_max(session_bytes_max: u32);
         with_recover_after(recover_after: Duration);
+        with_blocking_apply(blocking_apply: bool);
     }
 
     /// Sets the storage class. Applications call `with_storage` on the group's builder instead.

@@ -47,11 +47,11 @@ pub use name::{LocalName, NodeName};
 pub use outputs::{Outputs, OutputsBuilder};
 pub use restoring::{RestoreOutcome, RestoreStep};
 pub use rules::{Difference, RULES_RELEASE, Rules, SharedOptions};
-pub use state_machine::{ApplyContext, FrozenState, RestoreError, StateMachine};
+pub use state_machine::{ApplyContext, ChunkStream, FrozenState, RestoreError, StateMachine};
 pub use status::{Identity, Role, Status};
 pub(crate) use store::chunk_digest;
 pub use store::{
-    HardState, Manifest, Recovered, Snapshot, StagedChunk, Storage, StorageError, Write,
+    CHUNKS_MAX, HardState, Manifest, Recovered, Snapshot, StagedChunk, Storage, StorageError, Write,
 };
 pub(crate) use surviving_state::NAMED_MAX;
 pub use surviving_state::{QuorumLoss, SurvivingLog, SurvivingState};

@@ -116,6 +116,13 @@ pub trait StateMachine {
         false
     }
 
+    /// Returns the size in bytes above which a snapshot is *large*. The driver of a state machine
+    /// with large snapshots must run [background jobs](crate::group::StateJob). By default, no
+    /// snapshot is large.
+    fn small_len_max(&self) -> u64 {
+        u64::MAX
+    }
+
     /// Returns the state digests that were computed since the last call, each with the index of the
     /// last command that the state includes. Members compare them to detect divergence. By default,
     /// there are none.
@@ -137,7 +144,23 @@ pub trait FrozenState {
         let _ = len;
         true
     }
+
+    /// Returns an iterator that encodes the same chunks as [`chunks`](Self::chunks), if the state
+    /// is [large](StateMachine::small_len_max). This call must be cheap, because the iterator does
+    /// the work on another thread. The default implementation returns `None`.
+    fn large_chunks(&self, len: usize) -> Option<ChunkStream> {
+        let _ = len;
+        None
+    }
+
+    /// Returns whether [`large_chunks`](Self::large_chunks) returns an iterator.
+    fn is_large(&self) -> bool {
+        false
+    }
 }
+
+/// The chunks of a large state. An item is `None` if the state could not be restored.
+pub type ChunkStream = Box<dyn Iterator<Item = Option<Bytes>> + Send>;
 
 /// The error returned if a snapshot or backup is not a valid state of the state machine. The string
 /// describes the cause.

@@ -36,6 +36,10 @@ pub struct HardState {
     pub seals: Seals,
 }
 
+/// The maximum number of chunks in a snapshot, at which its manifest has a size of 8 MiB. Chunks
+/// grow with the state, so this does not limit the size of a snapshot in practice.
+pub const CHUNKS_MAX: usize = 1 << 18;
+
 /// The metadata of a snapshot, including the digests of its chunks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
@@ -64,6 +68,14 @@ pub struct Snapshot {
     pub manifest: Manifest,
     /// The snapshot's chunks.
     pub chunks: Vec<Bytes>,
+}
+
+impl Snapshot {
+    /// Returns the total size of the chunks in bytes.
+    #[must_use]
+    pub fn len_bytes(&self) -> u64 {
+        self.chunks.iter().map(|chunk| chunk.len() as u64).sum()
+    }
 }
 
 /// A chunk of a snapshot that is being written. It has no effect until a write contains the
@@ -176,6 +188,19 @@ pub trait Storage: Send {
     ///
     /// Fails if the data cannot be read or is corrupt.
     fn load(&mut self, group: &GroupId) -> Result<Option<Recovered>, StorageError>;
+
+    /// Reads one chunk of the snapshot of `group`. Returns `None` if the stored snapshot is not at
+    /// `position` or has no such chunk.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the data cannot be read or is corrupt.
+    fn read_chunk(
+        &mut self,
+        group: &GroupId,
+        position: Position,
+        number: u32,
+    ) -> Result<Option<Bytes>, StorageError>;
 
     /// Records a write, which is durable after the next successful [`sync`](Self::sync).
     ///

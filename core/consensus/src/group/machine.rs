@@ -1,9 +1,11 @@
 //! [`GroupMachine`], which owns the components of a member and routes each input to them.
 
+mod background;
 mod catching_up;
 mod certified_state;
 mod commands;
 mod conflicts;
+mod large_snapshots;
 mod leadership;
 mod lifecycle;
 mod messages;
@@ -21,7 +23,11 @@ use smalti_base::schema::TypeInfo;
 use smalti_base::time::Instant;
 use smalti_base::{Machine, mutant};
 
+use self::background::Background;
+pub use self::background::{FinishedStateJob, StateJob};
 use self::commands::TermBound;
+use self::large_snapshots::LargeSnapshots;
+pub use self::large_snapshots::{ChunkRead, EncodeJob, EncodedPart};
 use self::leadership::TransferRequest;
 use self::switching::GenerationSwitch;
 use super::certificates::Certifier;
@@ -37,7 +43,7 @@ use crate::keys::WriteKey;
 use crate::raft::{CatchUp, Liveness, ReadIndexOrigin, SnapshotCache, SnapshotWriter};
 use crate::replica::{Replica, SessionClient};
 use crate::{
-    Config, Entry, Event, ForceReason, Identity, Index, Input, Merge, Message, Output, Payload,
+    Config, Entry, ForceReason, Identity, Index, Input, Merge, Message, Output, Payload,
     RULES_RELEASE, ReadError, ReadId, Recovered, RestoreError, Role, Run, SessionOwner,
     StateMachine, Status, StopReason, StorageError, Version, WriteId,
 };
@@ -69,6 +75,8 @@ pub struct GroupMachine<S: StateMachine> {
     certifier: Certifier,
     snapshot_cache: SnapshotCache,
     saving: SnapshotWriter,
+    large: LargeSnapshots,
+    background: Background,
     command_type: Option<TypeInfo>,
     schemas: Schemas,
     digests: StateDigests,
@@ -81,6 +89,8 @@ pub struct GroupMachine<S: StateMachine> {
     /// The inputs of the last log compaction: the lowest index to retain, and the change counter of
     /// the snapshot cache.
     compacted: (Index, u64),
+    /// The index at which the log starts once that compaction is complete.
+    retain_from: Index,
     now: Instant,
     /// Whether an input or a timeout was handled since the outputs were last drained.
     is_turn_open: bool,
@@ -138,7 +148,7 @@ impl<S: StateMachine> GroupMachine<S> {
             return Err(RestoreError(difference.to_string()));
         }
         let (storage, forward_timeout) = (config.storage, config.forward_timeout);
-        let mut snapshot_cache = SnapshotCache::new(&config);
+        let snapshot_cache = SnapshotCache::new(&config);
         let group = Group::new(now, identity, config, own, recovered.as_ref(), rng);
         let owner = SessionOwner {
             member: group.raft.me(),
@@ -147,14 +157,13 @@ impl<S: StateMachine> GroupMachine<S> {
         let mut replica = Replica::new(group.config.clone(), owner, state)
             .with_supported_release(supported_release);
         let initial_state = group.raft.generation().map(|_| replica.chunks());
+        let snapshot = recovered.and_then(|it| it.snapshot.map(std::sync::Arc::new));
         let mut saved = Index::ZERO;
-        if let Some(snapshot) = recovered.and_then(|recovered| recovered.snapshot) {
-            let snapshot = std::sync::Arc::new(snapshot);
-            replica.install(&snapshot)?;
+        if let Some(snapshot) = &snapshot {
+            replica.install(snapshot)?;
             saved = snapshot.manifest.position.index;
-            snapshot_cache.put(now, snapshot);
         }
-        Ok(Self {
+        let mut machine = Self {
             client: SessionClient::new(owner, forward_timeout),
             term_bound: TermBound::default(),
             transfer: None,
@@ -163,6 +172,8 @@ impl<S: StateMachine> GroupMachine<S> {
             switch: None,
             certifier: Certifier::default(),
             saving: SnapshotWriter::new(storage, saved),
+            large: LargeSnapshots::default(),
+            background: Background::default(),
             command_type: None,
             schemas: Schemas::new(identity.peer),
             digests: StateDigests::default(),
@@ -174,10 +185,15 @@ impl<S: StateMachine> GroupMachine<S> {
             replica,
             snapshot_cache,
             compacted: (Index::ZERO, 0),
+            retain_from: Index::ZERO,
             now,
             is_turn_open: true,
             checks: Cell::new(0),
-        })
+        };
+        if let Some(snapshot) = &snapshot {
+            machine.offer_restored(now, snapshot);
+        }
+        Ok(machine)
     }
 
     /// Makes this member read-only. The member is an observer that never votes, creates the group
@@ -237,6 +253,10 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     /// Returns the application's state at the [applied index](Status::applied).
+    ///
+    /// # Panics
+    ///
+    /// Panics if the state is [lent](Self::is_state_lent) to a job.
     #[must_use]
     pub const fn state(&self) -> &S {
         self.replica.state()
@@ -314,6 +334,9 @@ impl<S: StateMachine> GroupMachine<S> {
             self.fail_pending();
             return;
         }
+        if self.is_paused() {
+            return;
+        }
         self.group.expire_relayed_paths(now);
         self.handle_left_generation();
         if self.group.is_stopped() {
@@ -328,6 +351,9 @@ impl<S: StateMachine> GroupMachine<S> {
             self.catch_up = None;
         }
         self.advance_catch_up(now);
+        if self.is_paused() {
+            return;
+        }
         loop {
             self.commit_and_apply(now);
             self.request_read_indexes(now);
@@ -391,36 +417,6 @@ impl<S: StateMachine> GroupMachine<S> {
         self.group.accepts_commands()
             && self.replica.applied().index == self.group.raft.commit()
             && self.group.raft.intent().stays()
-    }
-
-    fn apply(&mut self, now: Instant) {
-        let Some(generation) = self.group.raft.generation() else {
-            return;
-        };
-        let before = self.replica.applied().index;
-        let mut next = before.next();
-        while next <= self.group.raft.commit() {
-            let Some(entry) = self.group.raft.log().entry(next) else {
-                debug_assert!(false, "committed entry {next} is missing from the log");
-                break;
-            };
-            if let Some(difference) = self.group.capabilities.difference_from(entry) {
-                self.group.stop(StopReason::Differs(difference));
-                return;
-            }
-            let client = &mut self.client;
-            self.replica.apply(entry, &mut |applied| {
-                client.applied(now, generation, applied);
-            });
-            next = next.next();
-        }
-        self.back_up_restored();
-        let applied = self.replica.applied().index;
-        if applied > before {
-            self.group.event(Event::Committed(applied));
-            self.group.report_voting_change();
-        }
-        self.complete_calls();
     }
 
     fn sync_generation_status(&mut self, now: Instant) {
@@ -529,7 +525,9 @@ impl<S: StateMachine> GroupMachine<S> {
         let applied = self.replica.applied().index;
         // If this generation is sealed, another one may have committed commands that this state
         // lacks.
-        if self.group.generation_status.is_open() || mutant!(self.group.config, ReadWhileSealed) {
+        let is_open =
+            self.group.generation_status.is_open() || mutant!(self.group.config, ReadWhileSealed);
+        if is_open && !self.replica.is_lent() {
             while let Some(reader) = self.reads.poll_ready(applied) {
                 self.complete_read(reader, applied);
             }
@@ -559,6 +557,8 @@ impl<S: StateMachine> GroupMachine<S> {
         self.switch = None;
         self.snapshot_cache = SnapshotCache::new(&self.group.config);
         self.compacted = (Index::ZERO, 0);
+        self.large.reset();
+        self.background.counted = (Index::ZERO, 0);
         self.saving = SnapshotWriter::new(self.group.config.storage, Index::ZERO);
     }
 
@@ -659,6 +659,9 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             }
             return;
         }
+        let Some(input) = self.unless_deferred(input) else {
+            return;
+        };
         if let Input::Message(peer, envelope) = &input
             && self.handle_replica_message(*peer, envelope)
         {
@@ -719,7 +722,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
     fn handle_timeout(&mut self, now: Instant) {
         self.now = now;
         self.is_turn_open = true;
-        if self.group.is_stopped() {
+        if self.group.is_stopped() || self.is_paused() {
             return;
         }
         self.group.raft.record_input(&self.group.ctx, now, false);
@@ -736,7 +739,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
     }
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        if self.group.is_stopped() {
+        if self.group.is_stopped() || self.is_paused() {
             return None;
         }
         let own = [
@@ -744,6 +747,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             (self.reads.poll_timeout(), "reads"),
             (self.transfer.map(|it| it.until), "transfer result"),
             (self.snapshot_cache.poll_timeout(), "snapshot cache"),
+            (self.large.poll_timeout(), "staggered snapshot"),
             (
                 self.catch_up.as_ref().and_then(CatchUp::poll_timeout),
                 "catch-up",

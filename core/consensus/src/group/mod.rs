@@ -52,7 +52,9 @@ mod stopping;
 mod successors;
 
 pub use self::departed::{DepartedMember, DepartedReply};
-pub use self::machine::GroupMachine;
+pub use self::machine::{
+    ChunkRead, EncodeJob, EncodedPart, FinishedStateJob, GroupMachine, StateJob,
+};
 pub use self::schemas::{CommandType, Decoders};
 
 #[cfg(test)]

@@ -163,6 +163,10 @@ impl ObserverRestore {
         Some((genesis, self.verified.take()?))
     }
 
+    pub(super) const fn is_scheduled(&self) -> bool {
+        self.genesis.is_some()
+    }
+
     /// Returns the earliest deadline for a reader's response.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let waits = self.readers.values().filter_map(|answer| match answer {

@@ -277,6 +277,10 @@ impl RecoveryState {
     pub(super) const fn take_decision(&mut self) -> Option<RecoveryDecision> {
         self.decided.take()
     }
+
+    pub(super) const fn has_decided(&self) -> bool {
+        self.decided.is_some()
+    }
 }
 
 impl Group {

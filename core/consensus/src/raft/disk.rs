@@ -217,7 +217,7 @@ impl DiskWriter {
         self.durable_last
     }
 
-    /// Returns the last emitted write. Only a deliberate bug uses this.
+    /// Returns the last emitted write.
     pub(crate) const fn issued(&self) -> WriteId {
         self.issued
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use smalti_base::id::GroupId;
 
 use super::log_metadata::LogMetadata;
-use crate::{Entry, HardState, Index, Recovered, Snapshot, Storage, StorageError, Write};
+use crate::{Entry, HardState, Index, Position, Recovered, Snapshot, Storage, StorageError, Write};
 
 /// The stored state of one group.
 ///
@@ -76,6 +76,14 @@ impl StoreImage {
         })
     }
 
+    /// Returns a chunk of the snapshot, if the snapshot is at `position`.
+    #[must_use]
+    pub fn chunk(&self, position: Position, number: u32) -> Option<Bytes> {
+        let snapshot = self.snapshot.as_ref();
+        let snapshot = snapshot.filter(|it| it.manifest.position == position)?;
+        snapshot.chunks.get(number as usize).cloned()
+    }
+
     /// Discards the staged chunks, as reopening a store does.
     pub fn discard_staged(&mut self) {
         self.staged.clear();
@@ -138,6 +146,16 @@ impl InMemoryStorage {
 impl Storage for InMemoryStorage {
     fn load(&mut self, group: &GroupId) -> Result<Option<Recovered>, StorageError> {
         Ok(self.groups.get(group).and_then(StoreImage::recovered))
+    }
+
+    fn read_chunk(
+        &mut self,
+        group: &GroupId,
+        position: Position,
+        number: u32,
+    ) -> Result<Option<Bytes>, StorageError> {
+        let image = self.groups.get(group);
+        Ok(image.and_then(|image| image.chunk(position, number)))
     }
 
     fn write(&mut self, group: &GroupId, write: Write) -> Result<(), StorageError> {

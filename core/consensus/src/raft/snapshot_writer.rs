@@ -7,7 +7,14 @@ use std::sync::Arc;
 use super::context::Context;
 use super::disk::DiskWriter;
 use super::log::Log;
-use crate::{Config, Index, Snapshot, StagedChunk, StorageClass, WriteId};
+use crate::{Config, Index, Manifest, Snapshot, StagedChunk, StorageClass, WriteId};
+
+/// The maximum number of entries that one write removes from the log. Removing a long log in one
+/// write would delay the writes of all groups.
+const COMPACTION_ENTRIES_MAX: usize = 4_096;
+
+/// The size in bytes at which a write removes no further entries from the log.
+const COMPACTION_BYTES_MAX: usize = 4 << 20;
 
 /// Saves the snapshots of a durable member. An in-memory member saves none.
 #[derive(Debug)]
@@ -24,6 +31,8 @@ pub(crate) struct SnapshotWriter {
     /// The first index of the retained log window, and the snapshot index for which it was
     /// computed.
     window: (Index, Index),
+    /// The write of the last compaction step that was not the final one.
+    compacting: WriteId,
 }
 
 impl SnapshotWriter {
@@ -35,6 +44,7 @@ impl SnapshotWriter {
             completing: VecDeque::new(),
             saved,
             window: (Index::ZERO, Index::ZERO),
+            compacting: WriteId(0),
         }
     }
 
@@ -73,7 +83,7 @@ impl SnapshotWriter {
         }
         let snapshot = Arc::clone(snapshot);
         self.current = None;
-        self.complete(&snapshot, false, ctx);
+        self.complete(&snapshot.manifest, false, ctx);
     }
 
     /// Writes a snapshot that was received from another member. It is written immediately, because
@@ -95,11 +105,11 @@ impl SnapshotWriter {
                 ctx.disk.stage(chunk, &mut ctx.outputs);
             }
         }
-        self.complete(snapshot, drop_log, ctx);
+        self.complete(&snapshot.manifest, drop_log, ctx);
     }
 
-    fn complete(&mut self, snapshot: &Snapshot, drop_log: bool, ctx: &mut Context) {
-        let manifest = &snapshot.manifest;
+    /// Replaces the saved snapshot with the one whose chunks have all been staged.
+    pub(crate) fn complete(&mut self, manifest: &Manifest, drop_log: bool, ctx: &mut Context) {
         ctx.disk.snapshot(manifest, drop_log, &mut ctx.outputs);
         if self.is_durable {
             let write = ctx.disk.latest();
@@ -125,6 +135,34 @@ impl SnapshotWriter {
             self.window = (log.window_from(covered, entries, bytes), covered);
         }
         self.window.0
+    }
+
+    /// Returns the last index to compact in this turn, so that the log eventually starts at `keep`.
+    pub(crate) fn next_compaction(
+        &mut self,
+        keep: Index,
+        log: &Log,
+        disk: &DiskWriter,
+    ) -> Option<Index> {
+        if keep <= log.first_retained() || !disk.is_durable(self.compacting) {
+            return None;
+        }
+        if !self.is_durable {
+            return Some(keep.previous());
+        }
+        let (mut through, mut bytes) = (log.first_retained().previous(), 0);
+        for _ in 0..COMPACTION_ENTRIES_MAX {
+            through = through.next();
+            bytes += log.entry(through).map_or(0, crate::Entry::size);
+            if through.next() == keep {
+                return Some(through);
+            }
+            if bytes >= COMPACTION_BYTES_MAX {
+                break;
+            }
+        }
+        self.compacting = WriteId(disk.issued().0 + 1);
+        Some(through)
     }
 
     /// Returns the index of the durable snapshot, which limits compaction. Returns `None` for an

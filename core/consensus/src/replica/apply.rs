@@ -6,18 +6,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use smalti_base::wire::Values;
-use smalti_base::{mutant, wire};
+use smalti_base::mutant;
 
 use super::conflict_state::ConflictState;
 use super::restoring::PendingRestore;
 use super::sessions::{Session, Sessions};
+use super::snapshot::{Frozen, ParsedSnapshot, parse};
 use crate::{
     Ancestor, ApplyContext, Batch, CommandsIter, Config, Configuration, ConflictDecision, Entry,
-    FrozenState, Generation, Index, Manifest, Outputs, OutputsBuilder, Payload, Position,
-    RULES_RELEASE, Replaced, RestoreError, RestoreStep, Rules, Sequence, SessionId, SessionOwner,
-    Snapshot, StateMachine, StorageClass, Summary, Version, chunk_digest,
+    FrozenState, Generation, Index, Outputs, OutputsBuilder, Payload, Position, RULES_RELEASE,
+    Replaced, RestoreError, RestoreStep, Rules, Sequence, SessionId, SessionOwner, Snapshot,
+    StateMachine, StorageClass, Summary, Version,
 };
 
 /// The approximate size of a snapshot chunk in bytes.
@@ -30,11 +29,16 @@ const RUN_BYTES: usize = 256 << 10;
 /// The maximum number of commands per call to the state machine.
 const RUN_COUNT: usize = 256;
 
+const LENT: &str = "the state is not used while it is lent";
+
 /// The state machine, the sessions and the applied position.
 pub(crate) struct Replica<S: StateMachine> {
     config: Config,
     owner: SessionOwner,
-    state: S,
+    /// The application's state, or `None` while it is [lent](Self::lend) to a background job.
+    state: Option<S>,
+    is_canonical: bool,
+    small_len_max: u64,
     sessions: Sessions,
     restoring: PendingRestore,
     commands: u64,
@@ -47,8 +51,8 @@ pub(crate) struct Replica<S: StateMachine> {
     /// The latest release of the rules that this member supports.
     supported_release: u16,
     latest: LatestSnapshot<S::Frozen>,
-    /// The size of the entries that were applied since the last snapshot point.
-    bytes_since_point: u64,
+    /// The total size of the entries that were applied in this generation.
+    log_bytes: u64,
     /// Durable states that restores have replaced, and that have no backup yet.
     replaced: Vec<Replaced>,
 }
@@ -65,36 +69,6 @@ enum LatestSnapshot<F> {
         snapshot: Arc<Snapshot>,
         summary: Box<Summary>,
     },
-}
-
-/// The unencoded contents of a snapshot.
-#[derive(Debug)]
-struct Frozen<F> {
-    generation: Generation,
-    position: Position,
-    configuration: Configuration,
-    configured_at: Index,
-    sessions: Sessions,
-    restoring: PendingRestore,
-    commands: u64,
-    conflict_state: ConflictState,
-    rules: Rules,
-    bytes_since_point: u64,
-    state: F,
-}
-
-/// The data that precedes the sessions in the first chunk of a snapshot.
-#[derive(Debug, Serialize, Deserialize)]
-struct SnapshotHeader {
-    /// The number of applied client commands.
-    commands: u64,
-    conflict_state: ConflictState,
-    rules: Rules,
-    /// The size of the entries that were applied since the last snapshot point. With it, a member
-    /// that starts from this snapshot reaches the same next snapshot point as the others.
-    bytes_since_point: u64,
-    /// The number of chunks, including the first, that hold the sessions and any partial backup.
-    session_chunks: u32,
 }
 
 /// The effect of an entry on this node's calls.
@@ -130,7 +104,9 @@ impl<S: StateMachine> Replica<S> {
         Self {
             config,
             owner,
-            state,
+            is_canonical: state.is_canonical(),
+            small_len_max: state.small_len_max(),
+            state: Some(state),
             sessions: Sessions::default(),
             restoring: PendingRestore::default(),
             commands: 0,
@@ -142,7 +118,7 @@ impl<S: StateMachine> Replica<S> {
             rules,
             supported_release: RULES_RELEASE,
             latest: LatestSnapshot::None,
-            bytes_since_point: 0,
+            log_bytes: 0,
             replaced: Vec::new(),
         }
     }
@@ -161,7 +137,7 @@ impl<S: StateMachine> Replica<S> {
 
     /// Undoes all commands of a deleted generation by restoring the `initial` state.
     pub(crate) fn reset(&mut self, initial: &[Bytes]) -> Result<(), RestoreError> {
-        self.state.restore(initial)?;
+        self.state.as_mut().expect(LENT).restore(initial)?;
         self.reset_as(self.owner);
         Ok(())
     }
@@ -191,7 +167,7 @@ impl<S: StateMachine> Replica<S> {
             ..Configuration::default()
         };
         self.configure(position.index, configuration);
-        self.bytes_since_point = 0;
+        self.log_bytes = 0;
         let snapshot = Arc::new(self.frozen(generation).to_snapshot()?);
         self.latest = LatestSnapshot::Encoded {
             snapshot: Arc::clone(&snapshot),
@@ -217,7 +193,7 @@ impl<S: StateMachine> Replica<S> {
 
     /// Encodes the state as chunks. Returns no chunks if the state could not be restored from them.
     pub(crate) fn chunks(&self) -> Vec<Bytes> {
-        self.state.freeze().chunks(CHUNK_LEN).unwrap_or_default()
+        self.state().freeze().chunks(CHUNK_LEN).unwrap_or_default()
     }
 
     /// Sets the owner whose session is reported. The owner is this node's current run, with a boot
@@ -237,11 +213,56 @@ impl<S: StateMachine> Replica<S> {
         self.configuration = Configuration::default();
         self.configured_at = Index::ZERO;
         self.latest = LatestSnapshot::None;
-        self.bytes_since_point = 0;
+        self.log_bytes = 0;
     }
 
+    /// Returns the application's state, which must not be lent.
     pub(crate) const fn state(&self) -> &S {
-        &self.state
+        self.state.as_ref().expect(LENT)
+    }
+
+    /// Moves the application's state into a copy of this replica, which a background job can
+    /// advance. This replica still describes the entries that were applied until now.
+    pub(crate) fn lend(&mut self) -> Self {
+        Self {
+            config: self.config.clone(),
+            state: self.state.take(),
+            sessions: self.sessions.clone(),
+            restoring: self.restoring.clone(),
+            conflict_state: self.conflict_state.clone(),
+            configuration: self.configuration.clone(),
+            latest: LatestSnapshot::None,
+            replaced: Vec::new(),
+            ..*self
+        }
+    }
+
+    /// Continues from the replica that [`lend`](Self::lend) has returned.
+    pub(crate) fn take_back(&mut self, lent: Self) {
+        let before = std::mem::replace(self, lent);
+        self.owner = before.owner;
+        if matches!(self.latest, LatestSnapshot::None) {
+            self.latest = before.latest;
+        }
+    }
+
+    pub(crate) const fn is_lent(&self) -> bool {
+        self.state.is_none()
+    }
+
+    /// See [`StateMachine::is_canonical`].
+    pub(crate) const fn is_canonical(&self) -> bool {
+        self.is_canonical
+    }
+
+    /// See [`StateMachine::small_len_max`].
+    pub(crate) const fn small_len_max(&self) -> u64 {
+        self.small_len_max
+    }
+
+    /// Returns the total size of the entries that were applied in this generation.
+    pub(crate) const fn log_bytes(&self) -> u64 {
+        self.log_bytes
     }
 
     pub(crate) const fn sessions(&self) -> &Sessions {
@@ -343,12 +364,14 @@ impl<S: StateMachine> Replica<S> {
         }
         self.applied = entry.position();
         // All members freeze at the same indexes, so that one snapshot can be fetched from several
-        // of them. They all count the same entries since the last snapshot point, even if they
-        // started from another member's snapshot.
-        self.bytes_since_point += entry.size() as u64;
+        // of them. They all count the same bytes, even if they started from another member's
+        // snapshot.
+        let before = self.log_bytes;
+        self.log_bytes = before.saturating_add(entry.size() as u64);
         let rules = self.rules();
         let is_due = entry.index.0.is_multiple_of(rules.snapshot_interval)
-            || self.bytes_since_point >= rules.snapshot_bytes;
+            || before.checked_div(rules.snapshot_bytes)
+                != self.log_bytes.checked_div(rules.snapshot_bytes);
         if is_due || matches!(entry.payload, Payload::SnapshotPoint) {
             self.freeze();
         }
@@ -371,7 +394,7 @@ impl<S: StateMachine> Replica<S> {
 
     /// Returns a backup of the state, or `None` if the state could not be restored from it.
     pub(crate) fn backup(&self) -> Option<Replaced> {
-        backup(&self.state, self.version())
+        backup(self.state(), self.version())
     }
 
     /// Returns the durable states that restores have replaced since the last call.
@@ -404,7 +427,8 @@ impl<S: StateMachine> Replica<S> {
         report: &mut impl FnMut(Applied),
     ) {
         let backed_up = self.version().filter(|_| self.needs_backup());
-        let config = &self.config;
+        let session_bytes_max = self.rules().session_bytes_max;
+        let (config, state) = (&self.config, self.state.as_mut().expect(LENT));
         let id = batch.session;
         // Recreating a session that has ended would allow its commands to be applied again.
         if mutant!(config, SessionImplicit) && self.sessions.get(id).is_none() {
@@ -412,9 +436,7 @@ impl<S: StateMachine> Replica<S> {
             session.skip_to(batch.first);
             self.sessions.insert(id, session);
         }
-        let bytes_max = self
-            .sessions
-            .per_session_limit(self.rules().session_bytes_max);
+        let bytes_max = self.sessions.per_session_limit(session_bytes_max);
         let Some(session) = self.sessions.get_mut(id) else {
             report(Applied::UnknownSession(id));
             return;
@@ -438,7 +460,7 @@ impl<S: StateMachine> Replica<S> {
         }
         let are_steps = RestoreStep::is_restore(&batch.commands);
         if !are_steps {
-            self.state.expect(batch.commands.label());
+            state.expect(batch.commands.label());
         }
         let mut commands = if is_gap {
             CommandsIter::default()
@@ -453,7 +475,7 @@ impl<S: StateMachine> Replica<S> {
             if mutant!(config, AppliedTwice)
                 && let Some(command) = command
             {
-                self.state.apply(context, command);
+                state.apply(context, command);
             }
             if is_own {
                 report(Applied::Ended {
@@ -473,11 +495,10 @@ impl<S: StateMachine> Replica<S> {
                     is_restored = true;
                     self.replaced.extend(backup(state, backed_up));
                 };
-                let state = &mut self.state;
                 self.restoring
                     .apply(state, context, id, &mut commands, &mut on_replace)
             } else {
-                run(&mut self.state, context, &mut commands)
+                run(state, context, &mut commands)
             };
             if outputs.is_empty() {
                 break;
@@ -502,7 +523,6 @@ impl<S: StateMachine> Replica<S> {
     }
 
     fn freeze(&mut self) {
-        self.bytes_since_point = 0;
         let Some(generation) = self.generation else {
             return;
         };
@@ -525,8 +545,8 @@ impl<S: StateMachine> Replica<S> {
             commands: self.commands,
             conflict_state: self.conflict_state.clone(),
             rules: self.rules,
-            bytes_since_point: self.bytes_since_point,
-            state: self.state.freeze(),
+            log_bytes: self.log_bytes,
+            state: self.state().freeze(),
         }
     }
 
@@ -557,18 +577,39 @@ impl<S: StateMachine> Replica<S> {
         Some(self.conflict_state.summary(self.generation?))
     }
 
-    /// Returns the latest snapshot, or a snapshot of the current state if there is none yet.
-    pub(crate) fn latest_snapshot(&mut self) -> Option<Arc<Snapshot>> {
-        if matches!(self.latest, LatestSnapshot::None) {
-            self.latest = LatestSnapshot::Frozen(Box::new(self.frozen(self.generation?)));
+    /// Returns the latest snapshot point if its state is large and is not encoded in memory.
+    pub(crate) fn large_point(&self) -> Option<&Frozen<S::Frozen>> {
+        match &self.latest {
+            LatestSnapshot::Frozen(frozen) if frozen.state.is_large() => Some(frozen),
+            _ => None,
         }
-        self.snapshot()
     }
 
-    /// Returns a snapshot to which the members of the generation `loser` may switch. It is the
-    /// latest snapshot if that suffices, and otherwise a snapshot of the current state.
-    pub(crate) fn snapshot_above(&mut self, loser: &Summary) -> Option<Arc<Snapshot>> {
-        let generation = self.generation?;
+    /// Forgets the snapshot point at `position`, whose state could not be restored.
+    pub(crate) fn discard_point(&mut self, position: Position) {
+        if self.snapshot_position() == Some(position) {
+            self.latest = LatestSnapshot::None;
+        }
+    }
+
+    /// Replaces the latest snapshot, or its absence, with a snapshot point at the current state.
+    pub(crate) fn freeze_now(&mut self) {
+        if let Some(generation) = self.generation {
+            self.latest = LatestSnapshot::Frozen(Box::new(self.frozen(generation)));
+        }
+    }
+
+    /// Returns the position of the latest snapshot, which is the current state if there is none.
+    pub(crate) fn ensure_point(&mut self) -> Option<Position> {
+        if matches!(self.latest, LatestSnapshot::None) {
+            self.freeze_now();
+        }
+        self.snapshot_position()
+    }
+
+    /// Returns the position of a snapshot to which the members of the generation `loser` may
+    /// switch. It is the latest snapshot if that suffices, and otherwise the current state.
+    pub(crate) fn ensure_point_above(&mut self, loser: &Summary) -> Option<Position> {
         let wins = |ours: Summary| loser.decision(&ours, &self.config) == ConflictDecision::Switch;
         if !wins(self.summary()?) {
             return None;
@@ -579,9 +620,9 @@ impl<S: StateMachine> Replica<S> {
             LatestSnapshot::Encoded { summary, .. } => Some(**summary),
         };
         if !latest.is_some_and(wins) {
-            self.latest = LatestSnapshot::Frozen(Box::new(self.frozen(generation)));
+            self.freeze_now();
         }
-        self.snapshot()
+        self.snapshot_position()
     }
 
     /// Replaces the state with a snapshot. The caller must have checked that the snapshot is newer
@@ -602,11 +643,11 @@ impl<S: StateMachine> Replica<S> {
         // The bytes of another state machine could decode successfully by accident.
         let difference = header
             .rules
-            .difference(self.state.signature(), self.supported_release);
+            .difference(self.state().signature(), self.supported_release);
         if let Some(difference) = difference {
             return Err(RestoreError(difference.to_string()));
         }
-        self.state.restore(state)?;
+        self.state.as_mut().expect(LENT).restore(state)?;
         // Without the sessions, a command that the state already includes could be applied again.
         self.sessions = if mutant!(self.config, SessionsLostInSnapshot) {
             Sessions::default()
@@ -625,7 +666,7 @@ impl<S: StateMachine> Replica<S> {
         self.applied = manifest.position;
         self.generation = Some(manifest.generation);
         self.configure(manifest.configured_at, manifest.configuration.clone());
-        self.bytes_since_point = header.bytes_since_point;
+        self.log_bytes = header.log_bytes;
         self.latest = LatestSnapshot::Encoded {
             snapshot: Arc::clone(snapshot),
             summary: Box::new(self.conflict_state.summary(manifest.generation)),
@@ -674,130 +715,13 @@ fn run<S: StateMachine>(
     outputs.finish(context.index)
 }
 
-impl<F> Frozen<F> {
-    const fn summary(&self) -> Summary {
-        self.conflict_state.summary(self.generation)
-    }
-}
-
-impl<F: FrozenState> Frozen<F> {
-    /// Encodes the snapshot. Returns `None` if the state could not be restored from it.
-    fn to_snapshot(&self) -> Option<Snapshot> {
-        let state = self.state.chunks(CHUNK_LEN)?;
-        let mut sessions = self.sessions.encode();
-        self.restoring.append_to(&mut sessions);
-        let mut parts = sessions.chunks(CHUNK_LEN);
-        let header = SnapshotHeader {
-            commands: self.commands,
-            conflict_state: self.conflict_state.clone(),
-            rules: self.rules,
-            bytes_since_point: self.bytes_since_point,
-            session_chunks: parts.len() as u32,
-        };
-        let mut first = wire::encode(&header).expect("numbers and names can always be encoded");
-        first.extend_from_slice(parts.next().unwrap_or_default());
-        let mut chunks = vec![Bytes::from(first)];
-        chunks.extend(parts.map(Bytes::copy_from_slice));
-        chunks.extend(state);
-        Some(Snapshot {
-            manifest: Manifest {
-                generation: self.generation,
-                position: self.position,
-                configuration: self.configuration.clone(),
-                configured_at: self.configured_at,
-                chunks: chunks.iter().map(|chunk| chunk_digest(chunk)).collect(),
-            },
-            chunks,
-        })
-    }
-}
-
-/// The information in a snapshot about its generation.
-pub(crate) struct SnapshotOrigin {
-    pub(crate) summary: Summary,
-    conflict_state: ConflictState,
-}
-
-impl SnapshotOrigin {
-    /// Extracts the information from `snapshot`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the snapshot is invalid.
-    pub(crate) fn of(snapshot: &Snapshot) -> Result<Self, RestoreError> {
-        let header = parse(snapshot)?.header;
-        let generation = snapshot.manifest.generation;
-        Ok(Self {
-            summary: header.conflict_state.summary(generation),
-            conflict_state: header.conflict_state,
-        })
-    }
-
-    /// Returns the record of a generation that this one continues.
-    pub(crate) fn ancestor(&self, generation: &Generation) -> Option<Ancestor> {
-        self.conflict_state.ancestor(generation)
-    }
-}
-
-/// The decoded parts of a snapshot.
-struct ParsedSnapshot<'a> {
-    header: SnapshotHeader,
-    sessions: Sessions,
-    restoring: PendingRestore,
-    /// The chunks of the application state.
-    state: &'a [Bytes],
-}
-
-/// Decodes and validates a snapshot.
-fn parse(snapshot: &Snapshot) -> Result<ParsedSnapshot<'_>, RestoreError> {
-    let Snapshot { manifest, chunks } = snapshot;
-    if manifest.chunks.len() != chunks.len() {
-        return Err(RestoreError(format!(
-            "found {} chunks, but the manifest lists {}",
-            chunks.len(),
-            manifest.chunks.len()
-        )));
-    }
-    let mut digests = manifest.chunks.iter().zip(chunks);
-    if let Some(at) = digests.position(|(digest, chunk)| *digest != chunk_digest(chunk)) {
-        return Err(RestoreError(format!(
-            "chunk {at} does not match its digest in the manifest"
-        )));
-    }
-    let unreadable =
-        |cause: &dyn std::fmt::Display| RestoreError(format!("invalid session data: {cause}"));
-    let first = chunks.first().ok_or_else(|| unreadable(&"missing"))?;
-    let (header, rest): (SnapshotHeader, _) =
-        postcard::take_from_bytes(first).map_err(|error| unreadable(&error))?;
-    if !header.conflict_state.is_valid() {
-        return Err(unreadable(&"too many ancestors or shared names"));
-    }
-    let split = (header.session_chunks as usize).max(1);
-    let (sessions, state) = chunks
-        .split_at_checked(split)
-        .ok_or_else(|| unreadable(&"missing chunks"))?;
-    let mut bytes = rest.to_vec();
-    for chunk in &sessions[1..] {
-        bytes.extend_from_slice(chunk);
-    }
-    let mut values = Values::new(&bytes);
-    let sessions = Sessions::read(&mut values, manifest.position.index);
-    let sessions = sessions.map_err(|error| unreadable(&error))?;
-    let restoring = PendingRestore::decode(values.rest()).map_err(|error| unreadable(&error))?;
-    Ok(ParsedSnapshot {
-        header,
-        sessions,
-        restoring,
-        state,
-    })
-}
-
 #[cfg(test)]
 pub(crate) mod testing {
     //! A minimal state machine and entry constructors for tests.
 
     use bytes::Bytes;
     use smalti_base::id::{GroupId, Incarnation, PeerId};
+    use smalti_base::wire;
 
     use super::*;
     use crate::{CommandsBuilder, Genesis, Member, Run, Term};
@@ -897,7 +821,7 @@ mod tests {
 
     use super::testing::{TestList, batch, creation, entry, genesis_with, owner};
     use super::*;
-    use crate::Run;
+    use crate::{Run, chunk_digest};
 
     fn replica(me: u8, snapshot_interval: u64) -> Replica<TestList> {
         let config = Config {
@@ -982,7 +906,12 @@ mod tests {
     }
 
     fn items(replica: &Replica<TestList>) -> Vec<&[u8]> {
-        replica.state.0.iter().map(|(_, item)| &item[..]).collect()
+        replica
+            .state()
+            .0
+            .iter()
+            .map(|(_, item)| &item[..])
+            .collect()
     }
 
     #[test]
@@ -1237,7 +1166,7 @@ mod tests {
             ),
         ] {
             assert!(before.install(&snapshot).is_err(), "{description}");
-            assert_eq!(before.state, TestList::default(), "{description}");
+            assert_eq!(*before.state(), TestList::default(), "{description}");
             assert_eq!(before.sessions, Sessions::default(), "{description}");
             assert_eq!(before.applied.index, Index(1), "{description}");
         }
@@ -1302,8 +1231,8 @@ mod tests {
         let mut replica = with_sessions(4);
         apply_all(&mut replica, vec![Payload::Blank, commands(2, 1, &[b"a"])]);
         let mut served = |loser: Summary| {
-            let snapshot = replica.snapshot_above(&loser)?;
-            Some(snapshot.manifest.position.index.0)
+            replica.ensure_point_above(&loser)?;
+            Some(replica.snapshot()?.manifest.position.index.0)
         };
         assert_eq!(served(rival(0, Position::ZERO)), Some(4), "the latest one");
         assert_eq!(served(rival(0, position(2))), Some(5), "the current state");
@@ -1425,7 +1354,7 @@ mod tests {
                 if let Some(outputs) = outputs && let Some(output) = outputs.get(0) {
                     let index = outputs.index();
                     let ordinal = u64::from_le_bytes(output[..].try_into().unwrap());
-                    let (at, command) = &replica.state.0[ordinal as usize];
+                    let (at, command) = &replica.state().0[ordinal as usize];
                     prop_assert_eq!(*at, index.0);
                     let name = format!("{}:{}", session.0, sequence);
                     prop_assert_eq!(&command[..], name.as_bytes());

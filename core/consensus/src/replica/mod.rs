@@ -16,9 +16,11 @@ mod calls;
 mod conflict_state;
 mod restoring;
 mod sessions;
+mod snapshot;
 
 #[cfg(test)]
 pub(crate) use self::apply::testing;
-pub(crate) use self::apply::{Replica, SnapshotOrigin};
+pub(crate) use self::apply::{Applied, Replica};
 pub(crate) use self::calls::SessionClient;
 pub(crate) use self::conflict_state::ConflictState;
+pub(crate) use self::snapshot::SnapshotOrigin;

@@ -10,6 +10,7 @@ use super::{
     Boot, Creation, DepartedReply, Envelope, GroupMachine, Harness, Input, Ledger, Node, Output,
     Recorded, RestoreError, StorageError,
 };
+use crate::group::StateJob;
 
 /// The maximum number of outputs of one step.
 const OUTPUTS_MAX: usize = 4_096;
@@ -269,6 +270,18 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
         }
     }
 
+    /// Takes the next background job of a running node.
+    pub fn take_job(&mut self, node: usize) -> Option<StateJob<S>> {
+        self.machines.get_mut(&node)?.poll_state_job()
+    }
+
+    /// Runs a job of a running node, and returns it to that node.
+    pub fn finish_job(&mut self, node: usize, job: StateJob<S>) {
+        let machine = self.machines.get_mut(&node).expect("the node is running");
+        machine.state_job_finished(self.now, job.run());
+        self.drain(node);
+    }
+
     /// Checks that every running node has the acknowledged commands up to its applied index.
     pub fn check_acknowledged(&mut self) {
         for machine in self.machines.values() {
@@ -304,8 +317,10 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
                 _ => {}
             }
         }
-        self.harness.begin_check(machine);
-        self.harness.finish_check(machine);
+        if !machine.is_state_lent() {
+            self.harness.begin_check(machine);
+            self.harness.finish_check(machine);
+        }
         if self.node(node).is_candidate() {
             self.candidates
                 .entry(node)

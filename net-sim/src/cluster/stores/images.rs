@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use bytes::Bytes;
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
 use smalti_base::sync::IgnorePoison;
 use smalti_consensus::raft::StoreImage;
-use smalti_consensus::{Entry, Recovered, Storage, StorageError, Write};
+use smalti_consensus::{Entry, Position, Recovered, Storage, StorageError, Write};
 use smalti_core::runtime::{Disk, OpenStore};
 
 use crate::disk::{DiskOperation, DiskSequence, Mount};
@@ -220,6 +221,20 @@ impl Storage for ImageStorage {
             let read = this.mount.begin(DiskOperation::Read);
             read.map_err(|error| failure(&error, READING))?;
             Ok(this.visible.get(group).and_then(StoreImage::recovered))
+        })
+    }
+
+    fn read_chunk(
+        &mut self,
+        group: &GroupId,
+        position: Position,
+        number: u32,
+    ) -> Result<Option<Bytes>, StorageError> {
+        self.attempt(|this| {
+            let read = this.mount.begin(DiskOperation::Read);
+            read.map_err(|error| failure(&error, READING))?;
+            let image = this.visible.get(group);
+            Ok(image.and_then(|image| image.chunk(position, number)))
         })
     }
 

@@ -48,7 +48,7 @@ impl<S: StateMachine> GroupMachine<S> {
                     generation,
                     have: self.group.raft.commit(),
                     target: commit,
-                    is_canonical: self.replica.state().is_canonical(),
+                    is_canonical: self.replica.is_canonical(),
                 };
                 let catch_up = CatchUp::new(
                     now,
@@ -95,11 +95,10 @@ impl<S: StateMachine> GroupMachine<S> {
         // Apply backpressure, so that a stalled disk does not cause entries to fill the memory.
         let is_disk_behind = self.group.raft.last().index.0 - self.group.ctx.disk.durable_last().0
             >= UNCOMMITTED_MAX;
-        while let Some(fetched) = self
-            .catch_up
-            .as_mut()
-            .filter(|_| !is_disk_behind)
-            .and_then(CatchUp::poll_output)
+        while !is_disk_behind
+            && !self.replica.is_lent()
+            && !self.is_paused()
+            && let Some(fetched) = self.catch_up.as_mut().and_then(CatchUp::poll_output)
         {
             match fetched {
                 CatchUpOutput::Entries(entries) => {
@@ -115,7 +114,7 @@ impl<S: StateMachine> GroupMachine<S> {
         while let Some((peer, message)) = catch_up.poll_message() {
             self.group.send(peer, message);
         }
-        if catch_up.is_complete() {
+        if catch_up.is_complete() && self.background.installing.is_none() {
             self.catch_up = None;
         }
     }

@@ -46,7 +46,11 @@ impl<S: StateMachine> GroupMachine<S> {
         }
         let snapshot = self.replica.snapshot_position().and_then(|position| {
             let named = self.certifier.cached_snapshot(position);
-            named.or_else(|| Some(self.replica.snapshot()?.manifest.name()))
+            named.or_else(|| match self.replica.large_point() {
+                // Encode a copy, so that the chunks are not retained.
+                Some(point) => Some(point.to_snapshot()?.manifest.name()),
+                None => Some(self.replica.snapshot()?.manifest.name()),
+            })
         });
         let segments = self.certifier.ranges(&group.raft, index, snapshot);
         let certificate = Certificate::new(key, &group.id, generation, at, segments);

@@ -8,8 +8,8 @@ use super::{GroupMachine, ReadOrigin};
 use crate::common::access;
 use crate::raft::{ReadIndexOrigin, fetch};
 use crate::{
-    Batch, Envelope, Index, Input, Member, Merge, Message, Output, Payload, Relay, SessionOwner,
-    StateMachine, Summary, TERM_MAX,
+    Batch, Envelope, Index, Input, Member, Merge, Message, Output, Payload, Position, Relay,
+    SessionOwner, StateMachine, Summary, TERM_MAX,
 };
 
 impl<S: StateMachine> GroupMachine<S> {
@@ -187,14 +187,9 @@ impl<S: StateMachine> GroupMachine<S> {
                 let answer = fetch(&group.config, raft, first, last);
                 group.send(from.peer, answer);
             }
-            Message::FetchManifest => {
-                self.cache_snapshot(now);
-                let answer = self.snapshot_cache.manifest(now, from.peer);
-                self.group.send(from.peer, answer);
-            }
+            Message::FetchManifest => self.serve_manifest(now, from.peer, Position::ZERO),
             Message::FetchChunk { position, number } => {
-                let answer = self.snapshot_cache.chunk(now, from.peer, position, number);
-                group.send(from.peer, answer);
+                self.serve_chunk(now, from.peer, position, number);
             }
             Message::Fetched {
                 first,
@@ -262,28 +257,21 @@ impl<S: StateMachine> GroupMachine<S> {
 
     /// Handles a snapshot request from a member that is switching to this generation.
     fn serve_snapshot(&mut self, now: Instant, from: Member, above: Option<&Summary>) {
-        let snapshot = match above {
-            None => self.replica.latest_snapshot(),
+        let lowest = match above {
+            None => self.replica.ensure_point(),
             Some(_) if mutant!(self.group.config, LeavesWithLosingState) => {
-                self.replica.latest_snapshot()
+                self.replica.ensure_point()
             }
             // A generation that is not open accepts no members.
             Some(above) if self.group.generation_status.is_open() => {
-                self.replica.snapshot_above(above)
+                self.replica.ensure_point_above(above)
             }
             Some(_) => None,
         };
-        let answer = match snapshot {
-            Some(snapshot) => {
-                let cached = self.snapshot_cache.latest().map(|it| it.manifest.position);
-                if Some(snapshot.manifest.position) > cached {
-                    self.snapshot_cache.put(now, snapshot);
-                }
-                self.snapshot_cache.manifest(now, from.peer)
-            }
-            None => Message::Manifest(None),
-        };
-        self.group.send(from.peer, answer);
+        match lowest {
+            Some(lowest) => self.serve_manifest(now, from.peer, lowest),
+            None => self.group.send(from.peer, Message::Manifest(None)),
+        }
     }
 
     /// Appends the commands that a member has forwarded to the leader.

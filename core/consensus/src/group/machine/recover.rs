@@ -9,6 +9,9 @@ use crate::{Ancestor, Genesis, Index, Position, SessionOwner, StateMachine, Stop
 impl<S: StateMachine> GroupMachine<S> {
     /// Performs the pending recovery steps, after all inputs of the turn have been handled.
     pub(crate) fn advance_recovery(&mut self, now: Instant) {
+        if self.is_paused() {
+            return;
+        }
         if let Some(decision) = self.group.recovering.take_decision() {
             self.recover(now, decision);
         }

@@ -42,7 +42,9 @@ impl<S: StateMachine> GroupMachine<S> {
             let voters = self.group.raft.configuration().voters.iter();
             self.schemas.set_voters(voters.map(|voter| voter.peer));
         }
-        self.announce_digests();
+        if !self.replica.is_lent() {
+            self.announce_digests();
+        }
     }
 
     /// Handles a message about the replica of `peer`. Returns `false` for all other messages.

@@ -1,10 +1,12 @@
 //! Installs, caches and saves snapshots, and compacts the log that they cover.
 
+use std::sync::Arc;
+
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
-use crate::{Entry, Event, Snapshot, StateMachine, StopReason};
+use crate::{Entry, Event, RestoreError, Snapshot, StateMachine, StopReason};
 
 impl<S: StateMachine> GroupMachine<S> {
     /// Replaces the state, and the log up to the snapshot's index, with `snapshot`.
@@ -18,17 +20,50 @@ impl<S: StateMachine> GroupMachine<S> {
         if !is_ours || !is_newer {
             return;
         }
-        let snapshot = std::sync::Arc::new(snapshot);
-        if let Err(error) = self.replica.install(&snapshot) {
+        let snapshot = Arc::new(snapshot);
+        if snapshot.len_bytes() > self.replica.small_len_max() {
+            self.background.installing = Some(snapshot);
+        } else {
+            let result = self.replica.install(&snapshot);
+            self.installed(now, &snapshot, result);
+        }
+    }
+
+    /// Completes the installation of `snapshot`, after the replica has restored it with `result`.
+    pub(super) fn installed(
+        &mut self,
+        now: Instant,
+        snapshot: &Arc<Snapshot>,
+        result: Result<(), RestoreError>,
+    ) {
+        let group = &mut self.group;
+        if let Err(error) = result {
             group.stop(StopReason::Snapshot(error.0));
             return;
         }
         let keeps_log = group.raft.install(&mut group.ctx, now, &snapshot.manifest);
-        self.saving.installed(&snapshot, !keeps_log, &mut group.ctx);
-        group.event(Event::Restored(position.index));
+        self.saving.installed(snapshot, !keeps_log, &mut group.ctx);
+        group.event(Event::Restored(snapshot.manifest.position.index));
         let (generation, sessions) = (snapshot.manifest.generation, self.replica.sessions());
         self.client.restored(now, generation, sessions);
-        self.snapshot_cache.put(now, snapshot);
+        self.offer_restored(now, snapshot);
+    }
+
+    /// Offers the snapshot of the current state to other members. The chunks of a large snapshot
+    /// are not retained in memory.
+    pub(super) fn offer_restored(&mut self, now: Instant, snapshot: &Arc<Snapshot>) {
+        let len = snapshot.len_bytes();
+        if len <= self.replica.small_len_max() {
+            self.large.replace_saved(None);
+            return self.snapshot_cache.put(now, Arc::clone(snapshot));
+        }
+        self.replica.freeze_now();
+        self.large
+            .replace_saved(Some((self.replica.log_bytes(), len)));
+        if self.group.ctx.disk.is_persistent() {
+            let manifest = snapshot.manifest.clone();
+            self.snapshot_cache.put_stored(now, manifest, len);
+        }
     }
 
     /// Adds the snapshot of the latest snapshot point to the snapshot cache.
@@ -43,33 +78,44 @@ impl<S: StateMachine> GroupMachine<S> {
 
     /// Saves the latest snapshot if the group is durable, and compacts the log that it covers.
     pub(crate) fn advance_compaction(&mut self, now: Instant) {
+        if let Some(point) = self.replica.snapshot_position()
+            && self.saving.should_save(point.index)
+            && self.replica.large_point().is_none()
+            && let Some(snapshot) = self.replica.snapshot()
+        {
+            self.large.replace_saved(None);
+            self.saving.begin(snapshot);
+        }
+        self.advance_encoding(now);
         let Some(point) = self.replica.snapshot_position() else {
             return;
         };
-        if self.saving.should_save(point.index)
-            && let Some(snapshot) = self.replica.snapshot()
-        {
-            self.saving.begin(snapshot);
-        }
         let group = &mut self.group;
         self.saving.advance(&mut group.ctx);
         // A restart loads the durable snapshot and replays the log. Compacting beyond that snapshot
         // would leave a gap (schedule H25).
-        let mut covered = self.saving.durable_index().unwrap_or(point.index);
+        let covered = self.saving.durable_index();
+        // The peers that wait for an encoding also need the entries after it.
+        let mut covered = covered
+            .or(self.large.encoding_index())
+            .unwrap_or(point.index);
         if mutant!(group.config, CompactBeyondDurableSnapshot) {
             covered = self.replica.applied().index;
         }
         let log = group.raft.log();
         let wanted = self.saving.window_from(covered, &group.config, log);
         let seen = (wanted, self.snapshot_cache.changes());
-        if wanted <= log.first_retained() || self.compacted == seen {
+        if wanted <= log.first_retained() {
             return;
         }
-        self.compacted = seen;
-        let size = |index| log.entry(index).map(Entry::size);
-        let keep = self.snapshot_cache.retain_from(now, wanted, size);
-        if keep > log.first_retained() {
-            group.raft.compact_through(&mut group.ctx, keep.previous());
+        if self.compacted != seen {
+            self.compacted = seen;
+            let size = |index| log.entry(index).map(Entry::size);
+            self.retain_from = self.snapshot_cache.retain_from(now, wanted, size);
+        }
+        let disk = &group.ctx.disk;
+        if let Some(through) = self.saving.next_compaction(self.retain_from, log, disk) {
+            group.raft.compact_through(&mut group.ctx, through);
         }
     }
 }

@@ -110,7 +110,9 @@ impl<S: StateMachine> GroupMachine<S> {
             };
             self.group.send(peer, message);
         }
-        if let Some(CatchUpOutput::Snapshot(snapshot)) = switch.catch_up.poll_output() {
+        if !self.replica.is_lent()
+            && let Some(CatchUpOutput::Snapshot(snapshot)) = switch.catch_up.poll_output()
+        {
             let target = switch.target;
             self.switch_generation(now, &target, snapshot);
         }
@@ -124,7 +126,7 @@ impl<S: StateMachine> GroupMachine<S> {
             generation,
             have: Index::ZERO,
             target: Index(1),
-            is_canonical: self.replica.state().is_canonical(),
+            is_canonical: self.replica.is_canonical(),
         };
         // Pretend that the source has compacted its log, so that the catch-up requests a snapshot
         // and no entries.
@@ -268,7 +270,7 @@ impl<S: StateMachine> GroupMachine<S> {
             (conflict_state, commands),
         );
         self.reset_transfers();
-        self.snapshot_cache.put(now, Arc::clone(snapshot));
+        self.offer_restored(now, snapshot);
         self.saving.installed(snapshot, true, &mut self.group.ctx);
         // The hard state is persisted in the same write that discards the log.
         self.group.raft.persist_hard_state(&mut self.group.ctx);

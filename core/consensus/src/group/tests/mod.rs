@@ -1,3 +1,4 @@
+mod background;
 mod departures;
 mod hostile;
 mod lifecycle;

@@ -7,7 +7,7 @@ use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
 use super::ranges::RANGES_MAX;
-use crate::{Config, Index, Message, Position, Snapshot};
+use crate::{Config, Index, Manifest, Message, Position, Snapshot};
 
 /// The maximum size of the pinned entries. If the snapshot is larger than this, its size is the
 /// limit instead, because more entries are written during a longer transfer.
@@ -30,6 +30,17 @@ struct Pin {
     until: Instant,
 }
 
+/// Specifies where the chunks of the latest snapshot are, and for how long.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Residence {
+    /// In memory until the next snapshot.
+    Memory,
+    /// In memory while a peer is fetching them.
+    Temporary,
+    /// In the store. The cached snapshot has only a manifest.
+    Store,
+}
+
 /// The latest snapshot, and an older one while a peer is still fetching it.
 ///
 /// Fetching a snapshot may take longer than creating the next one. To let the transfer complete,
@@ -39,6 +50,7 @@ pub(crate) struct SnapshotCache {
     latest: Option<Arc<Snapshot>>,
     /// The size of the latest snapshot in bytes.
     latest_bytes: usize,
+    residence: Residence,
     /// The number of changes to the data that must be retained for peers.
     changes: u64,
     previous: Option<Arc<Snapshot>>,
@@ -61,6 +73,7 @@ impl SnapshotCache {
         Self {
             latest: None,
             latest_bytes: 0,
+            residence: Residence::Memory,
             changes: 0,
             previous: None,
             pins: BTreeMap::new(),
@@ -79,6 +92,7 @@ impl SnapshotCache {
     pub(crate) fn put(&mut self, now: Instant, snapshot: Arc<Snapshot>) {
         self.handle_timeout(now);
         self.latest_bytes = snapshot.chunks.iter().map(bytes::Bytes::len).sum();
+        self.residence = Residence::Memory;
         self.changes += 1;
         let before = self.latest.replace(snapshot);
         // If two snapshots are being fetched, the older transfer is closer to completion and is
@@ -86,6 +100,51 @@ impl SnapshotCache {
         if self.previous.is_none() {
             self.previous = before.filter(|before| self.is_fetched(before));
         }
+    }
+
+    /// Stores the manifest of a newer snapshot of `len` bytes, whose chunks are in the store.
+    pub(crate) fn put_stored(&mut self, now: Instant, manifest: Manifest, len: u64) {
+        let chunks = Vec::new();
+        self.put(now, Arc::new(Snapshot { manifest, chunks }));
+        self.latest_bytes = usize::try_from(len).unwrap_or(usize::MAX);
+        self.residence = Residence::Store;
+    }
+
+    /// Drops the latest snapshot as soon as no peer is fetching it, unless it is in the store.
+    pub(crate) fn release_latest(&mut self) {
+        if self.residence == Residence::Memory {
+            self.residence = Residence::Temporary;
+            self.evict_unpinned();
+        }
+    }
+
+    /// Returns the snapshot whose chunks are in the store.
+    fn stored(&self) -> Option<&Snapshot> {
+        let is_stored = self.residence == Residence::Store;
+        self.latest.as_deref().filter(|_| is_stored)
+    }
+
+    /// Returns whether a peer is fetching the snapshot in the store.
+    pub(crate) fn is_store_fetched(&self) -> bool {
+        self.stored().is_some_and(|it| self.is_fetched(it))
+    }
+
+    /// Returns whether the requested chunk must be read from the store, and renews the peer's pin
+    /// in that case.
+    pub(crate) fn pin_stored(
+        &mut self,
+        now: Instant,
+        peer: PeerId,
+        position: Position,
+        number: u32,
+    ) -> bool {
+        let is_stored = self.stored().is_some_and(|it| {
+            it.manifest.position == position && (number as usize) < it.manifest.chunks.len()
+        });
+        if is_stored {
+            self.pin(now, peer, position);
+        }
+        is_stored
     }
 
     /// Responds to [`Message::FetchManifest`].
@@ -228,11 +287,15 @@ impl SnapshotCache {
         self.peer_ttl.get(peer).copied().unwrap_or(self.ttl)
     }
 
-    /// Drops the previous snapshot unless a peer is fetching it.
+    /// Drops the previous snapshot and a temporary one, unless a peer is fetching them.
     fn evict_unpinned(&mut self) {
         self.changes += 1;
         let previous = self.previous.take();
         self.previous = previous.filter(|previous| self.is_fetched(previous));
+        if self.residence == Residence::Temporary {
+            let latest = self.latest.take();
+            self.latest = latest.filter(|latest| self.is_fetched(latest));
+        }
     }
 
     fn is_fetched(&self, snapshot: &Snapshot) -> bool {

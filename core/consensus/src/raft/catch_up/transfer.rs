@@ -7,10 +7,7 @@ use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::Instant;
 
 use super::sources::{CHUNK_REQUESTS_MAX, FetchTarget, Pick, Sources};
-use crate::{Generation, Index, Manifest, Position, Snapshot, chunk_digest};
-
-/// The maximum number of chunks in a snapshot.
-pub(crate) const CHUNKS_MAX: usize = 65_536;
+use crate::{CHUNKS_MAX, Generation, Index, Manifest, Position, Snapshot, chunk_digest};
 
 /// The maximum size of a chunk in bytes. Most chunks are much smaller, but a state machine need not
 /// split a value, which may be as large as a command.

@@ -1,0 +1,177 @@
+//! Encodes and decodes the snapshots of a replica.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use smalti_base::wire::{self, Values};
+
+use super::apply::CHUNK_LEN;
+use super::conflict_state::ConflictState;
+use super::restoring::PendingRestore;
+use super::sessions::Sessions;
+use crate::{
+    Ancestor, ChunkStream, Configuration, FrozenState, Generation, Index, Manifest, Position,
+    RestoreError, Rules, Snapshot, Summary, chunk_digest,
+};
+
+/// The unencoded contents of a snapshot.
+#[derive(Debug)]
+pub(crate) struct Frozen<F> {
+    pub(super) generation: Generation,
+    pub(crate) position: Position,
+    pub(super) configuration: Configuration,
+    pub(super) configured_at: Index,
+    pub(super) sessions: Sessions,
+    pub(super) restoring: PendingRestore,
+    pub(super) commands: u64,
+    pub(super) conflict_state: ConflictState,
+    pub(super) rules: Rules,
+    pub(crate) log_bytes: u64,
+    pub(super) state: F,
+}
+
+/// The data that precedes the sessions in the first chunk of a snapshot.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SnapshotHeader {
+    /// The number of applied client commands.
+    pub(super) commands: u64,
+    pub(super) conflict_state: ConflictState,
+    pub(super) rules: Rules,
+    /// The total size of the applied entries. With it, a member that starts from this snapshot
+    /// reaches the same snapshot points as the others.
+    pub(super) log_bytes: u64,
+    /// The number of chunks, including the first, that hold the sessions and any partial backup.
+    session_chunks: u32,
+}
+
+impl<F> Frozen<F> {
+    pub(super) const fn summary(&self) -> Summary {
+        self.conflict_state.summary(self.generation)
+    }
+}
+
+impl<F: FrozenState> Frozen<F> {
+    /// Encodes the snapshot. Returns `None` if the state could not be restored from it.
+    pub(crate) fn to_snapshot(&self) -> Option<Snapshot> {
+        let mut chunks = self.header_chunks();
+        chunks.extend(self.state.chunks(CHUNK_LEN)?);
+        let mut manifest = self.empty_manifest();
+        manifest.chunks = chunks.iter().map(|chunk| chunk_digest(chunk)).collect();
+        Some(Snapshot { manifest, chunks })
+    }
+
+    /// Returns a manifest without digests and the chunks that it will list, if the state is large.
+    pub(crate) fn to_stream(&self) -> Option<(Manifest, ChunkStream)> {
+        let state = self.state.large_chunks(CHUNK_LEN)?;
+        let header = self.header_chunks().into_iter().map(Some);
+        Some((self.empty_manifest(), Box::new(header.chain(state))))
+    }
+
+    fn empty_manifest(&self) -> Manifest {
+        Manifest {
+            generation: self.generation,
+            position: self.position,
+            configuration: self.configuration.clone(),
+            configured_at: self.configured_at,
+            chunks: Vec::new(),
+        }
+    }
+
+    /// Encodes everything except the application's state.
+    fn header_chunks(&self) -> Vec<Bytes> {
+        let mut sessions = self.sessions.encode();
+        self.restoring.append_to(&mut sessions);
+        let mut parts = sessions.chunks(CHUNK_LEN);
+        let header = SnapshotHeader {
+            commands: self.commands,
+            conflict_state: self.conflict_state.clone(),
+            rules: self.rules,
+            log_bytes: self.log_bytes,
+            session_chunks: parts.len() as u32,
+        };
+        let mut first = wire::encode(&header).expect("numbers and names can always be encoded");
+        first.extend_from_slice(parts.next().unwrap_or_default());
+        let mut chunks = vec![Bytes::from(first)];
+        chunks.extend(parts.map(Bytes::copy_from_slice));
+        chunks
+    }
+}
+
+/// The information in a snapshot about its generation.
+pub(crate) struct SnapshotOrigin {
+    pub(crate) summary: Summary,
+    conflict_state: ConflictState,
+}
+
+impl SnapshotOrigin {
+    /// Extracts the information from `snapshot`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the snapshot is invalid.
+    pub(crate) fn of(snapshot: &Snapshot) -> Result<Self, RestoreError> {
+        let header = parse(snapshot)?.header;
+        let generation = snapshot.manifest.generation;
+        Ok(Self {
+            summary: header.conflict_state.summary(generation),
+            conflict_state: header.conflict_state,
+        })
+    }
+
+    /// Returns the record of a generation that this one continues.
+    pub(crate) fn ancestor(&self, generation: &Generation) -> Option<Ancestor> {
+        self.conflict_state.ancestor(generation)
+    }
+}
+
+/// The decoded parts of a snapshot.
+pub(super) struct ParsedSnapshot<'a> {
+    pub(super) header: SnapshotHeader,
+    pub(super) sessions: Sessions,
+    pub(super) restoring: PendingRestore,
+    /// The chunks of the application state.
+    pub(super) state: &'a [Bytes],
+}
+
+/// Decodes and validates a snapshot.
+pub(super) fn parse(snapshot: &Snapshot) -> Result<ParsedSnapshot<'_>, RestoreError> {
+    let Snapshot { manifest, chunks } = snapshot;
+    if manifest.chunks.len() != chunks.len() {
+        return Err(RestoreError(format!(
+            "found {} chunks, but the manifest lists {}",
+            chunks.len(),
+            manifest.chunks.len()
+        )));
+    }
+    let mut digests = manifest.chunks.iter().zip(chunks);
+    if let Some(at) = digests.position(|(digest, chunk)| *digest != chunk_digest(chunk)) {
+        return Err(RestoreError(format!(
+            "chunk {at} does not match its digest in the manifest"
+        )));
+    }
+    let unreadable =
+        |cause: &dyn std::fmt::Display| RestoreError(format!("invalid session data: {cause}"));
+    let first = chunks.first().ok_or_else(|| unreadable(&"missing"))?;
+    let (header, rest): (SnapshotHeader, _) =
+        postcard::take_from_bytes(first).map_err(|error| unreadable(&error))?;
+    if !header.conflict_state.is_valid() {
+        return Err(unreadable(&"too many ancestors or shared names"));
+    }
+    let split = (header.session_chunks as usize).max(1);
+    let (sessions, state) = chunks
+        .split_at_checked(split)
+        .ok_or_else(|| unreadable(&"missing chunks"))?;
+    let mut bytes = rest.to_vec();
+    for chunk in &sessions[1..] {
+        bytes.extend_from_slice(chunk);
+    }
+    let mut values = Values::new(&bytes);
+    let sessions = Sessions::read(&mut values, manifest.position.index);
+    let sessions = sessions.map_err(|error| unreadable(&error))?;
+    let restoring = PendingRestore::decode(values.rest()).map_err(|error| unreadable(&error))?;
+    Ok(ParsedSnapshot {
+        header,
+        sessions,
+        restoring,
+        state,
+    })
+}

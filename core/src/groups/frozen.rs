@@ -1,0 +1,194 @@
+//! Encodes the snapshots of an application's state machine.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use smalti_base::id::Digest;
+use smalti_base::sync::IgnorePoison;
+use smalti_consensus::{CHUNKS_MAX, ChunkStream, FrozenState, Index};
+
+use super::bytewise::PendingDigests;
+use super::machine::Snapshot;
+use crate::runtime::Variation;
+
+/// The size in bytes above which a state is large. A small state is encoded and test-decoded on the
+/// group's task at each snapshot point, and its encoding stays in memory.
+const SMALL_LEN_MAX: usize = 1 << 20;
+
+/// The maximum number of chunks when a simulation shortens the chunk length. A state that would
+/// need more keeps the usual length.
+const SHORT_CHUNKS_MAX: usize = 64;
+
+/// The maximum number of chunks of a state. The rest of the manifest is reserved for the sessions.
+const STATE_CHUNKS_MAX: usize = CHUNKS_MAX / 4 * 3;
+
+/// The snapshot sizes that a simulation can [vary](Variation).
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SnapshotSizes {
+    pub(super) small_len_max: usize,
+    short_chunk_len: Option<usize>,
+}
+
+impl SnapshotSizes {
+    pub(super) fn new(variation: &Variation) -> Self {
+        Self {
+            small_len_max: variation.small_state_len.unwrap_or(SMALL_LEN_MAX),
+            short_chunk_len: variation.chunk_len,
+        }
+    }
+
+    pub(super) fn is_large(self, chunks: &[Bytes]) -> bool {
+        total_len(chunks) > self.small_len_max
+    }
+
+    /// Returns the chunk length that replaces the usual one for a state of `len` bytes.
+    fn short_chunk_len(self, len: usize) -> Option<usize> {
+        self.short_chunk_len
+            .filter(|short| len <= short * SHORT_CHUNKS_MAX)
+    }
+}
+
+/// A snapshot of an application's state machine, with the command schemas.
+pub(super) struct FrozenSnapshot<S> {
+    pub(super) commands: Bytes,
+    /// The mutex lets a blocking thread share a snapshot that is not `Sync`.
+    pub(super) state: Arc<Mutex<S>>,
+    /// Whether the state machine's state was large when its size was last known.
+    pub(super) is_large: Arc<AtomicBool>,
+    pub(super) sizes: SnapshotSizes,
+    /// The index of the last applied command, and the destination of the state's digest. `None` if
+    /// other versions of the application may encode the same state differently.
+    pub(super) digests: Option<(Index, Arc<PendingDigests>)>,
+}
+
+impl<S> Clone for FrozenSnapshot<S> {
+    fn clone(&self) -> Self {
+        Self {
+            commands: self.commands.clone(),
+            state: self.state.clone(),
+            is_large: self.is_large.clone(),
+            sizes: self.sizes,
+            digests: self.digests.clone(),
+        }
+    }
+}
+
+impl<S: Snapshot> FrozenSnapshot<S> {
+    fn lazy_chunks(&self, len: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
+        self.state.lock().ignore_poison().lazy_chunks(len)
+    }
+
+    /// Returns whether the state exceeds `limit` bytes, if that can be found out without encoding
+    /// all of it.
+    fn exceeds(&self, len: usize, limit: usize) -> Option<bool> {
+        let mut total = 0;
+        Some(self.lazy_chunks(len)?.any(|chunk| {
+            total += chunk.len();
+            total > limit
+        }))
+    }
+
+    fn record_digest(&self, digest: impl FnOnce() -> Digest) {
+        if let Some((after, digests)) = &self.digests {
+            digests.record((*after, digest()));
+        }
+    }
+
+    /// Encodes the state. This is the expensive part of [`FrozenState::large_chunks`].
+    fn stream(self, len: usize) -> ChunkStream {
+        // Short chunks must be the same as those of a member that encodes the state in one step.
+        let is_short = self
+            .sizes
+            .short_chunk_len
+            .is_some_and(|short| self.exceeds(len, short * SHORT_CHUNKS_MAX) == Some(false));
+        let Some(state) = self.lazy_chunks(len).filter(|_| !is_short) else {
+            return match self.chunks(len) {
+                Some(chunks) => Box::new(chunks.into_iter().map(Some)),
+                None => Box::new(std::iter::once(None)),
+            };
+        };
+        let commands = std::iter::once(Some(self.commands.clone()));
+        let (mut state, mut sum) = (state.enumerate(), digest(&[]));
+        Box::new(commands.chain(std::iter::from_fn(move || {
+            let Some((number, chunk)) = state.next() else {
+                self.record_digest(|| sum);
+                return None;
+            };
+            if self.digests.is_some() {
+                sum = extend_digest(sum, &chunk);
+            }
+            Some(is_within_limit(number + 1).then_some(chunk))
+        })))
+    }
+}
+
+impl<S: Snapshot> FrozenState for FrozenSnapshot<S> {
+    /// Also decodes the chunks, because a snapshot that cannot be restored must not replace the
+    /// log.
+    fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
+        let encode = |len| self.state.lock().ignore_poison().chunks(len);
+        let mut state = encode(len);
+        let total = total_len(&state);
+        self.is_large
+            .store(self.sizes.is_large(&state), Ordering::Relaxed);
+        self.record_digest(|| digest(&state));
+        if let Some(short) = self.sizes.short_chunk_len(total) {
+            state = encode(short);
+        } else if state.len() > STATE_CHUNKS_MAX {
+            drop(state);
+            state = encode(len.max(4 * total / STATE_CHUNKS_MAX));
+        }
+        if !is_within_limit(state.len()) {
+            return None;
+        }
+        if let Err(error) = S::from_chunks(&state) {
+            tracing::error!(%error, "failed to decode a new snapshot; the log cannot be compacted");
+            return None;
+        }
+        state.insert(0, self.commands.clone());
+        Some(state)
+    }
+
+    fn is_restorable(&self, len: usize) -> bool {
+        if let Some(is_large) = self.exceeds(len, self.sizes.small_len_max) {
+            self.is_large.store(is_large, Ordering::Relaxed);
+        }
+        self.is_large() || self.chunks(len).is_some()
+    }
+
+    fn large_chunks(&self, len: usize) -> Option<ChunkStream> {
+        let snapshot = self.is_large().then(|| self.clone())?;
+        let stream = std::iter::once_with(move || snapshot.stream(len));
+        Some(Box::new(stream.flatten()))
+    }
+
+    fn is_large(&self) -> bool {
+        self.is_large.load(Ordering::Relaxed)
+    }
+}
+
+/// Returns whether other members accept a state of `chunks` chunks, and logs an error if not.
+fn is_within_limit(chunks: usize) -> bool {
+    if chunks > STATE_CHUNKS_MAX {
+        tracing::error!(
+            maximum = STATE_CHUNKS_MAX,
+            "a new snapshot has too many chunks; return longer chunks from `Snapshot::chunks`"
+        );
+    }
+    chunks <= STATE_CHUNKS_MAX
+}
+
+fn total_len(chunks: &[Bytes]) -> usize {
+    chunks.iter().map(Bytes::len).sum()
+}
+
+/// Returns the digest with which members compare their states.
+pub(super) fn digest(state: &[Bytes]) -> Digest {
+    let empty = Digest::from_bytes([0; 32]);
+    state.iter().fold(empty, |sum, it| extend_digest(sum, it))
+}
+
+fn extend_digest(sum: Digest, chunk: &[u8]) -> Digest {
+    Digest::of("state of a group", &[sum.as_bytes(), chunk])
+}

@@ -1,0 +1,148 @@
+//! Runs the work that would block a group's task: applying commands, encoding and installing large
+//! snapshots, and reading chunks from the store.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::task::Poll;
+
+use bytes::Bytes;
+use smalti_base::time::{Duration, Instant};
+use smalti_consensus::group::{EncodedPart, FinishedStateJob};
+
+use super::{EVENTS_PER_TURN_MAX, GroupWorker};
+use crate::groups::erased::ErasedMachine;
+use crate::groups::error::Stopped;
+use crate::runtime::{BoxFuture, run_blocking};
+use crate::task::warn_limited;
+
+/// The time for which applying commands may block the group's task without a warning.
+const SLOW_APPLY: Duration = Duration::from_millis(250);
+
+/// The result of a blocking job, which is `None` if the job has panicked or was not run.
+type Running<T> = Option<BoxFuture<'static, Option<T>>>;
+
+/// The running jobs of a group.
+#[derive(Default)]
+pub(super) struct Jobs {
+    state: Running<Box<FinishedStateJob<ErasedMachine>>>,
+    state_started_at: Instant,
+    encode: Running<EncodedPart>,
+    reads: VecDeque<BoxFuture<'static, Option<Bytes>>>,
+}
+
+pub(super) enum FinishedJob {
+    State(Box<FinishedStateJob<ErasedMachine>>),
+    Encode(EncodedPart),
+    Read(Option<Bytes>),
+    Lost,
+}
+
+impl Jobs {
+    /// Waits until a job has finished. Cancel safe.
+    pub(super) async fn finished(&mut self) -> FinishedJob {
+        poll_fn(|cx| {
+            if let Some(job) = &mut self.state
+                && let Poll::Ready(job) = job.as_mut().poll(cx)
+            {
+                self.state = None;
+                return Poll::Ready(job.map_or(FinishedJob::Lost, FinishedJob::State));
+            }
+            if let Some(job) = &mut self.encode
+                && let Poll::Ready(part) = job.as_mut().poll(cx)
+            {
+                self.encode = None;
+                return Poll::Ready(part.map_or(FinishedJob::Lost, FinishedJob::Encode));
+            }
+            if let Some(read) = self.reads.front_mut()
+                && let Poll::Ready(bytes) = read.as_mut().poll(cx)
+            {
+                self.reads.pop_front();
+                return Poll::Ready(FinishedJob::Read(bytes));
+            }
+            Poll::Pending
+        })
+        .await
+    }
+
+    /// Waits until no job applies commands. Otherwise, a command could still take effect after the
+    /// application has left the group and joined it again.
+    pub(super) async fn stop_applying(&mut self) {
+        if let Some(job) = self.state.take() {
+            job.await;
+        }
+    }
+}
+
+impl GroupWorker {
+    /// Returns the application's state, unless a job holds it.
+    pub(super) fn state(&self) -> Option<&ErasedMachine> {
+        let machine = &self.parts.machine;
+        (!machine.is_state_lent()).then(|| machine.state())
+    }
+
+    pub(super) fn start_jobs(&mut self) {
+        let (machine, runtime) = (&mut self.parts.machine, &**self.parts.tasks.runtime());
+        if let Some(job) = machine.poll_state_job() {
+            job.state().prepare_for_job();
+            self.jobs.state_started_at = runtime.now();
+            let run = || Box::new(job.run());
+            self.jobs.state = Some(run_blocking(runtime, "group: apply", run));
+        }
+        if let Some(job) = machine.poll_encode_job() {
+            let run = || job.run();
+            self.jobs.encode = Some(run_blocking(runtime, "group: encode a snapshot", run));
+        }
+        while let Some(store) = &self.parts.store
+            && let Some(read) = machine.poll_chunk_read()
+        {
+            let read = store.read_chunk(read.position, read.number);
+            self.jobs.reads.push_back(Box::pin(read));
+        }
+    }
+
+    pub(super) fn job_finished(&mut self, job: FinishedJob) {
+        let now = self.now();
+        match job {
+            FinishedJob::State(job) => {
+                let took = now.since(self.jobs.state_started_at);
+                self.parts.meter.applies.record(took, 1);
+                self.parts.machine.state_job_finished(now, *job);
+                self.catch_up_on_events(now);
+            }
+            FinishedJob::Encode(part) => self.parts.machine.encode_job_finished(now, part),
+            FinishedJob::Read(bytes) => self.parts.machine.chunk_read_finished(bytes),
+            FinishedJob::Lost => {
+                let reason = Stopped::Panicked("a background job did not finish".to_owned());
+                self.stopped.get_or_insert(reason);
+            }
+        }
+    }
+
+    /// Handles the events and timeouts of a member that may have been paused, before the next job
+    /// pauses it again. Messages come first, so that the leader does not appear to have timed out.
+    fn catch_up_on_events(&mut self, now: Instant) {
+        for _ in 0..EVENTS_PER_TURN_MAX {
+            let Ok(event) = self.parts.events.try_recv() else {
+                break;
+            };
+            self.handle(now, event);
+        }
+        if self.deadline().is_some_and(|(at, _)| at <= now) {
+            self.handle_timeout();
+        }
+    }
+
+    /// Records that the group's task has applied entries since `started`.
+    pub(super) fn record_inline_apply(&self, started: Instant) {
+        let took = self.now().since(started);
+        self.parts.meter.applies.record(took, 1);
+        if took >= SLOW_APPLY && !self.config().blocking_apply {
+            warn_limited!(
+                self.parts.tasks,
+                group = %self.parts.name,
+                ?took,
+                "slow apply has blocked the executor; enable `ConsensusConfig::blocking_apply`"
+            );
+        }
+    }
+}
