@@ -199,15 +199,18 @@ impl Engine {
     }
 
     /// Returns the free space of the database to the file system, if most of the file is free.
-    /// Returns whether it did. This takes time proportional to the data that remains.
-    pub(super) fn shrink(&mut self) -> Result<bool, StorageError> {
+    /// This takes time proportional to the data that remains.
+    pub(super) fn shrink(&mut self) -> Result<(), StorageError> {
         let len = self.file.file.len();
-        if self.check_disk(len, SHRINKING)? < 3 * self.log_bytes + SHRINK_LEN_MIN {
-            return Ok(false);
+        let len = self.check_disk(len, SHRINKING)?;
+        if len < SHRINK_LEN_MIN {
+            return Ok(());
         }
         self.checkpoint()?;
-        self.guarded(SHRINKING, |database| Ok(database.compact()?))?;
-        Ok(true)
+        if (len - SHRINK_LEN_MIN) / 3 >= self.log_bytes {
+            self.guarded(SHRINKING, |database| Ok(database.compact()?))?;
+        }
+        Ok(())
     }
 
     /// Calls `read` on the tables with the pending steps and `steps` applied, without committing

@@ -209,7 +209,7 @@ mod tests {
     fn appended_records_are_read_back() {
         let (_, mut journal) = journal();
         let remove = Step::Remove {
-            rows: TableId::Chunks,
+            rows: TableId::Manifests,
             first: vec![3; 37],
             last: Vec::new(),
         };

@@ -41,7 +41,7 @@ pub struct RedbStorage {
     files: SnapshotFiles,
     /// Whether the next commit compacts a log that may be very long.
     compacts_long_log: bool,
-    /// Whether data has been deleted, so that the free space of the database may not be reused.
+    /// Whether the next commit frees space that is unlikely to be reused.
     may_shrink: bool,
     /// Holds the lock on the data directory while the store is open.
     disk: Arc<dyn Disk>,
@@ -55,6 +55,9 @@ struct StoredGroup {
     /// The snapshot, once it has been loaded or written.
     snapshot: Option<StoredSnapshot>,
     staged: Option<StagedSnapshot>,
+    /// Whether the snapshot is much smaller than the previous one. Otherwise, the log will reuse the
+    /// space that a compaction frees.
+    has_shrunk: bool,
 }
 
 impl StoredGroup {
@@ -64,6 +67,7 @@ impl StoredGroup {
             log_metadata,
             snapshot: None,
             staged: None,
+            has_shrunk: false,
         }
     }
 
@@ -215,14 +219,16 @@ impl RedbStorage {
             let key = group.as_bytes().to_vec();
             steps.push(Step::put(TableId::Manifests, key, &snapshot)?);
             let previous = stored.snapshot.as_ref();
-            self.may_shrink |= previous.is_some_and(|it| snapshot.len < it.len / 2);
+            stored.has_shrunk = previous.is_some_and(|it| snapshot.len < it.len / 2);
             stored.discard_snapshots(files);
             stored.head.snapshot_file = snapshot.file;
             stored.snapshot = Some(snapshot);
         }
-        let snapshot_len = stored.snapshot.as_ref().map_or(0, |it| it.len);
-        let may_be_long = self.may_shrink || snapshot_len > LONG_LOG_SNAPSHOT_LEN;
-        self.compacts_long_log |= write.compact_through.is_some() && may_be_long;
+        if write.compact_through.is_some() {
+            let snapshot_len = stored.snapshot.as_ref().map_or(0, |it| it.len);
+            self.compacts_long_log |= snapshot_len > LONG_LOG_SNAPSHOT_LEN;
+            self.may_shrink |= stored.has_shrunk;
+        }
         if let Some((first, last)) = log {
             if write.drop_log {
                 steps.push(Step::remove_log(group, first, last));
@@ -330,14 +336,13 @@ impl Storage for RedbStorage {
                 this.engine.commit(steps)?;
             }
             this.files.remove_obsolete()?;
-            let is_compacting = std::mem::take(&mut this.compacts_long_log);
-            if is_compacting {
+            if std::mem::take(&mut this.compacts_long_log) {
                 // A long log is compacted in steps. The journal would otherwise merge the steps
                 // into one checkpoint, which would delay all writes.
                 this.engine.checkpoint()?;
             }
-            if this.may_shrink && this.engine.shrink()? {
-                this.may_shrink = is_compacting;
+            if std::mem::take(&mut this.may_shrink) {
+                this.engine.shrink()?;
             }
             Ok(())
         })
