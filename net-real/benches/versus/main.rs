@@ -1,0 +1,88 @@
+//! Compares a durable Smalti map with etcd and NATS JetStream, with small and large state.
+//!
+//! The systems take turns. Each turn starts a new cluster of three processes on loopback, loads the
+//! state, runs the selected phases and deletes the cluster. Smalti's members and all clients are
+//! this binary, started with a [`Role`]. The benchmark reads `/proc`, so it requires Linux.
+//!
+//! `cargo bench -p smalti --bench versus [-- --help]`
+
+mod cluster;
+mod connection;
+mod etcd;
+mod member;
+mod nats;
+mod options;
+mod phases;
+mod process;
+mod protocol;
+mod tables;
+mod workload;
+
+use std::process::ExitCode;
+
+use self::cluster::System;
+use self::options::{Options, USAGE};
+use self::protocol::Role;
+use self::tables::Tables;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+fn main() -> ExitCode {
+    // Cargo adds `--bench`.
+    let arguments = std::env::args().skip(1).filter(|it| it != "--bench");
+    let result = match &arguments.collect::<Vec<_>>()[..] {
+        [flag, role] if flag == Role::FLAG => Role::run(role),
+        [flag] if flag == "--help" => {
+            println!("{USAGE}");
+            Ok(())
+        }
+        arguments => Options::parse(arguments).and_then(|options| compare(&options)),
+    };
+    if let Err(error) = result {
+        eprintln!("error: {error}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+/// Runs all turns and prints the results. A failed turn does not prevent the later turns.
+fn compare(options: &Options) -> Result<()> {
+    process::handle_signals()?;
+    let systems = available(&options.systems);
+    if systems.is_empty() {
+        return Err("none of the selected systems is available".into());
+    }
+    let (mut tables, mut failures) = (Tables::new(), 0);
+    let sizes = (0..options.rounds).flat_map(|_| &options.megabytes);
+    let turns = sizes.flat_map(|size| systems.iter().map(move |system| (*system, *size)));
+    for (system, megabytes) in turns.take_while(|_| !process::is_interrupted()) {
+        tables.progress(format_args!("{system} with {megabytes} MB"));
+        if let Err(error) = phases::run(system, megabytes, options, &mut tables) {
+            tables.note(format!("{system} with {megabytes} MB failed: {error}"));
+            failures += 1;
+        }
+    }
+    print!("{tables}");
+    if failures > 0 || process::is_interrupted() {
+        return Err("the results are incomplete".into());
+    }
+    Ok(())
+}
+
+/// Prints the version and the durability of each system, and returns the systems that can run.
+fn available(systems: &[System]) -> Vec<System> {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    println!("All processes share {cores} cores and one disk.\n");
+    let mut available = Vec::new();
+    for &system in systems {
+        match system.version() {
+            Ok(version) => {
+                println!("- {system} (version {version}): {}", system.settings());
+                available.push(system);
+            }
+            Err(error) => println!("- {system} is skipped: {error}"),
+        }
+    }
+    println!();
+    available
+}

@@ -1,0 +1,113 @@
+//! A Smalti node with a durable map and default settings.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use serde::{Deserialize, Serialize};
+use smalti::Network;
+use smalti::collections::{CollectionConfig, Map, MapWriter};
+use smalti::discovery::{self, PeerAddr};
+use smalti::groups::Storage;
+
+use crate::Result;
+use crate::protocol::{Commands, Report};
+use crate::workload::{Client, Reply, Request, SMALL_LEN};
+
+/// The interval between status checks, which is the resolution of the restart and join times.
+const STATUS_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Config {
+    pub(crate) address: SocketAddr,
+    pub(crate) directory: PathBuf,
+    pub(crate) bootstrap: Option<String>,
+    pub(crate) is_voter: bool,
+}
+
+/// The status that a member reports after each change. The parent process never has to query a
+/// member, so a member that is paused does not delay the measurement.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Status {
+    pub(crate) is_online: bool,
+    pub(crate) is_leader: bool,
+    pub(crate) voters: usize,
+    pub(crate) term: u64,
+    /// The index of the first log entry, which increases after a snapshot has been saved.
+    pub(crate) first_retained: u64,
+}
+
+pub(crate) async fn run(config: Config, commands: Commands) -> Result<()> {
+    let mut discovery = discovery::Config::builder();
+    if let Some(peer) = &config.bootstrap {
+        discovery = discovery.with_bootstrap(peer.parse::<PeerAddr>()?);
+    }
+    let builder = Network::builder("versus")
+        .no_auto_bootstrap()
+        .with_addresses([config.address])
+        .with_discovery(discovery)
+        .with_data_dir(&config.directory);
+    let network = builder.build().await?;
+    Report::Ready(network.local().addr().to_string()).send();
+
+    let mut options = CollectionConfig::default().with_storage(Storage::Durable);
+    if !config.is_voter {
+        options = options.without_vote();
+    }
+    // Only the first member may create the map, so that all members have the same generation.
+    if config.bootstrap.is_some() {
+        options = options.join_only();
+    }
+    let builder = Map::builder(&network, "versus").with_config(options);
+    let map = builder.writer().await?;
+    tokio::spawn(report_status(map.clone()));
+    let pending = FuturesUnordered::new();
+    commands.serve(MapClient { map, pending }).await
+}
+
+async fn report_status(map: MapWriter<u64, String>) {
+    let mut reported = Status::default();
+    loop {
+        let group = map.status();
+        if let Some(reason) = &group.stopped {
+            eprintln!("the group has stopped: {reason:?}");
+            std::process::exit(1);
+        }
+        let status = Status {
+            is_online: group.is_online,
+            is_leader: group.is_leader(),
+            voters: group.voters.len(),
+            term: group.term.0,
+            first_retained: group.first_retained.0,
+        };
+        if status != reported {
+            Report::Status(status).send();
+            reported = status;
+        }
+        tokio::time::sleep(STATUS_INTERVAL).await;
+    }
+}
+
+struct MapClient {
+    map: MapWriter<u64, String>,
+    pending: FuturesUnordered<BoxFuture<'static, Reply>>,
+}
+
+impl Client for MapClient {
+    fn send(&mut self, id: u64, request: Request) {
+        let map = self.map.clone();
+        self.pending.push(Box::pin(async move {
+            let is_ok = match request {
+                Request::Put(key) => map.insert(key, "x".repeat(SMALL_LEN)).await.is_ok(),
+                Request::Batch(_) => map.extend(request.entries()).await.is_ok(),
+            };
+            Reply { id, is_ok }
+        }));
+    }
+
+    async fn receive(&mut self) -> Result<Reply> {
+        Ok(self.pending.next().await.ok_or("no request is pending")?)
+    }
+}

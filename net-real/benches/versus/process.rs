@@ -1,0 +1,181 @@
+//! Child processes that are killed when dropped, and waiting with a timeout.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::Result;
+use crate::member::Status;
+use crate::protocol::{Command, Report, Role};
+use crate::workload::Outcome;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
+
+/// Turns termination signals into errors of [`wait_for`], so that destructors stop the child
+/// processes and delete the data.
+pub(crate) fn handle_signals() -> Result<()> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_io().build()?;
+    for kind in [
+        SignalKind::interrupt(),
+        SignalKind::terminate(),
+        SignalKind::hangup(),
+    ] {
+        let _context = runtime.enter();
+        let mut signal = signal(kind)?;
+        runtime.spawn(async move {
+            signal.recv().await;
+            IS_INTERRUPTED.store(true, Ordering::Relaxed);
+        });
+    }
+    std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
+    Ok(())
+}
+
+pub(crate) fn is_interrupted() -> bool {
+    IS_INTERRUPTED.load(Ordering::Relaxed)
+}
+
+/// Calls `poll` until it returns a value. Returns `None` after `timeout`.
+pub(crate) fn wait_for<T>(
+    timeout: Duration,
+    mut poll: impl FnMut() -> Result<Option<T>>,
+) -> Result<Option<T>> {
+    let start = Instant::now();
+    while !is_interrupted() {
+        let value = poll()?;
+        if value.is_some() || start.elapsed() >= timeout {
+            return Ok(value);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Err("interrupted".into())
+}
+
+/// The latest reports of a child.
+#[derive(Default)]
+pub(crate) struct Reports {
+    pub(crate) ready: Option<String>,
+    pub(crate) status: Status,
+    pub(crate) outcome: Option<Outcome>,
+}
+
+pub(crate) struct Process {
+    child: Child,
+    /// The file that receives the standard error of the process.
+    log: PathBuf,
+    reports: Arc<Mutex<Reports>>,
+}
+
+impl Process {
+    /// Starts this binary with `role`.
+    pub(crate) fn with_role(role: &Role, log: &Path) -> Result<Self> {
+        let mut command = std::process::Command::new(std::env::current_exe()?);
+        command.arg(Role::FLAG).arg(serde_json::to_string(role)?);
+        Self::start(command, log)
+    }
+
+    pub(crate) fn start(mut command: std::process::Command, log: &Path) -> Result<Self> {
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.stderr(File::create(log)?).spawn()?;
+        let output = BufReader::new(child.stdout.take().expect("the output is piped"));
+        let reports = Arc::new(Mutex::new(Reports::default()));
+        let shared = Arc::clone(&reports);
+        std::thread::spawn(move || {
+            for line in output.lines().map_while(io::Result::ok) {
+                let mut reports = shared.lock().expect("no thread panics with the lock");
+                match serde_json::from_str(&line) {
+                    Ok(Report::Ready(address)) => reports.ready = Some(address),
+                    Ok(Report::Status(status)) => reports.status = status,
+                    Ok(Report::Done(outcome)) => reports.outcome = Some(outcome),
+                    Err(_) => eprintln!("unexpected output of a child process: {line}"),
+                }
+            }
+        });
+        Ok(Self {
+            child,
+            log: log.to_owned(),
+            reports,
+        })
+    }
+
+    pub(crate) fn reports(&self) -> MutexGuard<'_, Reports> {
+        self.reports.lock().expect("no thread panics with the lock")
+    }
+
+    pub(crate) fn send(&mut self, command: &Command) -> Result<()> {
+        let input = self.child.stdin.as_mut().expect("the input is piped");
+        Ok(writeln!(input, "{}", serde_json::to_string(command)?)?)
+    }
+
+    /// Returns an error if the process has exited.
+    pub(crate) fn check(&mut self) -> Result<()> {
+        match self.child.try_wait()? {
+            Some(status) => Err(format!("a process ended ({status}){}", self.log_tail()).into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until the process has started, and returns the contents of [`Report::Ready`].
+    pub(crate) fn ready(&mut self, timeout: Duration) -> Result<String> {
+        let ready = wait_for(timeout, || {
+            self.check()?;
+            Ok(self.reports().ready.clone())
+        })?;
+        ready.ok_or_else(|| format!("timeout during startup{}", self.log_tail()).into())
+    }
+
+    /// Returns the end of the log, formatted as the suffix of an error message.
+    fn log_tail(&self) -> String {
+        let log = fs::read_to_string(&self.log).unwrap_or_default();
+        let lines = Vec::from_iter(log.lines());
+        let last = &lines[lines.len().saturating_sub(3)..];
+        last.iter().flat_map(|line| ["\n    ", line]).collect()
+    }
+
+    /// Sends `SIGKILL` and waits until the process has exited.
+    pub(crate) fn kill(&mut self) {
+        // Fails only if the process has already exited.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+
+    /// Returns the number of bytes that the process has passed to `write` and similar system calls.
+    /// The count excludes QUIC, which uses `sendmsg`, but includes the TCP traffic of Go programs.
+    pub(crate) fn written(&self) -> Result<u64> {
+        self.counter("io", "wchar:")
+    }
+
+    /// Returns the resident memory in bytes.
+    pub(crate) fn memory(&self) -> Result<u64> {
+        Ok(self.counter("status", "VmRSS:")? * 1_024)
+    }
+
+    /// Returns the highest resident memory since the process started, in bytes.
+    pub(crate) fn peak_memory(&self) -> Result<u64> {
+        Ok(self.counter("status", "VmHWM:")? * 1_024)
+    }
+
+    fn counter(&self, file: &str, name: &str) -> Result<u64> {
+        let path = format!("/proc/{}/{file}", self.child.id());
+        let text =
+            fs::read_to_string(&path).map_err(|error| format!("failed to read {path}: {error}"))?;
+        let mut words = text.split_whitespace().skip_while(|word| *word != name);
+        let value = words.nth(1).ok_or_else(|| format!("{path} lacks {name}"))?;
+        Ok(value.parse()?)
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}

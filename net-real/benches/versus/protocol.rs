@@ -1,0 +1,124 @@
+//! The roles of child processes, and the JSON lines that they exchange with the parent process.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Builder;
+use tokio::sync::mpsc;
+
+use crate::workload::{Client, Outcome, State, Workload};
+use crate::{Result, etcd, member, nats};
+
+/// The task of a child process that runs this binary.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Role {
+    Member(member::Config),
+    /// A client of the etcd servers at these addresses.
+    EtcdClient(Vec<SocketAddr>),
+    /// A client of the NATS servers at these addresses.
+    NatsClient(Vec<SocketAddr>),
+    /// Holds the state in a `BTreeMap`, as the baseline for memory usage.
+    Baseline(State),
+}
+
+impl Role {
+    /// The flag that precedes the role on the command line.
+    pub(crate) const FLAG: &'static str = "--role";
+
+    /// Runs the role that `json` describes, until the parent process ends.
+    pub(crate) fn run(json: &str) -> Result<()> {
+        let role = serde_json::from_str(json)?;
+        let mut builder = match role {
+            Self::Member(_) => Builder::new_multi_thread(),
+            _ => Builder::new_current_thread(),
+        };
+        let (runtime, commands) = (builder.enable_all().build()?, Commands::from_stdin());
+        // A spawned task runs on a worker thread, like the tasks of an application.
+        runtime.block_on(runtime.spawn(async move {
+            match role {
+                Self::Member(config) => member::run(config, commands).await,
+                Self::EtcdClient(servers) => {
+                    let client = etcd::EtcdClient::connect(&servers).await?;
+                    Report::Ready(String::new()).send();
+                    commands.serve(client).await
+                }
+                Self::NatsClient(servers) => {
+                    let client = nats::NatsClient::connect(&servers).await?;
+                    Report::Ready(String::new()).send();
+                    commands.serve(client).await
+                }
+                Self::Baseline(state) => {
+                    let _map = std::hint::black_box(state.to_map());
+                    Report::Ready(String::new()).send();
+                    std::future::pending().await
+                }
+            }
+        }))?
+    }
+}
+
+/// A message from the parent process to a child.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Command {
+    Run(Workload),
+    /// Allows the running workload to end. See [`Workload::awaits_finish`].
+    Finish,
+}
+
+/// A message from a child to the parent process.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Report {
+    /// The child has started. A Smalti member includes its address.
+    Ready(String),
+    Status(member::Status),
+    Done(Outcome),
+}
+
+impl Report {
+    pub(crate) fn send(&self) {
+        let line = serde_json::to_string(self).expect("a report can always be encoded");
+        println!("{line}");
+    }
+}
+
+/// The commands that a child receives.
+pub(crate) struct Commands {
+    workloads: mpsc::Receiver<Workload>,
+    may_finish: Arc<AtomicBool>,
+}
+
+impl Commands {
+    /// Starts a thread that reads the commands, and exits the process at the end of the input.
+    fn from_stdin() -> Self {
+        let (sender, workloads) = mpsc::channel(1);
+        let may_finish = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&may_finish);
+        std::thread::spawn(move || {
+            for line in std::io::stdin().lines().map_while(std::io::Result::ok) {
+                let command = serde_json::from_str(&line).expect("the parent is the same binary");
+                flag.store(matches!(command, Command::Finish), Ordering::Relaxed);
+                if let Command::Run(workload) = command {
+                    // Fails only if the role has failed, and the main thread reports that error.
+                    let _ = sender.blocking_send(workload);
+                }
+            }
+            std::process::exit(0);
+        });
+        Self {
+            workloads,
+            may_finish,
+        }
+    }
+
+    /// Runs each workload with `client`, and reports the outcome.
+    pub(crate) async fn serve(mut self, mut client: impl Client) -> Result<()> {
+        let mut next_id = 0;
+        while let Some(workload) = self.workloads.recv().await {
+            let outcome = workload.run(&mut client, &mut next_id, &self.may_finish);
+            Report::Done(outcome.await?).send();
+        }
+        Ok(())
+    }
+}
