@@ -14,6 +14,7 @@ use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::Side;
+use smalti_consensus::Priority;
 use smalti_consensus::bonds::{Config, Input, LinkId, Output};
 use smalti_consensus::keys::{GroupKey, WriteAccess};
 use smalti_consensus::testing::{BondsNode, instant_transport};
@@ -158,7 +159,7 @@ impl Pair {
                     group: of(script),
                     peer,
                     payload: Bytes::copy_from_slice(&self.last_sent.to_le_bytes()),
-                    can_wait: script.below(2) == 0,
+                    priority: [Priority::Deferred, Priority::Normal][script.below(2)],
                 }
             }
             7 => return self.open(node),

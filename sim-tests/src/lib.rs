@@ -37,6 +37,7 @@ pub static SCENARIOS: &[&dyn Scenario] = &[
     &groups::Created,
     &groups::Late,
     &groups::PowerCut,
+    &groups::SLOW_LINKS,
     &versions::Rolling,
     &overlay::Steady,
     &deployments::Deployments,

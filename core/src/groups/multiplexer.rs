@@ -23,7 +23,7 @@ use smalti_consensus::bonds::{
 };
 use smalti_consensus::group::{DepartedMember, DepartedReply};
 use smalti_consensus::keys::{GroupKey, WriteAccess};
-use smalti_consensus::{Envelope, bonds};
+use smalti_consensus::{Envelope, Priority, bonds};
 use smalti_discovery::Catalog;
 use smalti_discovery::tickets::GateId;
 use tokio::sync::Notify;
@@ -71,8 +71,7 @@ pub(super) struct Outgoing {
     pub(super) peer: PeerId,
     /// The encoded message, of at most [`PAYLOAD_LEN_MAX`](bonds::PAYLOAD_LEN_MAX) bytes.
     pub(super) payload: Bytes,
-    /// Whether the message may be delayed briefly to share a frame with other messages.
-    pub(super) can_wait: bool,
+    pub(super) priority: Priority,
 }
 
 /// A handle of the multiplexer for all bonds of a node. Clones share its state.
@@ -259,13 +258,13 @@ impl BondMultiplexer {
             let Outgoing {
                 peer,
                 payload,
-                can_wait,
+                priority,
             } = message;
             turn.handle(Input::Send {
                 group,
                 peer,
                 payload,
-                can_wait,
+                priority,
             });
         }
     }
@@ -537,7 +536,7 @@ impl Turn<'_> {
                     group,
                     peer,
                     payload: payload.into(),
-                    can_wait: false,
+                    priority: Priority::Normal,
                 },
                 Err(error) => {
                     debug_assert!(false, "internal messages can be encoded: {error}");

@@ -599,7 +599,7 @@ impl GroupWorker {
         self.outgoing.push(Outgoing {
             peer,
             payload: self.buffer.split().freeze(),
-            can_wait: envelope.can_wait(),
+            priority: envelope.priority(),
         });
     }
 

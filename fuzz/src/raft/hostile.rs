@@ -589,6 +589,14 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 id: self.number(*id),
                 index: self.index(),
             },
+            Message::Heartbeat { term, round } => Message::HeartbeatReply {
+                term: *term,
+                round: self.number(*round),
+            },
+            Message::ForwardProbe { id } => Message::ForwardProbeReply {
+                id: self.number(*id),
+                last: self.index(),
+            },
             Message::Fetch { first, .. } => self.fetched(*first),
             Message::FetchManifest => {
                 let manifest = self.manifest();
@@ -608,6 +616,8 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             | Message::TimeoutNow { .. }
             | Message::NotLeader { .. }
             | Message::ReadIndexReply { .. }
+            | Message::HeartbeatReply { .. }
+            | Message::ForwardProbeReply { .. }
             | Message::Cleared(_)
             | Message::Leave
             | Message::Fetched { .. }
@@ -682,7 +692,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
     }
 
     fn message(&mut self) -> Message {
-        match self.script.below(32) {
+        match self.script.below(34) {
             0 | 15 | 21 | 22 => Message::Hello(Box::new(self.hello())),
             1 => Message::PreVote(self.vote_request()),
             2 => Message::RequestVote(self.vote_request()),
@@ -729,6 +739,11 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             28 => Message::RequestStop,
             29 => Message::MayStop,
             30 => self.sleep(),
+            32 => Message::Heartbeat {
+                term: self.term(),
+                round: self.number(1),
+            },
+            33 => Message::ForwardProbe { id: self.number(1) },
             26 => Message::FetchState {
                 above: self.chance(2).then(|| self.summary()),
             },

@@ -25,6 +25,7 @@ mod logging;
 mod operators;
 mod partitions;
 mod recovering;
+mod slow_links;
 mod split_brain;
 mod successors;
 mod voters;

@@ -11,6 +11,7 @@ mod power_cut;
 mod record;
 mod registers;
 mod script;
+mod slow_links;
 mod supervisor;
 
 pub use chaos::GroupsChaos;
@@ -18,3 +19,4 @@ pub(crate) use chaos::randomize_catch_up;
 pub use created::Created;
 pub use late::Late;
 pub use power_cut::PowerCut;
+pub use slow_links::SLOW_LINKS;

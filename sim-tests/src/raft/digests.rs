@@ -106,6 +106,11 @@ fn message(message: &Message, to: &mut TraceHasher) {
             leader_timeout,
         } => (term, round, leader_timeout).hash(to),
         Message::Forward { batches } => batches.iter().for_each(|batch| self::batch(batch, to)),
+        Message::Heartbeat { term, round } | Message::HeartbeatReply { term, round } => {
+            (term, round).hash(to);
+        }
+        Message::ForwardProbe { id } => id.hash(to),
+        Message::ForwardProbeReply { id, last } => (id, last).hash(to),
         Message::OpenSession { run } => run.hash(to),
         Message::Cleared(intent) => intent.hash(to),
         Message::Leave | Message::RequestStop | Message::MayStop | Message::FetchManifest => {}

@@ -163,6 +163,11 @@ fn summarize_message(peer: PeerId, envelope: &Envelope) -> ReceivedMessage {
             term: append.term,
             end: Index(append.previous.index.0 + append.entries.len() as u64),
         },
+        Message::HeartbeatReply { term, round } => MessageSummary::AppendReply {
+            term: *term,
+            round: *round,
+            matched: None,
+        },
         Message::AppendReply(reply) => MessageSummary::AppendReply {
             term: reply.term,
             round: reply.round,

@@ -79,6 +79,8 @@ impl Evidence {
                 }
             }
             Message::Vote(_)
+            | Message::HeartbeatReply { .. }
+            | Message::ForwardProbeReply { .. }
             | Message::NotLeader { .. }
             | Message::Fetched { .. }
             | Message::EntriesUnavailable { .. } => self.answers += 1,

@@ -9,6 +9,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, Side};
 
 use super::messages::Frame;
+use crate::Priority;
 use crate::keys::{GroupKey, WriteAccess};
 
 /// The id of a link on this node. The driver assigns ids and never reuses them.
@@ -120,9 +121,8 @@ pub enum Input {
         peer: PeerId,
         /// The encoded message, of at most [`PAYLOAD_LEN_MAX`](super::PAYLOAD_LEN_MAX) bytes.
         payload: Bytes,
-        /// Whether the message may be delayed briefly to share a frame with others, as the
-        /// heartbeats of an idle group may.
-        can_wait: bool,
+        /// The urgency of the message.
+        priority: Priority,
     },
     /// A bonded member has sent a message that cannot be decoded. Its link is closed, which ends
     /// all its bonds.
@@ -359,7 +359,7 @@ pub enum UnbondReason {
     /// Nothing was received from the peer within the link timeout.
     #[error("the peer's heartbeats timed out")]
     HeartbeatTimeout,
-    /// The peer accepted no data within the link timeout.
+    /// The peer accepted or acknowledged no data within the link timeout.
     #[error("sending to the peer timed out")]
     Stalled,
     /// A new link to the same peer has replaced the bond's link.
@@ -421,6 +421,6 @@ pub struct Stats {
     /// The number of outgoing messages that were dropped because there was no bond or the queue was
     /// full.
     pub dropped: u64,
-    /// The number of incoming messages that were dropped because the bond had ended.
+    /// The number of incoming messages and fragments that were dropped because the bond had ended.
     pub stray: u64,
 }

@@ -14,7 +14,9 @@ use super::messages::Item;
 use super::outbox::QueuedItem;
 use super::peer::{BondsContext, Interest};
 use super::proof::{ChannelBinding, Proof};
+use super::reassembly::Reassembly;
 use super::transmitter::Transmitter;
+use crate::Priority;
 
 /// The maximum number of redundant or rejected offers within one link timeout. Exceeding the limit
 /// is a protocol violation.
@@ -39,6 +41,7 @@ pub(super) struct BondLink {
     /// The number of established bonds.
     bonded: usize,
     transmitter: Transmitter,
+    reassembly: Reassembly,
     /// The time since which no bond has been established or wanted.
     unused_since: Option<Instant>,
     /// A lower bound of the bonds' deadlines.
@@ -153,6 +156,7 @@ impl BondLink {
             held: BTreeMap::new(),
             bonded: 0,
             transmitter: Transmitter::new(now, id, shared),
+            reassembly: Reassembly::default(),
             unused_since: Some(now),
             bonds_due_at: Instant::FAR_FUTURE,
             wasted_offers: 0,
@@ -258,34 +262,34 @@ impl BondLink {
         shared.stats.dropped += self.transmitter.enqueue(group, item);
     }
 
-    /// Records that a frame from the peer has arrived.
-    pub(super) fn record_received(&mut self, now: Instant, shared: &mut BondsContext) {
-        self.transmitter.record_received(now, &shared.config);
-    }
-
     /// Queues a message. Returns `false` if there is no bond.
     pub(super) fn send(
         &mut self,
         now: Instant,
         group: GroupId,
         payload: Bytes,
-        can_wait: bool,
+        priority: Priority,
         shared: &mut BondsContext,
     ) -> bool {
         let phase = self.bonds.get(&group).map(|bond| bond.phase);
         let is_bonded = matches!(phase, Some(BondPhase::Bonded { .. }));
-        if is_bonded {
-            let item = QueuedItem::Message(payload);
-            shared.stats.dropped += if can_wait {
-                self.transmitter
-                    .enqueue_by(now + shared.config.batch_delay, group, item)
-            } else {
-                // Piggyback the next ping, so that a busy link needs no separate frames for pings.
-                self.ping_early(now, now + shared.config.max_ping_advance(), shared);
-                self.transmitter.enqueue(group, item)
-            };
+        if !is_bonded {
+            return false;
         }
-        is_bonded
+        let transmitter = &mut self.transmitter;
+        shared.stats.dropped += match priority {
+            Priority::Deferred => {
+                let until = now + shared.config.batch_delay;
+                transmitter.enqueue_by(until, group, QueuedItem::Message(payload))
+            }
+            Priority::Normal => transmitter.enqueue(group, QueuedItem::Message(payload)),
+            Priority::Control => transmitter.enqueue_control(group, payload),
+        };
+        if priority != Priority::Deferred {
+            // Piggyback the next ping, so that a busy link needs no separate frames for pings.
+            self.ping_early(now, now + shared.config.max_ping_advance(), shared);
+        }
+        true
     }
 
     /// Sends the next ping now if it is due by `due_by`. Returns how early the ping was sent.
@@ -333,7 +337,20 @@ impl BondLink {
                     self.back_off(now, group, None, shared);
                 }
             }
-            Item::Message { group, payload } => return self.on_message(group, payload, shared),
+            Item::Message { group, payload } => {
+                if self.accepts_messages(group, shared)? {
+                    self.deliver(group, payload, shared);
+                }
+            }
+            Item::Fragment(group, fragment) => {
+                if self.accepts_messages(group, shared)? {
+                    let message = self.reassembly.push(group, &fragment);
+                    if let Some(payload) = message.map_err(LinkClosure::violation)? {
+                        self.deliver(group, payload, shared);
+                    }
+                }
+            }
+            Item::Ack(total) => self.transmitter.on_ack(now, total, &shared.config),
         }
         Ok(())
     }
@@ -543,27 +560,30 @@ impl BondLink {
         }
     }
 
-    fn on_message(
-        &mut self,
+    /// Returns whether a message or fragment that has arrived in `group` belongs to a bond.
+    fn accepts_messages(
+        &self,
         group: GroupId,
-        payload: Bytes,
         shared: &mut BondsContext,
-    ) -> Result<(), LinkClosure> {
-        let peer = self.peer;
+    ) -> Result<bool, LinkClosure> {
         match self.bonds.get(&group) {
-            Some(bond) if matches!(bond.phase, BondPhase::Bonded { .. }) => {
-                shared.outputs.push_back(Output::Message {
-                    group,
-                    peer,
-                    may_write: bond.may_write,
-                    payload,
-                });
-            }
+            Some(bond) if matches!(bond.phase, BondPhase::Bonded { .. }) => Ok(true),
             // The peer sent the message before it learned that the bond had ended.
-            Some(bond) if bond.own != OwnProof::Unsent => shared.stats.stray += 1,
-            Some(_) | None => return Err(LinkClosure::violation(CloseCode::GROUP_NOT_BONDED)),
+            Some(bond) if bond.own != OwnProof::Unsent => {
+                shared.stats.stray += 1;
+                Ok(false)
+            }
+            Some(_) | None => Err(LinkClosure::violation(CloseCode::GROUP_NOT_BONDED)),
         }
-        Ok(())
+    }
+
+    fn deliver(&self, group: GroupId, payload: Bytes, shared: &mut BondsContext) {
+        shared.outputs.push_back(Output::Message {
+            group,
+            peer: self.peer,
+            may_write: self.may_write(group),
+            payload,
+        });
     }
 
     fn count_wasted_offer(
@@ -610,6 +630,7 @@ impl BondLink {
         let peer = self.peer;
         if matches!(self.bond(group).phase, BondPhase::Bonded { .. }) {
             self.bonded -= 1;
+            self.reassembly.discard(group);
             // A leaving member's last messages are still sent, ahead of its departure notice.
             if reason != UnbondReason::Left {
                 shared.stats.dropped += self.transmitter.drop_messages(group);

@@ -19,6 +19,7 @@ use super::messages::{Item, PAYLOAD_LEN_MAX, decode};
 use super::peer::{BondKeys, BondPeer, BondsContext, Dial, Membership};
 use super::ping_sync::PingSync;
 use super::proof::{ProofKey, WriteGuard};
+use crate::Priority;
 use crate::keys::{GroupKey, WriteAccess};
 
 /// The maximum number of links to peers with which this node shares no known group. Further such
@@ -246,7 +247,8 @@ impl Bonds {
             };
             let result = match items {
                 Ok(items) => {
-                    link.record_received(now, shared);
+                    link.transmitter_mut()
+                        .record_received(now, frame.len(), &shared.config);
                     items
                         .into_iter()
                         .try_for_each(|item| link.on_item(now, item, &mut peer.interest, shared))
@@ -291,14 +293,21 @@ impl Bonds {
 
     /// Queues a message. This fast path skips the updates of offers and dials, which a message does
     /// not affect.
-    fn send(&mut self, now: Instant, group: GroupId, id: PeerId, payload: Bytes, can_wait: bool) {
+    fn send(
+        &mut self,
+        now: Instant,
+        group: GroupId,
+        id: PeerId,
+        payload: Bytes,
+        priority: Priority,
+    ) {
         self.touched = Some(id);
         let mut is_queued = false;
         if payload.len() <= PAYLOAD_LEN_MAX
             && let Some(peer) = self.peers.get_mut(&id)
             && let Some(link) = &mut peer.link
         {
-            is_queued = link.send(now, group, payload, can_wait, &mut self.shared);
+            is_queued = link.send(now, group, payload, priority, &mut self.shared);
             link.transmitter_mut().flush(now, &mut self.shared);
             update_deadline(peer, &mut self.deadlines);
         }
@@ -453,8 +462,8 @@ impl Machine for Bonds {
                 group,
                 peer,
                 payload,
-                can_wait,
-            } => self.send(now, group, peer, payload, can_wait),
+                priority,
+            } => self.send(now, group, peer, payload, priority),
             Input::Undecodable { group, peer } => {
                 self.on_violation(now, group, peer, CloseCode::PROTOCOL_VIOLATION);
             }

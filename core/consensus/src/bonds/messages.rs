@@ -19,6 +19,9 @@ pub const GROUPS_EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-groups";
 /// The maximum payload length of one message, in bytes.
 pub const PAYLOAD_LEN_MAX: usize = (16 << 20) + (128 << 10);
 
+/// The maximum payload length of one item, in bytes. Longer messages are fragmented.
+pub(super) const FRAGMENT_LEN: usize = 16 << 10;
+
 /// The length in bytes at which no further item is added to a frame.
 pub(super) const FRAME_LEN_TARGET: usize = 64 << 10;
 
@@ -26,7 +29,7 @@ pub(super) const FRAME_LEN_TARGET: usize = 64 << 10;
 const HEADER_LEN_MAX: usize = 144;
 
 /// The maximum length of a frame without its length prefix, in bytes.
-pub const FRAME_LEN_MAX: usize = FRAME_LEN_TARGET + HEADER_LEN_MAX + PAYLOAD_LEN_MAX;
+pub const FRAME_LEN_MAX: usize = FRAME_LEN_TARGET + HEADER_LEN_MAX + FRAGMENT_LEN;
 
 /// The maximum number of items in one frame.
 pub const ITEMS_MAX: usize = 1_024;
@@ -70,6 +73,21 @@ pub enum Item {
         /// The encoded message of the group's protocol.
         payload: Bytes,
     },
+    /// A part of a long message to a bonded member.
+    Fragment(GroupId, Fragment),
+    /// The total length of the frames that the sender has received on this link, in bytes.
+    Ack(u64),
+}
+
+/// A part of a message. A group's fragments are sent in order, one message at a time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fragment {
+    /// The position of this part in the message, in bytes.
+    pub offset: u32,
+    /// The length of the whole message, in bytes.
+    pub total: u32,
+    /// The bytes of this part.
+    pub bytes: Bytes,
 }
 
 /// The encoding of an item. A message's payload follows the header.
@@ -98,6 +116,13 @@ enum ItemHeader {
         reply: bool,
         write: Signature,
     },
+    Fragment {
+        group: GroupId,
+        offset: u32,
+        total: u32,
+        len: u32,
+    },
+    Ack(u64),
 }
 
 /// The error returned for a frame that cannot be decoded.
@@ -135,6 +160,15 @@ pub fn decode(frame: &Bytes) -> Result<Vec<Item>, ItemError> {
         }
         let (header, after) = postcard::take_from_bytes(rest).map_err(|_| ItemError::Malformed)?;
         rest = after;
+        let mut take = |len: u32| {
+            let left = rest.len();
+            let split = usize::try_from(len)
+                .ok()
+                .and_then(|len| rest.split_at_checked(len));
+            let (payload, after) = split.ok_or(ItemError::Truncated { len, left })?;
+            rest = after;
+            Ok(frame.slice_ref(payload))
+        };
         items.push(match header {
             ItemHeader::Ping(number) => Item::Ping(number),
             ItemHeader::Pong(number) => Item::Pong(number),
@@ -162,15 +196,26 @@ pub fn decode(frame: &Bytes) -> Result<Vec<Item>, ItemError> {
             ItemHeader::Refuse { group, code } => Item::Refuse { group, code },
             ItemHeader::Depart(group) => Item::Depart(group),
             ItemHeader::Message { group, len } => {
-                let left = rest.len();
-                let split = usize::try_from(len)
-                    .ok()
-                    .and_then(|len| rest.split_at_checked(len));
-                let (payload, after) = split.ok_or(ItemError::Truncated { len, left })?;
-                rest = after;
-                let payload = frame.slice_ref(payload);
+                let payload = take(len)?;
                 Item::Message { group, payload }
             }
+            ItemHeader::Fragment {
+                group,
+                offset,
+                total,
+                len,
+            } => {
+                let bytes = take(len)?;
+                Item::Fragment(
+                    group,
+                    Fragment {
+                        offset,
+                        total,
+                        bytes,
+                    },
+                )
+            }
+            ItemHeader::Ack(total) => Item::Ack(total),
         });
     }
     Ok(items)
@@ -197,6 +242,11 @@ impl Frame {
             body.extend_from_slice(chunk);
         }
         body.freeze().slice(FRAME_HEADER_LEN..)
+    }
+
+    /// Returns the length in bytes, without the length prefix.
+    pub(super) fn body_len(&self) -> usize {
+        self.len() - FRAME_HEADER_LEN
     }
 
     /// Returns the length in bytes, including the length prefix.
@@ -236,11 +286,11 @@ impl FrameBuilder {
         self.items == ITEMS_MAX || self.len() >= FRAME_LEN_TARGET
     }
 
-    fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.buffer.len() - FRAME_HEADER_LEN + self.uncopied_len
     }
 
-    /// Adds an item. A payload must not exceed [`PAYLOAD_LEN_MAX`] bytes.
+    /// Adds an item. A payload must not exceed [`FRAGMENT_LEN`] bytes.
     pub(super) fn push(&mut self, item: Item) {
         let (header, payload) = match item {
             Item::Ping(number) => (ItemHeader::Ping(number), Bytes::new()),
@@ -272,6 +322,16 @@ impl FrameBuilder {
                 let len = u32::try_from(payload.len()).expect("payloads are bounded");
                 (ItemHeader::Message { group, len }, payload)
             }
+            Item::Fragment(group, fragment) => {
+                let header = ItemHeader::Fragment {
+                    group,
+                    offset: fragment.offset,
+                    total: fragment.total,
+                    len: u32::try_from(fragment.bytes.len()).expect("payloads are bounded"),
+                };
+                (header, fragment.bytes)
+            }
+            Item::Ack(total) => (ItemHeader::Ack(total), Bytes::new()),
         };
         encode_into(&header, &mut self.buffer).expect("numbers and arrays can be encoded");
         if payload.len() > COPIED_LEN_MAX {
@@ -330,6 +390,20 @@ mod tests {
                 code: CloseCode::from_u32(code)
             }),
             group.clone().prop_map(Item::Depart),
+            any::<u64>().prop_map(Item::Ack),
+            (group.clone(), any::<(u32, u32)>(), payload.clone()).prop_map(
+                |(group, (offset, total), len)| {
+                    let bytes = vec![1; len].into();
+                    Item::Fragment(
+                        group,
+                        Fragment {
+                            offset,
+                            total,
+                            bytes,
+                        },
+                    )
+                }
+            ),
             (group, payload, any::<u8>()).prop_map(|(group, len, byte)| Item::Message {
                 group,
                 payload: vec![byte; len].into()

@@ -6,8 +6,9 @@
 //! to the link and are shared by all its bonds.
 //!
 //! Messages are lost if their link fails or its send queue overflows. On one link, a group's
-//! messages arrive in order and at most once. The book's page on bonds describes the handshake, the
-//! data to which a proof is bound, and the tests of each invariant.
+//! messages arrive at most once, and in order except that [control](crate::Priority::Control)
+//! messages overtake a backlog. The book's page on bonds describes the handshake, the data to which
+//! a proof is bound, and the tests of each invariant.
 
 mod config;
 mod io;
@@ -18,13 +19,15 @@ mod outbox;
 mod peer;
 mod ping_sync;
 mod proof;
+mod reassembly;
 mod transmitter;
+mod window;
 
 pub use config::{BondsConfigError, Config};
 pub use io::{BondInfo, BondRefusal, BondState, Event, Input, LinkId, Output, Stats, UnbondReason};
 pub use machine::Bonds;
 pub use messages::{
-    FRAME_LEN_MAX, Frame, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, ITEMS_MAX, Item, ItemError,
+    FRAME_LEN_MAX, Fragment, Frame, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, ITEMS_MAX, Item, ItemError,
     PAYLOAD_LEN_MAX, decode,
 };
 pub use proof::Proof;

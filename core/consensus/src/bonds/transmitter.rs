@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use smalti_base::id::GroupId;
 use smalti_base::rtt::Estimate;
 use smalti_base::time::{Duration, Instant};
@@ -11,6 +12,7 @@ use super::io::{LinkId, Output, UnbondReason};
 use super::link::LinkClosure;
 use super::outbox::{Outbox, QueuedItem};
 use super::peer::BondsContext;
+use super::window::{Receipts, SendWindow};
 
 /// The maximum number of frames that the transport has not accepted yet. The transport writes one
 /// frame while the next one is ready.
@@ -30,6 +32,8 @@ const QUIET_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Transmitter {
     link: LinkId,
     outbox: Outbox,
+    window: SendWindow,
+    receipts: Receipts,
     /// Whether a queued item must be sent as soon as the transport can accept it.
     is_urgent: bool,
     /// The deadline for sending the non-urgent items.
@@ -46,6 +50,8 @@ pub(super) struct Transmitter {
     /// The number and send time of each unanswered ping.
     pings: VecDeque<(u64, Instant)>,
     rtt: Option<Estimate>,
+    /// The shortest round-trip time, which excludes the queues that this link has built up.
+    rtt_min: Option<Duration>,
 }
 
 impl Transmitter {
@@ -54,6 +60,8 @@ impl Transmitter {
         Self {
             link,
             outbox: Outbox::default(),
+            window: SendWindow::default(),
+            receipts: Receipts::default(),
             is_urgent: false,
             batch_until: Instant::FAR_FUTURE,
             in_flight: VecDeque::new(),
@@ -64,6 +72,7 @@ impl Transmitter {
             next_ping: 0,
             pings: VecDeque::new(),
             rtt: None,
+            rtt_min: None,
         }
     }
 
@@ -87,6 +96,20 @@ impl Transmitter {
         self.outbox.push(group, item)
     }
 
+    /// Queues a message ahead of any backlog. Returns the number of messages that were dropped to
+    /// make room.
+    pub(super) fn enqueue_control(&mut self, group: GroupId, payload: Bytes) -> u64 {
+        // Each step ends with a flush, so urgent items remain only if the link is congested.
+        // Messages are not reordered otherwise.
+        let is_congested = self.is_urgent || self.window.room() == 0;
+        self.is_urgent = true;
+        if is_congested {
+            self.outbox.push_control(group, payload)
+        } else {
+            self.outbox.push(group, QueuedItem::Message(payload))
+        }
+    }
+
     /// Queues an item to be sent by `until`. Returns the number of messages that were dropped to
     /// make room.
     pub(super) fn enqueue_by(&mut self, until: Instant, group: GroupId, item: QueuedItem) -> u64 {
@@ -99,24 +122,37 @@ impl Transmitter {
         self.outbox.drop_messages(group)
     }
 
-    /// Sends the frames that are due, up to the limit of frames in flight.
+    /// Sends the frames that are due, as far as the transport and the send window allow.
     pub(super) fn flush(&mut self, now: Instant, shared: &mut BondsContext) {
-        while self.is_urgent && self.in_flight.len() < FRAMES_IN_FLIGHT_MAX {
-            self.send_frame(now, shared);
+        self.window.expire(now, self.horizon(&shared.config));
+        while self.is_urgent && self.can_send() {
+            self.send_frame(now, self.window.room(), shared);
         }
     }
 
-    /// Sends all queued items, ignoring the limit of frames in flight.
+    fn can_send(&self) -> bool {
+        self.in_flight.len() < FRAMES_IN_FLIGHT_MAX
+            && (self.window.room() > 0 || self.outbox.has_control() || self.receipts.is_due())
+    }
+
+    /// Returns the time within which a frame should be acknowledged.
+    fn horizon(&self, config: &Config) -> Duration {
+        let rtt = self.rtt_min.unwrap_or_default();
+        config.heartbeat_interval.max(2 * rtt)
+    }
+
+    /// Sends all queued items, ignoring the limit of frames in flight and the send window.
     pub(super) fn flush_all(&mut self, now: Instant, shared: &mut BondsContext) {
         self.is_urgent = true;
         while self.is_urgent {
-            self.send_frame(now, shared);
+            self.send_frame(now, usize::MAX, shared);
         }
     }
 
     /// Passes one frame of queued items to the transport.
-    fn send_frame(&mut self, now: Instant, shared: &mut BondsContext) {
-        if let Some((frame, ping)) = self.outbox.next_frame() {
+    fn send_frame(&mut self, now: Instant, room: usize, shared: &mut BondsContext) {
+        if let Some((frame, ping)) = self.outbox.next_frame(self.receipts.take(), room) {
+            self.window.sent(now, frame.body_len());
             if let Some(number) = ping {
                 if self.pings.len() == PINGS_MAX {
                     self.pings.pop_front();
@@ -139,10 +175,17 @@ impl Transmitter {
         self.in_flight.pop_front();
     }
 
-    /// Records that a frame of the peer has arrived.
-    pub(super) fn record_received(&mut self, now: Instant, config: &Config) {
+    /// Records that a frame of `len` bytes has arrived.
+    pub(super) fn record_received(&mut self, now: Instant, len: usize, config: &Config) {
         self.detect_pause(now, config);
         self.last_contact = now;
+        self.receipts.received(len);
+        self.is_urgent |= self.receipts.is_due();
+    }
+
+    /// Handles the peer's report that it has received `total` bytes.
+    pub(super) fn on_ack(&mut self, now: Instant, total: u64, config: &Config) {
+        self.window.on_ack(now, total, self.horizon(config));
     }
 
     /// Handles a ping from the peer, and queues a pong if one is due.
@@ -163,6 +206,7 @@ impl Transmitter {
             self.pings.pop_front();
             if ping_number == number {
                 let sample = now.since(sent_at);
+                self.rtt_min = Some(self.rtt_min.map_or(sample, |min| min.min(sample)));
                 match &mut self.rtt {
                     Some(estimate) => estimate.update(sample),
                     none => *none = Some(Estimate::new(sample)),
@@ -182,6 +226,7 @@ impl Transmitter {
         if now.since(self.deadline()) > config.heartbeat_interval {
             self.last_contact = now;
             self.in_flight.iter_mut().for_each(|at| *at = now);
+            self.window.restart_wait(now);
         }
     }
 
@@ -222,8 +267,8 @@ impl Transmitter {
         if now.since(self.last_contact) >= timeout {
             return Err(LinkClosure::timed_out(UnbondReason::HeartbeatTimeout));
         }
-        let oldest = self.in_flight.front();
-        if oldest.is_some_and(|at| now.since(*at) >= timeout) {
+        let waits = [self.in_flight.front().copied(), self.window.waiting_since()];
+        if waits.iter().flatten().any(|at| now.since(*at) >= timeout) {
             return Err(LinkClosure::timed_out(UnbondReason::Stalled));
         }
         self.next_ping += 1;
@@ -238,7 +283,7 @@ impl Transmitter {
         self.outbox.check_invariants();
         let is_batching = !self.is_urgent && self.batch_until < Instant::FAR_FUTURE;
         assert!(
-            self.outbox.is_empty() || is_batching || self.in_flight.len() >= FRAMES_IN_FLIGHT_MAX,
+            self.outbox.is_empty() || is_batching || !self.can_send(),
             "items are queued although the transport has capacity"
         );
     }

@@ -18,7 +18,7 @@ pub(crate) const fn reader_may_send(message: &Message) -> bool {
         Message::Hello(_) | Message::Schema(_) | Message::StateDigest { .. } => true,
         // The sender's progress determines the entries that it receives next. Only the progress of
         // voters counts towards a quorum.
-        Message::AppendReply(_) => true,
+        Message::AppendReply(_) | Message::HeartbeatReply { .. } => true,
         // Read and catch-up requests.
         Message::ReadIndex { .. }
         | Message::Fetch { .. }
@@ -35,12 +35,16 @@ pub(crate) const fn reader_may_send(message: &Message) -> bool {
                 | CertifiedMessage::Entries { .. }
         ),
         // Commands.
-        Message::Forward { .. } | Message::OpenSession { .. } => false,
+        Message::Forward { .. }
+        | Message::ForwardProbe { .. }
+        | Message::ForwardProbeReply { .. }
+        | Message::OpenSession { .. } => false,
         // Leadership.
         Message::PreVote(_)
         | Message::RequestVote(_)
         | Message::Vote(_)
         | Message::TimeoutNow { .. }
+        | Message::Heartbeat { .. }
         | Message::Quiesce { .. }
         | Message::NotLeader { .. }
         | Message::Cleared(_)

@@ -112,7 +112,8 @@ pub struct Config {
     /// The maximum random delay that is added to the election timeout. Default: 500 ms.
     #[serde(with = "humantime_serde")]
     pub election_timeout_jitter: Duration,
-    /// The time after which an unanswered request to the leader is retried. Default: 2 s.
+    /// The time after which an unanswered request to the leader is retried. Commands are sent again
+    /// only if a probe then shows that they were lost. Default: 2 s.
     #[serde(with = "humantime_serde")]
     pub forward_timeout: Duration,
     /// The time after which a strong read fails if no quorum has confirmed it. Default: 2 s.

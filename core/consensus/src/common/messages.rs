@@ -78,6 +78,41 @@ impl Envelope {
             _ => false,
         }
     }
+
+    /// Returns the urgency with which the transport sends the message.
+    #[must_use]
+    pub fn priority(&self) -> Priority {
+        match &self.message {
+            _ if self.can_wait() => Priority::Deferred,
+            // A member ignores other messages until it has the sender's hello, so they must not
+            // overtake the hello, nor should the hello overtake the schema.
+            Message::Hello(_)
+            | Message::Schema(_)
+            | Message::PreVote(_)
+            | Message::RequestVote(_)
+            | Message::Vote(_)
+            | Message::TimeoutNow { .. }
+            | Message::Heartbeat { .. }
+            | Message::HeartbeatReply { .. }
+            | Message::AppendReply(_)
+            | Message::ReadIndex { .. }
+            | Message::ReadIndexReply { .. } => Priority::Control,
+            // This includes empty appends and forward probes. If they overtook the messages to
+            // which they refer, those messages would appear to be lost.
+            _ => Priority::Normal,
+        }
+    }
+}
+
+/// The urgency of a message on a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Priority {
+    /// The message is sent in order, and may be delayed briefly to share a frame with others.
+    Deferred,
+    /// The message is sent in order, as soon as possible.
+    Normal,
+    /// The message is short, and overtakes the queued messages if the link is congested.
+    Control,
 }
 
 /// A message between members. Unless noted otherwise, a message from another generation or for
@@ -219,6 +254,33 @@ pub enum Message {
         /// The minimum time for which the addressee waits for the next heartbeat.
         leader_timeout: Duration,
     },
+    /// Asserts the sender's leadership while its appends may be delayed by a backlog. The message
+    /// does not refer to the log, so it can overtake them.
+    Heartbeat {
+        /// The leader's term.
+        term: Term,
+        /// The leader's latest [round](Append::round).
+        round: u64,
+    },
+    /// The response to a heartbeat. The sender follows the addressee in this term.
+    HeartbeatReply {
+        /// The term of the heartbeat.
+        term: Term,
+        /// The round of the heartbeat.
+        round: u64,
+    },
+    /// Requests the leader's last log index, to determine whether forwarded commands were lost.
+    ForwardProbe {
+        /// The request id, which the reply echoes.
+        id: u64,
+    },
+    /// The response to a forward probe.
+    ForwardProbeReply {
+        /// The request id.
+        id: u64,
+        /// An index that covers all commands that the leader accepted before the probe arrived.
+        last: Index,
+    },
 }
 
 /// A message that probes the surviving state of a generation without a leader.
@@ -315,6 +377,8 @@ impl Message {
             Self::AppendReply(reply) => Some(reply.term),
             Self::TimeoutNow { term }
             | Self::NotLeader { term, .. }
+            | Self::Heartbeat { term, .. }
+            | Self::HeartbeatReply { term, .. }
             | Self::Quiesce { term, .. } => Some(*term),
             Self::Fetched { entries, .. } => Some(of_last(entries)),
             Self::Manifest(Some(manifest)) => Some(manifest.position.term),
@@ -337,14 +401,14 @@ impl Message {
 }
 
 impl Message {
-    /// Returns whether the message is a successful append reply.
+    /// Returns whether the message is a successful reply to an append or a heartbeat.
     pub(crate) const fn is_append_ack(&self) -> bool {
         matches!(
             self,
             Self::AppendReply(AppendReply {
                 outcome: AppendOutcome::Matched(_),
                 ..
-            })
+            }) | Self::HeartbeatReply { .. }
         )
     }
 }

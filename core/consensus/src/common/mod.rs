@@ -40,7 +40,7 @@ pub use io::{
 };
 pub use messages::{
     Append, AppendOutcome, AppendReply, CommandSchema, Envelope, ForceReason, Hello, Intent, Merge,
-    Message, ProbeMessage, RecoveryPromise, Relay, Vote, VoteRequest,
+    Message, Priority, ProbeMessage, RecoveryPromise, Relay, Vote, VoteRequest,
 };
 pub(crate) use name::SharedNames;
 pub use name::{LocalName, NodeName};

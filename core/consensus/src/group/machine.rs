@@ -454,6 +454,7 @@ impl<S: StateMachine> GroupMachine<S> {
             self.client.postpone(now);
             return;
         }
+        self.client.detect_loss(self.replica.applied().index);
         let outgoing = self.client.outgoing(now, reachable, self.group.raft.term());
         let Some(leader) = reachable else {
             return;
@@ -470,14 +471,17 @@ impl<S: StateMachine> GroupMachine<S> {
             for batch in outgoing.batches {
                 self.group.append_own(Payload::Commands(batch));
             }
+            if let Some(id) = outgoing.probe {
+                self.client.probed(leader, id, self.group.raft.last().index);
+            }
         } else {
             if outgoing.open {
                 let run = owner.run;
                 self.group.send_to(leader, Message::OpenSession { run });
             }
-            if !outgoing.batches.is_empty() {
-                let batches = outgoing.batches;
-                self.group.send_to(leader, Message::Forward { batches });
+            self.forward(leader, &outgoing.batches);
+            if let Some(id) = outgoing.probe {
+                self.group.send_to(leader, Message::ForwardProbe { id });
             }
         }
     }

@@ -34,14 +34,18 @@ const fn is_relayable(message: &Message) -> bool {
         Message::Append(_) => true,
         // Within a term, the leader uses only the highest index and the latest round, and a delay
         // invalidates neither.
-        Message::AppendReply(_) => true,
+        Message::AppendReply(_) | Message::Heartbeat { .. } | Message::HeartbeatReply { .. } => {
+            true
+        }
         // Commands are numbered within their session. They are applied once and in order, even if
         // the log contains duplicates.
         Message::Forward { .. } => true,
         // The request names a run, and each run has only one session.
         Message::OpenSession { .. } => true,
         // At worst, the receiver resends its commands.
-        Message::NotLeader { .. } => true,
+        Message::NotLeader { .. }
+        | Message::ForwardProbe { .. }
+        | Message::ForwardProbeReply { .. } => true,
         // The leader determines the read index after the request arrives, and only the first
         // response to a request counts. However late that response is, it covers all writes that
         // were acknowledged before the request.

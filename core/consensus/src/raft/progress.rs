@@ -6,9 +6,15 @@ use smalti_base::time::Instant;
 
 use crate::{Index, Run};
 
-/// The maximum number of in-flight appends per member. A lower limit leaves the link idle. A higher
-/// limit makes batches smaller and lets a slow member hold more of the leader's memory.
-const IN_FLIGHT_MAX: usize = 4;
+/// The size of the in-flight entries, in bytes, at which no further append is sent to a member. It
+/// allows 55 MB/s at a round-trip time of 150 ms, and bounds the memory that a slow member holds.
+const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
+
+/// The maximum number of in-flight appends per member, which bounds the overhead of small appends.
+const IN_FLIGHT_MAX: usize = 1_024;
+
+/// The size of the in-flight entries, in bytes, that can noticeably delay the next append.
+const BACKLOG_BYTES: usize = 64 << 10;
 
 /// The mode in which entries are sent to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,8 +39,11 @@ pub(crate) struct Progress {
     /// The index of the next entry to send.
     pub(crate) next: Index,
     pub(crate) state: ProgressState,
-    /// The last index of each in-flight append.
-    in_flight: VecDeque<Index>,
+    /// The last index and the size of each in-flight append.
+    in_flight: VecDeque<(Index, usize)>,
+    in_flight_bytes: usize,
+    /// The round of the last periodic heartbeat that was sent to the member.
+    heartbeat_round: u64,
     /// The latest round that the member has echoed.
     pub(crate) round: u64,
     /// The time of the member's last message.
@@ -63,6 +72,8 @@ impl Progress {
             next: last.next(),
             state: ProgressState::Probe { sent: false },
             in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
+            heartbeat_round: 0,
             round: 0,
             last_contact: now,
             caught_up_since: None,
@@ -77,7 +88,7 @@ impl Progress {
     /// Returns to probing after a reconnect. In-flight appends are lost, but acknowledgements
     /// remain valid. If there are none, probing starts at `last`, the leader's last index.
     pub(crate) fn reconnected(&mut self, last: Index) {
-        self.in_flight.clear();
+        self.clear_in_flight();
         self.joined_in = None;
         self.next = if self.matched > Index::ZERO {
             self.matched.next()
@@ -85,6 +96,11 @@ impl Progress {
             last.next()
         };
         self.state = ProgressState::Probe { sent: false };
+    }
+
+    fn clear_in_flight(&mut self) {
+        self.in_flight.clear();
+        self.in_flight_bytes = 0;
     }
 
     /// Records that the member has lost acknowledged entries. Its acknowledgements no longer count,
@@ -103,25 +119,36 @@ impl Progress {
     pub(crate) fn may_send(&self) -> bool {
         match self.state {
             ProgressState::Probe { sent } => !sent,
-            ProgressState::Replicate => self.in_flight.len() < IN_FLIGHT_MAX,
+            ProgressState::Replicate => {
+                self.in_flight_bytes < IN_FLIGHT_BYTES_MAX && self.in_flight.len() < IN_FLIGHT_MAX
+            }
             ProgressState::CatchingUp => false,
         }
     }
 
-    /// Records that the entries up to `last` are in flight.
-    pub(crate) fn sent(&mut self, last: Index) {
+    /// Records that the entries up to `last`, which have a size of `bytes`, are in flight.
+    pub(crate) fn sent(&mut self, last: Index, bytes: usize) {
         match &mut self.state {
             ProgressState::Probe { sent } => *sent = true,
             ProgressState::Replicate => {
-                self.in_flight.push_back(last);
+                self.in_flight.push_back((last, bytes));
+                self.in_flight_bytes += bytes;
                 self.next = last.next();
             }
             ProgressState::CatchingUp => {}
         }
     }
 
-    /// Allows another probe, because one that is unanswered at a heartbeat was probably lost.
-    pub(crate) fn heartbeat(&mut self) {
+    /// Returns whether an append may reach the member late, because many bytes are in flight or the
+    /// member has not answered the last periodic heartbeat.
+    pub(crate) const fn may_be_congested(&self) -> bool {
+        self.in_flight_bytes >= BACKLOG_BYTES || self.round < self.heartbeat_round
+    }
+
+    /// Records a periodic heartbeat in `round`. Allows another probe, because one that is still
+    /// unanswered was probably lost.
+    pub(crate) fn heartbeat(&mut self, round: u64) {
+        self.heartbeat_round = round;
         if let ProgressState::Probe { sent } = &mut self.state {
             *sent = false;
         }
@@ -129,7 +156,10 @@ impl Progress {
 
     /// Records that the logs match up to `index`. Returns whether the match index has advanced.
     pub(crate) fn matched(&mut self, index: Index) -> bool {
-        while self.in_flight.front().is_some_and(|last| *last <= index) {
+        while let Some((last, bytes)) = self.in_flight.front()
+            && *last <= index
+        {
+            self.in_flight_bytes -= bytes;
             self.in_flight.pop_front();
         }
         let has_advanced = index > self.matched;
@@ -139,7 +169,7 @@ impl Progress {
             && (has_advanced || index == self.matched)
         {
             self.state = ProgressState::Replicate;
-            self.in_flight.clear();
+            self.clear_in_flight();
             self.next = self.matched.next();
         }
         has_advanced
@@ -161,7 +191,7 @@ impl Progress {
         // rejected again, which would cause a busy loop.
         let is_same = matches!(self.state, ProgressState::Probe { .. }) && next == self.next;
         self.next = next;
-        self.in_flight.clear();
+        self.clear_in_flight();
         self.state = if catching_up {
             ProgressState::CatchingUp
         } else {
@@ -183,11 +213,11 @@ mod tests {
     fn one_probe_is_in_flight_until_the_logs_match() {
         let mut progress = progress();
         assert!(progress.may_send());
-        progress.sent(Index(10));
+        progress.sent(Index(10), 0);
         assert!(!progress.may_send());
         assert!(progress.rejected(Index(10), Index(4), false));
         assert_eq!(progress.next, Index(5));
-        progress.sent(Index(8));
+        progress.sent(Index(8), 0);
         assert!(
             !progress.rejected(Index(10), Index(2), false),
             "a stale rejection"
@@ -200,8 +230,8 @@ mod tests {
     #[test]
     fn lost_probe_is_retried_at_the_next_heartbeat() {
         let mut progress = progress();
-        progress.sent(Index(10));
-        progress.heartbeat();
+        progress.sent(Index(10), 0);
+        progress.heartbeat(1);
         assert!(progress.may_send());
     }
 
@@ -211,7 +241,7 @@ mod tests {
         progress.matched(Index(10));
         for last in 11..11 + IN_FLIGHT_MAX as u64 {
             assert!(progress.may_send());
-            progress.sent(Index(last));
+            progress.sent(Index(last), 0);
         }
         assert!(!progress.may_send());
         progress.matched(Index(12));
@@ -219,12 +249,27 @@ mod tests {
     }
 
     #[test]
+    fn in_flight_bytes_are_limited() {
+        let mut progress = progress();
+        progress.matched(Index(10));
+        for last in 11..27 {
+            assert!(progress.may_send());
+            progress.sent(Index(last), IN_FLIGHT_BYTES_MAX / 16);
+        }
+        assert!(!progress.may_send() && progress.may_be_congested());
+        progress.matched(Index(11));
+        assert!(progress.may_send());
+        progress.matched(Index(26));
+        assert!(!progress.may_be_congested());
+    }
+
+    #[test]
     fn rejection_without_progress_waits_for_the_next_heartbeat() {
         let mut progress = progress();
-        progress.sent(Index(10));
+        progress.sent(Index(10), 0);
         progress.rejected(Index(10), Index(10), false);
         assert!(!progress.may_send());
-        progress.heartbeat();
+        progress.heartbeat(1);
         assert!(progress.may_send());
     }
 

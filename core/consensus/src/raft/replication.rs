@@ -9,10 +9,14 @@ use super::progress::{Progress, ProgressState};
 use super::state::{Raft, RoleState};
 use crate::{
     Append, AppendOutcome, AppendReply, Entry, Envelope, Index, Member, Message, Output, Position,
+    Term,
 };
 
 /// The approximate maximum size of the entries in one append, in bytes.
 const APPEND_BYTES: usize = 512 << 10;
+/// The maximum size of the entries in a probe, in bytes. A probe is repeated until it is answered,
+/// so a large one would fill a slow link with copies.
+const PROBE_BYTES: usize = 4 << 10;
 /// The maximum number of entries in one append.
 const APPEND_ENTRIES: usize = 4_096;
 /// A follower that lacks more entries than this fetches them from all members, and not only from
@@ -53,6 +57,17 @@ impl Raft {
         let can_wait = |progress: &Progress| {
             is_idle_round && progress.matched == commit && progress.sent_commit == commit
         };
+        let send = |to: &Member, message| {
+            let envelope = Envelope {
+                from,
+                run,
+                to: Some(to.incarnation),
+                generation,
+                relay: None,
+                message,
+            };
+            Output::Send(to.peer, envelope)
+        };
         let append =
             |to: &Member, previous, entries: Vec<Entry>, pace: ProgressState, can_wait: bool| {
                 // An append that only announces the commit index needs no reply, because the
@@ -73,15 +88,7 @@ impl Raft {
                     },
                     can_wait,
                 };
-                let envelope = Envelope {
-                    from,
-                    run,
-                    to: Some(to.incarnation),
-                    generation,
-                    relay: None,
-                    message: Message::Append(append),
-                };
-                Output::Send(to.peer, envelope)
+                send(to, Message::Append(append))
             };
         // An outgoing voter receives the entry that removes it only after that entry has committed.
         // Otherwise, it could become the only member that has the entry. It would then refuse to
@@ -108,7 +115,11 @@ impl Raft {
                 continue;
             }
             if is_heartbeat {
-                progress.heartbeat();
+                if progress.may_be_congested() {
+                    ctx.outputs
+                        .push_back(send(member, Message::Heartbeat { term, round }));
+                }
+                progress.heartbeat(round);
             }
             let can_wait = can_wait(progress);
             let mut is_sent = false;
@@ -119,11 +130,15 @@ impl Raft {
                 if !(has_entries || is_probe || is_heartbeat || is_round || has_new_commit) {
                     break;
                 }
-                let (previous, entries) = previous_and_entries(&self.log, progress.next, last);
+                let (previous, mut entries) = previous_and_entries(&self.log, progress.next, last);
+                let bytes = entries.iter().map(Entry::size).sum();
+                if is_probe && bytes > PROBE_BYTES {
+                    entries.clear();
+                }
                 progress.next = previous.index.next();
                 let end = Index(previous.index.0 + entries.len() as u64);
                 if is_probe || !entries.is_empty() {
-                    progress.sent(end);
+                    progress.sent(end, bytes);
                 }
                 is_sent = true;
                 progress.sent_commit = commit;
@@ -215,7 +230,62 @@ impl Raft {
         }
     }
 
+    /// Handles the reply to a [`Message::Heartbeat`].
+    pub(crate) fn on_heartbeat_reply(
+        &mut self,
+        now: Instant,
+        from: Member,
+        term: Term,
+        round: u64,
+    ) {
+        // Rounds are numbered per term, so a round of another term confirms nothing.
+        if let Some(leading) = self.leader_state_mut().filter(|it| it.term == term)
+            && let Some(progress) = leading.progress.get_mut(&from)
+        {
+            progress.last_contact = now;
+            progress.round = progress.round.max(round.min(leading.round));
+        }
+    }
+
     // ---- The follower ----
+
+    /// Handles a [`Message::Heartbeat`]. A deposed leader gets no reply, because it learns the new
+    /// term from the replies to its appends.
+    pub(crate) fn on_heartbeat(
+        &mut self,
+        ctx: &mut Context,
+        now: Instant,
+        from: Member,
+        term: Term,
+        round: u64,
+    ) {
+        if term >= self.term && self.follow(ctx, now, from, term, round) {
+            // The reply waits for the disk like an acknowledgement. Otherwise, the leader would
+            // never replace a voter whose disk is stuck.
+            self.send_durably(ctx, from.peer, Message::HeartbeatReply { term, round });
+        }
+    }
+
+    /// Records a message from the leader of `term`, which is at least the current term. Returns
+    /// `false` if this member leads that term.
+    fn follow(
+        &mut self,
+        ctx: &mut Context,
+        now: Instant,
+        from: Member,
+        term: Term,
+        round: u64,
+    ) -> bool {
+        if matches!(self.state, RoleState::Leader(_)) && term == self.term {
+            // Each term has only one leader, so the sender cannot be a legitimate member.
+            return false;
+        }
+        self.become_follower(ctx, now, term, Some(from));
+        self.last_leader_contact = Some(now);
+        self.on_leader_round(ctx, round);
+        self.reset_election_timer(ctx, now);
+        true
+    }
 
     /// Handles an append. Returns `true` if this member must catch up from other members.
     pub(crate) fn on_append(
@@ -228,7 +298,9 @@ impl Raft {
         if append.term < self.term {
             let stale = AppendReply {
                 term: self.term,
-                round: append.round,
+                // The sender may lead the current term by now, and would mistake a round of its
+                // earlier term for the confirmation of a read.
+                round: Append::NO_ROUND,
                 outcome: AppendOutcome::Conflict {
                     rejected: append.previous.index,
                     hint: Position::ZERO,
@@ -239,14 +311,9 @@ impl Raft {
             self.send_durably(ctx, from.peer, Message::AppendReply(stale));
             return false;
         }
-        if matches!(self.state, RoleState::Leader(_)) && append.term == self.term {
-            // Each term has only one leader, so the sender cannot be a legitimate member.
+        if !self.follow(ctx, now, from, append.term, append.round) {
             return false;
         }
-        self.become_follower(ctx, now, append.term, Some(from));
-        self.last_leader_contact = Some(now);
-        self.on_leader_round(ctx, append.round);
-        self.reset_election_timer(ctx, now);
         let (round, can_wait) = (append.round, append.can_wait);
         // Catch up from other members if the log is far behind, or if the leader has compacted the
         // missing entries. That includes a conflict at the leader's last compacted entry, because
@@ -423,8 +490,8 @@ fn previous_and_entries(log: &Log, next: Index, last: Index) -> (Position, Vec<E
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Payload;
     use crate::raft::test_samples as samples;
-    use crate::{Payload, Term};
 
     #[test]
     fn fetched_entries_must_follow_the_commit_index() {

@@ -4,6 +4,10 @@
 //! batched, are sent in order, and are retried until the log determines their outcome. The client
 //! learns each outcome from the local [`Replica`](super::apply::Replica), and never from the
 //! leader.
+//!
+//! A timeout does not show that commands were lost, because the link or `apply` may just be slow.
+//! The client therefore sends a *probe* behind its commands, which the leader answers with its last
+//! log index. Commands that are still incomplete when that index has been applied were lost.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +17,7 @@ use smalti_base::time::Instant;
 use super::apply::Applied;
 use super::sessions::Sessions;
 use crate::{
-    Batch, COMMAND_LEN_MAX, CallId, Commands, CommandsBuilder, Generation, Member, Outcome,
+    Batch, COMMAND_LEN_MAX, CallId, Commands, CommandsBuilder, Generation, Index, Member, Outcome,
     Outputs, Rejection, Sequence, SessionId, SessionOwner, Term, Version,
 };
 
@@ -29,9 +33,13 @@ const BATCH_COUNT_MAX: u32 = 4_096;
 /// The size in bytes at which a batch is full.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// The number of in-flight batches at which only full batches are still sent. New commands then
-/// accumulate, because most of the cost of a batch is independent of its size.
+/// The number of in-flight batches at which new commands accumulate for up to [`LINGER`], because
+/// most of the cost of a batch is independent of its size.
 const FLIGHTS_MAX: usize = 4;
+
+/// The maximum time for which a batch waits for more commands. Without this limit, commands would
+/// wait for up to a round trip on a long link.
+const LINGER: Duration = Duration::from_millis(10);
 
 /// The number of in-flight bytes at which no new batch is sent.
 const WINDOW_BYTES: usize = 8 << 20;
@@ -63,14 +71,29 @@ pub(crate) struct SessionClient {
     target: Option<(Member, Term)>,
     /// Whether the target has rejected commands. They are retried at the deadline.
     refused: bool,
-    /// The time at which unanswered requests are resent.
+    /// The time at which unanswered requests are resent or probed.
     deadline: Option<Instant>,
+    /// The time at which the accumulated commands are sent even if their batch is not full.
+    linger_until: Option<Instant>,
+    probe: Option<Probe>,
+    /// The number of probes so far.
+    probes: u64,
     /// The first incomplete command at the time of the last resend. Further gap reports for that
     /// command are redundant.
     resent_from: Option<Sequence>,
     /// The outcomes to report, each with the id of its first call.
     ended: VecDeque<(CallId, Outcome)>,
     stopped: bool,
+}
+
+/// A check of whether commands have reached the leader.
+#[derive(Clone, Copy, Debug)]
+struct Probe {
+    id: u64,
+    /// The last command that was sent before the probe.
+    through: Sequence,
+    /// The leader's last index when the probe arrived, or `None` until the leader has replied.
+    last: Option<Index>,
 }
 
 /// Calls that were submitted together and have no sequence numbers yet.
@@ -126,11 +149,13 @@ pub(crate) struct Outgoing {
     pub(crate) open: bool,
     /// The batches, in order.
     pub(crate) batches: Vec<Batch>,
+    /// The id of the probe to send after the batches.
+    pub(crate) probe: Option<u64>,
 }
 
 impl SessionClient {
     /// Creates the client of this run. Requests that make no progress within `forward_timeout` are
-    /// resent.
+    /// resent or probed.
     pub(crate) const fn new(owner: SessionOwner, forward_timeout: Duration) -> Self {
         Self {
             owner,
@@ -149,6 +174,9 @@ impl SessionClient {
             target: None,
             refused: false,
             deadline: None,
+            linger_until: None,
+            probe: None,
+            probes: 0,
             resent_from: None,
             ended: VecDeque::new(),
             stopped: false,
@@ -211,7 +239,7 @@ impl SessionClient {
             return Err(Rejection::Stopped);
         }
         let waiting = self.waiting + commands.count() as usize;
-        let bytes = self.queue_bytes + self.flight_bytes + commands.len_bytes();
+        let bytes = self.pending_bytes() + commands.len_bytes();
         if waiting > WAITING_MAX || bytes > WAITING_BYTES_MAX {
             return Err(Rejection::Busy {
                 waiting: self.waiting,
@@ -222,6 +250,11 @@ impl SessionClient {
         self.queue_bytes += commands.len_bytes();
         self.queue.push_back(QueuedCalls { first, commands });
         Ok(())
+    }
+
+    /// Returns the total size of the pending commands in bytes.
+    pub(crate) const fn pending_bytes(&self) -> usize {
+        self.queue_bytes + self.flight_bytes
     }
 
     /// Cancels a call. An unsent command ends immediately. The log determines the outcome of a sent
@@ -260,15 +293,18 @@ impl SessionClient {
     ) -> Outgoing {
         let target = leader.map(|leader| (leader, term));
         let is_due = self.deadline.is_some_and(|deadline| deadline <= now);
-        if target != self.target || is_due {
-            // A new leader has not received the requests, and requests that timed out may have been
-            // lost.
+        let linger_until = self.linger_until.take();
+        let mut outgoing = Outgoing::default();
+        if target != self.target || (is_due && self.refused) {
+            // A new leader has not received the requests, and a refusal has discarded them.
             self.target = target;
             self.refused = false;
             self.deadline = None;
             self.resend();
+        } else if is_due {
+            self.deadline = None;
+            outgoing.probe = self.next_probe();
         }
-        let mut outgoing = Outgoing::default();
         if self.target.is_none() || self.refused || self.stopped {
             return outgoing;
         }
@@ -278,23 +314,65 @@ impl SessionClient {
             return outgoing;
         };
         self.send_due(&mut outgoing.batches);
-        self.pack(session, &mut outgoing.batches);
-        if !outgoing.batches.is_empty() {
+        let has_lingered = linger_until.is_some_and(|until| until <= now);
+        let flights = self.flights.len();
+        self.pack(session, has_lingered, &mut outgoing.batches);
+        if self.may_pack(true) {
+            let running = linger_until.filter(|_| self.flights.len() == flights && !has_lingered);
+            self.linger_until = Some(running.unwrap_or(now + LINGER));
+        }
+        if !self.flights.is_empty() {
             self.deadline.get_or_insert(now + self.forward_timeout);
         }
         outgoing
     }
 
+    /// Returns the id of the probe to send after a timeout, if one is needed.
+    fn next_probe(&mut self) -> Option<u64> {
+        let through = self.flights.back()?.batch.last();
+        // An unanswered probe is repeated with the same id, because its reply may take longer than
+        // the timeout.
+        let probe = self.probe.get_or_insert_with(|| {
+            self.probes += 1;
+            Probe {
+                id: self.probes,
+                through,
+                last: None,
+            }
+        });
+        probe.last.is_none().then_some(probe.id)
+    }
+
+    /// Handles the reply to a probe, in which `member` reports its last log index.
+    pub(crate) fn probed(&mut self, member: Member, id: u64, last: Index) {
+        if let Some(probe) = &mut self.probe
+            && probe.id == id
+            && self.target.is_some_and(|(leader, _)| leader == member)
+        {
+            probe.last.get_or_insert(last);
+        }
+    }
+
+    /// Marks the commands for resending if a probe shows that some were lost. The reports of all
+    /// entries up to `applied` must have been passed to [`applied`](Self::applied).
+    pub(crate) fn detect_loss(&mut self, applied: Index) {
+        let is_decided = |probe: &mut Probe| probe.last.is_some_and(|last| last <= applied);
+        if self.probe.take_if(is_decided).is_some() {
+            self.resend();
+        }
+    }
+
     /// Postpones an expired retry by another timeout, because the leader is not accepting commands.
     pub(crate) fn postpone(&mut self, now: Instant) {
+        self.linger_until = None;
         if self.deadline.is_some_and(|deadline| deadline <= now) {
             self.deadline = Some(now + self.forward_timeout);
         }
     }
 
     /// Returns when [`outgoing`](Self::outgoing) must be called if there is no other input.
-    pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
-        self.deadline
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.deadline.into_iter().chain(self.linger_until).min()
     }
 
     /// Returns the next outcome, with the id of its first call.
@@ -429,6 +507,7 @@ impl SessionClient {
         self.due = 0;
         self.session = None;
         self.resent_from = None;
+        self.probe = None;
         if !self.refused {
             self.deadline = None;
         }
@@ -526,6 +605,7 @@ impl SessionClient {
         if self.front == before {
             return;
         }
+        self.probe.take_if(|probe| probe.through < self.front);
         while let Some(flight) = self.flights.front()
             && flight.batch.last() < self.front
         {
@@ -546,6 +626,7 @@ impl SessionClient {
             flight.due = true;
         }
         self.due = self.flights.len();
+        self.probe = None;
         self.resent_from = (!self.flights.is_empty()).then_some(self.front);
     }
 
@@ -567,9 +648,9 @@ impl SessionClient {
     }
 
     /// Builds batches from the queued commands, as long as the window allows.
-    fn pack(&mut self, session: SessionId, batches: &mut Vec<Batch>) {
+    fn pack(&mut self, session: SessionId, has_lingered: bool, batches: &mut Vec<Batch>) {
         let mut parts = Vec::new();
-        while self.may_pack() {
+        while self.may_pack(has_lingered) {
             let first = Sequence(self.front.0 + self.sent.len() as u64);
             let (mut count, mut bytes, mut label) = (0, 0, None);
             while count < BATCH_COUNT_MAX
@@ -624,10 +705,10 @@ impl SessionClient {
     }
 
     /// Returns whether a new batch may be sent.
-    fn may_pack(&self) -> bool {
+    fn may_pack(&self, has_lingered: bool) -> bool {
         let is_full =
             self.queue_count >= BATCH_COUNT_MAX as usize || self.queue_bytes >= BATCH_BYTES_MAX;
-        let may_send = self.flights.len() < FLIGHTS_MAX || is_full;
+        let may_send = self.flights.len() < FLIGHTS_MAX || is_full || has_lingered;
         !self.queue.is_empty() && self.flight_bytes < WINDOW_BYTES && may_send
     }
 
@@ -719,7 +800,7 @@ mod tests {
     use super::super::Replica;
     use super::super::testing::{TestList, creation, entry, genesis_with, owner};
     use super::*;
-    use crate::{Config, Entry, Index, Output, OutputsBuilder, Payload};
+    use crate::{Config, Entry, Output, OutputsBuilder, Payload};
 
     const TIMEOUT: Duration = Duration::from_secs(2);
     const SESSION: SessionId = SessionId(Index(2));
@@ -771,6 +852,16 @@ mod tests {
         let outgoing = client.outgoing(at(now), leader(), Term(1));
         assert!(!outgoing.open);
         outgoing.batches
+    }
+
+    /// Answers the probe that is due at `now` with an index that has been applied, and returns the
+    /// batches that are then sent.
+    fn probe_after_loss(client: &mut SessionClient, now: u64) -> Vec<Batch> {
+        let outgoing = client.outgoing(at(now), leader(), Term(1));
+        assert_eq!(outgoing.batches, []);
+        client.probed(owner(8).member, outgoing.probe.unwrap(), Index(9));
+        client.detect_loss(Index(9));
+        turn(client, now)
     }
 
     /// Returns the first and last sequence number of each batch.
@@ -875,7 +966,7 @@ mod tests {
     }
 
     #[test]
-    fn unanswered_batches_are_resent() {
+    fn lost_batches_are_resent() {
         let mut client = with_session();
         execute(&mut client, 0..1);
         turn(&mut client, 0);
@@ -883,7 +974,10 @@ mod tests {
         turn(&mut client, 1_000);
         assert_eq!(client.poll_timeout(), Some(at(2_000)));
         assert_eq!(turn(&mut client, 1_999), []);
-        assert_eq!(numbers(&turn(&mut client, 2_000)), [(1, 1), (2, 2)]);
+        assert_eq!(
+            numbers(&probe_after_loss(&mut client, 2_000)),
+            [(1, 1), (2, 2)]
+        );
         assert_eq!(client.poll_timeout(), Some(at(4_000)));
         applied(&mut client, 3_000, 1..=1);
         assert_eq!(
@@ -891,9 +985,45 @@ mod tests {
             Some(at(5_000)),
             "progress restarts the timeout"
         );
-        assert_eq!(numbers(&turn(&mut client, 5_000)), [(2, 2)]);
+        assert_eq!(numbers(&probe_after_loss(&mut client, 5_000)), [(2, 2)]);
         applied(&mut client, 5_001, 2..=2);
         assert_eq!(client.poll_timeout(), None);
+    }
+
+    #[test]
+    fn batches_are_not_resent_while_the_link_or_apply_is_slow() {
+        let mut client = with_session();
+        execute(&mut client, 0..1);
+        turn(&mut client, 0);
+        let wait = |client: &mut SessionClient, now, applied| {
+            client.detect_loss(Index(applied));
+            let outgoing = client.outgoing(at(now), leader(), Term(1));
+            assert_eq!(outgoing.batches, []);
+            outgoing.probe
+        };
+        assert_eq!(wait(&mut client, 2_000, 8), Some(1));
+        client.probed(owner(9).member, 1, Index(8));
+        client.probed(owner(8).member, 0, Index(8));
+        assert_eq!(wait(&mut client, 4_000, 8), Some(1), "no valid reply yet");
+        client.probed(owner(8).member, 1, Index(9));
+        assert_eq!(wait(&mut client, 6_000, 8), None);
+        execute(&mut client, 1..2);
+        turn(&mut client, 6_000);
+        applied(&mut client, 7_000, 1..=1);
+        assert_eq!(wait(&mut client, 7_000, 9), None, "sent after the probe");
+        assert_eq!(wait(&mut client, 9_000, 9), Some(2));
+    }
+
+    #[test]
+    fn accumulated_commands_do_not_wait_for_a_long_round_trip() {
+        let mut client = with_session();
+        for call in 0..FLIGHTS_MAX as u64 + 2 {
+            execute(&mut client, call..call + 1);
+            turn(&mut client, call);
+        }
+        assert_eq!(client.poll_timeout(), Some(at(14)));
+        assert_eq!(numbers(&turn(&mut client, 14)), [(5, 6)]);
+        assert_eq!(client.poll_timeout(), Some(at(2_000)));
     }
 
     #[test]
@@ -933,7 +1063,10 @@ mod tests {
         assert_eq!(gap(&mut client, 2), [], "another report of the same gap");
         applied(&mut client, 10, 2..=2);
         assert_eq!(gap(&mut client, 3), [(3, 3), (4, 4)], "a new gap");
-        assert_eq!(numbers(&turn(&mut client, 2_010)), [(3, 3), (4, 4)]);
+        assert_eq!(
+            numbers(&probe_after_loss(&mut client, 2_010)),
+            [(3, 3), (4, 4)]
+        );
         assert_eq!(gap(&mut client, 3), [], "already resent");
     }
 
@@ -1262,6 +1395,7 @@ mod tests {
     enum Message {
         Open,
         Batch(Batch),
+        Probe(u64),
     }
 
     /// A client, its local replica, a remote replica, and a leader behind a faulty link.
@@ -1420,17 +1554,24 @@ mod tests {
         }
 
         fn turn(&mut self) {
+            self.client.detect_loss(self.local.applied().index);
             let outgoing = self.client.outgoing(self.now, self.leader, self.term);
             self.link.extend(outgoing.open.then_some(Message::Open));
             self.link
                 .extend(outgoing.batches.into_iter().map(Message::Batch));
+            self.link.extend(outgoing.probe.map(Message::Probe));
         }
 
         fn append(&mut self, message: Message) {
-            self.push(match message {
-                Message::Open => Payload::Open(self.client.owner()),
-                Message::Batch(batch) => Payload::Commands(batch),
-            });
+            match message {
+                Message::Open => self.push(Payload::Open(self.client.owner())),
+                Message::Batch(batch) => self.push(Payload::Commands(batch)),
+                Message::Probe(id) => {
+                    if let Some(leader) = self.leader {
+                        self.client.probed(leader, id, Index(self.log.len() as u64));
+                    }
+                }
+            }
         }
 
         fn push(&mut self, payload: Payload) {

@@ -55,12 +55,12 @@ impl BondsNode {
                     self.proofs_sent.remove(&(link, group)),
                     "a departure without an offer"
                 ),
-                Item::Message { group, .. } => assert!(
+                Item::Message { group, .. } | Item::Fragment(group, _) => assert!(
                     self.proofs_sent.contains(&(link, group))
                         && self.proofs_received.contains(&(link, group)),
                     "a message before both proofs"
                 ),
-                Item::Ping(_) | Item::Pong(_) | Item::Refuse { .. } => {}
+                Item::Ping(_) | Item::Pong(_) | Item::Ack(_) | Item::Refuse { .. } => {}
             }
         }
     }

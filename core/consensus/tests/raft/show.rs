@@ -24,6 +24,10 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
         Message::AppendReply(_) => "acked",
         Message::TimeoutNow { .. } => "timeoutnow",
         Message::Forward { .. } => "forward",
+        Message::ForwardProbe { .. } => "probe",
+        Message::ForwardProbeReply { .. } => "probed",
+        Message::Heartbeat { .. } => "heartbeat",
+        Message::HeartbeatReply { .. } => "alive",
         Message::OpenSession { .. } => "open",
         Message::NotLeader { .. } => "notleader",
         Message::ReadIndex { .. } => "readindex",
@@ -151,8 +155,12 @@ impl Names {
             Message::NotLeader { term, leader } => {
                 format!("{kind} t{term} leader {}", self.optional(leader.as_ref()))
             }
-            Message::ReadIndex { id } => format!("{kind} {id}"),
-            Message::ReadIndexReply { id, index } => format!("{kind} {id} at {index}"),
+            Message::Heartbeat { term, round } | Message::HeartbeatReply { term, round } => {
+                format!("{kind} t{term} round {round}")
+            }
+            Message::ReadIndex { id } | Message::ForwardProbe { id } => format!("{kind} {id}"),
+            Message::ReadIndexReply { id, index }
+            | Message::ForwardProbeReply { id, last: index } => format!("{kind} {id} at {index}"),
             Message::Fetch { first, last } => format!("{kind} {first}..{last}"),
             Message::Fetched {
                 entries, commit, ..

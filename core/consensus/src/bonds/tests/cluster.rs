@@ -146,6 +146,8 @@ fn heartbeats_of_many_groups_share_frames() {
     let numbers: Vec<u8> = (0..100).collect();
     let mut net = BondNetwork::with_groups(1, 2, &numbers);
     net.run(SECOND);
+    // The length of a heartbeat.
+    net.payload_len = 200;
     let before = net.frames;
     for &number in &numbers {
         assert!(net.send(0, number, 1, true));

@@ -13,8 +13,10 @@ use super::super::machine::GUESTS_MAX;
 use super::super::messages::FrameBuilder;
 use super::super::proof::{ChannelBinding, ProofKey};
 use super::super::transmitter::FRAMES_IN_FLIGHT_MAX;
+use super::super::window::WINDOW_MIN;
 use super::super::*;
 use super::network::{SECOND, group, key};
+use crate::Priority;
 use crate::keys::WriteAccess;
 use crate::testing::BondsNode;
 
@@ -496,7 +498,7 @@ fn peer_that_sends_but_never_reads_times_out() {
             group: group(1),
             peer: PEER,
             payload: vec![0; 100_000].into(),
-            can_wait: false,
+            priority: Priority::Normal,
         });
     }
     assert_eq!(frames(&case), FRAMES_IN_FLIGHT_MAX);
@@ -519,6 +521,38 @@ fn peer_that_sends_but_never_reads_times_out() {
         reason,
     };
     assert_eq!(case.events(), [lost]);
+}
+
+#[test]
+fn bulk_data_waits_for_acknowledgements_and_control_messages_do_not() {
+    let mut case = BondFixture::bonded();
+    case.sent_items();
+    let send = |payload: Bytes, priority| Input::Send {
+        group: group(1),
+        peer: PEER,
+        payload,
+        priority,
+    };
+    let fragment_bytes = |case: &mut BondFixture| -> u64 {
+        let lengths = case.sent_items().into_iter().map(|item| match item {
+            Item::Fragment(_, fragment) => fragment.bytes.len() as u64,
+            _ => 0,
+        });
+        lengths.sum()
+    };
+    case.input(send(vec![0; 1 << 20].into(), Priority::Normal));
+    assert_eq!(fragment_bytes(&mut case), WINDOW_MIN);
+    case.input(send("payload".into(), Priority::Control));
+    assert!(case.sent_items().contains(&message(1)));
+    case.receive(&[Item::Ack(WINDOW_MIN)]);
+    assert_eq!(fragment_bytes(&mut case), 2 * WINDOW_MIN);
+    // The peer keeps sending and its transport accepts all frames, but it acknowledges nothing.
+    for number in 0..12 {
+        case.advance(SECOND / 2);
+        case.receive(&[Item::Ping(number)]);
+        assert_eq!(fragment_bytes(&mut case), 0);
+    }
+    assert_eq!(case.closed(), Some((LinkId(1), CloseCode::TIMED_OUT, true)));
 }
 
 #[test]
@@ -753,10 +787,10 @@ fn a_message_that_is_too_long_is_not_sent() {
             group: group(1),
             peer: PEER,
             payload: vec![0; len].into(),
-            can_wait: false,
+            priority: Priority::Normal,
         });
-        let is_message = |item: &&Item| matches!(item, Item::Message { .. });
-        case.sent_items().iter().filter(is_message).count()
+        let is_start = |item: &&Item| matches!(item, Item::Fragment(_, it) if it.offset == 0);
+        case.sent_items().iter().filter(is_start).count()
     };
     assert_eq!(send(PAYLOAD_LEN_MAX + 1), 0);
     assert_eq!(send(PAYLOAD_LEN_MAX), 1);

@@ -12,6 +12,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, Side};
 
 use super::super::*;
+use crate::Priority;
 use crate::keys::{GroupKey, WriteAccess};
 use crate::testing::BondsNode;
 
@@ -67,6 +68,8 @@ pub(super) struct BondNetwork {
     pub(super) frames: u64,
     pub(super) dials: u64,
     pub(super) latency: Duration,
+    /// The exclusive limit of the random payload lengths.
+    pub(super) payload_len: usize,
     next_payload: u64,
     /// The last payload that arrived, by receiver, sender and group.
     arrived: BTreeMap<(usize, usize, GroupId), u64>,
@@ -140,6 +143,7 @@ impl BondNetwork {
             frames: 0,
             dials: 0,
             latency: Duration::from_millis(10),
+            payload_len: 4_000,
             next_payload: 0,
             arrived: BTreeMap::new(),
         }
@@ -361,7 +365,10 @@ impl BondNetwork {
     pub(super) fn send(&mut self, from: usize, number: u8, to: usize, can_wait: bool) -> bool {
         self.next_payload += 1;
         let mut payload = self.next_payload.to_le_bytes().to_vec();
-        payload.resize(self.rng.random_range(8..4_000), 0);
+        payload.resize(
+            self.rng.random_range(8..self.payload_len),
+            self.next_payload as u8,
+        );
         let (group, peer) = (group(number), self.ids[to]);
         let is_bonded = self.is_bonded(from, number, to);
         self.input(
@@ -370,7 +377,11 @@ impl BondNetwork {
                 group,
                 peer,
                 payload: payload.into(),
-                can_wait,
+                priority: if can_wait {
+                    Priority::Deferred
+                } else {
+                    Priority::Normal
+                },
             },
         );
         is_bonded
@@ -639,6 +650,11 @@ impl BondNetwork {
                 let from = self.index(peer);
                 let node = self.nodes[index].as_mut().unwrap();
                 let number = u64::from_le_bytes(payload[..8].try_into().unwrap());
+                assert_eq!(
+                    payload[8..],
+                    vec![number as u8; payload.len() - 8],
+                    "corrupt payload"
+                );
                 let last = self.arrived.insert((index, from, group), number);
                 assert!(last < Some(number), "a message was duplicated or reordered");
                 node.received.push((group, from, payload));

@@ -104,7 +104,10 @@ fn apply(net: &mut BondNetwork, op: &Op) {
         Op::Admit(_, _, on) => net.admit(a, b, on),
         Op::Revalidate(_) => net.revalidate(a, b),
         Op::Send(_, group, _, wait) => {
+            // Most of these messages are fragmented.
+            let usual = std::mem::replace(&mut net.payload_len, 150_000);
             net.send(a, group, b, wait);
+            net.payload_len = usual;
         }
         Op::Flood(_, group, _) => {
             for _ in 0..50 {

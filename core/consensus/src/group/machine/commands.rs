@@ -5,7 +5,12 @@ use std::collections::BTreeSet;
 use smalti_base::mutant;
 
 use super::GroupMachine;
-use crate::{CallId, Commands, Member, Outcome, Output, Rejection, StateMachine, Term};
+use crate::{
+    Batch, CallId, Commands, Member, Message, Outcome, Output, Rejection, StateMachine, Term,
+};
+
+/// The size of commands, in bytes, that may take a noticeable time to cross a slow link.
+const BULK_BYTES: usize = 32 << 10;
 
 /// The pending calls that may be appended only in one term of this member's leadership.
 #[derive(Debug, Default)]
@@ -44,7 +49,7 @@ impl<S: StateMachine> GroupMachine<S> {
         } else if let Err(rejection) = self.client.execute(call, command) {
             self.reject(call, 1, &rejection);
         } else {
-            self.group.expect_leader_response(self.now);
+            self.expect_leader_response();
         }
     }
 
@@ -55,7 +60,26 @@ impl<S: StateMachine> GroupMachine<S> {
         } else if let Err(rejection) = self.client.execute_many(first, commands) {
             self.reject(first, count, &rejection);
         } else {
+            self.expect_leader_response();
+        }
+    }
+
+    /// Starts to wait for a quiescent leader, which wakes when the new commands arrive.
+    fn expect_leader_response(&mut self) {
+        // A large transfer can outlast the election timeout, so a hello wakes the leader earlier.
+        if self.group.raft.follows_quiescent_leader() && self.client.pending_bytes() >= BULK_BYTES {
+            self.group.probe_quiescent_leader(self.now);
+        } else {
             self.group.expect_leader_response(self.now);
+        }
+    }
+
+    /// Sends `batches` to the leader. A large batch ends its message, so that the leader can
+    /// replicate the batch while the next one is in transit.
+    pub(super) fn forward(&mut self, leader: Member, batches: &[Batch]) {
+        for batches in batches.split_inclusive(|batch| batch.commands.len_bytes() >= BULK_BYTES) {
+            let batches = batches.to_vec();
+            self.group.send_to(leader, Message::Forward { batches });
         }
     }
 

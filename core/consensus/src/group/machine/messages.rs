@@ -136,6 +136,16 @@ impl<S: StateMachine> GroupMachine<S> {
                     && group.raft.on_append(&mut group.ctx, now, from, append);
                 self.after_append(now, from, is_gap, commit, first_retained);
             }
+            Message::Heartbeat { term, round } => {
+                if !group.is_blocked_by_promise(&from) {
+                    group
+                        .raft
+                        .on_heartbeat(&mut group.ctx, now, from, term, round);
+                }
+            }
+            Message::HeartbeatReply { term, round } => {
+                raft.on_heartbeat_reply(now, from, term, round);
+            }
             Message::Vote(vote) => raft.on_vote(ctx, now, from, vote),
             Message::AppendReply(reply) => {
                 raft.on_append_reply(ctx, now, from, reply);
@@ -148,6 +158,12 @@ impl<S: StateMachine> GroupMachine<S> {
                 leader_timeout: timeout,
             } => raft.on_quiesce(ctx, now, from, (term, round, timeout)),
             Message::Forward { batches } => self.on_forward(from, batches),
+            Message::ForwardProbe { id } if raft.leader_state().is_some() => {
+                let last = raft.last().index;
+                group.send(from.peer, Message::ForwardProbeReply { id, last });
+            }
+            Message::ForwardProbe { .. } => self.reply_not_leader(from),
+            Message::ForwardProbeReply { id, last } => self.client.probed(from, id, last),
             Message::OpenSession { run } => {
                 if group.accepts_commands() && !self.is_full() {
                     let owner = SessionOwner { member: from, run };

@@ -347,3 +347,25 @@ fn idle_heartbeats_can_wait_and_the_round_of_a_strong_read_cannot() {
     let outputs = subject.input(Input::Read(ReadId(0)));
     assert_eq!(acknowledge(&mut subject, outputs), [false]);
 }
+
+#[test]
+fn a_round_of_an_earlier_term_is_not_echoed() {
+    let (mut subject, _) = follower();
+    let heartbeat = |term| Message::Heartbeat {
+        term: Term(term),
+        round: 7,
+    };
+    let reply = Message::HeartbeatReply {
+        term: Term(3),
+        round: 7,
+    };
+    let outputs = receive(&mut subject, A, heartbeat(3));
+    assert_eq!(messages(outputs), [(A, reply)]);
+    assert_eq!(messages(receive(&mut subject, A, heartbeat(1))), []);
+    // The heartbeat has overtaken an append from the same leader's first term.
+    let replies = messages(receive(&mut subject, A, append(Vec::new(), false)));
+    let [(A, Message::AppendReply(reply))] = replies[..] else {
+        panic!("{replies:?}");
+    };
+    assert_eq!((reply.term, reply.round), (Term(3), Append::NO_ROUND));
+}

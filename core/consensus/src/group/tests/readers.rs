@@ -88,6 +88,9 @@ fn writer_only_messages(victim: &Status<'_>) -> Vec<Message> {
             is_granted: true,
         }),
         Message::TimeoutNow { term: victim.term },
+        Message::Heartbeat { term, round: 1 },
+        Message::ForwardProbe { id: 1 },
+        Message::ForwardProbeReply { id: 1, last },
         Message::NotLeader {
             term: victim.term,
             leader: None,

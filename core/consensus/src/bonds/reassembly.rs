@@ -1,0 +1,110 @@
+//! Reassembles the fragmented messages of one link.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use smalti_base::id::GroupId;
+use smalti_base::wire::CloseCode;
+
+use super::messages::{Fragment, PAYLOAD_LEN_MAX};
+use super::outbox::QUEUED_BYTES_MAX;
+
+/// The incomplete messages of one link, at most one for each group.
+#[derive(Debug, Default)]
+pub(super) struct Reassembly {
+    /// The announced length and the received bytes of each message.
+    partial: BTreeMap<GroupId, (usize, Vec<u8>)>,
+    /// The sum of the announced lengths.
+    reserved: usize,
+}
+
+impl Reassembly {
+    /// Adds a fragment, and returns the message if it is complete.
+    ///
+    /// A fragment that does not continue the group's message is ignored. The start of its message
+    /// has arrived before the bond was established again.
+    pub(super) fn push(
+        &mut self,
+        group: GroupId,
+        fragment: &Fragment,
+    ) -> Result<Option<Bytes>, CloseCode> {
+        let (offset, total) = (fragment.offset as usize, fragment.total as usize);
+        if total > PAYLOAD_LEN_MAX || offset.saturating_add(fragment.bytes.len()) > total {
+            return Err(CloseCode::PROTOCOL_VIOLATION);
+        }
+        if offset == 0 {
+            self.discard(group);
+            // A message counts towards the sender's queue limit until its last fragment is sent.
+            if self.reserved + total > QUEUED_BYTES_MAX {
+                return Err(CloseCode::TOO_MANY);
+            }
+            self.reserved += total;
+            self.partial
+                .insert(group, (total, Vec::with_capacity(total)));
+        }
+        match self.partial.get_mut(&group) {
+            Some((len, bytes)) if (*len, bytes.len()) == (total, offset) => {
+                bytes.extend_from_slice(&fragment.bytes);
+                if bytes.len() < total {
+                    return Ok(None);
+                }
+                let message = std::mem::take(bytes);
+                self.discard(group);
+                Ok(Some(message.into()))
+            }
+            Some(_) | None => Ok(None),
+        }
+    }
+
+    /// Discards the incomplete message of `group`, if there is one.
+    pub(super) fn discard(&mut self, group: GroupId) {
+        if let Some((len, _)) = self.partial.remove(&group) {
+            self.reserved -= len;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn push(
+        reassembly: &mut Reassembly,
+        group: u8,
+        (offset, total): (u32, usize),
+        bytes: &'static str,
+    ) -> Result<Option<Bytes>, CloseCode> {
+        let fragment = Fragment {
+            offset,
+            total: total as u32,
+            bytes: bytes.into(),
+        };
+        reassembly.push(GroupId::from_bytes([group; 32]), &fragment)
+    }
+
+    #[test]
+    fn fragments_of_different_messages_are_never_joined() {
+        let it = &mut Reassembly::default();
+        assert_eq!(push(it, 1, (2, 4), "xx"), Ok(None), "the start is missing");
+        assert_eq!(push(it, 1, (0, 4), "yy"), Ok(None));
+        assert_eq!(push(it, 1, (0, 4), "ab"), Ok(None), "a new message");
+        assert_eq!(push(it, 2, (0, 4), "ef"), Ok(None));
+        assert_eq!(push(it, 1, (2, 4), "cd"), Ok(Some("abcd".into())));
+        it.discard(GroupId::from_bytes([2; 32]));
+        assert_eq!(push(it, 2, (2, 4), "gh"), Ok(None));
+        assert_eq!(it.reserved, 0);
+    }
+
+    #[test]
+    fn incomplete_messages_are_bounded() {
+        let it = &mut Reassembly::default();
+        let violation = Err(CloseCode::PROTOCOL_VIOLATION);
+        assert_eq!(push(it, 1, (0, PAYLOAD_LEN_MAX + 1), "a"), violation);
+        assert_eq!(push(it, 1, (0, 1), "ab"), violation);
+        assert_eq!(push(it, 1, (u32::MAX, 1), "a"), violation);
+        for group in 0..4 {
+            assert_eq!(push(it, group, (0, QUEUED_BYTES_MAX / 4), "a"), Ok(None));
+        }
+        assert_eq!(push(it, 4, (0, 2), "a"), Err(CloseCode::TOO_MANY));
+    }
+}
