@@ -30,8 +30,8 @@ async fn open(network: &Network, host: &str) -> Result<Maps, Box<dyn Error + Sen
     let leads = host == HOSTS[0];
     sleep(if leads { Duration::ZERO } else { 5 * SECOND }).await;
     let maps = [
-        Map::online_writer(network, "busy").await?,
-        Map::online_writer(network, "other").await?,
+        Map::builder(network, "busy").online_writer().await?,
+        Map::builder(network, "other").online_writer().await?,
     ];
     for map in maps.iter().filter(|_| !leads) {
         // With this factor, the election timeout remains the default.

@@ -276,15 +276,8 @@ impl BondLink {
         if !is_bonded {
             return false;
         }
-        let transmitter = &mut self.transmitter;
-        shared.stats.dropped += match priority {
-            Priority::Deferred => {
-                let until = now + shared.config.batch_delay;
-                transmitter.enqueue_by(until, group, QueuedItem::Message(payload))
-            }
-            Priority::Normal => transmitter.enqueue(group, QueuedItem::Message(payload)),
-            Priority::Control => transmitter.enqueue_control(group, payload),
-        };
+        let (transmitter, message) = (&mut self.transmitter, (group, payload));
+        shared.stats.dropped += transmitter.enqueue_message(now, message, priority, &shared.config);
         if priority != Priority::Deferred {
             // Piggyback the next ping, so that a busy link needs no separate frames for pings.
             self.ping_early(now, now + shared.config.max_ping_advance(), shared);
@@ -350,7 +343,7 @@ impl BondLink {
                     }
                 }
             }
-            Item::Ack(total) => self.transmitter.on_ack(now, total, &shared.config),
+            Item::Ack(ack) => self.transmitter.on_ack(now, ack),
         }
         Ok(())
     }

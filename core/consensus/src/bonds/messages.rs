@@ -75,8 +75,17 @@ pub enum Item {
     },
     /// A part of a long message to a bonded member.
     Fragment(GroupId, Fragment),
-    /// The total length of the frames that the sender has received on this link, in bytes.
-    Ack(u64),
+    /// Acknowledges frames, which allows the addressee to send more.
+    Ack(Ack),
+}
+
+/// A report of the frames that have arrived on a link.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ack {
+    /// The total length of the frames since the link was opened, in bytes.
+    pub received: u64,
+    /// The total length of the frames that have arrived recently, in bytes.
+    pub recent: u64,
 }
 
 /// A part of a message. A group's fragments are sent in order, one message at a time.
@@ -122,7 +131,7 @@ enum ItemHeader {
         total: u32,
         len: u32,
     },
-    Ack(u64),
+    Ack(Ack),
 }
 
 /// The error returned for a frame that cannot be decoded.
@@ -215,7 +224,7 @@ pub fn decode(frame: &Bytes) -> Result<Vec<Item>, ItemError> {
                     },
                 )
             }
-            ItemHeader::Ack(total) => Item::Ack(total),
+            ItemHeader::Ack(ack) => Item::Ack(ack),
         });
     }
     Ok(items)
@@ -331,7 +340,7 @@ impl FrameBuilder {
                 };
                 (header, fragment.bytes)
             }
-            Item::Ack(total) => (ItemHeader::Ack(total), Bytes::new()),
+            Item::Ack(ack) => (ItemHeader::Ack(ack), Bytes::new()),
         };
         encode_into(&header, &mut self.buffer).expect("numbers and arrays can be encoded");
         if payload.len() > COPIED_LEN_MAX {
@@ -390,7 +399,7 @@ mod tests {
                 code: CloseCode::from_u32(code)
             }),
             group.clone().prop_map(Item::Depart),
-            any::<u64>().prop_map(Item::Ack),
+            any::<(u64, u64)>().prop_map(|(received, recent)| Item::Ack(Ack { received, recent })),
             (group.clone(), any::<(u32, u32)>(), payload.clone()).prop_map(
                 |(group, (offset, total), len)| {
                     let bytes = vec![1; len].into();

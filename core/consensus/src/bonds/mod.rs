@@ -27,8 +27,8 @@ pub use config::{BondsConfigError, Config};
 pub use io::{BondInfo, BondRefusal, BondState, Event, Input, LinkId, Output, Stats, UnbondReason};
 pub use machine::Bonds;
 pub use messages::{
-    FRAME_LEN_MAX, Fragment, Frame, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, ITEMS_MAX, Item, ItemError,
-    PAYLOAD_LEN_MAX, decode,
+    Ack, FRAME_LEN_MAX, Fragment, Frame, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, ITEMS_MAX, Item,
+    ItemError, PAYLOAD_LEN_MAX, decode,
 };
 pub use proof::Proof;
 

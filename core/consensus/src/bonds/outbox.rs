@@ -7,7 +7,7 @@ use bytes::Bytes;
 use smalti_base::id::{GroupId, Signature};
 use smalti_base::wire::CloseCode;
 
-use super::messages::{FRAGMENT_LEN, Fragment, Frame, FrameBuilder, Item};
+use super::messages::{Ack, FRAGMENT_LEN, Fragment, Frame, FrameBuilder, Item};
 use super::proof::Proof;
 
 /// The maximum total size of the queued messages of one link, in bytes.
@@ -203,7 +203,7 @@ impl Outbox {
     /// The groups' queues are served only until the frame has `room` bytes.
     pub(super) fn next_frame(
         &mut self,
-        ack: Option<u64>,
+        ack: Option<Ack>,
         room: usize,
     ) -> Option<(Frame, Option<u64>)> {
         let mut frame = FrameBuilder::new();
@@ -214,8 +214,8 @@ impl Outbox {
         if let Some(number) = ping {
             frame.push(Item::Ping(number));
         }
-        if let Some(total) = ack {
-            frame.push(Item::Ack(total));
+        if let Some(ack) = ack {
+            frame.push(Item::Ack(ack));
         }
         while !frame.is_full()
             && let Some((group, payload)) = self.control.pop_front()

@@ -10,9 +10,11 @@ use smalti_base::time::{Duration, Instant};
 use super::config::Config;
 use super::io::{LinkId, Output, UnbondReason};
 use super::link::LinkClosure;
+use super::messages::Ack;
 use super::outbox::{Outbox, QueuedItem};
 use super::peer::BondsContext;
 use super::window::{Receipts, SendWindow};
+use crate::Priority;
 
 /// The maximum number of frames that the transport has not accepted yet. The transport writes one
 /// frame while the next one is ready.
@@ -96,25 +98,30 @@ impl Transmitter {
         self.outbox.push(group, item)
     }
 
-    /// Queues a message ahead of any backlog. Returns the number of messages that were dropped to
-    /// make room.
-    pub(super) fn enqueue_control(&mut self, group: GroupId, payload: Bytes) -> u64 {
+    /// Queues a message. Returns the number of messages that were dropped to make room.
+    pub(super) fn enqueue_message(
+        &mut self,
+        now: Instant,
+        (group, payload): (GroupId, Bytes),
+        priority: Priority,
+        config: &Config,
+    ) -> u64 {
         // Each step ends with a flush, so urgent items remain only if the link is congested.
         // Messages are not reordered otherwise.
         let is_congested = self.is_urgent || self.window.room() == 0;
-        self.is_urgent = true;
-        if is_congested {
-            self.outbox.push_control(group, payload)
-        } else {
-            self.outbox.push(group, QueuedItem::Message(payload))
+        // A group without a backlog need not wait for the bulk data of other groups. Its messages
+        // stay in order, because the control queue is served first.
+        let is_idle = || self.queued_bytes(group) == 0 && self.window.allows_overdraft();
+        if is_congested && (priority == Priority::Control || is_idle()) {
+            self.is_urgent = true;
+            return self.outbox.push_control(group, payload);
         }
-    }
-
-    /// Queues an item to be sent by `until`. Returns the number of messages that were dropped to
-    /// make room.
-    pub(super) fn enqueue_by(&mut self, until: Instant, group: GroupId, item: QueuedItem) -> u64 {
-        self.batch_until = self.batch_until.min(until);
-        self.outbox.push(group, item)
+        if priority == Priority::Deferred {
+            self.batch_until = self.batch_until.min(now + config.batch_delay);
+        } else {
+            self.is_urgent = true;
+        }
+        self.outbox.push(group, QueuedItem::Message(payload))
     }
 
     /// Discards the queued messages of `group`, and returns their number.
@@ -135,7 +142,7 @@ impl Transmitter {
             && (self.window.room() > 0 || self.outbox.has_control() || self.receipts.is_due())
     }
 
-    /// Returns the time within which a frame should be acknowledged.
+    /// Returns the period over which the rate of the path is measured.
     fn horizon(&self, config: &Config) -> Duration {
         let rtt = self.rtt_min.unwrap_or_default();
         config.heartbeat_interval.max(2 * rtt)
@@ -179,13 +186,12 @@ impl Transmitter {
     pub(super) fn record_received(&mut self, now: Instant, len: usize, config: &Config) {
         self.detect_pause(now, config);
         self.last_contact = now;
-        self.receipts.received(len);
+        self.receipts.received(now, len, self.horizon(config));
         self.is_urgent |= self.receipts.is_due();
     }
 
-    /// Handles the peer's report that it has received `total` bytes.
-    pub(super) fn on_ack(&mut self, now: Instant, total: u64, config: &Config) {
-        self.window.on_ack(now, total, self.horizon(config));
+    pub(super) fn on_ack(&mut self, now: Instant, ack: Ack) {
+        self.window.on_ack(now, ack);
     }
 
     /// Handles a ping from the peer, and queues a pong if one is due.

@@ -2,16 +2,19 @@
 //!
 //! A control message can overtake only the data that is still in the link's own queues. The buffers
 //! of the transport and of the network may hold many seconds of data on a slow path. The receiver
-//! therefore acknowledges the bytes that it has read, and the sender limits the unacknowledged
-//! bytes to the amount that the path has recently delivered within one *horizon*.
+//! therefore acknowledges the bytes that it has read, and reports how many of them have arrived
+//! within the last *horizon*. The sender limits its unacknowledged bytes to about that amount.
 //!
 //! The horizon is at least two round-trip times, so the window grows exponentially until the path
-//! is full, as in TCP's slow start. After that, a frame is acknowledged about one horizon after it
-//! was sent, regardless of the bandwidth.
+//! is full, as in TCP's slow start. After that, a frame is queued for at most about one horizon,
+//! regardless of the bandwidth. The sender cannot measure the rate itself. Acknowledgements arrive
+//! in bursts if the reverse path is busy too, which would inflate the result.
 
 use std::collections::VecDeque;
 
 use smalti_base::time::{Duration, Instant};
+
+use super::messages::Ack;
 
 /// The window of an idle link in bytes, which is also added to the measured window.
 pub(super) const WINDOW_MIN: u64 = 64 << 10;
@@ -22,57 +25,64 @@ const ACK_BYTES: u64 = WINDOW_MIN / 4;
 /// The number of received bytes at which an acknowledgement is added to an outgoing frame.
 const PIGGYBACK_BYTES: u64 = ACK_BYTES / 4;
 
+/// The number of bytes by which the short messages of idle groups may exceed the window.
+const OVERDRAFT: u64 = WINDOW_MIN / 2;
+
 /// The maximum number of samples per horizon.
 const SAMPLES_MAX: u32 = 32;
+
+/// The number of horizons for which the sender relies on a measurement.
+const VALID_HORIZONS: u32 = 4;
 
 /// The sender's side of the window. All counts are bytes of frames since the link was opened.
 #[derive(Debug, Default)]
 pub(super) struct SendWindow {
     sent: u64,
-    acknowledged: u64,
-    /// The times of recent acknowledgements, each with the acknowledged count before it.
-    samples: VecDeque<(Instant, u64)>,
+    /// The latest acknowledgement, and the time of its arrival.
+    ack: (Ack, Instant),
     /// The time since which at least [`WINDOW_MIN`] bytes have waited for any acknowledgement.
     waiting_since: Option<Instant>,
 }
 
 impl SendWindow {
-    /// Returns the number of bytes that may be sent.
-    pub(super) fn room(&self) -> usize {
-        let oldest = self.samples.front();
-        let delivered = oldest.map_or(0, |(_, before)| self.acknowledged - before);
-        let room = (WINDOW_MIN + delivered).saturating_sub(self.sent - self.acknowledged);
-        usize::try_from(room).unwrap_or(usize::MAX)
+    /// Returns the count up to which bytes may be sent.
+    const fn limit(&self) -> u64 {
+        let (ack, _) = self.ack;
+        ack.received + ack.recent + WINDOW_MIN
     }
 
-    /// Forgets the acknowledgements that are older than `horizon`.
+    /// Returns the number of bytes that may be sent.
+    pub(super) fn room(&self) -> usize {
+        usize::try_from(self.limit().saturating_sub(self.sent)).unwrap_or(usize::MAX)
+    }
+
+    /// Returns whether a short message may be sent even if there is no room.
+    pub(super) const fn allows_overdraft(&self) -> bool {
+        self.sent < self.limit() + OVERDRAFT
+    }
+
+    /// Forgets an old measurement, because the path may have become slower since.
     pub(super) fn expire(&mut self, now: Instant, horizon: Duration) {
-        let is_old = |(at, _): &(Instant, u64)| now.since(*at) > horizon;
-        while self.samples.front().is_some_and(is_old) {
-            self.samples.pop_front();
+        let (ack, at) = &mut self.ack;
+        if now.since(*at) > horizon.saturating_mul(VALID_HORIZONS) {
+            ack.recent = 0;
         }
     }
 
     pub(super) fn sent(&mut self, now: Instant, len: usize) {
         self.sent += len as u64;
-        if self.sent - self.acknowledged >= WINDOW_MIN {
+        if self.sent - self.ack.0.received >= WINDOW_MIN {
             self.waiting_since.get_or_insert(now);
         }
     }
 
-    /// Handles the peer's report that it has received `total` bytes.
-    pub(super) fn on_ack(&mut self, now: Instant, total: u64, horizon: Duration) {
-        let total = total.min(self.sent);
-        if total <= self.acknowledged {
-            return;
+    pub(super) fn on_ack(&mut self, now: Instant, ack: Ack) {
+        let received = ack.received.min(self.sent);
+        if received > self.ack.0.received {
+            let recent = ack.recent.min(received);
+            self.ack = (Ack { received, recent }, now);
+            self.waiting_since = (self.sent - received >= WINDOW_MIN).then_some(now);
         }
-        self.expire(now, horizon);
-        let is_due = |(at, _): &(Instant, u64)| now.since(*at) >= horizon / SAMPLES_MAX;
-        if self.samples.back().is_none_or(is_due) {
-            self.samples.push_back((now, self.acknowledged));
-        }
-        self.acknowledged = total;
-        self.waiting_since = (self.sent - total >= WINDOW_MIN).then_some(now);
     }
 
     /// Returns the time since which the peer has owed an acknowledgement.
@@ -91,10 +101,20 @@ impl SendWindow {
 pub(super) struct Receipts {
     received: u64,
     acknowledged: u64,
+    /// The arrival times of recent frames, each with the number of bytes that had arrived before.
+    samples: VecDeque<(Instant, u64)>,
 }
 
 impl Receipts {
-    pub(super) const fn received(&mut self, len: usize) {
+    pub(super) fn received(&mut self, now: Instant, len: usize, horizon: Duration) {
+        let is_old = |(at, _): &(Instant, u64)| now.since(*at) > horizon;
+        while self.samples.front().is_some_and(is_old) {
+            self.samples.pop_front();
+        }
+        let is_due = |(at, _): &(Instant, u64)| now.since(*at) > horizon / SAMPLES_MAX;
+        if self.samples.back().is_none_or(is_due) {
+            self.samples.push_back((now, self.received));
+        }
         self.received += len as u64;
     }
 
@@ -104,10 +124,12 @@ impl Receipts {
     }
 
     /// Returns the acknowledgement for the next frame, if one is worth sending.
-    pub(super) fn take(&mut self) -> Option<u64> {
-        (self.received - self.acknowledged >= PIGGYBACK_BYTES).then(|| {
-            self.acknowledged = self.received;
-            self.received
+    pub(super) fn take(&mut self) -> Option<Ack> {
+        let (received, (_, before)) = (self.received, *self.samples.front()?);
+        (received - self.acknowledged >= PIGGYBACK_BYTES).then(|| {
+            self.acknowledged = received;
+            let recent = received - before;
+            Ack { received, recent }
         })
     }
 }
@@ -126,17 +148,19 @@ mod tests {
         let (half, mut window) = (Duration::from_secs(5), SendWindow::default());
         let (mut now, mut busy_until) = (Instant::ZERO, Instant::ZERO);
         let (mut acks, mut delivered, mut longest) = (VecDeque::new(), 0, Duration::ZERO);
+        let mut receipts = Receipts::default();
         while now < Instant::ZERO + 2 * half {
             while window.room() > 0 {
                 window.sent(now, FRAME);
                 busy_until = busy_until.max(now) + transmission;
-                acks.push_back((busy_until + rtt, window.sent));
+                receipts.received(busy_until + rtt / 2, FRAME, horizon);
+                acks.push_back((busy_until + rtt, receipts.take().unwrap()));
                 longest = longest.max((busy_until + rtt).since(now));
             }
-            let (at, total) = acks.pop_front().unwrap();
+            let (at, ack) = acks.pop_front().unwrap();
             now = at;
-            window.on_ack(now, total, horizon);
-            assert!(window.samples.len() <= SAMPLES_MAX as usize + 1);
+            window.on_ack(now, ack);
+            assert!(receipts.samples.len() <= SAMPLES_MAX as usize + 1);
             if now > Instant::ZERO + half {
                 delivered += FRAME;
             }
@@ -160,9 +184,12 @@ mod tests {
     fn acknowledgement_of_unsent_bytes_does_not_enlarge_the_window() {
         let mut window = SendWindow::default();
         window.sent(Instant::ZERO, 100);
-        for total in [u64::MAX, 0] {
-            window.on_ack(Instant::ZERO, total, Duration::from_secs(1));
+        for (received, recent) in [(u64::MAX, u64::MAX), (0, 0)] {
+            window.on_ack(Instant::ZERO, Ack { received, recent });
             assert_eq!(window.room() as u64, WINDOW_MIN + 100);
         }
+        let second = Duration::from_secs(1);
+        window.expire(Instant::ZERO + 5 * second, second);
+        assert_eq!(window.room() as u64, WINDOW_MIN, "the link was idle");
     }
 }

@@ -67,7 +67,11 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
 }
 
 /// The message kinds that the command parser accepts.
-pub(crate) const KINDS: [&str; 32] = [
+pub(crate) const KINDS: [&str; 36] = [
+    "heartbeat",
+    "alive",
+    "probe",
+    "probed",
     "sleep",
     "certificate",
     "askkept",

@@ -544,8 +544,20 @@ fn bulk_data_waits_for_acknowledgements_and_control_messages_do_not() {
     assert_eq!(fragment_bytes(&mut case), WINDOW_MIN);
     case.input(send("payload".into(), Priority::Control));
     assert!(case.sent_items().contains(&message(1)));
-    case.receive(&[Item::Ack(WINDOW_MIN)]);
+    case.receive(&[offer(2, 2)]);
+    let (received, recent) = (WINDOW_MIN, WINDOW_MIN);
+    case.receive(&[Item::Ack(Ack { received, recent })]);
     assert_eq!(fragment_bytes(&mut case), 2 * WINDOW_MIN);
+    // Only a group without a backlog may send a short message beyond the window.
+    for number in [1, 2] {
+        case.input(Input::Send {
+            group: group(number),
+            peer: PEER,
+            payload: "payload".into(),
+            priority: Priority::Normal,
+        });
+        assert_eq!(case.sent_items().contains(&message(number)), number == 2);
+    }
     // The peer keeps sending and its transport accepts all frames, but it acknowledges nothing.
     for number in 0..12 {
         case.advance(SECOND / 2);

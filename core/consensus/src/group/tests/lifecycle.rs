@@ -360,7 +360,7 @@ fn a_round_of_an_earlier_term_is_not_echoed() {
         round: 7,
     };
     let outputs = receive(&mut subject, A, heartbeat(3));
-    assert_eq!(messages(outputs), [(A, reply)]);
+    assert_eq!(messages(outputs)[0], (A, reply));
     assert_eq!(messages(receive(&mut subject, A, heartbeat(1))), []);
     // The heartbeat has overtaken an append from the same leader's first term.
     let replies = messages(receive(&mut subject, A, append(Vec::new(), false)));

@@ -1,7 +1,7 @@
 //! Commands that deliver, hold, drop and duplicate messages.
 
 use smalti_consensus::testing::{Packet, node_of, peer};
-use smalti_consensus::{Member, Relay};
+use smalti_consensus::{Member, Message, Relay};
 
 use super::{CommandResult, Detail, Interpreter, STEPS_MAX};
 use crate::names::name;
@@ -18,12 +18,23 @@ pub(super) struct Pattern {
 
 impl Pattern {
     pub(super) fn matches(&self, sent: &Packet) -> bool {
+        self.matches_as(sent, kind(&sent.envelope.message))
+    }
+
+    /// Returns whether `sent` is a heartbeat or its reply, and the filter matches the appends or
+    /// acknowledgements on its path.
+    fn silences(&self, sent: &Packet) -> bool {
+        match sent.envelope.message {
+            Message::Heartbeat { .. } => self.matches_as(sent, "append"),
+            Message::HeartbeatReply { .. } => self.matches_as(sent, "acked"),
+            _ => false,
+        }
+    }
+
+    fn matches_as(&self, sent: &Packet, kind: &str) -> bool {
         self.from.is_none_or(|from| from == sent.from)
             && self.to.is_none_or(|to| to == sent.to)
-            && self
-                .kind
-                .as_ref()
-                .is_none_or(|it| it == kind(&sent.envelope.message))
+            && self.kind.as_ref().is_none_or(|it| it == kind)
     }
 }
 
@@ -73,6 +84,8 @@ impl Interpreter {
         Ok(patterns.collect())
     }
 
+    /// Adds a rule that holds or drops messages. Heartbeats and their replies are lost while the
+    /// corresponding appends or acknowledgements are blocked, so that the rule silences the sender.
     pub(super) fn add_rule(&mut self, words: &[&str], holds: bool) -> CommandResult {
         let patterns = Self::patterns(words)?;
         if holds {
@@ -184,7 +197,12 @@ impl Interpreter {
             let Some(sent) = wire.iter().position(is_free).and_then(|at| wire.remove(at)) else {
                 return Ok(());
             };
-            let is_partitioned = self.cut.iter().any(|it| it.matches(&sent));
+            let is_partitioned = self.cut.iter().any(|it| it.matches(&sent))
+                || self
+                    .cut
+                    .iter()
+                    .chain(&self.held)
+                    .any(|it| it.silences(&sent));
             self.deliver(sent, is_partitioned);
         }
         Err("livelock: messages keep being exchanged".to_owned())
