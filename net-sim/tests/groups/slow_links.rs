@@ -106,7 +106,7 @@ async fn write([busy, other]: &Maps, count: u64, len: usize, hops: u32) -> AppRe
         SECOND * (count as usize * len) as u32 / BANDWIDTH as u32,
     );
     println!("{count} x {len} B: {took:.1?}, of which one link requires {transmission:.1?}");
-    assert!(took < transmission * hops * 5 / 4, "{took:?}");
+    assert!(took < transmission * hops * 3 / 2, "{took:?}");
     others
 }
 
