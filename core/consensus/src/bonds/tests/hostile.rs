@@ -13,7 +13,6 @@ use super::super::machine::GUESTS_MAX;
 use super::super::messages::FrameBuilder;
 use super::super::proof::{ChannelBinding, ProofKey};
 use super::super::transmitter::FRAMES_IN_FLIGHT_MAX;
-use super::super::window::WINDOW_MIN;
 use super::super::*;
 use super::network::{SECOND, group, key};
 use crate::Priority;
@@ -61,7 +60,7 @@ impl BondFixture {
     }
 
     /// Returns a fixture with a bond in group 1.
-    fn bonded() -> Self {
+    pub(super) fn bonded() -> Self {
         let mut case = Self::linked();
         case.receive(&[offer(1, 1)]);
         assert_eq!(
@@ -142,7 +141,7 @@ impl BondFixture {
             .collect()
     }
 
-    fn closed(&self) -> Option<(LinkId, CloseCode, bool)> {
+    pub(super) fn closed(&self) -> Option<(LinkId, CloseCode, bool)> {
         self.outputs.iter().find_map(|output| match output {
             Output::Close {
                 link,
@@ -160,7 +159,7 @@ impl BondFixture {
     }
 
     /// Advances the time and handles all timeouts.
-    fn advance(&mut self, time: Duration) {
+    pub(super) fn advance(&mut self, time: Duration) {
         let outputs = self.driver.advance(time).into_iter();
         self.outputs.extend(outputs.map(|(_, output)| output));
     }
@@ -183,7 +182,7 @@ fn ends() -> ChannelBinding {
 }
 
 /// Returns the peer's offer for group `number`, with a proof of key `with_key`.
-fn offer(number: u8, with_key: u8) -> Item {
+pub(super) fn offer(number: u8, with_key: u8) -> Item {
     offer_on(&ends(), Side::Dialer, number, with_key)
 }
 
@@ -215,7 +214,7 @@ pub(super) fn refuse(number: u8, code: CloseCode) -> Item {
     Item::Refuse { group, code }
 }
 
-fn message(number: u8) -> Item {
+pub(super) fn message(number: u8) -> Item {
     Item::Message {
         group: group(number),
         payload: Bytes::from_static(b"payload"),
@@ -521,50 +520,6 @@ fn peer_that_sends_but_never_reads_times_out() {
         reason,
     };
     assert_eq!(case.events(), [lost]);
-}
-
-#[test]
-fn bulk_data_waits_for_acknowledgements_and_control_messages_do_not() {
-    let mut case = BondFixture::bonded();
-    case.sent_items();
-    let send = |payload: Bytes, priority| Input::Send {
-        group: group(1),
-        peer: PEER,
-        payload,
-        priority,
-    };
-    let fragment_bytes = |case: &mut BondFixture| -> u64 {
-        let lengths = case.sent_items().into_iter().map(|item| match item {
-            Item::Fragment(_, fragment) => fragment.bytes.len() as u64,
-            _ => 0,
-        });
-        lengths.sum()
-    };
-    case.input(send(vec![0; 1 << 20].into(), Priority::Normal));
-    assert_eq!(fragment_bytes(&mut case), WINDOW_MIN);
-    case.input(send("payload".into(), Priority::Control));
-    assert!(case.sent_items().contains(&message(1)));
-    case.receive(&[offer(2, 2)]);
-    let (received, recent) = (WINDOW_MIN, WINDOW_MIN);
-    case.receive(&[Item::Ack(Ack { received, recent })]);
-    assert_eq!(fragment_bytes(&mut case), 2 * WINDOW_MIN);
-    // Only a group without a backlog may send a short message beyond the window.
-    for number in [1, 2] {
-        case.input(Input::Send {
-            group: group(number),
-            peer: PEER,
-            payload: "payload".into(),
-            priority: Priority::Normal,
-        });
-        assert_eq!(case.sent_items().contains(&message(number)), number == 2);
-    }
-    // The peer keeps sending and its transport accepts all frames, but it acknowledges nothing.
-    for number in 0..12 {
-        case.advance(SECOND / 2);
-        case.receive(&[Item::Ping(number)]);
-        assert_eq!(fragment_bytes(&mut case), 0);
-    }
-    assert_eq!(case.closed(), Some((LinkId(1), CloseCode::TIMED_OUT, true)));
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //! access (`writers`).
 
 mod cluster;
+mod congestion;
 mod hostile;
 mod network;
 mod proofs;
