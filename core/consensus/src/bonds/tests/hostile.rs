@@ -15,6 +15,7 @@ use super::super::proof::{ChannelBinding, ProofKey};
 use super::super::transmitter::FRAMES_IN_FLIGHT_MAX;
 use super::super::*;
 use super::network::{SECOND, group, key};
+use crate::Priority;
 use crate::keys::WriteAccess;
 use crate::testing::BondsNode;
 
@@ -59,7 +60,7 @@ impl BondFixture {
     }
 
     /// Returns a fixture with a bond in group 1.
-    fn bonded() -> Self {
+    pub(super) fn bonded() -> Self {
         let mut case = Self::linked();
         case.receive(&[offer(1, 1)]);
         assert_eq!(
@@ -140,7 +141,7 @@ impl BondFixture {
             .collect()
     }
 
-    fn closed(&self) -> Option<(LinkId, CloseCode, bool)> {
+    pub(super) fn closed(&self) -> Option<(LinkId, CloseCode, bool)> {
         self.outputs.iter().find_map(|output| match output {
             Output::Close {
                 link,
@@ -158,7 +159,7 @@ impl BondFixture {
     }
 
     /// Advances the time and handles all timeouts.
-    fn advance(&mut self, time: Duration) {
+    pub(super) fn advance(&mut self, time: Duration) {
         let outputs = self.driver.advance(time).into_iter();
         self.outputs.extend(outputs.map(|(_, output)| output));
     }
@@ -181,7 +182,7 @@ fn ends() -> ChannelBinding {
 }
 
 /// Returns the peer's offer for group `number`, with a proof of key `with_key`.
-fn offer(number: u8, with_key: u8) -> Item {
+pub(super) fn offer(number: u8, with_key: u8) -> Item {
     offer_on(&ends(), Side::Dialer, number, with_key)
 }
 
@@ -213,7 +214,7 @@ pub(super) fn refuse(number: u8, code: CloseCode) -> Item {
     Item::Refuse { group, code }
 }
 
-fn message(number: u8) -> Item {
+pub(super) fn message(number: u8) -> Item {
     Item::Message {
         group: group(number),
         payload: Bytes::from_static(b"payload"),
@@ -496,7 +497,7 @@ fn peer_that_sends_but_never_reads_times_out() {
             group: group(1),
             peer: PEER,
             payload: vec![0; 100_000].into(),
-            can_wait: false,
+            priority: Priority::Normal,
         });
     }
     assert_eq!(frames(&case), FRAMES_IN_FLIGHT_MAX);
@@ -753,10 +754,10 @@ fn a_message_that_is_too_long_is_not_sent() {
             group: group(1),
             peer: PEER,
             payload: vec![0; len].into(),
-            can_wait: false,
+            priority: Priority::Normal,
         });
-        let is_message = |item: &&Item| matches!(item, Item::Message { .. });
-        case.sent_items().iter().filter(is_message).count()
+        let is_start = |item: &&Item| matches!(item, Item::Fragment(_, it) if it.offset == 0);
+        case.sent_items().iter().filter(is_start).count()
     };
     assert_eq!(send(PAYLOAD_LEN_MAX + 1), 0);
     assert_eq!(send(PAYLOAD_LEN_MAX), 1);
