@@ -34,4 +34,4 @@ pub use crate::quic_runtime::QuicRuntime;
 pub use crate::storage::{OsDisk, RedbStorage, open_directory};
 #[doc(no_inline)]
 pub use crate::transport::{AsyncUdpSocket, UdpPoller, udp};
-pub use crate::transport::{EndpointParts, QuicEndpoint, Tuning};
+pub use crate::transport::{CongestionControl, EndpointParts, QuicEndpoint, Tuning};

@@ -30,15 +30,27 @@ pub const CLOSE_WAIT_MAX: Duration = Duration::from_millis(500);
 /// The maximum number of open streams that each end of a connection may have started.
 pub const STREAMS_MAX: u32 = 4_096;
 
-/// The maximum number of bytes of one stream that have been written but not read.
+/// The initial limit of the bytes of one stream that have been written but not read.
+///
+/// The window [grows](super::flow_control) if the application reads fast on a long path.
 pub const STREAM_WINDOW: u32 = 1 << 20;
 
+/// The size in bytes up to which the window of a stream can grow. It is enough for 1 Gbit/s at a
+/// round-trip time of 200 ms.
+pub const STREAM_WINDOW_MAX: u32 = 32 << 20;
+
+/// The maximum total size in bytes of a node's stream windows that exceed [`STREAM_WINDOW`].
+pub const WINDOW_BUDGET: u64 = 256 << 20;
+
 /// The maximum number of bytes of all streams of a connection that have been written but not read,
-/// until [`connection_window_for`] raises it.
+/// until [`connection_window_for`] or the growth of a stream's window raises it.
 pub const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// The maximum number of bytes of a connection that have been written but not acknowledged.
-pub const SEND_WINDOW: u32 = 1 << 20;
+///
+/// The limit exceeds [`STREAM_WINDOW`], so that one stream cannot block the writes of the others.
+/// Stream windows that have grown are added to it.
+pub const SEND_WINDOW: u32 = STREAM_WINDOW + STREAM_WINDOW / 2;
 
 /// Returns the connection window that a receiver requires while it has opened `streams` streams.
 ///

@@ -21,6 +21,7 @@
 
 mod budget;
 mod disk;
+pub mod flow_control;
 pub mod limits;
 mod local_discovery;
 mod relay_paths;

@@ -1,4 +1,4 @@
-//! Congestion control (CUBIC, RFC 9438) that is bypassed when a connection closes.
+//! A wrapper that bypasses congestion control when a connection closes.
 //!
 //! Quinn holds back even the `CONNECTION_CLOSE` frame while the congestion window is full and data
 //! is queued. Once a connection is closed, acknowledgements no longer open the window. A sender at
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
+use quinn::congestion::{Controller, ControllerFactory};
 use quinn_proto::RttEstimator;
 
 /// The window of a closing connection, in bytes. It exceeds any amount that can be in flight, and
@@ -19,17 +19,16 @@ use quinn_proto::RttEstimator;
 const OPEN_WINDOW: u64 = 1 << 40;
 
 /// Creates the congestion controllers of an endpoint's connections.
-#[derive(Debug)]
-pub(super) struct YieldingCubicConfig {
-    pub(super) cubic: Arc<CubicConfig>,
+pub(super) struct YieldingFactory {
+    pub(super) inner: Arc<dyn ControllerFactory + Send + Sync>,
     /// Set when the endpoint closes all its connections.
     pub(super) endpoint_closes: Arc<AtomicBool>,
 }
 
-impl ControllerFactory for YieldingCubicConfig {
+impl ControllerFactory for YieldingFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
-        Box::new(YieldingCubic {
-            cubic: self.cubic.clone().build(now, current_mtu),
+        Box::new(YieldingController {
+            inner: self.inner.clone().build(now, current_mtu),
             closes: Arc::default(),
             endpoint_closes: self.endpoint_closes.clone(),
         })
@@ -37,8 +36,8 @@ impl ControllerFactory for YieldingCubicConfig {
 }
 
 /// The congestion controller of one path of a connection. Clones share the closing flags.
-struct YieldingCubic {
-    cubic: Box<dyn Controller>,
+struct YieldingController {
+    inner: Box<dyn Controller>,
     closes: Arc<AtomicBool>,
     endpoint_closes: Arc<AtomicBool>,
 }
@@ -48,15 +47,15 @@ pub(super) fn yield_to_close(connection: &quinn::Connection) {
     if let Ok(controller) = connection
         .congestion_state()
         .into_any()
-        .downcast::<YieldingCubic>()
+        .downcast::<YieldingController>()
     {
         controller.closes.store(true, Ordering::Relaxed);
     }
 }
 
-impl Controller for YieldingCubic {
+impl Controller for YieldingController {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
-        self.cubic.on_sent(now, bytes, last_packet_number);
+        self.inner.on_sent(now, bytes, last_packet_number);
     }
 
     fn on_ack(
@@ -67,7 +66,7 @@ impl Controller for YieldingCubic {
         app_limited: bool,
         rtt: &RttEstimator,
     ) {
-        self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
+        self.inner.on_ack(now, sent, bytes, app_limited, rtt);
     }
 
     fn on_end_acks(
@@ -77,7 +76,7 @@ impl Controller for YieldingCubic {
         app_limited: bool,
         largest_packet_num_acked: Option<u64>,
     ) {
-        self.cubic
+        self.inner
             .on_end_acks(now, in_flight, app_limited, largest_packet_num_acked);
     }
 
@@ -88,32 +87,32 @@ impl Controller for YieldingCubic {
         is_persistent_congestion: bool,
         lost_bytes: u64,
     ) {
-        self.cubic
+        self.inner
             .on_congestion_event(now, sent, is_persistent_congestion, lost_bytes);
     }
 
     fn on_mtu_update(&mut self, new_mtu: u16) {
-        self.cubic.on_mtu_update(new_mtu);
+        self.inner.on_mtu_update(new_mtu);
     }
 
     fn window(&self) -> u64 {
         if self.closes.load(Ordering::Relaxed) || self.endpoint_closes.load(Ordering::Relaxed) {
             OPEN_WINDOW
         } else {
-            self.cubic.window()
+            self.inner.window()
         }
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
         Box::new(Self {
-            cubic: self.cubic.clone_box(),
+            inner: self.inner.clone_box(),
             closes: self.closes.clone(),
             endpoint_closes: self.endpoint_closes.clone(),
         })
     }
 
     fn initial_window(&self) -> u64 {
-        self.cubic.initial_window()
+        self.inner.initial_window()
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {

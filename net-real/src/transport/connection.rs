@@ -1,23 +1,20 @@
 //! One connection to one peer for one protocol.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use quinn::VarInt;
 use rustls::pki_types::CertificateDer;
 use smalti_base::id::PeerId;
-use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode, Side};
-use smalti_core::runtime::{
-    BiStream, BoxFuture, Connection, ConnectionError, SendDatagramError, limits,
-};
+use smalti_core::runtime::{BiStream, BoxFuture, Connection, ConnectionError, SendDatagramError};
 
-use super::congestion::yield_to_close;
+use super::credits::Credits;
 use super::endpoint::QuicEndpoint;
-use super::error::{LocalClose, var_int};
+use super::error::LocalClose;
 use super::identity::peer_of_chain;
 use super::stream::{QuicRecvStream, QuicSendStream};
 
@@ -39,11 +36,7 @@ pub(super) struct QuicConnection {
     streams_permitted: AtomicU32,
     initial_streams: u32,
     streams_max: u32,
-    /// The maximum number of written but unacknowledged bytes.
-    send_window: u32,
-    /// The receive window after the admission, in bytes.
-    receive_window: Mutex<u64>,
-    stream_window: u32,
+    credits: Arc<Credits>,
 }
 
 /// Counts open stream halves using the reference count of its `Arc`.
@@ -64,6 +57,7 @@ impl QuicConnection {
             peer: peer_of_chain(&chain)?,
             protocol,
             close: LocalClose::new(endpoint.close_code.clone(), Some(inner.clone())),
+            credits: Credits::new(inner.clone(), endpoint),
             inner,
             accepted: Arc::new(HalfCounter),
             opened: Arc::new(HalfCounter),
@@ -72,10 +66,7 @@ impl QuicConnection {
                 false => endpoint.tuning.initial_streams(),
             }),
             initial_streams: endpoint.tuning.initial_streams(),
-            receive_window: Mutex::new(endpoint.tuning.connection_window.into()),
-            stream_window: endpoint.tuning.stream_window,
             streams_max: endpoint.tuning.streams_max,
-            send_window: endpoint.tuning.send_window,
         })
     }
 
@@ -86,9 +77,15 @@ impl QuicConnection {
     ) -> BiStream {
         let (close, accepted) = (&self.close, accepted.cloned());
         (
-            Box::new(QuicSendStream::new(send, close.clone(), accepted.clone())),
+            Box::new(QuicSendStream::new(
+                send,
+                self.credits.clone(),
+                close.clone(),
+                accepted.clone(),
+            )),
             Box::new(QuicRecvStream::new(
                 recv,
+                self.credits.clone(),
                 close.clone(),
                 accepted.unwrap_or_else(|| self.opened.clone()),
             )),
@@ -114,22 +111,6 @@ impl QuicConnection {
             self.inner
                 .set_max_concurrent_bi_streams(VarInt::from_u32(more));
         }
-    }
-
-    /// Raises the receive window to cover all streams that this end has opened.
-    fn grow_receive_window(&self) {
-        let streams = Arc::strong_count(&self.opened) - 1;
-        let required = limits::connection_window_for(streams, self.stream_window);
-        let mut window = self.receive_window.lock().ignore_poison();
-        if required > *window {
-            *window = required;
-            self.set_receive_window(required);
-        }
-    }
-
-    fn set_receive_window(&self, bytes: u64) {
-        self.inner
-            .set_receive_window(VarInt::from_u64(bytes).unwrap_or(VarInt::MAX));
     }
 
     fn error(&self, error: quinn::ConnectionError) -> ConnectionError {
@@ -167,7 +148,7 @@ impl Connection for QuicConnection {
         // frees buffer space only when a whole write is acknowledged, and it sends the writes of
         // all streams round-robin.
         let path = self.inner.stats().path;
-        let round_trips = u64::from(self.send_window).div_ceil(path.cwnd.max(1));
+        let round_trips = self.credits.send_window().div_ceil(path.cwnd.max(1));
         path.rtt
             .saturating_mul((round_trips as u32).saturating_mul(DRAIN_MARGIN))
     }
@@ -176,7 +157,7 @@ impl Connection for QuicConnection {
         let streams = self.initial_streams;
         if self.streams_permitted.fetch_max(streams, Ordering::Relaxed) == 0 {
             self.inner.set_max_concurrent_bi_streams(streams.into());
-            self.set_receive_window(*self.receive_window.lock().ignore_poison());
+            self.credits.admit();
         }
     }
 
@@ -189,7 +170,8 @@ impl Connection for QuicConnection {
             match self.inner.open_bi().await {
                 Ok(halves) => {
                     let stream = self.halves(halves, None);
-                    self.grow_receive_window();
+                    self.credits
+                        .cover_streams(Arc::strong_count(&self.opened) - 1);
                     Ok(stream)
                 }
                 Err(error) => Err(self.error(error)),
@@ -250,11 +232,7 @@ impl Connection for QuicConnection {
     }
 
     fn close(&self, code: CloseCode, reason: &str) {
-        if self.inner.close_reason().is_none() {
-            self.close.set(code);
-            yield_to_close(&self.inner);
-        }
-        self.inner.close(var_int(code), reason.as_bytes());
+        self.close.close(code, reason);
     }
 
     fn close_reason(&self) -> Option<ConnectionError> {

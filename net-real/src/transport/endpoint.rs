@@ -15,6 +15,7 @@ use rustls::time_provider::TimeProvider;
 use smalti_base::id::{Digest, PeerId, SecretKey};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::{Alpn, CloseCode};
+use smalti_core::runtime::flow_control::WindowBudget;
 use smalti_core::runtime::limits::CLOSE_WAIT_MAX;
 use smalti_core::runtime::{BindError, BoxFuture, Connection, DialError, Endpoint, RelayPaths};
 use smalti_discovery::paths::is_synthetic;
@@ -78,6 +79,7 @@ pub struct QuicEndpoint {
     pub(super) interfaces: Arc<dyn Fn() -> Vec<IpAddr> + Send + Sync>,
     pub(super) watch: Mutex<AddressWatch>,
     pub(super) tuning: Tuning,
+    pub(super) window_budget: WindowBudget,
     pub(super) tls: Tls,
     /// The transport settings. The key is the peer's location, and whether a connection is
     /// restricted until the peer is admitted.
@@ -185,6 +187,10 @@ impl QuicEndpoint {
             paths: Arc::downgrade(&paths),
             runtime: parts.runtime,
             interfaces: parts.interfaces,
+            window_budget: WindowBudget::new(
+                parts.tuning.window_budget,
+                parts.tuning.stream_window.into(),
+            ),
             tuning: parts.tuning,
             tls,
             transports,

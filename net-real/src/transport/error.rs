@@ -37,8 +37,19 @@ impl LocalClose {
     }
 
     /// Records `code`, unless a code has already been recorded.
-    pub(super) fn set(&self, code: CloseCode) {
+    fn set(&self, code: CloseCode) {
         let _ = self.code.set(code);
+    }
+
+    /// Closes the connection, unless it is closed already.
+    pub(super) fn close(&self, code: CloseCode, reason: &str) {
+        if let Some(connection) = &self.connection
+            && connection.close_reason().is_none()
+        {
+            self.set(code);
+            yield_to_close(connection);
+            connection.close(var_int(code), reason.as_bytes());
+        }
     }
 
     fn code(&self) -> CloseCode {
@@ -98,9 +109,8 @@ impl LocalClose {
 
 impl Drop for LocalClose {
     fn drop(&mut self) {
-        if let Some(connection) = &self.connection {
-            yield_to_close(connection);
-        }
+        // Quinn would not close the connection, because the tasks that exchange credits refer to it.
+        self.close(CloseCode::NONE, "");
     }
 }
 

@@ -12,6 +12,7 @@
 mod accept;
 mod congestion;
 mod connection;
+mod credits;
 mod dial;
 mod endpoint;
 mod error;
@@ -20,6 +21,7 @@ mod ethernet;
 mod identity;
 pub(crate) mod interfaces;
 mod paths;
+mod reassembly;
 pub(crate) mod socket;
 mod stream;
 #[cfg(test)]
@@ -29,4 +31,4 @@ mod tuning;
 
 pub use endpoint::{EndpointParts, QuicEndpoint};
 pub use quinn::{AsyncUdpSocket, UdpPoller, udp};
-pub use tuning::Tuning;
+pub use tuning::{CongestionControl, Tuning};

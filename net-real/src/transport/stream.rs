@@ -5,13 +5,20 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use quinn::{StoppedError, VarInt};
 use smalti_base::wire::CloseCode;
-use smalti_core::runtime::{BoxFuture, RecvStream, SendStream, StreamError};
+use smalti_core::runtime::flow_control::{CREDIT_INTERVAL, Credit, ReceiveWindow};
+use smalti_core::runtime::{BoxFuture, ConnectionError, RecvStream, SendStream, StreamError};
 
 use super::connection::HalfCounter;
+use super::credits::{Credits, SendCredit};
 use super::error::{LocalClose, close_code, var_int};
+use super::reassembly::Reassembly;
+
+/// The maximum size of one write, in bytes. Quinn charges a write to the send window until all of
+/// it is acknowledged, so with longer writes, a stream could occupy much more than its own window.
+const WRITE_LEN_MAX: u64 = 256 << 10;
 
 /// The state of a sending half.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +32,10 @@ enum SendState {
 pub(super) struct QuicSendStream {
     inner: quinn::SendStream,
     state: SendState,
+    written: u64,
+    credits: Arc<Credits>,
+    /// `None` while the stream is too short to receive a credit, and after it has ended.
+    credit: Option<SendCredit>,
     close: Arc<LocalClose>,
     /// Retained between polls, so that it stays registered as a waiter.
     stopped: Option<BoxFuture<'static, Result<Option<VarInt>, StoppedError>>>,
@@ -34,12 +45,16 @@ pub(super) struct QuicSendStream {
 impl QuicSendStream {
     pub(super) fn new(
         inner: quinn::SendStream,
+        credits: Arc<Credits>,
         close: Arc<LocalClose>,
         accepted: Option<Arc<HalfCounter>>,
     ) -> Self {
         Self {
             inner,
             state: SendState::Open,
+            written: 0,
+            credits,
+            credit: None,
             close,
             stopped: None,
             _accepted: accepted,
@@ -51,7 +66,40 @@ impl QuicSendStream {
             self.state = SendState::Reset;
             // An error means that the stream has already ended.
             let _ = self.inner.reset(var_int(code));
+            self.credit = None;
         }
+    }
+
+    /// Polls for the number of bytes that may be written now, up to `len`.
+    fn poll_available(
+        &mut self,
+        cx: &mut Context<'_>,
+        len: u64,
+    ) -> Poll<Result<usize, StreamError>> {
+        if len == 0 || self.written + len < CREDIT_INTERVAL {
+            return Poll::Ready(Ok(len as usize));
+        }
+        let credit = self
+            .credit
+            .get_or_insert_with(|| SendCredit::new(&self.credits, self.inner.id()));
+        if let Poll::Ready(available) = credit.poll_available(cx, self.written) {
+            return Poll::Ready(Ok(len.min(available).min(WRITE_LEN_MAX) as usize));
+        }
+        // No more credit arrives if the peer stops the stream or the connection is lost.
+        let code = ready!(self.poll_stopped(cx))?;
+        Poll::Ready(Err(code.map_or(StreamError::Closed, StreamError::Stopped)))
+    }
+
+    fn poll_write_chunks(
+        &mut self,
+        cx: &mut Context<'_>,
+        chunks: &mut [Bytes],
+    ) -> Poll<Result<usize, StreamError>> {
+        // The connection stores the waker under the stream's id, so the future can be dropped.
+        let written = ready!(pin!(self.inner.write_chunks(chunks)).poll(cx));
+        let written = written.map_err(|error| self.close.write_error(error))?;
+        self.written += written.bytes as u64;
+        Poll::Ready(Ok(written.bytes))
     }
 }
 
@@ -64,12 +112,21 @@ impl SendStream for QuicSendStream {
         if self.state != SendState::Open {
             return Poll::Ready(Err(StreamError::Closed));
         }
-        // The connection stores the waker under the stream's id, so the future can be dropped.
-        let written = ready!(pin!(self.inner.write_chunks(chunks)).poll(cx));
-        Poll::Ready(match written {
-            Ok(written) => Ok(written.bytes),
-            Err(error) => Err(self.close.write_error(error)),
-        })
+        let len = chunks.iter().map(|chunk| chunk.len() as u64).sum();
+        let available = ready!(self.poll_available(cx, len))?;
+        let mut end = 0;
+        for (index, chunk) in chunks.iter_mut().enumerate() {
+            if end == 0 && chunk.len() > available {
+                let written = ready!(self.poll_write_chunks(cx, &mut [chunk.slice(..available)]))?;
+                chunk.advance(written);
+                return Poll::Ready(Ok(written));
+            }
+            end += chunk.len();
+            if end > available {
+                return self.poll_write_chunks(cx, &mut chunks[..index]);
+            }
+        }
+        self.poll_write_chunks(cx, chunks)
     }
 
     fn finish(&mut self) {
@@ -77,6 +134,9 @@ impl SendStream for QuicSendStream {
             self.state = SendState::Finished;
             // An error means that the peer has stopped the stream, which `poll_stopped` reports.
             let _ = self.inner.finish();
+            if let Some(credit) = self.credit.take() {
+                credit.release_when_acknowledged(&self.inner);
+            }
         }
     }
 
@@ -119,6 +179,10 @@ const CHUNKS_MAX: usize = 32;
 /// The receiving half of a QUIC stream.
 pub(super) struct QuicRecvStream {
     inner: quinn::RecvStream,
+    credits: Arc<Credits>,
+    window: ReceiveWindow,
+    /// `Some` once the stream is read without ordering.
+    reassembly: Option<Reassembly>,
     close: Arc<LocalClose>,
     /// The size of the largest chunk so far, in bytes, starting at the minimum MTU. A read divides
     /// its byte limit by this size to determine how many chunks to request.
@@ -132,11 +196,15 @@ pub(super) struct QuicRecvStream {
 impl QuicRecvStream {
     pub(super) fn new(
         inner: quinn::RecvStream,
+        credits: Arc<Credits>,
         close: Arc<LocalClose>,
         counted: Arc<HalfCounter>,
     ) -> Self {
         Self {
             inner,
+            window: credits.receive_window(),
+            credits,
+            reassembly: None,
             close,
             chunk_len_max: 1_200,
             failed: None,
@@ -177,6 +245,81 @@ impl QuicRecvStream {
         }
         Poll::Ready(Ok(Some(len)))
     }
+
+    fn poll_ordered(
+        &mut self,
+        cx: &mut Context<'_>,
+        chunks: &mut Vec<Bytes>,
+        limit: usize,
+    ) -> Poll<Result<Option<usize>, StreamError>> {
+        // As with writes, the connection stores the waker.
+        let count = (limit / self.chunk_len_max).min(CHUNKS_MAX);
+        let read = if count < 2 {
+            self.poll_one(cx, chunks, limit)
+        } else {
+            self.poll_several(cx, chunks, count)
+        };
+        // Switch only after a blocked read. Before that, quinn may still hold duplicates of data
+        // that has been read, and an unordered read would return them.
+        if read.is_pending() && self.window.granted().window > Credit::INITIAL.window {
+            self.reassembly = Some(Reassembly::default());
+        }
+        read.map_err(|error| self.close.read_error(error))
+    }
+
+    fn poll_unordered(
+        &mut self,
+        cx: &mut Context<'_>,
+        chunks: &mut Vec<Bytes>,
+        limit: usize,
+    ) -> Poll<Result<Option<usize>, StreamError>> {
+        let reassembly = self.reassembly.get_or_insert_default();
+        let (start, credit) = (self.window.read(), self.window.granted());
+        let (mut len, mut has_ended) = (0, false);
+        // While there is a gap, take all that has arrived, so that no gaps accumulate in quinn.
+        while len < limit || !reassembly.is_empty() {
+            let is_in_order = reassembly.is_empty();
+            let wanted = if is_in_order { limit - len } else { usize::MAX };
+            let Poll::Ready(read) = pin!(self.inner.read_chunk(wanted, false)).poll(cx) else {
+                break;
+            };
+            let Some(chunk) = read.map_err(|error| self.close.read_error(error))? else {
+                has_ended = true;
+                break;
+            };
+            if is_in_order && chunk.offset == start + len as u64 {
+                len += chunk.bytes.len();
+                chunks.push(chunk.bytes);
+            } else if let Err(reason) = reassembly.insert(chunk.offset, &chunk.bytes, credit) {
+                let code = CloseCode::PROTOCOL_VIOLATION;
+                self.close.close(code, reason);
+                return Poll::Ready(Err(ConnectionError::ClosedLocally { code }.into()));
+            }
+        }
+        len += reassembly.take(start + len as u64, limit - len, chunks);
+        match len {
+            0 if has_ended => Poll::Ready(Ok(None)),
+            0 => Poll::Pending,
+            len => Poll::Ready(Ok(Some(len))),
+        }
+    }
+
+    /// Releases the window and the buffered data of a stream that will return no more data.
+    fn release(&mut self) {
+        if self.window.granted() != Credit::INITIAL {
+            self.credits.cancel(self.inner.id());
+            self.window = self.credits.receive_window();
+        }
+        if let Some(reassembly) = &mut self.reassembly {
+            *reassembly = Reassembly::default();
+        }
+    }
+}
+
+impl Drop for QuicRecvStream {
+    fn drop(&mut self) {
+        self.release();
+    }
 }
 
 impl RecvStream for QuicRecvStream {
@@ -189,23 +332,25 @@ impl RecvStream for QuicRecvStream {
         if let Some(error) = &self.failed {
             return Poll::Ready(Err(error.clone()));
         }
-        // As with writes, the connection stores the waker.
-        let count = (limit / self.chunk_len_max).min(CHUNKS_MAX);
-        let read = if count < 2 {
-            self.poll_one(cx, chunks, limit)
+        let read = ready!(match self.reassembly {
+            None => self.poll_ordered(cx, chunks, limit),
+            Some(_) => self.poll_unordered(cx, chunks, limit.max(1)),
+        });
+        if let Ok(Some(len)) = read {
+            if self.window.consume(len as u64) {
+                self.credits.grant(self.inner.id(), &mut self.window);
+            }
         } else {
-            self.poll_several(cx, chunks, count)
-        };
-        Poll::Ready(ready!(read).map_err(|error| {
-            let error = self.close.read_error(error);
-            self.failed = Some(error.clone());
-            error
-        }))
+            self.failed = read.clone().err();
+            self.release();
+        }
+        Poll::Ready(read)
     }
 
     fn stop(&mut self, code: CloseCode) {
         // An error means that the stream has already ended.
         let _ = self.inner.stop(var_int(code));
         self.failed.get_or_insert(StreamError::Closed);
+        self.release();
     }
 }

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use quinn::congestion::CubicConfig;
+use quinn::congestion::{BbrConfig, ControllerFactory, CubicConfig};
 use quinn::{MtuDiscoveryConfig, TransportConfig, VarInt};
 use smalti_core::runtime::limits;
 
-use super::congestion::YieldingCubicConfig;
+use super::congestion::YieldingFactory;
 
 /// The maximum accepted UDP payload, in bytes. It covers the largest discoverable MTU, with room
 /// for probes to overshoot.
@@ -65,19 +65,53 @@ const UNADMITTED_WINDOW: u32 = 4 * 1_024;
 /// because nodes send only empty datagrams, as pings.
 const PING_BUFFER_LEN: usize = 1_024;
 
+/// The congestion control algorithm for the data that an endpoint sends.
+///
+/// The two ends of a connection may use different algorithms.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CongestionControl {
+    /// CUBIC (RFC 9438), which treats every lost packet as congestion. It is therefore slow on a
+    /// long path with random packet loss.
+    #[default]
+    Cubic,
+    /// Quinn's experimental implementation of BBR, which tolerates random packet loss.
+    ///
+    /// BBR can take more than a fair share of a congested link. It uses the randomness of the
+    /// operating system, so the simulator refuses it in runs that must be replayable.
+    Bbr,
+}
+
+impl CongestionControl {
+    fn factory(self, initial_window: u64) -> Arc<dyn ControllerFactory + Send + Sync> {
+        match self {
+            Self::Cubic => {
+                let mut config = CubicConfig::default();
+                config.initial_window(initial_window);
+                Arc::new(config)
+            }
+            Self::Bbr => {
+                let mut config = BbrConfig::default();
+                config.initial_window(initial_window);
+                Arc::new(config)
+            }
+        }
+    }
+}
+
 /// The limits and timeouts of a QUIC endpoint.
 ///
-/// The defaults suit nodes on one host, in one data centre or across a continent. Pass other values
-/// to [`QuicRuntime::with_tuning`](crate::backend::QuicRuntime::with_tuning).
+/// The defaults suit nodes on one host, in one data centre or on different continents. Pass other
+/// values to [`QuicRuntime::with_tuning`](crate::backend::QuicRuntime::with_tuning).
 ///
 /// # Examples
 /// ```
-/// use smalti::backend::Tuning;
+/// use smalti::backend::{CongestionControl, Tuning};
 ///
-/// // Allows about 80 MB/s on a path with a round-trip time of 100 ms.
+/// // Suits a long path with random packet loss, on a node with little memory.
 /// let mut tuning = Tuning::default();
-/// tuning.send_window = 8 << 20;
-/// tuning.stream_window = 8 << 20;
+/// tuning.congestion_control = CongestionControl::Bbr;
+/// tuning.window_budget = 32 << 20;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -114,17 +148,30 @@ pub struct Tuning {
     /// waits without reporting an error. Permitted streams use memory even if they are not open, so
     /// the limit starts at 16 and grows with use.
     pub streams_max: u32,
-    /// The number of bytes that a peer may send on a stream before the application reads them. The
-    /// default is 1 MiB.
-    pub stream_window: u32,
-    /// The initial limit of unread bytes over all streams of a connection. The default is 16 MiB.
-    /// The limit [grows](limits::connection_window_for) with the streams that this node opens.
-    pub connection_window: u32,
-    /// The maximum number of unacknowledged bytes on a connection.
+    /// The maximum number of bytes of one stream that have been written but not read.
     ///
-    /// The default is 1 MiB, which bounds latency and lets small writes coalesce into full
-    /// packets. It allows 10 MB/s on a path with a round-trip time of 100 ms.
+    /// The default is 32 MiB. A window starts at 1 MiB, and
+    /// [grows](smalti_core::runtime::flow_control) only if the application reads fast on a long
+    /// path. If the two ends differ, the smaller value limits the growth.
+    pub stream_window: u32,
+    /// The maximum total size, in bytes, of the stream windows that have grown beyond 1 MiB.
+    ///
+    /// The default is 256 MiB for both directions of all connections. One direction of a connection
+    /// uses at most twice the `stream_window`. If the budget is exhausted, further streams continue
+    /// with a window of 1 MiB. Zero disables the growth.
+    pub window_budget: u64,
+    /// The initial limit of unread bytes over all streams of a connection. The default is 16 MiB.
+    /// The limit [grows](limits::connection_window_for) with the streams that this node opens, and
+    /// with the windows of the streams.
+    pub connection_window: u32,
+    /// The maximum number of unacknowledged bytes on a connection, in addition to the stream
+    /// windows that have grown.
+    ///
+    /// The default is 1.5 MiB, which bounds latency and lets small writes coalesce into full
+    /// packets. With 1 MiB or less, one busy stream can block the writes of the others.
     pub send_window: u32,
+    /// The congestion control algorithm. The default is CUBIC.
+    pub congestion_control: CongestionControl,
     /// The initial congestion window, in bytes.
     ///
     /// The default is 64 KiB. This is ten packets of the maximum size, as RFC 9002, section 7.2
@@ -146,9 +193,11 @@ impl Default for Tuning {
             keep_alive_interval: limits::KEEP_ALIVE_INTERVAL,
             initial_rtt: Duration::from_millis(100),
             streams_max: limits::STREAMS_MAX,
-            stream_window: limits::STREAM_WINDOW,
+            stream_window: limits::STREAM_WINDOW_MAX,
+            window_budget: limits::WINDOW_BUDGET,
             connection_window: limits::CONNECTION_WINDOW,
             send_window: limits::SEND_WINDOW,
+            congestion_control: CongestionControl::default(),
             initial_window: 64 << 10,
             socket_buffer_len: 4 << 20,
         }
@@ -174,10 +223,8 @@ impl Tuning {
         discovery
             .upper_bound(location.mtu_max())
             .minimum_change(MTU_CHANGE_MIN);
-        let mut congestion = CubicConfig::default();
-        congestion.initial_window(self.initial_window.into());
-        let congestion = YieldingCubicConfig {
-            cubic: Arc::new(congestion),
+        let congestion = YieldingFactory {
+            inner: self.congestion_control.factory(self.initial_window.into()),
             endpoint_closes,
         };
         let mut transport = TransportConfig::default();
@@ -186,8 +233,8 @@ impl Tuning {
             .keep_alive_interval(Some(self.keep_alive_interval))
             .initial_rtt(self.initial_rtt)
             .max_concurrent_bidi_streams(VarInt::from_u32(self.initial_streams()))
-            // Smalti uses only bidirectional streams.
-            .max_concurrent_uni_streams(VarInt::from_u32(0))
+            // The only unidirectional stream carries the credits of the other streams.
+            .max_concurrent_uni_streams(VarInt::from_u32(1))
             .stream_receive_window(VarInt::from_u32(self.stream_window))
             .receive_window(VarInt::from_u32(self.connection_window))
             .send_window(self.send_window.into())
@@ -199,7 +246,7 @@ impl Tuning {
             .mtu_discovery_config(Some(discovery));
         if requires_admission {
             // The stream window needs no separate limit, because the connection's window also
-            // bounds its only stream.
+            // bounds its streams.
             transport
                 .max_concurrent_bidi_streams(VarInt::from_u32(1))
                 .receive_window(VarInt::from_u32(UNADMITTED_WINDOW))

@@ -86,7 +86,10 @@ pub fn run_simulation(simulation: Simulation, options: &Options) -> Outcome {
     if options.full_stack {
         simulation = simulation.over_quic();
     }
-    let (report, cause) = match simulation.run() {
+    let (report, cause) = match simulation
+        .require_replayable()
+        .and_then(|()| simulation.run())
+    {
         Ok(report) => (report, None),
         Err(SimulationError { cause, report }) => (*report, Some(cause)),
     };

@@ -216,6 +216,7 @@ fn run_seed(
         Some(reduced) => build().reduced_to(reduced),
         None => build(),
     };
+    simulation.require_replayable()?;
     match &plan.log {
         Some(filter) => {
             let log = log_to_stderr(filter, &simulation.names());

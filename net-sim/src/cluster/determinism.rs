@@ -64,6 +64,19 @@ pub(super) fn explain(
     f.write_str(CAUSES)
 }
 
+impl Simulation {
+    /// Fails if the setup uses randomness that the seed does not determine.
+    pub(crate) fn require_replayable(&self) -> Result<(), SimulationError> {
+        #[cfg(feature = "full")]
+        if self.tuning.congestion_control == smalti::backend::CongestionControl::Bbr {
+            let reason = "BBR uses the randomness of the operating system, so the run cannot be \
+                          replayed; use CUBIC, or a single `Simulation::run`";
+            return Err(self.failed_to_set_up(reason.to_owned()));
+        }
+        Ok(())
+    }
+}
+
 /// Repeats the run that produced `first`, and fails if the trace differs.
 ///
 /// `simulation` is called once for each run.

@@ -115,6 +115,8 @@ impl<'a> ActiveRun<'a> {
             #[cfg(feature = "full")]
             over_quic: simulation.over_quic,
             #[cfg(feature = "full")]
+            tuning: simulation.tuning.clone(),
+            #[cfg(feature = "full")]
             real_stores: simulation.over_quic || simulation.real_stores,
             #[cfg(feature = "full")]
             secrets: super::full::CryptoStreams::new(&streams),

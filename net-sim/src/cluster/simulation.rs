@@ -120,6 +120,8 @@ pub struct Simulation {
     #[cfg(feature = "full")]
     pub(super) over_quic: bool,
     #[cfg(feature = "full")]
+    pub(super) tuning: smalti::backend::Tuning,
+    #[cfg(feature = "full")]
     pub(super) real_stores: bool,
 }
 
@@ -159,6 +161,8 @@ impl Simulation {
             progress_probe: Arc::default(),
             #[cfg(feature = "full")]
             over_quic: false,
+            #[cfg(feature = "full")]
+            tuning: smalti::backend::Tuning::default(),
             #[cfg(feature = "full")]
             real_stores: false,
         }
@@ -720,6 +724,7 @@ impl Simulation {
     /// Simulation::new(7).host("a", |_network| async { Ok(()) }).run_twice().unwrap();
     /// ```
     pub fn run_twice(&self) -> Result<Report, SimulationError> {
+        self.require_replayable()?;
         let first = self.run()?;
         determinism::compare(&first, || self).map(|()| first)
     }

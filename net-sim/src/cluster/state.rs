@@ -78,6 +78,9 @@ pub(crate) struct RunState {
     /// Whether nodes use the production QUIC stack instead of the [`link`](crate::link) transport.
     #[cfg(feature = "full")]
     pub(super) over_quic: bool,
+    /// The settings of the production QUIC stack.
+    #[cfg(feature = "full")]
+    pub(super) tuning: smalti::backend::Tuning,
     /// Whether nodes use the production store on the simulated disk.
     #[cfg(feature = "full")]
     pub(super) real_stores: bool,

@@ -57,10 +57,9 @@ pub use packet::{ConnectionId, DATAGRAM_LEN_MAX, PACKET_LEN_MAX};
 use smalti_core::runtime::limits::{self, HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, KEEP_ALIVE_INTERVAL};
 
 const STREAMS_MAX: u64 = limits::STREAMS_MAX as u64;
-const STREAM_WINDOW: u64 = limits::STREAM_WINDOW as u64;
 const CONNECTION_WINDOW: u64 = limits::CONNECTION_WINDOW as u64;
 const SEND_WINDOW: u64 = limits::SEND_WINDOW as u64;
-/// Like quinn, a receiver grants new credit once it has freed this fraction of a limit.
+/// Like quinn, a receiver raises a limit of the connection once it has freed this fraction of it.
 const CREDIT_FRACTION: u64 = 8;
 /// The maximum number of queued datagrams in each direction. The oldest is dropped on overflow.
 const DATAGRAMS_MAX: usize = 256;

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_base::wire::CloseCode;
+use smalti_core::runtime::flow_control::Credit;
 
 use crate::trace::TraceHasher;
 
@@ -80,10 +81,11 @@ pub(super) enum Frame {
     },
     /// The cumulative limit on bytes sent on all streams.
     MaxData(u64),
-    /// The cumulative limit on bytes sent on one stream.
+    /// The credit of one stream.
     MaxStreamData {
         id: u64,
-        max: u64,
+        read: u64,
+        window: u64,
     },
     /// The cumulative limit on opened streams.
     MaxStreams(u64),
@@ -101,6 +103,12 @@ pub(super) enum Frame {
         code: CloseCode,
         reason: String,
     },
+}
+
+impl Frame {
+    pub(super) const fn credit(id: u64, Credit { read, window }: Credit) -> Self {
+        Self::MaxStreamData { id, read, window }
+    }
 }
 
 impl Packet {

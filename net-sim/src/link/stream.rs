@@ -4,15 +4,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::{Buf, Bytes};
+use smalti_base::time::Instant;
 use smalti_base::wire::CloseCode;
 use smalti_core::runtime::StreamError;
+use smalti_core::runtime::flow_control::{
+    Credit, ReceiveWindow, RoundTrip, SendWindow, WindowBudget,
+};
 
 use super::ranges::Ranges;
-use super::{CREDIT_FRACTION, STREAM_WINDOW};
 
 /// The sending half of a stream. Bytes from offset `base` on are retained until they are
 /// acknowledged.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct SendHalf {
     chunks: VecDeque<Bytes>,
     base: u64,
@@ -25,18 +28,31 @@ pub(super) struct SendHalf {
     /// Whether the end of the stream must be sent or retransmitted.
     fin_pending: bool,
     fin_acknowledged: bool,
-    /// The flow control limit granted by the peer.
-    pub(super) peer_max: u64,
+    window: SendWindow,
     pub(super) stopped: Option<CloseCode>,
     reset: bool,
 }
 
 impl SendHalf {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(budget: WindowBudget) -> Self {
         Self {
-            peer_max: STREAM_WINDOW,
-            ..Self::default()
+            chunks: VecDeque::new(),
+            base: 0,
+            end: 0,
+            next: 0,
+            acknowledged: Ranges::default(),
+            lost: Ranges::default(),
+            finished: false,
+            fin_pending: false,
+            fin_acknowledged: false,
+            window: SendWindow::new(budget),
+            stopped: None,
+            reset: false,
         }
+    }
+
+    pub(super) fn receive_credit(&mut self, credit: Credit) {
+        self.window.apply(credit, self.end);
     }
 
     /// Accepts as many bytes as the stream's credit and `limit` allow, and returns their number.
@@ -49,7 +65,7 @@ impl SendHalf {
         }
         let mut taken = 0;
         for chunk in chunks {
-            let room = (self.peer_max - self.end).min(limit - taken as u64) as usize;
+            let room = (self.window.limit() - self.end).min(limit - taken as u64) as usize;
             if room == 0 {
                 break;
             }
@@ -66,7 +82,7 @@ impl SendHalf {
 
     /// Returns whether the peer allows this stream to write more.
     pub(super) fn has_credit(&self) -> bool {
-        self.end < self.peer_max
+        self.end < self.window.limit()
     }
 
     /// Returns the number of bytes that have been written but not sent.
@@ -219,8 +235,7 @@ pub(super) struct RecvHalf {
     read: u64,
     /// The end offset of the furthest data received.
     pub(super) highest: u64,
-    /// The flow control limit granted to the peer.
-    pub(super) max: u64,
+    pub(super) window: ReceiveWindow,
     len: Option<u64>,
     reset: Option<CloseCode>,
     pub(super) stopped: bool,
@@ -229,12 +244,12 @@ pub(super) struct RecvHalf {
 }
 
 impl RecvHalf {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(budget: WindowBudget) -> Self {
         Self {
             segments: BTreeMap::new(),
             read: 0,
             highest: 0,
-            max: STREAM_WINDOW,
+            window: ReceiveWindow::new(budget),
             len: None,
             reset: None,
             stopped: false,
@@ -256,7 +271,7 @@ impl RecvHalf {
         let end = offset
             .checked_add(data.len() as u64)
             .ok_or("stream offset overflows")?;
-        if end > self.max {
+        if end > self.window.granted().limit() {
             return Err("stream flow control limit exceeded");
         }
         if self.len.is_some_and(|len| end > len || fin && end != len) || fin && end < self.highest {
@@ -313,7 +328,10 @@ impl RecvHalf {
         code: CloseCode,
         len: u64,
     ) -> Result<(u64, u64), &'static str> {
-        if len < self.highest || len > self.max || self.len.is_some_and(|known| known != len) {
+        if len < self.highest
+            || len > self.window.granted().limit()
+            || self.len.is_some_and(|known| known != len)
+        {
             return Err("reset has an inconsistent final size");
         }
         let new = len - self.highest;
@@ -389,17 +407,10 @@ impl RecvHalf {
         unread
     }
 
-    /// Returns a new flow control limit for the peer, once `1 / CREDIT_FRACTION` of the window has
-    /// been read.
-    pub(super) fn new_max(&mut self) -> Option<u64> {
-        if self.len.is_some() || self.stopped {
-            return None;
-        }
-        let max = self.read + STREAM_WINDOW;
-        (max >= self.max + STREAM_WINDOW / CREDIT_FRACTION).then(|| {
-            self.max = max;
-            max
-        })
+    /// Records that `len` bytes were read, and returns a new credit for the peer if one is due.
+    pub(super) fn new_credit(&mut self, len: u64, now: Instant, rtt: RoundTrip) -> Option<Credit> {
+        let is_due = self.window.consume(len) && self.len.is_none();
+        is_due.then(|| self.window.grant(now, rtt))
     }
 
     /// Returns whether this half can be dropped.

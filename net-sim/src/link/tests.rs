@@ -383,7 +383,7 @@ fn idle_reader_applies_backpressure_to_writer() {
         written += net.endpoints[A].write(a, stream, &mut chunks).unwrap();
         net.run(Duration::from_millis(100));
     }
-    assert_eq!(written as u64, STREAM_WINDOW);
+    assert_eq!(written, limits::STREAM_WINDOW as usize);
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod local_discovery;
 mod locks;
 #[path = "../common/log.rs"]
 mod log;
+mod long_paths;
 mod own_entry;
 mod peer_selection;
 mod restarts;

@@ -18,8 +18,24 @@ use smalti::backend::{EndpointParts, QuicEndpoint, Tuning};
 use smalti_core::runtime::{BindError, Endpoint, EndpointConfig};
 use tokio::runtime::Handle;
 
+use super::Simulation;
 use super::socket::Socket;
 use super::state::{BootId, Run};
+
+impl Simulation {
+    /// Runs the production QUIC stack with `tuning` on all hosts. This implies
+    /// [`over_quic`](Self::over_quic).
+    ///
+    /// [BBR](smalti::backend::CongestionControl::Bbr) uses the randomness of the operating system,
+    /// so the seed does not determine such a run. [`run`](Self::run) accepts BBR, for example to
+    /// measure throughput. [`run_twice`](Self::run_twice), [`check`](crate::check()) and campaigns
+    /// replay runs, and fail with [`Cause::Setup`](super::Cause::Setup) instead.
+    #[must_use]
+    pub const fn with_tuning(mut self, tuning: Tuning) -> Self {
+        self.tuning = tuning;
+        self.over_quic()
+    }
+}
 
 /// Opens a QUIC endpoint on a host.
 pub(super) fn bind(
@@ -30,6 +46,7 @@ pub(super) fn bind(
 ) -> Result<Arc<dyn Endpoint>, BindError> {
     let socket = Socket::bind_first(run, boot, &config.addresses)?;
     let runtime = quinn_runtime::HostRuntime::new(run, boot, executor);
+    let tuning = run.lock().tuning.clone();
     let parts = EndpointParts {
         crypto: Arc::new(crypto::provider()),
         time: Arc::new(crypto::WallClock {
@@ -42,7 +59,7 @@ pub(super) fn bind(
             let run = run.clone();
             Arc::new(move || vec![run.lock().addresses.address_of(boot.node)])
         },
-        tuning: Tuning::default(),
+        tuning,
     };
     Ok(QuicEndpoint::new(
         parts,

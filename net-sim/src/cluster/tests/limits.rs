@@ -93,9 +93,60 @@ fn transports_enforce_the_send_window() {
     on_each(Some(SECOND), |runtime, connection| async move {
         sleep(&*runtime, 2 * SECOND).await;
         let (mut first, mut second) = (connection.open().await?, connection.open().await?);
-        let written = fill(&mut *first.0).await + fill(&mut *second.0).await;
-        assert_eq!(written, SEND_WINDOW);
+        let written = [fill(&mut *first.0).await, fill(&mut *second.0).await];
+        assert_eq!(written[0] + written[1], SEND_WINDOW);
+        assert!(written[1] > 0, "one stream has used the whole send window");
         Ok(())
+    });
+}
+
+#[test]
+fn a_stream_with_a_grown_window_arrives_in_order_and_ends() {
+    const LEN: usize = 12 << 20;
+    let data = Bytes::from((0..=250).collect::<Vec<u8>>().repeat(LEN / 251));
+    run_over_each(|| {
+        let (sent, expected) = (data.clone(), data.clone());
+        let simulation = Simulation::new(1).host_on_runtime("server", move |runtime| {
+            let expected = expected.clone();
+            async move {
+                let endpoint = bind(&*runtime, 0).await;
+                let connection = endpoint.accept().await.ok_or("closed")?;
+                let (_send, mut recv) = connection.accept().await?;
+                let mut chunks = Vec::new();
+                while let Some(len) = poll_fn(|cx| recv.poll_read(cx, &mut chunks, 50_000)).await? {
+                    assert!(len > 0);
+                }
+                assert!(chunks.concat() == expected);
+                // The client closes the connection by dropping its handles.
+                let closed = connection.closed().await;
+                assert!(matches!(closed, ConnectionError::ClosedByPeer { .. }));
+                Ok(())
+            }
+        });
+        let simulation = simulation.host_on_runtime("client", move |runtime| {
+            let mut rest = [sent.clone()];
+            async move {
+                let endpoint = bind(&*runtime, 1).await;
+                let (mut send, recv) = dial(&*endpoint, 0).await?.open().await?;
+                while !rest[0].is_empty() {
+                    poll_fn(|cx| send.poll_write(cx, &mut rest)).await?;
+                }
+                send.finish();
+                poll_fn(|cx| send.poll_stopped(cx)).await?;
+                drop((send, recv));
+                sleep(&*runtime, SECOND).await;
+                Ok(())
+            }
+        });
+        simulation.script(|control| async move {
+            let mut links = crate::faults::LinkFaults::constant(Duration::from_millis(75));
+            control.links(links);
+            control
+                .wait_until(|| control.bytes_sent("client") > LEN as u64 / 2)
+                .await;
+            (links.loss_ppm, links.duplicate_ppm) = (10_000, 10_000);
+            control.links(links);
+        })
     });
 }
 

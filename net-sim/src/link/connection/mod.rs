@@ -13,6 +13,7 @@ use smalti_base::id::{Digest, PeerId};
 use smalti_base::text;
 use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
+use smalti_core::runtime::flow_control::{Credit, WindowBudget};
 use smalti_core::runtime::{ConnectionError, SendDatagramError, StreamError, limits};
 
 use self::recovery::REORDERING_PACKETS;
@@ -27,7 +28,8 @@ use super::{CONNECTION_WINDOW, CREDIT_FRACTION, DATAGRAMS_MAX, SEND_WINDOW, STRE
 /// The maximum size of a packet header in bytes.
 const HEADER_LEN: usize = 48;
 
-/// The maximum number of bytes in flight. A fixed window replaces congestion control.
+/// The maximum number of bytes in flight, in addition to the stream windows that have grown. This
+/// limit replaces congestion control.
 const CONGESTION_WINDOW: usize = 512 << 10;
 
 /// The maximum delay before a packet is acknowledged.
@@ -136,7 +138,10 @@ pub(in crate::link) struct Connection {
     received_bytes: u64,
     consumed_bytes: u64,
     max_data: u64,
+    /// The part of the receive window that covers the initial windows of the streams.
     receive_window: u64,
+    send_budget: WindowBudget,
+    receive_budget: WindowBudget,
     /// The control frames waiting to be sent.
     control: VecDeque<Frame>,
     datagrams_out: VecDeque<Bytes>,
@@ -156,6 +161,7 @@ pub(in crate::link) struct Connection {
     acks: PendingAcks,
     ping: bool,
     rtt: Option<(Duration, Duration)>,
+    min_rtt: Duration,
     probes: u32,
     last_received: Instant,
     last_sent: Instant,
@@ -168,6 +174,7 @@ impl Connection {
         protocol: Arc<str>,
         remote: (SocketAddr, ConnectionId),
         secret: [u8; 32],
+        budget: &WindowBudget,
         now: Instant,
     ) -> Self {
         Self {
@@ -197,6 +204,8 @@ impl Connection {
             consumed_bytes: 0,
             max_data: CONNECTION_WINDOW,
             receive_window: CONNECTION_WINDOW,
+            send_budget: budget.for_connection(),
+            receive_budget: budget.for_connection(),
             control: VecDeque::new(),
             datagrams_out: VecDeque::new(),
             datagrams_in: VecDeque::new(),
@@ -211,6 +220,7 @@ impl Connection {
             acks: PendingAcks::default(),
             ping: side == Side::Dialer,
             rtt: None,
+            min_rtt: Duration::MAX,
             probes: 0,
             last_received: now,
             last_sent: now,
@@ -230,7 +240,7 @@ impl Connection {
         }
         let id = self.next_stream;
         self.next_stream += 2;
-        self.streams.insert(id, Stream::new());
+        self.insert_stream(id);
         let required = |streams| limits::connection_window_for(streams, limits::STREAM_WINDOW);
         if required(self.streams.len()) > self.receive_window {
             let opened = self
@@ -266,7 +276,9 @@ impl Connection {
 
     /// Returns the number of bytes that the connection's credit and send window allow.
     fn write_limit(&self) -> u64 {
-        (self.peer_max_data - self.written_bytes).min(SEND_WINDOW - self.unacknowledged)
+        let send_window = SEND_WINDOW + self.send_budget.used();
+        (self.peer_max_data - self.written_bytes)
+            .min(send_window.saturating_sub(self.unacknowledged))
     }
 
     /// Notifies the writers of the blocked streams that can write again.
@@ -330,13 +342,16 @@ impl Connection {
         chunks: &mut Vec<Bytes>,
         limit: usize,
     ) -> Result<Option<Option<usize>>, StreamError> {
+        // A read has no timestamp. The peer acknowledges every credit, so the arrival of the last
+        // packet is recent enough to measure the rate between credits.
+        let (now, rtt) = (self.last_received, self.round_trip());
         let Some(stream) = self.streams.get_mut(&id) else {
             return Err(StreamError::Closed);
         };
         let result = stream.recv.read(chunks, limit);
         if let Ok(Some(Some(taken))) = result {
-            if let Some(max) = stream.recv.new_max() {
-                self.control.push_back(Frame::MaxStreamData { id, max });
+            if let Some(credit) = stream.recv.new_credit(taken as u64, now, rtt) {
+                self.control.push_back(Frame::credit(id, credit));
             }
             self.consume(taken as u64);
         }
@@ -489,9 +504,9 @@ impl Connection {
                 self.remove_if_done(id);
             }
             Frame::MaxData(max) => self.peer_max_data = self.peer_max_data.max(max),
-            Frame::MaxStreamData { id, max } => {
+            Frame::MaxStreamData { id, read, window } => {
                 if let Some(stream) = self.peer_stream(id)? {
-                    stream.send.peer_max = stream.send.peer_max.max(max);
+                    stream.send.receive_credit(Credit { read, window });
                 }
             }
             Frame::MaxStreams(max) => {
@@ -549,7 +564,7 @@ impl Connection {
         while self.opened_by_peer <= number {
             let opened = self.opened_by_peer * 2 + id % 2;
             self.opened_by_peer += 1;
-            self.streams.insert(opened, Stream::new());
+            self.insert_stream(opened);
             self.incoming.push_back(opened);
             self.events.push_back(ConnectionEvent::Opened);
         }
@@ -571,7 +586,7 @@ impl Connection {
         if self.acks.pending_since.is_some() {
             room -= 12 + self.received.len().min(ACK_RANGES_MAX) * 20;
         }
-        if self.in_flight < CONGESTION_WINDOW {
+        if self.in_flight < CONGESTION_WINDOW + self.send_budget.used() as usize {
             self.fill(&mut frames, &mut contents, &mut room);
         }
         if std::mem::take(&mut self.ping) && frames.is_empty() {
@@ -671,11 +686,18 @@ impl Connection {
     /// Releases the flow control credit for `len` bytes that were read or discarded.
     fn consume(&mut self, len: u64) {
         self.consumed_bytes += len;
-        let max = self.consumed_bytes + self.receive_window;
-        if max >= self.max_data + self.receive_window / CREDIT_FRACTION {
+        let window = self.receive_window + self.receive_budget.receive_window();
+        let max = self.consumed_bytes + window;
+        if max >= self.max_data + window / CREDIT_FRACTION {
             self.max_data = max;
             self.control.push_back(Frame::MaxData(max));
         }
+    }
+
+    fn insert_stream(&mut self, id: u64) {
+        let send = SendHalf::new(self.send_budget.clone());
+        let recv = RecvHalf::new(self.receive_budget.clone());
+        self.streams.insert(id, Stream { send, recv });
     }
 
     fn remove_if_done(&mut self, id: u64) {
@@ -692,15 +714,6 @@ impl Connection {
             {
                 self.control.push_back(Frame::MaxStreams(self.max_streams));
             }
-        }
-    }
-}
-
-impl Stream {
-    fn new() -> Self {
-        Self {
-            send: SendHalf::new(),
-            recv: RecvHalf::new(),
         }
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use smalti_base::time::Instant;
 use smalti_core::runtime::ConnectionError;
+use smalti_core::runtime::flow_control::RoundTrip;
 
 use super::super::packet::Frame;
 use super::super::{IDLE_TIMEOUT, KEEP_ALIVE_INTERVAL};
@@ -47,6 +48,12 @@ fn take_first(
 impl Connection {
     pub(in crate::link) fn rtt(&self) -> Duration {
         self.rtt.map_or(RTT_INITIAL, |(smoothed, _)| smoothed)
+    }
+
+    pub(super) fn round_trip(&self) -> RoundTrip {
+        let smoothed = self.rtt();
+        let min = self.min_rtt.min(smoothed);
+        RoundTrip { min, smoothed }
     }
 
     pub(in crate::link) fn set_first_rtt(&mut self, sample: Duration) {
@@ -143,8 +150,8 @@ impl Connection {
                 SentFrame::MaxData => self.control.push_back(Frame::MaxData(self.max_data)),
                 SentFrame::MaxStreamData(id) => {
                     if let Some(stream) = self.streams.get(&id) {
-                        let max = stream.recv.max;
-                        self.control.push_back(Frame::MaxStreamData { id, max });
+                        let credit = stream.recv.window.granted();
+                        self.control.push_back(Frame::credit(id, credit));
                     }
                 }
                 SentFrame::MaxStreams => {
@@ -160,6 +167,7 @@ impl Connection {
 
     /// Updates the RTT estimate (RFC 9002, section 5.3).
     pub(super) fn update_rtt(&mut self, sample: Duration) {
+        self.min_rtt = self.min_rtt.min(sample);
         self.rtt = Some(match self.rtt {
             None => (sample, sample / 2),
             Some((smoothed, variation)) => {

@@ -139,8 +139,15 @@ impl Endpoint {
             return;
         };
         let secret = secret((self.peer_id, dial.nonce), (peer, nonce), &dial.protocol);
-        let mut connection =
-            Connection::new(Side::Dialer, peer, dial.protocol, remote, secret, now);
+        let mut connection = Connection::new(
+            Side::Dialer,
+            peer,
+            dial.protocol,
+            remote,
+            secret,
+            &self.window_budget,
+            now,
+        );
         // After a retransmission, the RTT sample would be ambiguous.
         if dial.backoff == DIAL_RETRY_INITIAL {
             connection.set_first_rtt(now.since(dial.started_at));

@@ -16,6 +16,7 @@ use scheduler::ConnectionScheduler;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
+use smalti_core::runtime::flow_control::WindowBudget;
 use smalti_core::runtime::limits::CLOSE_WAIT_MAX;
 use smalti_core::runtime::{ConnectionError, SendDatagramError, StreamError};
 
@@ -90,6 +91,7 @@ pub struct Endpoint {
     dials: BTreeMap<Handle, Dial>,
     half_open: BTreeMap<Handle, HalfOpen>,
     connections: BTreeMap<Handle, Connection>,
+    window_budget: WindowBudget,
     scheduler: ConnectionScheduler,
     draining: BTreeMap<Handle, Draining>,
     closed: bool,
@@ -108,6 +110,7 @@ impl Endpoint {
             dials: BTreeMap::new(),
             half_open: BTreeMap::new(),
             connections: BTreeMap::new(),
+            window_budget: WindowBudget::default(),
             scheduler: ConnectionScheduler::default(),
             draining: BTreeMap::new(),
             closed: false,
@@ -550,8 +553,15 @@ impl Endpoint {
                 started_at: begun,
                 ..
             } = half_open;
-            let mut connection =
-                Connection::new(Side::Acceptor, peer, protocol, remote, secret, now);
+            let mut connection = Connection::new(
+                Side::Acceptor,
+                peer,
+                protocol,
+                remote,
+                secret,
+                &self.window_budget,
+                now,
+            );
             connection.set_first_rtt(now.since(begun));
             self.connections.insert(handle, connection);
             self.events.push_back(Event::Incoming(handle));
