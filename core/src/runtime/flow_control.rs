@@ -354,7 +354,7 @@ mod tests {
         assert_eq!(budget.used(), 0);
         assert_eq!(reader.read(16 * MIB, 4 * MIB), 12 * MIB);
         assert_eq!(budget.used(), 12 * MIB);
-        assert_eq!(reader.read(256 * MIB, 64 * MIB), STREAM_WINDOW_MAX.into());
+        assert_eq!(reader.read(256 * MIB, 64 * MIB), 32 * MIB);
         assert_eq!(reader.read(72 * MIB, MIB / 4), INITIAL_WINDOW);
         assert_eq!(budget.used(), 0);
     }

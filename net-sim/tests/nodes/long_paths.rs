@@ -127,7 +127,7 @@ fn run<F: Future<Output = ()> + 'static>(
             }
         })
         .run()
-        .unwrap();
+        .expect("the simulation failed");
 }
 
 fn transports() -> [Simulation; 2] {

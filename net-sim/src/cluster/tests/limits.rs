@@ -139,7 +139,7 @@ fn a_stream_with_a_grown_window_arrives_in_order_and_ends() {
             }
         });
         simulation.script(|control| async move {
-            let mut links = crate::faults::LinkFaults::constant(Duration::from_millis(75));
+            let mut links = LinkFaults::constant(Duration::from_millis(75));
             control.links(links);
             control
                 .wait_until(|| control.bytes_sent("client") > LEN as u64 / 2)
