@@ -67,7 +67,7 @@ pub(super) enum Body {
 pub(super) enum Frame {
     /// Acknowledges received packets.
     Ack {
-        /// Inclusive ranges of packet numbers, in descending order.
+        /// Inclusive ranges of packet numbers. The first range contains the largest number.
         ranges: Vec<(u64, u64)>,
         /// The acknowledgement delay in microseconds.
         delay: u32,

@@ -48,12 +48,13 @@ fn on_each<F: Future<Output = AppResult> + 'static>(
     });
 }
 
-/// Writes until the stream has been blocked for a second, and returns the number of bytes.
+/// Writes until the stream has been blocked for three seconds, and returns the number of bytes.
+/// QUIC is slow if packets are reordered, so a shorter pause may only be a full send window.
 async fn fill(send: &mut dyn SendStream) -> u32 {
     let mut total = 0;
     loop {
         let mut chunks = [Bytes::from_static(&[7; 65_536])];
-        match timeout(SECOND, poll_fn(|cx| send.poll_write(cx, &mut chunks))).await {
+        match timeout(3 * SECOND, poll_fn(|cx| send.poll_write(cx, &mut chunks))).await {
             Some(written) => total += written.expect("the stream is open") as u32,
             None => return total,
         }

@@ -32,6 +32,9 @@ const HEADER_LEN: usize = 48;
 /// limit replaces congestion control.
 const CONGESTION_WINDOW: usize = 512 << 10;
 
+/// The maximum number of late packets that an acknowledgement lists in addition to its ranges.
+const LATE_PACKETS_MAX: usize = 16;
+
 /// The maximum delay before a packet is acknowledged.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(25);
 
@@ -158,6 +161,9 @@ pub(in crate::link) struct Connection {
     in_flight: usize,
     largest_acknowledged: Option<u64>,
     received: Ranges,
+    /// The packets that arrived most recently while `received` had more ranges than fit into an
+    /// acknowledgement. They would otherwise be retransmitted if they belong to an old range.
+    late: VecDeque<u64>,
     acks: PendingAcks,
     ping: bool,
     rtt: Option<(Duration, Duration)>,
@@ -217,6 +223,7 @@ impl Connection {
             in_flight: 0,
             largest_acknowledged: None,
             received: Ranges::default(),
+            late: VecDeque::new(),
             acks: PendingAcks::default(),
             ping: side == Side::Dialer,
             rtt: None,
@@ -460,6 +467,12 @@ impl Connection {
         }
         let expected = self.received();
         self.received.insert(number..number + 1);
+        if self.received.len() <= ACK_RANGES_MAX {
+            self.late.clear();
+        } else if number < expected {
+            self.late.truncate(LATE_PACKETS_MAX - 1);
+            self.late.push_front(number);
+        }
         while self.received.len() > ACK_RANGES_MAX * 4 {
             self.received.pop_first();
         }
@@ -584,7 +597,7 @@ impl Connection {
         let (mut frames, mut contents) = (Vec::new(), Vec::new());
         let mut room = PACKET_LEN_MAX - HEADER_LEN;
         if self.acks.pending_since.is_some() {
-            room -= 12 + self.received.len().min(ACK_RANGES_MAX) * 20;
+            room -= 12 + (self.received.len().min(ACK_RANGES_MAX) + self.late.len()) * 20;
         }
         if self.in_flight < CONGESTION_WINDOW + self.send_budget.used() as usize {
             self.fill(&mut frames, &mut contents, &mut room);
@@ -595,7 +608,9 @@ impl Connection {
         let is_ack_eliciting = !frames.is_empty();
         if let Some(delay) = self.acks.take(now, is_ack_eliciting) {
             let ranges = self.received.descending().take(ACK_RANGES_MAX);
-            let ranges = ranges.map(|range| (range.start, range.end - 1)).collect();
+            let ranges = ranges.map(|range| (range.start, range.end - 1));
+            let late = self.late.drain(..).map(|number| (number, number));
+            let ranges = ranges.chain(late).collect();
             let delay = u32::try_from(delay.as_micros()).unwrap_or(u32::MAX);
             frames.push(Frame::Ack { ranges, delay });
         }
