@@ -139,8 +139,15 @@ impl Endpoint {
             return;
         };
         let secret = secret((self.peer_id, dial.nonce), (peer, nonce), &dial.protocol);
-        let mut connection =
-            Connection::new(Side::Dialer, peer, dial.protocol, remote, secret, now);
+        let mut connection = Connection::new(
+            Side::Dialer,
+            peer,
+            dial.protocol,
+            remote,
+            secret,
+            &self.window_budget,
+            now,
+        );
         // Take an RTT sample only if the dial was sent once. After a retransmission, it is unknown
         // which attempt the reply belongs to.
         if dial.backoff == DIAL_RETRY_INITIAL {
