@@ -37,6 +37,7 @@ pub static SCENARIOS: &[&dyn Scenario] = &[
     &groups::Created,
     &groups::Late,
     &groups::PowerCut,
+    &groups::Placement,
     &versions::Rolling,
     &overlay::Steady,
     &deployments::Deployments,

@@ -67,6 +67,11 @@ fn groups_survive_deployments() {
 }
 
 #[test]
+fn leadership_settles() {
+    assert_passes("groups-placement", "3", "0..1");
+}
+
+#[test]
 fn overlay_converges_at_scale() {
     assert_passes("overlay-scale", "60", "0..3");
 }

@@ -95,6 +95,7 @@ impl GroupEvent {
             consensus::Event::Diverged(peer, index) => Self::Diverged(peer, index),
             consensus::Event::Committed(_)
             | consensus::Event::LeaveRefused(_)
+            | consensus::Event::MovingLeadership(..)
             | consensus::Event::TransferEnded(_) => return None,
         })
     }

@@ -430,7 +430,7 @@ impl<M: StateMachine> Group<M> {
     ///
     /// The preference replaces that of [`StateMachine::leadership_preference`] until the node joins
     /// the group again. Other members learn it asynchronously. A leader that becomes
-    /// [reluctant](LeadershipPreference::Reluctant) continues to lead until it calls
+    /// [reluctant](LeadershipPreference::Reluctant) does not step down for that reason; call
     /// [`transfer_leadership`](Self::transfer_leadership). A node that becomes an
     /// [observer](LeadershipPreference::Observer) gives up its vote and its leadership as soon as
     /// other members can take them.
@@ -468,6 +468,9 @@ impl<M: StateMachine> Group<M> {
     /// better preference than its own, and otherwise fails with [`TransferError::NoCandidate`]. A
     /// named target may be reluctant. Commands wait during the transfer, which usually takes two
     /// round trips and at most two [election timeouts](Config::election_timeout).
+    ///
+    /// The new leader is exempt from [automatic placement](Config::auto_leader_placement) for as
+    /// long as it leads. To exempt the current leader, pass its own id.
     ///
     /// # Errors
     /// Fails without effect if this node is not the leader, if the target cannot lead, or if a

@@ -9,7 +9,7 @@ use smalti_base::time::Instant;
 use smalti_consensus::bonds::BondRefusal;
 use smalti_consensus::creation::GroupOutput;
 use smalti_consensus::{
-    Commands, Generation, LeadershipPreference, LeaveRefusal, StorageError, Term, WriteId,
+    Commands, Generation, LeadershipPreference, LeaveRefusal, StorageError, Survey, Term, WriteId,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -61,6 +61,7 @@ pub(super) enum Event {
     },
     TransferLeadership(Option<PeerId>, TransferReply),
     SetPreference(LeadershipPreference),
+    Survey(Survey),
     /// Removes a voter that has failed permanently.
     Remove(PeerId),
     /// Forces the recovery of a group that has lost its quorum.

@@ -88,6 +88,7 @@ mod multiplexer;
 mod operation;
 mod peers;
 mod pending;
+mod placement;
 mod query;
 mod registry;
 mod skipped;

@@ -24,7 +24,7 @@ use super::membership::Departure;
 use super::multiplexer::BondMultiplexer;
 use super::skipped::SkippedEntries;
 use super::view::GroupStatus;
-use super::{Stopped, links};
+use super::{Stopped, links, placement};
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
 use crate::groups::metrics::GroupMetrics;
@@ -146,6 +146,8 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         shutdown: CancellationToken::new(),
     }));
     tasks.spawn("surroundings of groups", groups.clone().watch_catalog());
+    let surveys = placement::run(groups.clone(), connections.clone());
+    tasks.spawn("leader placement", surveys);
     groups
 }
 
@@ -238,6 +240,13 @@ impl Groups {
             }
         });
         metrics.collect()
+    }
+
+    /// Returns the status of each group.
+    pub(super) fn statuses(&self) -> BTreeMap<GroupId, GroupStatus> {
+        let members = self.members();
+        let statuses = members.iter().map(|(id, it)| (*id, it.status.get()));
+        statuses.collect()
     }
 
     /// Returns the keys and the ticket gate of a group that this node has joined.

@@ -210,6 +210,13 @@ impl GroupWorker {
 
     fn handle_timeout(&mut self) {
         let now = self.now();
+        // On an overloaded node, the message that the timer waits for may already be in the queue.
+        for _ in 0..EVENTS_PER_TURN_MAX {
+            let Ok(event) = self.parts.events.try_recv() else {
+                break;
+            };
+            self.handle(now, event);
+        }
         self.parts.machine.handle_timeout(now);
         for call in self.calls.handle_timeout(now) {
             self.parts.machine.handle(now, Input::Cancel(call));
@@ -316,6 +323,7 @@ impl GroupWorker {
                 Input::TransferLeadership(target)
             }
             Event::SetPreference(preference) => Input::SetPreference(preference),
+            Event::Survey(survey) => Input::Survey(survey),
             Event::Remove(peer) => Input::Remove(peer),
             Event::Recover => Input::Recover,
             Event::Resolve(keep) => Input::Resolve(keep),

@@ -399,6 +399,10 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 },
                 _ => LeadershipPreference::Normal,
             },
+            distance: match self.script.below(8) {
+                0 => Duration::MAX,
+                _ => Duration::from_millis(self.number(2)),
+            },
             intent: self.intent(),
             ping: self.number(2),
             pong: self.number(2),
@@ -693,7 +697,10 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             }
             4..=8 => Message::Append(self.append()),
             9 => Message::AppendReply(self.append_reply()),
-            10 => Message::TimeoutNow { term: self.term() },
+            10 => Message::TimeoutNow {
+                term: self.term(),
+                is_requested: self.chance(2),
+            },
             11 => Message::Forward {
                 batches: (0..self.script.below(4)).map(|_| self.batch()).collect(),
             },

@@ -22,8 +22,11 @@ mod leaving;
 #[path = "../common/log.rs"]
 mod log;
 mod logging;
+mod many;
 mod operators;
+mod overload;
 mod partitions;
+mod placement;
 mod recovering;
 mod split_brain;
 mod successors;

@@ -34,6 +34,7 @@ pub(super) fn of_input(input: &Input) -> u64 {
         Input::Read(read) => digest(&(9u8, read.0)),
         Input::TransferLeadership(target) => digest(&(10u8, target)),
         Input::SetPreference(preference) => digest(&(26u8, format!("{preference:?}"))),
+        Input::Survey(survey) => digest(&(40u8, survey)),
         Input::Leave => digest(&11u8),
         Input::Resolve(keep) => digest(&(25u8, keep)),
         Input::Recover => digest(&12u8),
@@ -99,7 +100,7 @@ fn message(message: &Message, to: &mut TraceHasher) {
                 } => (1u8, refused, hint, catching_up).hash(to),
             }
         }
-        Message::TimeoutNow { term } => term.hash(to),
+        Message::TimeoutNow { term, .. } => term.hash(to),
         Message::Quiesce {
             term,
             round,

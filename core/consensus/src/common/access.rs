@@ -75,6 +75,7 @@ const fn sanitize_hello(hello: &Hello) -> Hello {
         options: hello.options,
         leader_timeout: hello.leader_timeout,
         preference: LeadershipPreference::Observer,
+        distance: hello.distance,
         intent: hello.intent,
         ping: hello.ping,
         pong: hello.pong,

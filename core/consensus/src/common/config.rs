@@ -106,7 +106,8 @@ pub struct Config {
     /// leader always waits for at least two election timeouts. Default: 10.
     pub max_missed_heartbeats: u32,
     /// The minimum time without a message from the leader before a voter starts an election. It
-    /// must be at least twice the sum of the heartbeat interval and its jitter. Default: 2 s.
+    /// must be at least twice the sum of the heartbeat interval and its jitter. Repeated
+    /// elections extend it temporarily, by a factor of up to 4. Default: 2 s.
     #[serde(with = "humantime_serde")]
     pub election_timeout: Duration,
     /// The maximum random delay that is added to the election timeout. Default: 500 ms.
@@ -137,6 +138,13 @@ pub struct Config {
     pub snapshot_ttl: Duration,
     /// The maximum number of voters, from 1 to 7. Additional members are learners. Default: 5.
     pub max_voters: u32,
+    /// Whether this member, while it leads, transfers its leadership automatically.
+    ///
+    /// The leadership moves if another voter has been much closer to a majority for a minute, or if
+    /// this node leads more than eight groups above its share. It never moves to a voter with a
+    /// worse [preference](LeadershipPreference), or away from a leader that the application has
+    /// selected. Default: `true`.
+    pub auto_leader_placement: bool,
     /// The storage class, which the group builder derives from its storage.
     #[doc(hidden)]
     #[serde(skip)]
@@ -188,6 +196,7 @@ impl Default for Config {
             snapshot_request_timeout: Duration::from_secs(15),
             snapshot_ttl: Duration::from_secs(10),
             max_voters: 5,
+            auto_leader_placement: true,
             storage: StorageClass::Volatile,
             snapshot_interval: 16_384,
             snapshot_bytes: 64 << 20,
@@ -218,6 +227,7 @@ impl Config {
         with_snapshot_request_timeout(snapshot_request_timeout: Duration);
         with_snapshot_ttl(snapshot_ttl: Duration);
         with_max_voters(max_voters: u32);
+        with_auto_leader_placement(auto_leader_placement: bool);
         with_snapshot_interval(snapshot_interval: u64);
         with_snapshot_bytes(snapshot_bytes: u64);
         with_log_window(log_window: u64);

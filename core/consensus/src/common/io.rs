@@ -10,6 +10,7 @@ use super::creation::{Claim, Creation};
 use super::entry::{Commands, SessionId};
 use super::messages::Envelope;
 use super::outputs::Outputs;
+use super::placement::{MoveReason, Survey};
 use super::rules::Difference;
 use super::store::{StorageError, Write};
 use super::surviving_state::QuorumLoss;
@@ -65,6 +66,9 @@ pub enum Input {
     TransferLeadership(Option<PeerId>),
     /// Changes this member's leadership preference. Ignored by a read-only member.
     SetPreference(LeadershipPreference),
+    /// The node's periodic measurements for leader placement. They wake a quiescent group only if
+    /// its leader moves or if this member's distance from a majority has changed.
+    Survey(Survey),
     /// An operator requests the removal of a permanently failed voter. Ignored if the leader can
     /// reach that voter.
     Remove(PeerId),
@@ -332,6 +336,8 @@ pub enum Event {
     Voting(bool),
     /// A requested leadership transfer has elected this peer, or has failed.
     TransferEnded(Result<PeerId, TransferError>),
+    /// This leader has started an automatic transfer to the peer.
+    MovingLeadership(PeerId, MoveReason),
     /// A request to leave has failed. The member keeps running.
     LeaveRefused(LeaveRefusal),
     /// The member has discarded its generation and joined another one. Its application state is

@@ -11,6 +11,7 @@ mod io;
 mod messages;
 mod name;
 mod outputs;
+mod placement;
 mod restoring;
 mod rules;
 mod state_machine;
@@ -45,6 +46,7 @@ pub use messages::{
 pub(crate) use name::SharedNames;
 pub use name::{LocalName, NodeName};
 pub use outputs::{Outputs, OutputsBuilder};
+pub use placement::{MoveReason, Survey};
 pub use restoring::{RestoreOutcome, RestoreStep};
 pub use rules::{Difference, RULES_RELEASE, Rules, SharedOptions};
 pub use state_machine::{ApplyContext, FrozenState, RestoreError, StateMachine};

@@ -114,6 +114,7 @@ impl DepartedMember {
             leader_timeout: self.leader_timeout,
             // The leader must not promote this node to a voter.
             preference: LeadershipPreference::Observer,
+            distance: Duration::ZERO,
             intent: Intent::Leaving,
             ping: 1,
             pong: received.ping,

@@ -30,6 +30,7 @@ impl HeldEvents {
             | Event::Voting(_)
             | Event::LeaveRefused(_)
             | Event::TransferEnded(_)
+            | Event::MovingLeadership(..)
             | Event::QuorumLost(_) => WriteId::default(),
             Event::Committed(_) | Event::Differs(..) | Event::Diverged(..) => return Some(event),
         };

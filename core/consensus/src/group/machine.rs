@@ -613,7 +613,7 @@ impl<S: StateMachine> GroupMachine<S> {
     fn wake_on_input(&mut self, now: Instant, input: &Input) {
         let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
         let wakes = match input {
-            Input::Persisted(_) => false,
+            Input::Persisted(_) | Input::Survey(_) => false,
             Input::Message(_, envelope) => !envelope.message.is_append_ack(),
             _ => true,
         };
@@ -699,6 +699,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             Input::Read(id) => self.read(now, id),
             Input::TransferLeadership(target) => self.request_transfer(now, target),
             Input::SetPreference(preference) => self.set_preference(now, preference),
+            Input::Survey(survey) => self.on_survey(now, &survey),
             Input::Remove(peer) => {
                 let (raft, ctx) = (&mut self.group.raft, &self.group.ctx);
                 raft.remove_failed(ctx, now, peer);

@@ -156,6 +156,7 @@ impl Group {
             options: self.shared_options(),
             leader_timeout: self.config.min_leader_timeout(),
             preference: raft.preference(),
+            distance: raft.distance(),
             intent: raft.intent(),
             ping: self.ping,
             pong: handshake.ping,
@@ -379,6 +380,7 @@ impl Group {
         };
         peer.generation = received.generation;
         peer.preference = hello.preference;
+        peer.distance = hello.distance;
         peer.intent = hello.intent;
         peer.leader_timeout = hello.leader_timeout.min(TIME_MAX);
         peer.supported_release = hello.options.knows;

@@ -30,6 +30,8 @@ pub(crate) struct RaftPeer {
     pub(crate) run: Run,
     pub(crate) generation: Option<Generation>,
     pub(crate) preference: LeadershipPreference,
+    /// The round-trip time in which the peer reaches a majority.
+    pub(crate) distance: Duration,
     pub(crate) intent: Intent,
     /// Whether the peer has write access. No decision depends on messages from a read-only peer.
     pub(crate) may_write: bool,
@@ -51,6 +53,7 @@ impl RaftPeer {
             run: Run::default(),
             generation: None,
             preference: LeadershipPreference::Normal,
+            distance: Duration::ZERO,
             intent: Intent::Running,
             may_write,
             commit: Index::ZERO,

@@ -240,7 +240,10 @@ mod tests {
             to: None,
             generation: None,
             relay: None,
-            message: Message::TimeoutNow { term: Term(term) },
+            message: Message::TimeoutNow {
+                term: Term(term),
+                is_requested: false,
+            },
         };
         let mut outputs = VecDeque::new();
         let mut disk = DiskWriter::new(true, Index(9));
@@ -256,7 +259,7 @@ mod tests {
             .iter()
             .filter_map(|output| match output {
                 Output::Send(_, envelope) => match envelope.message {
-                    Message::TimeoutNow { term } => Some(term.0),
+                    Message::TimeoutNow { term, .. } => Some(term.0),
                     _ => None,
                 },
                 _ => None,

@@ -93,7 +93,9 @@ impl Raft {
         if let Some(rounds) = &mut self.election_attempts {
             *rounds = rounds.saturating_add(1);
         }
-        self.reset_election_timer(ctx, now);
+        // Pre-votes do not back off, so that a healed partition elects a leader quickly. A slow
+        // pre-vote still succeeds, because a late reply counts for the next attempt.
+        self.set_election_timer(ctx, now, 1);
         // A non-voter may become a candidate too (Ongaro 2014, section 4.2.2). This is safe because
         // it needs a majority of the voters like any other candidate, and its own vote does not
         // count. Two majorities in one term share a voter, which votes only once. Every majority
@@ -125,6 +127,9 @@ impl Raft {
     /// Starts an election for the next term.
     pub(crate) fn start_election(&mut self, ctx: &mut Context, now: Instant, transfer: bool) {
         self.set_leader(ctx, None);
+        if !transfer {
+            self.backoff.record_election(now);
+        }
         self.term = self.term.next();
         self.vote = Some(self.me);
         self.persist_hard_state(ctx);
@@ -274,6 +279,9 @@ impl Raft {
             return false;
         }
         if request.term > self.term {
+            if !request.transfer {
+                self.backoff.record_election(now);
+            }
             self.become_follower(ctx, now, request.term, None);
         }
         let is_free = self.vote.is_none_or(|vote| vote == candidate);
@@ -364,10 +372,12 @@ impl Raft {
         now: Instant,
         from: PeerId,
         term: Term,
+        is_requested: bool,
     ) {
         let is_from_leader = self.leader.is_some_and(|leader| leader.peer == from);
         // A delayed message would depose a leader that has been elected since (schedule H29).
         if term == self.term && is_from_leader && self.is_voter() && !self.is_observer() {
+            self.placement.is_pinned = is_requested;
             self.start_election(ctx, now, true);
         }
     }

@@ -80,13 +80,12 @@ impl Raft {
                 .map_or(leading.since, |it| it.last_contact)
                 .as_nanos()
         });
-        (last_contact < u64::MAX)
-            .then(|| Instant::from_nanos(last_contact) + self.config.election_timeout)
+        (last_contact < u64::MAX).then(|| Instant::from_nanos(last_contact) + self.reply_timeout())
     }
 
     pub(super) fn update_caught_up(&mut self, ctx: &mut Context, now: Instant) {
         let last = self.log.last().index;
-        let timeout = self.config.election_timeout;
+        let timeout = self.reply_timeout();
         let is_settled = self.log.configured_at() <= self.commit;
         let voters = self.configuration().clone();
         let RoleState::Leader(leading) = &mut self.state else {
@@ -298,7 +297,7 @@ impl Raft {
         // This timeout is longer than the one after which a leader without a quorum steps down. A
         // partitioned leader therefore steps down before it can demote a voter.
         let timeout = self.config.heartbeat_interval * self.config.max_missed_heartbeats;
-        let timeout = timeout.max(2 * self.config.election_timeout);
+        let timeout = timeout.max(2 * self.reply_timeout());
         // A new leader waits for the timeout first, because it does not know yet how far the logs
         // of the other members match.
         let needs_snapshot = progress.matched.next() < self.log.first_retained()
@@ -317,7 +316,7 @@ impl Raft {
     /// Returns whether `member` is responsive and its acknowledgements count towards a quorum.
     pub(super) fn is_reachable(&self, ctx: &Context, now: Instant, member: &Member) -> bool {
         let progress = self.leader_state().and_then(|it| it.progress.get(member));
-        let is_recent = |it: &Progress| now.since(it.last_contact) < self.config.election_timeout;
+        let is_recent = |it: &Progress| now.since(it.last_contact) < self.reply_timeout();
         *member == self.me
             || (ctx
                 .peer(member)

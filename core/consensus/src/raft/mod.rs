@@ -29,6 +29,8 @@
 //! - `catch_up` fetches missing entries and snapshots from all members in parallel.
 //! - `rolled_back` tracks voters whose store has lost acknowledged writes.
 //! - `quiescence` suspends the heartbeats of idle groups.
+//! - `backoff` extends the timeouts after repeated elections.
+//! - `placement` moves the leader closer to a majority, or to a node that leads fewer groups.
 //! - `disk` holds back messages until the writes that they depend on are durable.
 //!
 //! `state` contains the shared Raft state, and `context` contains the state that a member retains
@@ -37,6 +39,7 @@
 //! This module does not apply commands (see `replica`) and knows nothing of other generations (see
 //! [`group`](super::group)).
 
+mod backoff;
 mod catch_up;
 mod commit;
 mod context;
@@ -48,6 +51,7 @@ mod log_metadata;
 mod membership;
 mod memory;
 mod names;
+mod placement;
 mod progress;
 mod quiescence;
 mod read_index;

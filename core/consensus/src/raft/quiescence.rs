@@ -65,7 +65,8 @@ impl Raft {
 
     /// Records an input. `wakes` is set unless the input is a timer or a heartbeat reply.
     pub(crate) fn record_input(&mut self, ctx: &Context, now: Instant, wakes: bool) {
-        let timeout = self.config.election_timeout;
+        self.backoff.decay(now, self.config.election_timeout);
+        let timeout = self.reply_timeout();
         let RoleState::Leader(leading) = &mut self.state else {
             return;
         };

@@ -11,10 +11,12 @@ use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
+use super::backoff::ElectionBackoff;
 use super::catch_up::LogView;
 use super::context::Context;
 use super::leader::LeaderState;
 use super::log::Log;
+use super::placement::Placement;
 use crate::common::access;
 use crate::{
     Config, Configuration, Entry, Envelope, Event, Generation, Genesis, HardState, Index, Intent,
@@ -86,6 +88,8 @@ pub(crate) struct Raft {
     pub(super) is_awaited: bool,
     /// The time at which the member starts or retries an election.
     pub(super) election_at: Instant,
+    pub(super) backoff: ElectionBackoff,
+    pub(super) placement: Placement,
 
     /// The rolled-back voters, each with its peer's demotion count at the time of detection. They
     /// have lost votes and acknowledgements, so they do not count until they have been demoted.
@@ -198,6 +202,8 @@ impl Raft {
             leader: None,
             last_leader_contact: None,
             election_at: Instant::FAR_FUTURE,
+            backoff: ElectionBackoff::default(),
+            placement: Placement::default(),
             rolled_back: BTreeMap::new(),
             creation_write: WriteId(0),
             is_needed: false,
@@ -501,6 +507,7 @@ impl Raft {
             self.is_awaited = false;
             if leader.is_some() {
                 self.election_attempts = None;
+                self.placement.is_pinned &= leader == Some(self.me);
             }
             self.leader_timeout = self.active_leader_timeout(ctx);
             ctx.event(Event::Leader(self.term, leader));
@@ -518,6 +525,16 @@ impl Raft {
 
     /// Resets the election timer.
     pub(crate) fn reset_election_timer(&mut self, ctx: &mut Context, now: Instant) {
+        // The timeout for a quiescent leader is long enough without a backoff.
+        let backoff = match self.leader_quiesced_in {
+            Some(_) => 1,
+            None => self.backoff.factor(),
+        };
+        self.set_election_timer(ctx, now, backoff);
+    }
+
+    /// Sets the election timer to `backoff` times the normal timeout.
+    pub(super) fn set_election_timer(&mut self, ctx: &mut Context, now: Instant, backoff: u32) {
         let (mut base, mut jitter) = (self.leader_timeout, self.config.election_timeout_jitter);
         // The leader is unreachable, so a failed election is retried soon. The other voters may not
         // have detected the failure yet, or may have split their votes. The backoff allows for slow
@@ -534,6 +551,11 @@ impl Raft {
             LeadershipPreference::Observer => OBSERVER_FACTOR,
             LeadershipPreference::Normal => 1,
         };
+        if backoff > 1 {
+            // Votes split repeatedly if the jitter is shorter than the slow round trips.
+            jitter = jitter.max(base);
+        }
+        let factor = factor.saturating_mul(backoff);
         self.election_at = now + ctx.jittered(base, jitter).saturating_mul(factor);
     }
 

@@ -56,16 +56,18 @@ impl Raft {
     pub(super) fn step_down(&mut self, ctx: &mut Context, now: Instant) {
         let caught_up = self.successors(ctx, now).filter(|it| it.matched.is_some());
         if let Some(target) = best(caught_up).filter(|_| self.may_transfer(now)) {
-            self.start_transfer(ctx, now, target);
+            self.start_transfer(ctx, now, target, false);
         }
     }
 
-    /// Starts a transfer to `target`, or to the most preferred voter.
+    /// Starts a transfer to `target`, or to the most preferred voter. `is_requested` is set if the
+    /// application has requested the transfer.
     pub(crate) fn transfer(
         &mut self,
         ctx: &mut Context,
         now: Instant,
         target: Option<PeerId>,
+        is_requested: bool,
     ) -> Result<(), TransferError> {
         self.leader_state().ok_or(TransferError::NotLeader)?;
         if !self.may_transfer(now) {
@@ -88,7 +90,7 @@ impl Raft {
             }
             Some(peer) => return Err(TransferError::NotAVoter(peer)),
         };
-        self.start_transfer(ctx, now, target);
+        self.start_transfer(ctx, now, target, is_requested);
         Ok(())
     }
 
@@ -97,20 +99,24 @@ impl Raft {
         leading.is_some_and(|it| it.transfer.is_none() && now >= it.no_transfer_before)
     }
 
+    /// Returns whether the leader can reach `voter`, and the voter accepts the leadership.
+    pub(super) fn may_succeed(&self, ctx: &Context, now: Instant, voter: &Member) -> bool {
+        self.is_reachable(ctx, now, voter)
+            && self.is_willing(ctx, voter)
+            // Messages about elections are not relayed.
+            && !ctx.relayed.contains_key(&voter.peer)
+    }
+
     fn successors(&self, ctx: &Context, now: Instant) -> impl Iterator<Item = Successor> {
         self.configuration().new_voters().filter_map(move |voter| {
             let progress = self.leader_state()?.progress.get(voter)?;
-            let is_eligible = self.is_reachable(ctx, now, voter)
-                && self.is_willing(ctx, voter)
-                // Messages about elections are not relayed.
-                && !ctx.relayed.contains_key(&voter.peer);
             // If only the logs were compared, two unhealthy voters could transfer the leadership to
             // each other forever while a healthy one never leads.
             let preference = match mutant!(self.config, TransferIgnoresPreference) {
                 true => LeadershipPreference::Normal,
                 false => ctx.peer(voter)?.preference,
             };
-            is_eligible.then(|| Successor {
+            self.may_succeed(ctx, now, voter).then(|| Successor {
                 member: *voter,
                 reluctance: preference.reluctance(),
                 matched: progress.is_caught_up().then_some(progress.matched.0),
@@ -118,12 +124,19 @@ impl Raft {
         })
     }
 
-    fn start_transfer(&mut self, ctx: &mut Context, now: Instant, target: Member) {
+    fn start_transfer(
+        &mut self,
+        ctx: &mut Context,
+        now: Instant,
+        target: Member,
+        is_requested: bool,
+    ) {
         let until = now + self.config.election_timeout;
         if let Some(leading) = self.leader_state_mut() {
             leading.transfer = Some(LeadershipTransfer {
                 target,
                 until,
+                is_requested,
                 is_timeout_now_sent: false,
             });
             self.advance_transfer(ctx, now);
@@ -147,14 +160,14 @@ impl Raft {
             leading.no_transfer_before = now + TRANSFER_PAUSE * timeout;
             return;
         }
-        let target = transfer.target;
+        let (target, is_requested) = (transfer.target, transfer.is_requested);
         let has_all = leading
             .progress
             .get(&target)
             .is_some_and(|it| it.matched == last);
         if has_all && !transfer.is_timeout_now_sent {
             transfer.is_timeout_now_sent = true;
-            self.send_to(ctx, target, Message::TimeoutNow { term });
+            self.send_to(ctx, target, Message::TimeoutNow { term, is_requested });
         }
     }
 

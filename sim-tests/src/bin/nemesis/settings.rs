@@ -38,6 +38,7 @@ const ALL: &[SettingChange] = changes! {
         snapshot_request_timeout = millis(9_000),
         snapshot_ttl = millis(20_000),
         max_voters = 7,
+        auto_leader_placement = false,
         snapshot_interval = 1_000,
         snapshot_bytes = 1 << 20,
         log_window = 500,

@@ -141,7 +141,9 @@ impl<S: StateMachine> GroupMachine<S> {
                 raft.on_append_reply(ctx, now, from, reply);
                 raft.advance_transfer(ctx, now);
             }
-            Message::TimeoutNow { term } => raft.on_timeout_now(ctx, now, from.peer, term),
+            Message::TimeoutNow { term, is_requested } => {
+                raft.on_timeout_now(ctx, now, from.peer, term, is_requested);
+            }
             Message::Quiesce {
                 term,
                 round,

@@ -87,7 +87,10 @@ fn writer_only_messages(victim: &Status<'_>) -> Vec<Message> {
             pre: false,
             is_granted: true,
         }),
-        Message::TimeoutNow { term: victim.term },
+        Message::TimeoutNow {
+            term: victim.term,
+            is_requested: false,
+        },
         Message::NotLeader {
             term: victim.term,
             leader: None,
