@@ -38,6 +38,7 @@ pub static SCENARIOS: &[&dyn Scenario] = &[
     &groups::Late,
     &groups::PowerCut,
     &groups::SLOW_LINKS,
+    &groups::Placement,
     &versions::Rolling,
     &overlay::Steady,
     &deployments::Deployments,
