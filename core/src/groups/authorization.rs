@@ -42,8 +42,8 @@ pub struct GroupCredentials {
 }
 
 impl GroupCredentials {
-    /// Creates credentials without keys, which suffice for a named operator and for a writer that
-    /// has joined the group.
+    /// Creates credentials without keys. They suffice if the calling node is a named operator, or
+    /// if it has joined the group as a writer.
     #[must_use]
     pub fn new(group: GroupId) -> Self {
         Self::from_parts(group, OperatorKeys::default(), Validators::default())
@@ -122,8 +122,9 @@ impl Keyring {
 }
 
 impl Groups {
-    /// Returns the keys to prove and the gate for the peer's tickets. If this node has joined the
-    /// group, its own keys and gate replace those that `credentials` lack.
+    /// Returns the keys that this node must prove, and the gate that validates the peer's tickets.
+    /// If `credentials` lack keys or validators and this node has joined the group, the keys or the
+    /// gate of that membership are used.
     pub(crate) fn complete(&self, credentials: GroupCredentials) -> (OperatorKeys, Option<Gate>) {
         let GroupCredentials {
             group,

@@ -77,7 +77,8 @@ impl Backup {
         taken: WallTime,
         Replaced { version, mut state }: Replaced,
     ) -> Self {
-        // The first chunk holds the command schemas of this log, which mean nothing in another.
+        // Omit the first chunk. It holds the command schemas of this group's log, which do not
+        // apply to the log into which the backup is restored.
         state.drain(..1.min(state.len()));
         let header = BackupHeader {
             group,
@@ -316,8 +317,8 @@ impl Groups {
             readable.map_err(|RestoreError(reason)| BackupError::Undecodable(text::escape(&reason)))
         })
         .await?;
-        // Create the group if it does not exist. If it exists, this fails, and the restore steps
-        // wait until the node has joined the group.
+        // Create the group if it does not exist. If it exists, the creation fails harmlessly, and
+        // the restore commands below wait until the node has joined the group.
         let _ = self.force_creation(group, true);
         let bytes = RestoreStep::encode_state(&backup.state);
         let mut guard = RestoreGuard(Some((self, group)));
@@ -395,15 +396,16 @@ impl Groups {
     }
 }
 
-/// A guard for a restore in progress. Dropping it makes the members discard the parts they have.
+/// A guard for a restore in progress. Dropping it makes the members discard the parts of the backup
+/// that they have received.
 struct RestoreGuard<'a>(Option<(&'a Groups, GroupId)>);
 
 impl Drop for RestoreGuard<'_> {
     fn drop(&mut self) {
         if let Some((groups, group)) = self.0.take() {
-            // Send a commit step with a digest that matches no state, which makes the members
-            // discard the parts. If the node has left the group, the step cannot be sent, but the
-            // end of the node's session discards the parts too.
+            // Send a commit step with a digest that matches no state, so that the members discard
+            // the parts of the backup. If the node has left the group, the step cannot be sent. In
+            // that case, the members discard the parts when the node's session ends.
             let digest = Digest::from_bytes([0; 32]);
             drop(groups.send(group, &RestoreStep::Commit { digest }));
         }

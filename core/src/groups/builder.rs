@@ -115,8 +115,8 @@ impl<M: StateMachine> GroupBuilder<M> {
         }
     }
 
-    /// Skips a log entry at which [every member panics](super::Stopped::Poisoned), even after a
-    /// restart.
+    /// Skips a log entry that makes [every member panic](super::Stopped::Poisoned), and panic again
+    /// after each restart.
     ///
     /// The commands in the entry are rejected. No acknowledged write is lost, because none of those
     /// commands was acknowledged.
@@ -131,9 +131,9 @@ impl<M: StateMachine> GroupBuilder<M> {
 
     /// Sets the write key, which restricts writes to the members that have it.
     ///
-    /// Only those members execute commands, vote, lead or create the group, and members accept the
-    /// group's history only from them. A node that has only the group key is
-    /// [read-only](Self::with_write_verifier).
+    /// Only members with the write key can execute commands, vote, lead or create the group. All
+    /// members accept the group's history only from a member with the write key. A node that has
+    /// only the group key is [read-only](Self::with_write_verifier).
     ///
     /// All members must set the write key or its verifier. The verifier is part of the group id, so
     /// nodes with different verifiers are in different groups. By default, every node that has the
@@ -247,10 +247,10 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// creates the group or becomes a member. Use [`When::online`](super::When::online) to wait for
     /// that.
     ///
-    /// If the group is still stopping on this node, because the last handle was dropped or
-    /// [`leave`](Group::leave) was called, this method first waits for that to finish. The wait
-    /// usually takes a few round trips, and is limited by the [graceful departure
-    /// window](crate::discovery::Config::graceful_departure_window).
+    /// The group may still be stopping on this node, because the last handle was dropped or
+    /// [`leave`](Group::leave) was called. In that case, this method first waits until the group
+    /// has stopped. The wait usually takes a few round trips, and is limited by the [graceful
+    /// departure window](crate::discovery::Config::graceful_departure_window).
     ///
     /// # Errors
     /// [`JoinError::AlreadyJoined`] if the group is running on this node and a handle of it exists,

@@ -34,7 +34,8 @@ pub(super) enum CommandReply<T> {
     Unknown,
 }
 
-/// State digests that snapshots have computed and the group has not collected yet.
+/// The state digests that were computed while snapshots were encoded, and that the group has not
+/// collected yet.
 #[derive(Default)]
 pub(super) struct PendingDigests(Mutex<Vec<(Index, Digest)>>);
 
@@ -93,8 +94,8 @@ pub(super) struct TypedMachine<M> {
     digests: Arc<PendingDigests>,
     /// The index of the last applied command, or `None` if the state was restored since then.
     latest: Option<Index>,
-    /// The schema difference of the first command that other members can decode but this node
-    /// cannot. No later command is applied.
+    /// The schema difference that prevented this node from decoding a command that other members
+    /// can decode. Once this is set, no further command is applied.
     unreadable: Option<Box<Difference>>,
 }
 
@@ -167,7 +168,8 @@ impl<M: StateMachine> Bytewise for TypedMachine<M> {
             self.machine.apply_batch(all, context, |output| {
                 push(answers, &CommandReply::Output(output));
             });
-            // Otherwise, commands would get no output or the output of another command.
+            // Without these checks, a command could get no output, or the output of another
+            // command.
             assert!(are_all_taken, "`apply_batch` must take all commands");
             assert_eq!(
                 answers.len() - before,
@@ -201,8 +203,9 @@ impl<M: StateMachine> Bytewise for TypedMachine<M> {
         self.is_large
             .store(sizes.is_large(chunks), Ordering::Relaxed);
         self.latest = None;
-        // Replace the digest queue, so that digests which earlier snapshots compute later are
-        // ignored. They describe the replaced state, such as that of a discarded generation.
+        // Replace the digest queue. An earlier snapshot may still add a digest to the old queue,
+        // and that digest must be ignored. It describes the state before this restore, which may
+        // belong to a discarded generation.
         self.digests = Arc::default();
         Ok(())
     }

@@ -156,9 +156,9 @@ impl PendingCalls {
         CallId(first)
     }
 
-    /// Records the outcome of one or more calls of a request, starting at `call`. Has no effect if
-    /// the request is already answered. If the calls were applied, returns their send time and
-    /// count.
+    /// Records the outcome of one or more consecutive calls of a request, starting at `call`. Has
+    /// no effect if the request is already answered. If the calls were applied, returns the time at
+    /// which they were sent and their number.
     pub(super) fn ended(&mut self, call: CallId, outcome: Outcome) -> Option<(Instant, u64)> {
         let after = self
             .requests
@@ -193,8 +193,8 @@ impl PendingCalls {
         [overdue, waiting].into_iter().flatten().min()
     }
 
-    /// Answers the requests whose second timeout has expired, and returns the calls that time out
-    /// now.
+    /// Returns the calls that time out now. Also answers the requests that have been pending for
+    /// twice the timeout.
     pub(super) fn handle_timeout(&mut self, now: Instant) -> Vec<CallId> {
         while self.timed_out > 0
             && let Some(request) = self.requests.front_mut()

@@ -27,7 +27,8 @@ use crate::runtime::Variation;
 /// The reason why a state machine has stopped, which is set at most once.
 type FailureCell = Arc<OnceLock<Stopped>>;
 
-/// A type-erased state machine that catches the application's panics and stops only itself.
+/// A type-erased state machine that catches the application's panics. A panic stops this state
+/// machine, but not the node.
 pub(super) struct ErasedMachine {
     machine: Box<dyn Bytewise>,
     writer: Arc<CommandWriter>,
@@ -95,8 +96,8 @@ impl ErasedMachine {
         self.machine.leadership_preference()
     }
 
-    /// Returns the reason why the state machine has failed. Its results since then must not be
-    /// trusted.
+    /// Returns the reason why the state machine has failed, if it has. Results produced after the
+    /// failure must not be trusted.
     pub(super) fn failed(&self) -> Option<&Stopped> {
         self.failed.get()
     }
@@ -131,7 +132,7 @@ impl ErasedMachine {
     fn check_refusal(&self) {
         self.changed.set(true);
         if let Some(Some(reason)) = guard(&self.failed, || self.machine.refusal()) {
-            // This cannot fail, because the guard does not run after an earlier failure.
+            // The cell is still empty, because `guard` runs no code once a failure is recorded.
             let _ = self.failed.set(reason);
         }
     }
@@ -338,7 +339,8 @@ mod tests {
     use crate::groups::commands::with_schema;
     use crate::groups::{Serialized, Snapshot};
 
-    /// A sum that panics on the command 13, and refuses the state 100.
+    /// A state machine that sums its commands. It panics on the command 13, and refuses its state
+    /// if the sum is 100.
     #[derive(Default)]
     struct Fragile(u32);
 

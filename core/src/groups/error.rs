@@ -84,8 +84,8 @@ pub enum DeleteError {
     /// The group has stopped on this node. It may have been deleted.
     #[error("failed to delete the group: {0}")]
     Stopped(Stopped),
-    /// No quorum of the bootstrap peers has stored the deletion within the command timeout. The
-    /// node keeps trying while it is in the group, so the group may still be deleted.
+    /// The deletion was not stored on a quorum of the bootstrap peers within the command timeout.
+    /// The node keeps trying while it is in the group, so the group may still be deleted.
     #[error(
         "no quorum of the bootstrap peers has confirmed the deletion in time; the group may still \
          be deleted"
@@ -177,9 +177,9 @@ pub enum CommandError<C> {
     /// This node is read-only, because it has the write verifier but not the write key. The command
     /// was not sent.
     ReadOnly(C),
-    /// The command was [bound to a term](super::Group::execute_in_term), and this node is not the
-    /// leader of that term, or the term ended before the command was replicated. The command will
-    /// never be applied.
+    /// The command was [bound to a term](super::Group::execute_in_term). Either this node is not
+    /// the leader of that term, or the term ended before the command was replicated. The command
+    /// will never be applied.
     NotLeader(C),
     /// This node's generation is sealed until an operator [resolves](super::Group::resolve) a
     /// conflict. The command was not sent.
@@ -245,9 +245,9 @@ impl<C> CommandError<C> {
     /// [discarded](Self::Discarded) generation.
     ///
     /// There is one exception. If an operator or a timeout forces a
-    /// [recovery](super::GroupEvent::Recovered) while the other voters are still alive, two
+    /// [recovery](super::GroupEvent::Recovered) while the unreachable voters are still alive, two
     /// generations exist. The recovered generation retains the undecided commands in its log, so it
-    /// may apply a command that the other voters have rejected.
+    /// may apply a command that the original generation has rejected.
     #[must_use]
     pub const fn is_rejected(&self) -> bool {
         !matches!(

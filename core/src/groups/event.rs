@@ -23,7 +23,7 @@ pub enum GroupEvent {
     Bonded(PeerId),
     /// The bond with a member has ended.
     Unbonded(PeerId),
-    /// A bond with a peer that lists the group in its catalog entry was refused.
+    /// A bond with a peer was refused, although the peer lists the group in its catalog entry.
     Refused(PeerId, BondRefusal),
     /// The node has joined this generation of the group.
     Joined(Generation),
@@ -68,9 +68,9 @@ pub enum GroupEvent {
     /// A member's state differs from this node's, although both have applied the same entries up to
     /// this index.
     ///
-    /// This event is reported only if neither state is known to match a majority of the voters. If
-    /// one state does, the node whose state differs from the majority stops instead. Check the
-    /// memory, the disks and the application versions of the two nodes.
+    /// This event is reported only if neither state is known to match that of a majority of the
+    /// voters. Once the majority's state is known, a node with a different state stops instead.
+    /// Check the memory, the disks and the application versions of the two nodes.
     Diverged(PeerId, Index),
     /// The group has stopped on this node.
     Stopped(Stopped),
@@ -156,8 +156,8 @@ pub struct Recovery {
     /// The end of the log from which the new generation starts. Later entries, and conflicting
     /// entries on other nodes, are lost.
     pub at: Position,
-    /// Whether the previous generation provably could not continue. If `false`, an operator forced
-    /// the recovery or [`recover_after`](consensus::Config::recover_after) expired.
+    /// Whether it was proved that the previous generation could not continue. If `false`, an
+    /// operator forced the recovery or [`recover_after`](consensus::Config::recover_after) expired.
     pub is_proved: bool,
     chunks: Option<Vec<Bytes>>,
 }

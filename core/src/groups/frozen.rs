@@ -16,11 +16,12 @@ use crate::runtime::Variation;
 /// group's task at each snapshot point, and its encoding stays in memory.
 const SMALL_LEN_MAX: usize = 1 << 20;
 
-/// The maximum number of chunks when a simulation shortens the chunk length. A state that would
-/// need more keeps the usual length.
+/// The maximum number of chunks when a simulation shortens the chunk length. If a state would need
+/// more chunks than this, the usual chunk length is used.
 const SHORT_CHUNKS_MAX: usize = 64;
 
-/// The maximum number of chunks of a state. The rest of the manifest is reserved for the sessions.
+/// The maximum number of chunks of a state. A snapshot's manifest can list more, but the remaining
+/// quarter is reserved for the chunks of the client sessions.
 const STATE_CHUNKS_MAX: usize = CHUNKS_MAX / 4 * 3;
 
 /// The snapshot sizes that a simulation can [vary](Variation).
@@ -97,7 +98,8 @@ impl<S: Snapshot> FrozenSnapshot<S> {
 
     /// Encodes the state. This is the expensive part of [`FrozenState::large_chunks`].
     fn stream(self, len: usize) -> ChunkStream {
-        // Short chunks must be the same as those of a member that encodes the state in one step.
+        // If a simulation shortens the chunks, they must still equal the chunks of a member that
+        // encodes the whole state in one step.
         let is_short = self
             .sizes
             .short_chunk_len
@@ -124,8 +126,8 @@ impl<S: Snapshot> FrozenSnapshot<S> {
 }
 
 impl<S: Snapshot> FrozenState for FrozenSnapshot<S> {
-    /// Also decodes the chunks, because a snapshot that cannot be restored must not replace the
-    /// log.
+    /// Encodes the state, and decodes the chunks again as a check. A snapshot that cannot be
+    /// restored must not replace the log.
     fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
         let encode = |len| self.state.lock().ignore_poison().chunks(len);
         let mut state = encode(len);

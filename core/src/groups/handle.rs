@@ -29,10 +29,11 @@ use crate::task::watched::Watched;
 
 /// A handle of a Raft group, which executes commands, runs queries and reports the group's status.
 ///
-/// Clones share one membership. When the last clone is dropped, the node leaves an in-memory group.
-/// In a durable group, it stops as it would for a restart, and remains a member.
-/// [`leave`](Self::leave) leaves permanently. In each case, the group can be
-/// [joined](super::GroupBuilder::join) again immediately. A [`Pending`] result counts as a handle.
+/// Clones share one membership. When the last clone is dropped, the effect depends on the storage.
+/// If the group is in memory, the node leaves it. If the group is durable, it stops on this node as
+/// it would for a restart, and the node remains a member. Use [`leave`](Self::leave) to leave
+/// permanently. In each case, the group can be [joined](super::GroupBuilder::join) again
+/// immediately. A [`Pending`] result counts as a handle.
 ///
 /// # Examples
 /// ```no_run
@@ -145,7 +146,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Checks that all voters can decode the `values` of a command, which are encoded in `schema`.
-    /// `present` lists the other schemas of the existing values.
+    /// `present` lists any other schemas in which the values already in the state are encoded.
     ///
     /// # Errors
     /// [`CommandError::IncompatibleSchema`] if a voter cannot decode a value.
@@ -215,9 +216,10 @@ impl<M: StateMachine> Group<M> {
     /// once, even if it is retried internally.
     ///
     /// The commands of one handle are applied in the order in which their futures were first
-    /// polled. The exception is a command that must wait before it is sent. Such a command is sent
-    /// when its future is polled again, so later commands may overtake it. A command that is
-    /// executed after [`feed`](Self::feed) has returned is always applied after the fed command.
+    /// polled. The exception is a command that must wait before it is sent, for example because of
+    /// backpressure. Such a command is sent when its future is polled again, so later commands may
+    /// overtake it. To guarantee the order, use [`feed`](Self::feed). Once `feed` has returned, its
+    /// command precedes all commands that are submitted later.
     ///
     /// The method applies backpressure while 65,536 commands or 64 MiB are pending on this node. It
     /// then waits for at most twice the [command
@@ -463,11 +465,11 @@ impl<M: StateMachine> Group<M> {
     /// Transfers leadership from this node to another voter, and returns the new leader.
     ///
     /// If `target` is `None`, the leader selects the reachable voter with the best
-    /// [preference](Self::set_leadership_preference). A leader with the normal preference transfers
-    /// even to a reluctant voter. A reluctant leader transfers only to a voter with a strictly
-    /// better preference than its own, and otherwise fails with [`TransferError::NoCandidate`]. A
-    /// named target may be reluctant. Commands wait during the transfer, which usually takes two
-    /// round trips and at most two [election timeouts](Config::election_timeout).
+    /// [preference](Self::set_leadership_preference). If the leader's own preference is normal, the
+    /// selected voter may be reluctant. If the leader is reluctant, the voter must have a strictly
+    /// better preference than the leader, or the call fails with [`TransferError::NoCandidate`]. An
+    /// explicit `target` may be reluctant. Commands wait during the transfer, which usually takes
+    /// two round trips and at most two [election timeouts](Config::election_timeout).
     ///
     /// The new leader is exempt from [automatic placement](Config::auto_leader_placement) for as
     /// long as it leads. To exempt the current leader, pass its own id.
@@ -502,11 +504,11 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Forces the recovery of a group that [has lost its quorum](GroupEvent::QuorumLost), without
-    /// proof that the other voters have failed. The group continues in a new generation, from the
-    /// most complete log among the connected members. Writes that only the other voters have are
-    /// lost. If those voters are alive and form a majority, two generations exist. The recovered
-    /// generation has the higher epoch, so it wins the [conflict](GroupStatus::conflict) if both
-    /// have new writes when they reconnect.
+    /// proof that the unreachable voters have failed. The group continues in a new generation, from
+    /// the most complete log among the connected members. Writes that only the unreachable voters
+    /// have are lost. If those voters are alive and form a majority, two generations exist. If both
+    /// generations have new writes when they reconnect, they [conflict](GroupStatus::conflict). The
+    /// recovered generation wins, because it has the higher epoch.
     ///
     /// The method returns once the request is accepted, and [`GroupEvent::Recovered`] reports the
     /// recovery. No recovery takes place if the group elects a leader first.
@@ -524,10 +526,10 @@ impl<M: StateMachine> Group<M> {
 
     /// Resolves a [conflict](GroupStatus::conflict) by keeping one of its two generations.
     ///
-    /// The kept generation accepts commands, even if it was sealed. The members of the other
-    /// generation switch to it as soon as they can reach it. **Their writes are removed from the
-    /// group.** Each of them first writes its state to a `.backup` file in its data directory,
-    /// which [`Groups::restore`](super::Groups::restore) accepts.
+    /// The kept generation accepts commands, even if it was sealed. The members of the discarded
+    /// generation switch to the kept one as soon as they can reach it. **Their writes are removed
+    /// from the group.** Before a member switches, it writes its state to a `.backup` file in its
+    /// data directory. [`Groups::restore`](super::Groups::restore) can restore that backup.
     ///
     /// Any writer of either generation can call this method. It returns immediately, and has no
     /// effect if the kept generation has no reachable leader. Call it again if
@@ -613,9 +615,10 @@ impl<M: StateMachine> Group<M> {
         self.membership.delete().await
     }
 
-    /// Returns a guard that marks the application's use of the group. It is for a wrapper, such as
-    /// leases, whose background tasks hold their own handles. Once the guard is dropped, a new join
-    /// waits until those handles are dropped, instead of failing.
+    /// Returns a guard that represents the application's use of the group. A wrapper such as leases
+    /// needs this guard if its background tasks hold their own handles. Once the guard is dropped,
+    /// a new join waits for those tasks to drop their handles, instead of failing because the group
+    /// is already joined.
     pub(crate) fn release_guard(&self) -> DropGuard {
         self.membership.departure.released.clone().drop_guard()
     }

@@ -45,7 +45,8 @@ pub enum Unavailable {
     NoLeader,
     /// The node follows a leader, but has not applied all acknowledged writes yet.
     CatchingUp,
-    /// The node is caught up, and waits until it votes or the group does not need its vote.
+    /// The node has caught up, and is waiting either to become a voter or to learn that the group
+    /// needs no further voter.
     AwaitingVote,
 }
 

@@ -74,7 +74,8 @@ pub(super) enum Event {
     RequestStop,
 }
 
-/// A request to leave the group. The worker holds it until it refuses the request or ends.
+/// A request to leave the group. The worker holds the request until it is refused or the worker
+/// ends.
 pub(super) struct LeaveRequest {
     pub(super) refusal: oneshot::Sender<LeaveRefusal>,
     /// Makes a new join wait for the outcome, even if the caller of `leave` no longer waits.

@@ -295,7 +295,8 @@ impl JoinOptions {
             local: self.groups.0.local,
             tasks: parts.tasks.clone(),
             command_timeout: self.command_timeout,
-            // The commands of a reader are rejected regardless of the voters' schemas.
+            // A read-only member need not wait for the voters' schemas, because its commands are
+            // always rejected.
             knows_voters: AtomicBool::new(!access.may_write()),
         }
     }
@@ -329,7 +330,7 @@ impl JoinOptions {
     }
 
     /// Enables group creation once this node has a ticket that its own validators accept. If a node
-    /// without one created the group, no other node would join it.
+    /// without a valid ticket created the group, no other node would join the group.
     fn await_own_ticket(&self, group: GroupId, gate: &Gate) {
         let (local, creation) = (self.groups.0.local, self.groups.0.creation.clone());
         gate.request_decision(&local);

@@ -83,9 +83,9 @@ struct FrameQueue(Mutex<FrameQueueState>);
 struct FrameQueueState {
     send: Box<dyn SendStream>,
     /// The chunks of the frames that the transport has not accepted yet. The first frame may be
-    /// partly written. The queue is bounded, because the state machine allows only two frames in
-    /// flight. The exception is its leave message, with which it also flushes the frames that it
-    /// has queued internally.
+    /// partly written. The queue is bounded, because the bond state machine allows only two frames
+    /// in flight. It exceeds that limit only when it sends a leave message, because it then flushes
+    /// all frames in its internal queue.
     frames: VecDeque<Vec<Bytes>>,
     /// Wakes the writer task.
     waker: Waker,
@@ -311,7 +311,8 @@ impl<U: LinkHandler> BondLinkWriter<U> {
     /// Writes the frames that the transport did not accept immediately. Ends when the link is
     /// closed locally and all frames are sent, or when the peer stops the stream.
     ///
-    /// The reader task reports a failed link, because it must first deliver all received frames.
+    /// This task does not report a failed link. The reader task does, after it has delivered all
+    /// received frames.
     async fn run(self) {
         if let Err(StreamError::Stopped(code)) = poll_fn(|cx| self.poll(cx)).await {
             // This is the only place that sets the peer's code.
@@ -326,8 +327,8 @@ impl<U: LinkHandler> BondLinkWriter<U> {
                 queue.waker.clone_from(cx.waker());
                 queue.write()
             };
-            // The link's lock must be released here, because the handler's lock is ordered before
-            // it.
+            // The link's lock must not be held here. The calls below take the handler's lock, which
+            // must always be taken before the link's lock.
             for _ in 0..accepted {
                 self.handler.sent(self.id);
             }

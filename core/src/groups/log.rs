@@ -21,7 +21,8 @@ pub(super) struct GroupLog {
     is_quorum_lost: bool,
     /// `Some` during a catch-up, with whether its start was logged.
     catch_up: Option<bool>,
-    /// An overloaded follower can fall behind many times per second.
+    /// Rate-limits the log lines about catching up, because an overloaded follower can fall behind
+    /// many times per second.
     catch_up_limit: LogLimit,
 }
 

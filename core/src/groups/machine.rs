@@ -158,8 +158,8 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
-    /// Returns whether the state may be unusable on this node, in a way that later commands can
-    /// repair. Such a state is [validated](Self::validate) once the node has caught up.
+    /// Returns whether the state may currently be unusable on this node. Later commands may repair
+    /// such a state, so it is [validated](Self::validate) only once the node has caught up.
     #[doc(hidden)]
     fn needs_validation(&self) -> bool {
         false
@@ -169,7 +169,8 @@ pub trait StateMachine: Send + 'static {
     #[doc(hidden)]
     fn validate(&self) {}
 
-    /// Prepares for changes on another thread, which are published only after they are complete.
+    /// Prepares the state to be changed by a job on another thread. The job's changes are published
+    /// only after the job is complete.
     #[doc(hidden)]
     fn prepare_for_job(&self) {}
 
@@ -226,9 +227,10 @@ pub trait Snapshot: Send + Sized + 'static {
     /// Returns an iterator that encodes the same chunks as [`chunks`](Self::chunks) one at a time.
     /// The default returns `None`.
     ///
-    /// Implement this method for a large state. A state of more than 1 MiB is encoded on a blocking
-    /// thread in either case, but with an iterator it is written to disk without a complete encoded
-    /// copy in memory. Its chunks are then not decoded as a check. This call itself must be cheap.
+    /// Implement this method for a large state. A state of more than 1 MiB is always encoded on a
+    /// blocking thread. With an iterator, the state is also written to disk without a complete
+    /// encoded copy in memory. In that case, the chunks are not test-decoded before the log is
+    /// compacted. Creating the iterator must be cheap.
     fn lazy_chunks(&self, len: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
         let _ = len;
         None

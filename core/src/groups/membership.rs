@@ -24,7 +24,8 @@ use crate::task::watched::{Edge, Watched};
 use crate::tickets::Gate;
 use crate::watch;
 
-/// The backpressure budget for pending commands. A command costs one permit per started KiB.
+/// The backpressure budget for pending commands, in permits. A command costs one permit per KiB,
+/// rounded up.
 pub(super) const BUDGET: usize = 65_536;
 
 /// The handles' side of a joined group. Dropping it stops the worker.
@@ -89,7 +90,8 @@ impl Membership {
         let settled = poll_fn(|cx| edge.poll(cx, is_settled));
         let limit = self.command_timeout;
         let in_time = self.tasks.timeout(limit, "group online", settled).await;
-        // If the group has stopped, sending the command reports that and returns the command.
+        // A stopped group is not reported here. The subsequent send reports it, with an error that
+        // contains the command.
         if in_time.is_none() {
             return Err(CommandError::TimedOut(()));
         }

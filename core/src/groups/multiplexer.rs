@@ -38,7 +38,8 @@ use crate::task::timer::Timer;
 use crate::tickets::{Decisions, Gate};
 use crate::{tickets, watch};
 
-/// The maximum number of groups for which a node responds as a departed member.
+/// The maximum number of groups for which a node responds as a departed member, which is a member
+/// that has left permanently.
 const DEPARTED_GROUPS_MAX: usize = 64;
 
 /// The maximum size of a message that a departed member handles, in bytes.
@@ -156,7 +157,8 @@ impl BondMultiplexer {
         inbox: Arc<dyn BondInbox>,
     ) {
         let mut turn = self.turn();
-        // End the departed member's bonds first, so that the new inbox is not notified of them.
+        // If this node responds as a departed member of the group, end those bonds first, so that
+        // the new inbox is not notified of them.
         if turn
             .state
             .departed_groups
@@ -367,7 +369,7 @@ impl BondMultiplexer {
         }
     }
 
-    /// Notifies the groups when the failure detector suspects a bonded peer or hears it again.
+    /// Notifies the groups when the failure detector starts or stops suspecting a bonded peer.
     async fn watch_suspects(self, mut suspects: watch::Receiver<Suspects>) {
         while suspects.changed().await.is_ok() {
             let current = suspects.borrow_and_update().clone();

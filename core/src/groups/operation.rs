@@ -11,8 +11,9 @@ use smalti_consensus::{Generation, Position};
 pub enum Operation {
     /// Transfers leadership to another voter. The node must be the leader.
     TransferLeadership,
-    /// Removes a voter that has failed permanently. The node must be the leader. The command has no
-    /// effect if the voter is reachable, because it would be promoted again.
+    /// Removes a voter that has failed permanently. The node that receives the command must be the
+    /// leader. The command has no effect if the voter is reachable, because the leader would
+    /// promote it again.
     Remove(PeerId),
     /// Forces the recovery of a group that has lost its quorum, from the members that the node is
     /// connected to. **Writes that only the unreachable voters have are lost.** See
@@ -21,10 +22,10 @@ pub enum Operation {
     /// Keeps this generation of a [conflict](super::GroupStatus::conflict). **The writes of the
     /// other generation are removed.** See [`Group::resolve`](super::Group::resolve).
     Resolve(Generation),
-    /// Skips this entry from the node's next start on. The node accepts the command only if its own
-    /// state machine has [panicked at the entry](super::Stopped::Poisoned). The commands in the
-    /// entry are rejected. **Repeat the command on every member that stops at the entry.** See
-    /// [`GroupBuilder::skip_entry`](super::GroupBuilder::skip_entry).
+    /// Makes the node skip this log entry, beginning with its next start. The node accepts the
+    /// command only if its own state machine has [panicked at the entry](super::Stopped::Poisoned).
+    /// The commands in the entry are rejected. **Repeat the admin command on every member that
+    /// stops at the entry.** See [`GroupBuilder::skip_entry`](super::GroupBuilder::skip_entry).
     Skip(Position),
     /// Creates an empty group without a bootstrap quorum. See
     /// [`Groups::create`](super::Groups::create).
@@ -89,7 +90,7 @@ pub enum OperationRefused {
         "the node is not waiting to create the group; retry, or use a node that may vote and has a valid ticket"
     )]
     NotWaiting,
-    /// No quorum of the bootstrap peers has stored the deletion within 30 s.
+    /// The deletion was not stored on a quorum of the bootstrap peers within 30 s.
     #[error(
         "no quorum of the bootstrap peers has confirmed the deletion in time; the group may still be deleted"
     )]

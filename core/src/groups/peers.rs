@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_discovery::{Catalog, PeerEntry};
 
-/// Returns the peers that are or were in a group and whose entries differ from `earlier`, each with
-/// its current groups. A departed peer has no groups. Only the changed entries are read.
+/// Returns the peers whose catalog entries have changed since `earlier`, each with its current
+/// groups. A peer is included only if it is in a group now or was in one before. A departed peer
+/// has no groups. Only the changed entries are read.
 pub(super) fn changes(earlier: &Catalog, now: &Catalog) -> Vec<(PeerId, BTreeSet<GroupId>)> {
     let mut changes = Vec::new();
     for peer in now.touched_since(earlier) {

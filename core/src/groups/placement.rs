@@ -1,6 +1,7 @@
 //! Provides the node's measurements and rate limit for automatic leader placement.
 //!
-//! Each group decides for itself whether to move its leader. A survey uses only local information,
+//! The node periodically sends its measurements, called a *survey*, to each of its groups. Each
+//! group then decides for itself whether to move its leader. A survey uses only local information,
 //! so it causes no traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,10 +20,11 @@ use crate::connections::Connections;
 const SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of groups that may move their leader away from this node per survey.
 const MOVES_MAX: usize = 32;
-/// The number of groups that a node may lead in addition to its share. Moving fewer leaders would
-/// not be worth the elections.
+/// The number of groups that a node may lead beyond its fair share. A smaller imbalance is not
+/// worth the elections that correcting it would cause.
 const SURPLUS_MAX: usize = 8;
-/// The fixed-point unit of a share, which is divisible by every number of voters up to seven.
+/// The fixed-point value of one whole group in the calculation of fair shares. It is divisible by
+/// every number of voters up to seven.
 const WHOLE: usize = 420;
 
 /// Sends a survey to every group of the node at a fixed interval.
@@ -61,8 +63,9 @@ fn leads_too_many(statuses: &BTreeMap<GroupId, GroupStatus>) -> bool {
     led > share / WHOLE + SURPLUS_MAX
 }
 
-/// Selects the groups that may move next. The sorted groups in `led` take turns, so that groups
-/// that never move do not block the others.
+/// Selects the groups that may move their leader next. The groups in `led`, which this node leads,
+/// are selected round-robin. Otherwise, groups that never move their leader could block the other
+/// groups.
 fn next_permitted(mut led: Vec<GroupId>, last: Option<GroupId>) -> Vec<GroupId> {
     let served = led.partition_point(|group| Some(*group) <= last);
     led.rotate_left(served);

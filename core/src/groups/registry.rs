@@ -82,7 +82,8 @@ pub(super) struct JoinedGroup {
     pub(super) keyring: Keyring,
     /// The worker's queue. Sending fails only if the worker has ended.
     pub(super) events: mpsc::UnboundedSender<Event>,
-    /// Whether the catalog lists another node that holds the log, as last reported.
+    /// Whether the catalog lists another node that holds the group's log. This is the value that
+    /// was last reported to the worker.
     pub(super) is_advertised: Option<bool>,
     pub(super) status: Arc<Watched<GroupStatus>>,
     pub(super) meter: Arc<GroupMeter>,
@@ -483,8 +484,9 @@ impl Groups {
     /// node.
     fn report_advertised(&self, catalog: &Catalog, co_members: &mut Selection) {
         let mut members = self.members();
-        // Clear the cache if a group was newly joined, so that the whole catalog is scanned. The
-        // group must learn of all existing members immediately, or it may be created a second time.
+        // If this node has just joined a group, clear the cache so that the whole catalog is
+        // scanned. The worker must learn of all existing members immediately. Otherwise, it could
+        // create the group a second time.
         if members
             .values()
             .any(|membership| membership.is_advertised.is_none())

@@ -84,7 +84,7 @@ fn a_join_waits_for_a_pending_leave() {
     runtime.run(again.when().online()).unwrap();
 }
 
-/// A sum that panics on the command 13.
+/// A state machine that sums its commands, and panics on the command 13.
 #[derive(Default)]
 struct Sum {
     value: u32,

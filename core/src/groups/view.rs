@@ -48,9 +48,9 @@ pub struct GroupStatus {
     /// The number of client commands applied in this generation. The count is equal on all members
     /// that have applied the same entries.
     pub commands: u64,
-    /// Whether the node knows the leader and has applied all writes that were acknowledged before
-    /// it found that leader. A node that has just joined stays offline while it [awaits a
-    /// vote](Self::awaits_vote).
+    /// Whether the node knows the leader and has caught up. To catch up, it must apply all writes
+    /// that were acknowledged before it learned of that leader. A node that has just joined also
+    /// stays offline while it [waits to become a voter](Self::awaits_vote).
     pub is_online: bool,
     /// Whether the node is caught up, but not online yet because the group may need it as a voter.
     /// Commands and queries already work. This usually lasts a few round trips, or up to 5 s if a
@@ -64,9 +64,10 @@ pub struct GroupStatus {
     pub release: u16,
     /// The unreachable peers, if the group [has lost its quorum](super::GroupEvent::QuorumLost).
     pub quorum_lost: Option<Arc<[PeerId]>>,
-    /// The conflict between two generations of a durable group that waits for
-    /// [`resolve`](super::Group::resolve). Members of the active generation report it only while
-    /// they are connected to a member of the sealed generation.
+    /// The conflict between two generations of a durable group, until an operator calls
+    /// [`resolve`](super::Group::resolve). One generation stays active, and the other is sealed.
+    /// Members of the active generation report the conflict only while they are connected to a
+    /// member of the sealed generation.
     pub conflict: Option<Conflict>,
     /// Whether the leader has permitted this node to stop. See [`When::safe_to_stop`].
     pub may_stop: bool,
@@ -180,8 +181,9 @@ impl GroupStatus {
         } else if self.generation.is_none() || self.stopped.is_some() {
             Err(OperationRefused::NotAMember)
         } else if self.has_quorum() && self.waiting.is_none() {
-            // A leader alone is no reason to refuse. An automatic recovery that is waiting for
-            // confirmation also has a leader, and an operator may force that recovery.
+            // The existence of a leader is not sufficient to refuse the request. A group also has a
+            // leader while an automatic recovery is waiting for confirmation, and an operator may
+            // force that recovery.
             Err(OperationRefused::HasQuorum)
         } else {
             Ok(())
@@ -496,7 +498,7 @@ impl Future for Condition {
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct LeaderCondition {
     edge: Edge<GroupStatus>,
-    /// The leader that does not meet the condition.
+    /// The previous leader. Only a different leader meets the condition.
     previous: Option<PeerId>,
     /// Whether the same leader meets the condition again after a period without a leader.
     resets_without_leader: bool,

@@ -49,8 +49,9 @@ use crate::task::watched::Watched;
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
 
-/// The maximum number of events that are handled before the outputs are drained. The events of one
-/// turn share one append message per member and one disk write.
+/// The maximum number of events in one turn. In a turn, the worker handles queued events and then
+/// drains the outputs. The events of one turn share one append message per member and one disk
+/// write.
 const EVENTS_PER_TURN_MAX: usize = 1_024;
 
 /// The size of each allocation of the buffer for encoding messages, in bytes.
@@ -90,8 +91,8 @@ pub(super) struct GroupWorkerParts {
 pub(super) struct WorkerExit {
     /// The store to delete, if the node has left permanently.
     pub(super) store_to_delete: Option<GroupStore>,
-    /// The responder for the other members, if the node never returns as the same member. It must
-    /// not be used until the store is deleted.
+    /// Responds to the other members on behalf of this node, if the node will never return as the
+    /// same member. It must not be used until the store is deleted.
     pub(super) departed: Option<DepartedMember>,
 }
 
@@ -220,7 +221,8 @@ impl GroupWorker {
 
     fn handle_timeout(&mut self) {
         let now = self.now();
-        // On an overloaded node, the message that the timer waits for may already be in the queue.
+        // Handle queued events before the timeout. On an overloaded node, the message that would
+        // prevent the timeout may already be in the queue.
         for _ in 0..EVENTS_PER_TURN_MAX {
             let Ok(event) = self.parts.events.try_recv() else {
                 break;
@@ -463,8 +465,9 @@ impl GroupWorker {
         let waiting = self.wait.update(now, &self.parts.name, is_forming);
         let mut status = self.published.updated(&status, waiting);
         if self.is_unvalidated {
-            // Do not advance the published applied index. Reads cannot see an unvalidated state,
-            // but conditions on that index promise that reads see all entries up to it.
+            // Do not advance the published applied index while the state is unvalidated. A caller
+            // that waits for that index expects its next read to see all entries up to it, but
+            // reads cannot see an unvalidated state.
             let is_same = status.generation == self.published.generation;
             status.applied = if is_same {
                 self.published.applied
@@ -478,8 +481,8 @@ impl GroupWorker {
             self.log.status(&self.published, &status);
             self.report_status(&status);
             if status.quorum_lost != self.published.quorum_lost {
-                // Contact the missing voters even if the catalog no longer lists them as members.
-                // They may have left permanently, which they can confirm.
+                // Contact the missing voters even if the catalog no longer lists them as members. A
+                // voter that has left permanently can then confirm its departure.
                 let targets = self.parts.machine.status().missing_peers.clone();
                 self.parts.multiplexer.seek(self.parts.group, targets);
             }
@@ -571,13 +574,14 @@ impl GroupWorker {
             return;
         }
         let Some(store) = &self.parts.store else {
-            // A volatile member writes nothing, and a durable one is not started without a store.
+            // This cannot happen. An in-memory member never writes, and a durable member always has
+            // a store.
             debug_assert!(false, "a member without a store has written {write:?}");
             return;
         };
         self.written = id;
         store.write(id, write);
-        // A crash loses the writes that the store has not made durable yet.
+        // The mutant reports the write as durable too early. A crash would still lose it.
         if mutant!(self.config(), WriteAssumedDurable) {
             let now = self.now();
             self.parts.machine.handle(now, Input::Persisted(id));
@@ -606,7 +610,8 @@ impl GroupWorker {
     /// Returns the outcome to report to the caller, which only a mutant changes.
     fn reported_outcome(&self, outcome: Outcome) -> Outcome {
         match outcome {
-            // A caller may retry a rejected command, which could then be applied twice.
+            // The mutant reports an unknown outcome as a rejection. A caller may then retry the
+            // command, which could be applied twice.
             Outcome::Unknown if mutant!(self.config(), UnknownRejected) => {
                 Outcome::Rejected(Rejection::Stopped)
             }
@@ -692,8 +697,8 @@ impl GroupWorker {
         self.log.stopped(&reason);
         self.leadership.end(observer::Outcome::Ok);
         if !matches!(reason, Stopped::Storage(_)) {
-            // Release the events that wait for submitted writes, because the store completes those
-            // writes before it closes.
+            // Some events are held until a write is durable. Release those whose writes were
+            // already submitted, because the store completes submitted writes before it closes.
             for event in self.parts.machine.take_held_events(self.written) {
                 self.event(event);
             }

@@ -1,4 +1,5 @@
-//! A bound on the resources that peers can hold, which evicts old holders instead of new ones.
+//! A limit on the resources that peers can hold. At the limit, old reservations are evicted to make
+//! room for new ones.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};

@@ -38,17 +38,18 @@ const INITIAL_WINDOW: u64 = STREAM_WINDOW as u64;
 /// receives a credit.
 pub const CREDIT_INTERVAL: u64 = INITIAL_WINDOW / 8;
 
-/// The window as a multiple of the measured BDP, while the path has no queue. The measurement is
-/// one round trip old, slow start doubles the rate in each round trip, and a lost packet blocks the
-/// window until it has been retransmitted.
+/// The window as a multiple of the measured BDP, as long as packets are not queueing on the path.
+/// The window must exceed the BDP for two reasons. First, the measurement is one round trip old,
+/// and slow start doubles the rate in each round trip. Second, a lost packet blocks the window
+/// until it has been retransmitted.
 const GAIN: u64 = 3;
 
 /// The minimum duration of a rate sample. In a shorter sample, the application could appear to be
 /// fast only because it reads buffered data.
 const SAMPLE_MIN: Duration = Duration::from_millis(10);
 
-/// The estimate of the BDP loses one part in this many per sample period. Reads arrive in bursts
-/// if packets are lost, so a single low sample must not shrink the window.
+/// The estimate of the BDP decreases by `1 / DECAY` per sample period. It decays gradually because
+/// reads arrive in bursts if packets are lost, and a single low sample must not shrink the window.
 const DECAY: u64 = 8;
 
 /// The memory that is available for windows above [`STREAM_WINDOW`]. Clones share the budget.
@@ -102,8 +103,9 @@ impl WindowBudget {
         *self.0.used.lock().ignore_poison()
     }
 
-    /// Returns the number of bytes that a connection's receive window requires in addition for the
-    /// windows in this budget. A receiver withholds up to an eighth of its window to batch credit.
+    /// Returns the number of bytes to add to a connection's receive window, so that it covers the
+    /// stream windows reserved from this budget. The result includes a margin, because a receiver
+    /// withholds up to an eighth of its window in order to send credit in batches.
     #[must_use]
     pub fn receive_window(&self) -> u64 {
         self.used() / 4 * 5
@@ -300,8 +302,9 @@ impl SendWindow {
         if credit.read <= self.read || credit.read > written {
             return;
         }
-        // An honest receiver cannot have measured more than it has read. The check prevents a
-        // hostile peer from reserving the budget with a short stream.
+        // Limit the window according to the bytes read so far. An honest receiver cannot have
+        // measured a BDP larger than the number of bytes that it has read. Without this limit, a
+        // hostile peer could reserve the whole budget with a short stream.
         let plausible = credit.window.min(credit.read.saturating_mul(GAIN));
         let window = self.reservation.resize(plausible);
         self.read = credit.read;

@@ -42,8 +42,9 @@ pub const STREAM_WINDOW_MAX: u32 = 32 << 20;
 /// The maximum total size in bytes of a node's stream windows that exceed [`STREAM_WINDOW`].
 pub const WINDOW_BUDGET: u64 = 256 << 20;
 
-/// The maximum number of bytes of all streams of a connection that have been written but not read,
-/// until [`connection_window_for`] or the growth of a stream's window raises it.
+/// The initial limit of the bytes that have been written but not read, over all streams of a
+/// connection. The limit rises with the number of streams (see [`connection_window_for`]), and when
+/// a stream's window grows.
 pub const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// The maximum number of bytes of a connection that have been written but not acknowledged.

@@ -3,7 +3,8 @@
 use smalti_base::time::Duration;
 use smalti_consensus::Config;
 
-/// Replacements for default settings that would hide rare code paths from a short test.
+/// Replacements for default settings. With the production defaults, a short test would never reach
+/// some code paths.
 ///
 /// For example, a group takes its first snapshot after 16,384 log entries, so a test with 100
 /// writes would never restore one. The simulator derives a variation from its seed. A field that is

@@ -52,7 +52,7 @@ pub(crate) struct Store {
 
 impl Store {
     /// Creates a store that stays open until [`close`](Self::close) is called or all handles are
-    /// dropped. The store counts as a running task of `tasks` until then.
+    /// dropped. While the store is open, it counts as one of the running `tasks`.
     pub(crate) fn new(tasks: &Tasks, storage: Box<dyn Storage>) -> Self {
         Self {
             write_queue: Arc::new(CloseOnDrop(WriteQueue::new(tasks, storage))),
@@ -139,8 +139,8 @@ impl GroupStore {
         }));
     }
 
-    /// Queues a read of one chunk of the snapshot at `position`, which follows all earlier writes.
-    /// The result is `None` if the store lacks the chunk or has failed.
+    /// Queues a read of one chunk of the snapshot at `position`. The read runs after all earlier
+    /// writes. The result is `None` if the store lacks the chunk or has failed.
     pub(crate) fn read_chunk(
         &self,
         position: Position,

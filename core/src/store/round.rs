@@ -55,8 +55,8 @@ pub(super) fn round(
     })
 }
 
-/// Returns blocking work that closes the storage, unless it was lost, and then notifies
-/// `write_queue`.
+/// Returns blocking work that closes the storage and then notifies `write_queue`. If an incomplete
+/// round has already dropped the storage, the work only notifies the queue.
 pub(super) fn close(
     write_queue: Arc<WriteQueue>,
     storage: Option<Box<dyn Storage>>,
@@ -88,8 +88,8 @@ impl Drop for CompletionGuard {
     }
 }
 
-/// Runs the jobs in order until one fails, and syncs if all succeed and any has changed the
-/// storage. Blocks.
+/// Runs the jobs in order, and stops at the first failure. If all jobs succeed and at least one has
+/// changed the storage, syncs the storage. This function blocks.
 fn execute(storage: &mut dyn Storage, jobs: &mut [StoreJob]) -> Result<(), StorageError> {
     let mut has_changed = false;
     for job in jobs {

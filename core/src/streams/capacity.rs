@@ -2,8 +2,8 @@
 
 use crate::runtime::Variation;
 
-/// The size in bytes at which every queue is full, regardless of its message limit. One message may
-/// exceed it.
+/// The size in bytes at which every queue is full, regardless of its message limit. A queue can
+/// exceed this size by one message.
 pub(super) const BYTES_MAX: usize = 64 << 20;
 
 /// The number of small messages that can be enqueued after a single capacity check.

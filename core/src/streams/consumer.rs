@@ -563,9 +563,9 @@ impl<D: Datum> ConsumerBuilder<D> {
     /// replaces it immediately.
     ///
     /// The consumer switches away from a working producer only after another one has been better
-    /// for 5 to 10 s. A round-trip time must be better by a quarter and by at least 2 ms. The
-    /// consumer subscribes to the new producer before it leaves the old one, so that no message
-    /// that the old producer has queued by then is lost.
+    /// for 5 to 10 s. A round-trip time counts as better only if it is lower by a quarter and by at
+    /// least 2 ms. The consumer subscribes to the new producer before it leaves the old one. The
+    /// old producer still delivers the messages that it has queued by then.
     ///
     /// # Examples
     /// ```no_run

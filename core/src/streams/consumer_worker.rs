@@ -446,8 +446,8 @@ impl Drop for ConsumerWorker {
             subscription.cancelled.cancel();
         }
         self.published.set(SubscriptionTable::default());
-        // Set the reason before closing the inbox, so that a receiver that sees the end can read
-        // it.
+        // Set the stop reason before closing the inbox, so that the reason is available as soon as
+        // the application sees that the inbox is closed.
         self.published.end(stop_reason(&self.shutdown));
         self.inbox.close();
     }

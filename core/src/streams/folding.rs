@@ -187,8 +187,8 @@ impl Folding {
                 return;
             }
         }
-        // The fold stays registered after the producer has closed, because a view that was accepted
-        // earlier may not have taken its snapshot yet.
+        // Do not unregister the fold when the producer closes. A view that was accepted earlier may
+        // not have taken its snapshot yet.
     }
 
     /// Folds all pending messages. Returns `false` if the fold has panicked earlier.
@@ -239,7 +239,8 @@ impl Folding {
 }
 
 /// Folds the messages that were sent before this call, and returns the next sequence number. The
-/// bound ensures that the call returns even if the producer keeps sending.
+/// call does not try to catch up with later messages, so it returns even if the producer keeps
+/// sending.
 fn catch_up(state: &mut dyn ErasedFold, fanout: &Fanout) -> Option<u64> {
     let until = fanout.next();
     let mut folded = 0;

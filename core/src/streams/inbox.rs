@@ -53,8 +53,9 @@ struct ConsumerInboxState {
     application: Option<Waker>,
     /// The range of messages that each active subscription has enqueued.
     spans: BTreeMap<AttemptId, Span>,
-    /// The readers that are waiting for capacity, in FIFO order. Otherwise a busy producer could
-    /// starve the other producers, which would then disconnect the consumer as too slow.
+    /// The readers that are waiting for capacity, in FIFO order. Without this order, a busy
+    /// producer could starve the other producers, which would then disconnect the consumer as too
+    /// slow.
     readers: VecDeque<(AttemptId, Waker)>,
     closed: bool,
 }
@@ -85,8 +86,8 @@ impl ConsumerInboxState {
         self.readers.remove(position).map(|(_, waker)| waker)
     }
 
-    /// Returns the reader to wake after a change. No other reader is woken until this one has
-    /// pushed or left.
+    /// Returns the reader to wake after a change. No other reader is woken until that reader has
+    /// pushed its segment or left the waiting list.
     fn next_reader(&self, capacity: Capacity) -> Option<Waker> {
         let (_, waker) = self.readers.front()?;
         self.has_room(capacity).then(|| waker.clone())
@@ -296,7 +297,8 @@ mod tests {
         for turn in [one, other, third, one, other] {
             assert_eq!(take(&inbox), Some(0));
             for attempt in [one, other, third] {
-                // A reader that is polled first, or again immediately, cannot jump the queue.
+                // A reader cannot jump the queue by being polled before the others, or by being
+                // polled again immediately after its push.
                 let pushed = push_as(&inbox, attempt, noop);
                 assert_eq!(
                     pushed,

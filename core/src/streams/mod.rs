@@ -41,9 +41,10 @@
 //!   if there is one.
 
 // A message is encoded once into its producer's fan-out queue. One writer task per subscription
-// sends it to the consumer's node, on which a reader task puts it into the consumer's inbox. It is
-// decoded when the application receives it. Each queue is bounded and waits for the next one, so
-// backpressure propagates from the application to the producer.
+// sends the message to the consumer's node, where a reader task puts it into the consumer's inbox.
+// The message is decoded when the application receives it. Each queue is bounded, and a full queue
+// blocks the stage before it, so backpressure propagates from the receiving application to the
+// producer.
 
 pub(crate) mod archive;
 mod capacity;

@@ -48,11 +48,11 @@ const SEND_BATCH_LEN: usize = 256;
 
 /// The sending end of a stream.
 ///
-/// A producer implements [`Sink`]. Sending waits while the producer is
-/// [offline](ProducerBuilder::online_when) or its queue is full, whereas
-/// [`try_send`](Self::try_send) returns an error. There is one exception: if the producer is
-/// offline and all known consumers have an incompatible type, sending also fails instead of
-/// waiting. The error describes the schema difference, and the send can be retried.
+/// A producer implements [`Sink`]. While the producer is [offline](ProducerBuilder::online_when) or
+/// its queue is full, sending through the sink waits, whereas [`try_send`](Self::try_send) returns
+/// an error. However, if the producer is offline and all known consumers have an incompatible type,
+/// the sink also returns an error instead of waiting. The error describes the schema difference,
+/// and the send can be retried.
 ///
 /// Clones are handles to the same producer. Messages sent through one handle arrive in order. They
 /// are transmitted automatically, so flushing has no effect.
@@ -344,9 +344,9 @@ impl<D: Datum> Sink<D> for Producer<D> {
     /// Closes this handle, and waits until all sent messages have left the queue. Other handles can
     /// still send.
     ///
-    /// Closing the last handle ends the producer, so the wait is bounded by the drain timeout,
-    /// after which the remaining messages are dropped. While other handles exist, a lagging
-    /// consumer that is not disconnected delays the completion.
+    /// Closing the last handle ends the producer. The wait is then bounded by the drain timeout,
+    /// after which the remaining messages are dropped. If other handles exist, there is no such
+    /// bound, and a lagging consumer delays this call unless it is disconnected.
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), SendError>> {
         self.handle = None;
         self.core.fanout.poll_empty(cx, self.sender).map(Ok)
@@ -554,7 +554,7 @@ impl<D: Datum> ProducerBuilder<D> {
     ///
     /// A producer with a history can send without consumers, unless
     /// [`online_when`](Self::online_when) is set. A consumer with the default start position does
-    /// not receive those earlier messages.
+    /// not receive the messages that were sent before it subscribed.
     ///
     /// This option cannot be combined with [`with_undelivered_sink`](Self::with_undelivered_sink).
     ///
@@ -596,9 +596,10 @@ impl<D: Datum> ProducerBuilder<D> {
 
     /// Sets the condition under which the producer is online and accepts messages.
     ///
-    /// By default, a producer is online while at least one consumer is subscribed, and always if it
-    /// has a [history](Self::with_history) or a [fold](Self::with_fold). With a minimum of zero,
-    /// messages are accepted even if no consumer receives them.
+    /// By default, a producer is online while at least one consumer is subscribed. A producer with
+    /// a [history](Self::with_history) or a [fold](Self::with_fold) is always online by default. If
+    /// the condition requires a minimum of zero consumers, messages are accepted even if no
+    /// consumer receives them.
     ///
     /// # Examples
     /// ```no_run

@@ -360,8 +360,9 @@ impl MachineHost for ProducerWorker {
                 .set_online(online, self.table.incompatible());
             self.core.table.set(self.table.clone());
         }
-        // Remove subscriptions only after updating the online status. Otherwise the queue could be
-        // online without a subscription, and a `Sink` would lose messages.
+        // Remove subscriptions from the queue only after updating the online status. Otherwise the
+        // queue could be online without a subscription, and a `Sink` would send messages that no
+        // consumer receives.
         for id in self.finishing.drain(..) {
             self.core.fanout.finish(id);
         }
@@ -383,10 +384,10 @@ impl ProducerWorker {
     /// Lag detection uses these counts as its measure of progress. It counts bytes instead of
     /// segments, because a writer takes a batch immediately but may need a long time to write it.
     /// It counts per node, because a node's consumers share a connection, and QUIC gives the send
-    /// window to the first writer that asks. A healthy consumer can therefore receive nothing for
-    /// seconds while the node's other consumers use the whole window. A consumer that really blocks
-    /// the queue is still detected: the other consumers run out of messages, and the node's count
-    /// stops growing.
+    /// window to the first writer that requests it. A healthy consumer can therefore receive
+    /// nothing for seconds while the node's other consumers use the whole window. Counting per node
+    /// still detects a consumer that really blocks the queue. In that case, the node's other
+    /// consumers run out of messages, so the node's count stops growing.
     fn bytes_sent_by_node(&self) -> BTreeMap<PeerId, u64> {
         let mut bytes_sent = BTreeMap::new();
         for id in self.core.fanout.queued() {
@@ -496,7 +497,8 @@ impl ProducerWorker {
             });
         }
         if let Some(archive) = &core.archive {
-            // The request has already waited for the files to open.
+            // Do not wait for the files to open, because the request has already waited for them
+            // before it reached the worker.
             let Some(index) = archive.index() else {
                 return HistoryStart::Unavailable;
             };

@@ -35,8 +35,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const SCHEMA_COST: usize = 8;
 
 /// The maximum number of buffered bytes that may still reference the network packets in which they
-/// arrived. Further segments are copied, because a reference keeps the whole packet in memory,
-/// including the data of other streams.
+/// arrived. Above this limit, segments are copied out of their packets. A reference keeps the whole
+/// packet in memory, including the data of other streams.
 const IN_PACKETS_MAX: usize = 2 << 20;
 
 /// The maximum plausible latency of a message.
@@ -137,7 +137,8 @@ impl SubscriptionReader {
         let _ = self.subscription.instance.set(accepted.instance);
         self.inbox.begin(self.subscription.attempt, accepted);
         if self.subscription.cancelled.is_cancelled() {
-            // The worker may have tried to unregister the subscription before it was registered.
+            // The worker may have cancelled the subscription before `begin` registered it in the
+            // inbox. The worker's call of `end` then had no effect, so repeat it here.
             self.inbox.end(self.subscription.attempt);
             return Ok(());
         }

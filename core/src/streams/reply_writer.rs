@@ -22,8 +22,9 @@ impl ReplyWriter {
 
     /// Writes a reply.
     ///
-    /// If the future is dropped, the rest of the reply is written before the next one. A slot can
-    /// become free while a `Waiting` reply is partly written, and that frame must be completed.
+    /// If the future is dropped, the rest of the reply is written before the next reply, so that no
+    /// frame is truncated. This happens if the consumer is granted a slot while its `Waiting` reply
+    /// is only partly written.
     pub(super) async fn reply(&mut self, reply: &Reply) -> Result<(), StreamError> {
         let mut frames = BytesMut::from(&self.unsent[..]);
         // No reply can exceed the size limit.

@@ -128,7 +128,7 @@ impl SubscriptionTable {
             } => (*key, row.subscribed_entry()),
             DiffItem::Remove(key, _) => (*key, None),
         });
-        // The iterator borrows both tables.
+        // Collect the changes, because the iterator borrows both tables.
         changes.collect()
     }
 

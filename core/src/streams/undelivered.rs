@@ -52,7 +52,8 @@ pub(super) async fn forward<D: Datum>(
     }
     core.fanout.disable_undelivered();
     let closed = poll_fn(|cx| sink.as_mut().poll_close(cx));
-    // Messages that the sink has not flushed by then are lost. Any earlier failure has been logged.
+    // Messages that the sink has not flushed before the timeout are lost. The result is ignored,
+    // and any earlier failure of the sink has already been logged.
     let _ = tasks
         .timeout(SINK_TIMEOUT, "close the undelivered sink", closed)
         .await;
@@ -63,7 +64,8 @@ async fn next<D>(core: &ProducerCore, sink: &mut UndeliveredSink<D>) -> Option<B
     poll_fn(|cx| {
         let next = core.fanout.poll_undelivered(cx);
         if next.is_pending() {
-            // A failure is reported again when the next message is sent.
+            // Ignore a failed flush, because the sink reports the failure again when the next
+            // message is sent.
             let _: Poll<Result<(), SinkFailed>> = sink.as_mut().poll_flush(cx);
         }
         next

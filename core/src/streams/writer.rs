@@ -163,9 +163,9 @@ pub(super) async fn serve(request: SubscriptionRequest, subscription: AcceptedSu
         },
     }
     if !is_acknowledged {
-        // The consumer has not acknowledged all data, but the producer does not wait for it. Hold
-        // the connection in a separate task. Otherwise the connection would be closed as unused,
-        // and the buffered data would be lost.
+        // The consumer has not acknowledged all data, and the producer ends without waiting for the
+        // acknowledgement. A separate task therefore holds the connection open. Otherwise the
+        // connection would be closed as unused, and the buffered data would be lost.
         let tasks = subscription.tasks.clone();
         subscription.tasks.spawn("stream linger", async move {
             let taken = poll_fn(|cx| reply_writer.send.poll_stopped(cx));

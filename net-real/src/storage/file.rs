@@ -25,8 +25,8 @@ const PAGE_LEN: u64 = 4_096;
 /// The file signature. It contains non-text bytes and both kinds of line ending, so neither a text
 /// file nor a store that went through a text conversion matches it.
 const MAGIC: &[u8; 16] = b"\x89smalti store\r\n\x1a";
-/// The format version. Increment it if a change prevents this version from reading older files, or
-/// older versions from reading new files.
+/// The format version. Increment it for any change that breaks compatibility, either of new code
+/// with old files or of old code with new files.
 const FORMAT: u32 = 8;
 
 const CHECKSUM_LEN: usize = 8;

@@ -1,10 +1,10 @@
 //! The journal, a write-ahead log of the commits that are durable but not yet in the database.
 //!
-//! A database commit rewrites every page from the modified rows up to the roots of their tables and
-//! of the database, which is about ten pages for one small entry. The steps of a commit are
-//! therefore only appended to the journal and synced, which takes one write. The database later
-//! receives many commits in one transaction (write-ahead logging with checkpoints, after Mohan et
-//! al., ARIES, TODS 1992).
+//! A database commit is expensive. It rewrites every page from the modified rows up to the root of
+//! the database, which is about ten pages for one small entry. A commit therefore only appends its
+//! row modifications, called *steps*, to the journal and syncs it, which takes one write. A
+//! *checkpoint* later applies many commits to the database in one transaction (write-ahead logging
+//! with checkpoints, after Mohan et al., ARIES, TODS 1992).
 //!
 //! The journal is a fixed-size region of the store file, and is overwritten from its start after
 //! each checkpoint. A record contains the commit number, the steps and a checksum. The checksum

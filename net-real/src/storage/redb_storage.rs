@@ -19,7 +19,8 @@ use super::guard::{DatabaseError, disk_error};
 use super::rows::{GroupHead, RowReader, SECRET_KEY, Step, TableId, Tables, log_key};
 use super::snapshots::{SnapshotFiles, StagedSnapshot, StoredSnapshot};
 
-/// The size of a snapshot in bytes above which its log may be too long to remove in one checkpoint.
+/// The snapshot size in bytes above which the log that the snapshot replaces may be too long to
+/// remove in one checkpoint.
 const LONG_LOG_SNAPSHOT_LEN: u64 = 1 << 20;
 
 /// The durable store for all groups of a node and for the node's secret key.
@@ -55,8 +56,8 @@ struct StoredGroup {
     /// The snapshot, once it has been loaded or written.
     snapshot: Option<StoredSnapshot>,
     staged: Option<StagedSnapshot>,
-    /// Whether the snapshot is much smaller than the previous one. Otherwise, the log will reuse the
-    /// space that a compaction frees.
+    /// Whether the snapshot is much smaller than the previous one. Only then is it worth shrinking
+    /// the database. Otherwise, the log will grow back into the space that a compaction frees.
     has_shrunk: bool,
 }
 
@@ -337,8 +338,9 @@ impl Storage for RedbStorage {
             }
             this.files.remove_obsolete()?;
             if std::mem::take(&mut this.compacts_long_log) {
-                // A long log is compacted in steps. The journal would otherwise merge the steps
-                // into one checkpoint, which would delay all writes.
+                // Checkpoint now. A long log is removed in several parts, and the journal would
+                // otherwise collect all parts for one large checkpoint, which would delay all
+                // writes.
                 this.engine.checkpoint()?;
             }
             if std::mem::take(&mut this.may_shrink) {

@@ -1,9 +1,10 @@
-//! The chunks of snapshots. A small snapshot is stored in its database row, and a large one in its
-//! own file, so that it neither enlarges the database nor is read when the database is verified.
+//! Stores the chunks of snapshots. A small snapshot is stored in its database row. A large snapshot
+//! has its own file, so it does not enlarge the database and is not read when the database is
+//! verified.
 //!
 //! A file is synced before the commit that refers to it, and is removed only after the commit that
-//! replaces it. A crash at any other point leaves a file that no row refers to, which is removed
-//! when the store is opened.
+//! replaces it. A crash can therefore leave an unreferenced file, but never a row whose file is
+//! missing. Unreferenced files are removed when the store is opened.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -30,7 +30,7 @@ use super::endpoint::QuicEndpoint;
 /// 64-bit integers.
 const RECORD_LEN: usize = 24;
 
-/// The number of bytes by which credits may exceed the send window.
+/// The number of bytes by which this end may exceed the send window in order to write credits.
 const CREDIT_RESERVE: u64 = 512 << 10;
 
 /// The flow-control state of a connection.
@@ -261,8 +261,9 @@ impl SendCredit {
         }
     }
 
-    /// Retains the reservation until the finished `stream` is acknowledged. Until then, its data
-    /// would otherwise fill the part of the send window that the other streams share.
+    /// Retains the stream's window reservation until the peer has acknowledged the finished
+    /// `stream`. Without the reservation, the unacknowledged data would fill the part of the send
+    /// window that the other streams share.
     pub(super) fn release_when_acknowledged(self, stream: &quinn::SendStream) {
         if self.window.reserved() > 0 {
             let (runtime, acknowledged) = (self.credits.runtime.clone(), stream.stopped());

@@ -81,7 +81,7 @@ pub struct QuicEndpoint {
     pub(super) tuning: Tuning,
     pub(super) window_budget: WindowBudget,
     pub(super) tls: Tls,
-    /// The transport settings. The key is the peer's location, and whether a connection is
+    /// The transport settings, keyed by the peer's location and by whether the connection is
     /// restricted until the peer is admitted.
     transports: BTreeMap<(PeerLocation, bool), Arc<quinn::TransportConfig>>,
     /// The server settings, with the same keys as `transports`. Empty if the endpoint only dials.
@@ -447,7 +447,8 @@ fn endpoint_config(
     config
         .rng_seed(Some(seed))
         .cid_generator(move || Box::new(ConnectionIds(random)))
-        // The fixed bit distinguishes QUIC packets from the packets of relayed paths.
+        // Do not randomize QUIC's fixed bit, because it distinguishes QUIC packets from the packets
+        // of relayed paths.
         .grease_quic_bit(false)
         .max_udp_payload_size(UDP_PAYLOAD_LEN_MAX)?;
     Ok(config)

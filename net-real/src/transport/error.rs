@@ -109,7 +109,8 @@ impl LocalClose {
 
 impl Drop for LocalClose {
     fn drop(&mut self) {
-        // Quinn would not close the connection, because the tasks that exchange credits refer to it.
+        // Close the connection explicitly. Quinn closes a connection when its last reference is
+        // dropped, but the tasks that exchange credits still hold references.
         self.close(CloseCode::NONE, "");
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 use smalti_core::runtime::flow_control::Credit;
 
-/// The size in bytes at which a run is no longer extended.
+/// The size in bytes at which a run of contiguous bytes is no longer extended.
 const RUN_LEN: usize = 64 << 10;
 
 /// The approximate memory overhead of one run, in bytes.
@@ -29,8 +29,9 @@ impl Reassembly {
 
     /// Stores a copy of `bytes`, because a reference would keep the whole packet in memory.
     ///
-    /// Quinn's flow control no longer covers the bytes, so `credit` must bound both their number
-    /// and their overhead. Returns a description of the peer's violation otherwise.
+    /// Quinn's flow control no longer limits these bytes, so this method checks both the amount of
+    /// data and its memory overhead against `credit`. If the peer exceeds either limit, returns a
+    /// description of the violation.
     pub(super) fn insert(
         &mut self,
         offset: u64,
@@ -53,7 +54,8 @@ impl Reassembly {
         Ok(())
     }
 
-    /// Moves up to `limit` contiguous bytes from `offset` on to `chunks`, and returns their number.
+    /// Appends up to `limit` contiguous bytes, starting at `offset`, to `chunks`. Removes them from
+    /// the buffer and returns their number.
     pub(super) fn take(&mut self, offset: u64, limit: usize, chunks: &mut Vec<Bytes>) -> usize {
         let mut len = 0;
         while len < limit

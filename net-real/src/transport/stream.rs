@@ -16,8 +16,9 @@ use super::credits::{Credits, SendCredit};
 use super::error::{LocalClose, close_code, var_int};
 use super::reassembly::Reassembly;
 
-/// The maximum size of one write, in bytes. Quinn charges a write to the send window until all of
-/// it is acknowledged, so with longer writes, a stream could occupy much more than its own window.
+/// The maximum size of one write, in bytes. Quinn counts a whole write against the connection's
+/// send window until its last byte is acknowledged. With longer writes, a stream could therefore
+/// occupy much more of the send window than its own window allows.
 const WRITE_LEN_MAX: u64 = 256 << 10;
 
 /// The state of a sending half.
@@ -259,8 +260,8 @@ impl QuicRecvStream {
         } else {
             self.poll_several(cx, chunks, count)
         };
-        // Switch only after a blocked read. Before that, quinn may still hold duplicates of data
-        // that has been read, and an unordered read would return them.
+        // Switch to unordered reads only after a read has blocked. Until then, quinn may still hold
+        // duplicates of data that has been read, and an unordered read would return them.
         if read.is_pending() && self.window.granted().window > Credit::INITIAL.window {
             self.reassembly = Some(Reassembly::default());
         }

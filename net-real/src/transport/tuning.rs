@@ -143,10 +143,10 @@ pub struct Tuning {
     pub initial_rtt: Duration,
     /// The maximum number of open streams that the peer may initiate on one connection.
     ///
-    /// The default is 4,096, which is far above the number of subscriptions between two nodes and
-    /// four times the number of concurrent calls of one caller. At the limit, opening a stream
-    /// waits without reporting an error. Permitted streams use memory even if they are not open, so
-    /// the limit starts at 16 and grows with use.
+    /// The default is 4,096. That is far above the number of subscriptions between two nodes. It is
+    /// also four times the number of concurrent calls of one caller. At the limit, opening a stream
+    /// waits without reporting an error. Each permitted stream uses memory even if it is not open,
+    /// so a connection first permits 16 streams, and permits more as they are used.
     pub streams_max: u32,
     /// The maximum number of bytes of one stream that have been written but not read.
     ///
@@ -242,7 +242,7 @@ impl Tuning {
             .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_LEN))
             .datagram_send_buffer_size(DATAGRAM_BUFFER_LEN)
             .enable_segmentation_offload(true)
-            // Discovery raises the MTU from the 1,200 bytes that every path supports.
+            // MTU discovery raises the MTU from the 1,200 bytes that every path supports.
             .mtu_discovery_config(Some(discovery));
         if requires_admission {
             // The stream window needs no separate limit, because the connection's window also

@@ -9,8 +9,8 @@ use smalti_base::time::Duration;
 /// A node has one link to each peer with which it shares a group. A *bond* is the authenticated
 /// session of one group on such a link.
 ///
-/// Nodes may use different settings, provided that no node's timeouts are shorter than the normal
-/// interval between another node's heartbeats.
+/// Nodes may use different settings, but each node's timeouts must be at least as long as the
+/// normal heartbeat interval of every other node.
 ///
 /// # Examples
 ///
@@ -50,8 +50,8 @@ pub struct Config {
     /// other messages. The default is 50 ms.
     #[serde(with = "humantime_serde")]
     pub batch_delay: Duration,
-    /// The time that the node with the greater id waits before dialing, which makes simultaneous
-    /// dials rare. The default is 200 ms.
+    /// The time that a node waits before dialing a peer with a lower id. The peer dials without
+    /// this delay, so simultaneous dials are rare. The default is 200 ms.
     #[serde(with = "humantime_serde")]
     pub second_dial_delay: Duration,
     /// The backoff before a peer is dialed again after a failed dial or a lost link. The default is

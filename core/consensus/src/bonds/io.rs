@@ -52,8 +52,8 @@ pub enum Input {
     },
     /// This node has left the group.
     Left(GroupId),
-    /// This node has left the group and answers as a departed member. The node accepts bond offers
-    /// but sends none, until it rejoins the group or receives [`Left`](Self::Left) again.
+    /// This node has left the group, but still answers the remaining members. It accepts bond
+    /// offers and sends none, until it rejoins the group or receives [`Left`](Self::Left) again.
     Departed {
         /// The group.
         group: GroupId,
@@ -70,8 +70,8 @@ pub enum Input {
         /// The peers.
         peers: BTreeSet<PeerId>,
     },
-    /// Ends the bond with a peer that needs no more answers from this departed node. Ignored if
-    /// this node is a member of the group.
+    /// Ends the bond with a peer after this node has left the group, once the peer needs no more
+    /// answers from it. Ignored if this node is a member of the group.
     Unbond {
         /// The group.
         group: GroupId,

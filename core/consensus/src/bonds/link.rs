@@ -33,8 +33,8 @@ pub(super) struct BondLink {
     peer: PeerId,
     ends: ChannelBinding,
     /// The state of each group in which either end has offered a bond. An entry is retained after
-    /// this node leaves the group. The peer may send messages until it learns of that, and they
-    /// must not be treated as protocol violations.
+    /// this node leaves the group, because the peer may keep sending until it learns of the
+    /// departure. Those messages must not be treated as protocol violations.
     bonds: BTreeMap<GroupId, Bond>,
     /// The peer's offers that wait for the validation of its tickets.
     held: BTreeMap<GroupId, (Proof, Option<Signature>)>,
@@ -81,7 +81,7 @@ enum BondPhase {
     Left,
 }
 
-/// The state in which the peer will see this node's proof, once all queued items have arrived.
+/// The status of this node's proof, as the peer will see it once all queued items have arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OwnProof {
     /// The proof was never sent on this link.
@@ -292,7 +292,8 @@ impl BondLink {
         due_by: Instant,
         shared: &mut BondsContext,
     ) -> Option<Duration> {
-        // A link without bonds waits for its own timer, which also checks the idle timeout.
+        // Never ping early on a link without bonds. Such a link waits for its own timer, which also
+        // checks the idle timeout.
         if self.bonded == 0 {
             return None;
         }
@@ -359,7 +360,8 @@ impl BondLink {
     ) -> Result<(), LinkClosure> {
         let Some(keys) = shared.groups.get(&group) else {
             shared.stats.not_member += 1;
-            // Do not refuse a reply. Its sender just has not learned yet that this node has left.
+            // Do not refuse an offer that is a reply. The peer sent it before learning that this
+            // node has left.
             if !reply {
                 self.enqueue(
                     group,
@@ -398,7 +400,7 @@ impl BondLink {
                 return self.count_wasted_offer(now, 1, shared);
             }
             None => {
-                // A reply belongs to an offer that has since been withdrawn.
+                // If this is a reply, it answers an offer that this node has since withdrawn.
                 if !reply {
                     self.held.insert(group, (*proof, write));
                 }
@@ -487,8 +489,8 @@ impl BondLink {
         let is_held = self.held.remove(&group).is_some();
         let bond = self.bonds.get(&group);
         let phase = bond.map(|bond| bond.phase);
-        // The peer can still accept an offer that has timed out locally, which would leave a
-        // half-open bond.
+        // Withdraw this node's offer even if it has timed out locally. The peer could otherwise
+        // still accept it, and only the peer would consider the bond established.
         let is_proof_active = bond.is_some_and(|bond| bond.own == OwnProof::Active);
         if is_held || is_proof_active {
             let code = CloseCode::GROUP_TICKET_REJECTED;

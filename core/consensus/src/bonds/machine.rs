@@ -264,8 +264,8 @@ impl Bonds {
         });
         if is_heartbeat {
             // The sender may have pinged this node's other peers too, so they may be about to ping
-            // as well. Ping only peers with a greater id, and let them respond, so that two pings
-            // do not cross on one link.
+            // this node. To keep two pings from crossing on one link, ping only the peers with a
+            // greater id. They then respond with their own pings.
             let local = self.shared.local;
             self.synchronize_pings(now, |peer| local < peer);
         }

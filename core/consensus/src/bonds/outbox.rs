@@ -20,7 +20,8 @@ const CONTROL_MESSAGES_MAX: usize = 4_096;
 /// The maximum length of a message in the control queue, in bytes.
 const CONTROL_LEN_MAX: usize = 2_048;
 
-/// The size that is added for each message, so that the number of empty messages is bounded too.
+/// The number of bytes that each message counts in addition to its payload, so that the size limit
+/// also bounds the number of empty messages.
 const MESSAGE_OVERHEAD: usize = 256;
 
 /// A queued item of one group.
@@ -138,7 +139,8 @@ impl Outbox {
     /// Queues a message ahead of the backlog. Returns the number of messages that were dropped to
     /// make room.
     pub(super) fn push_control(&mut self, group: GroupId, payload: Bytes) -> u64 {
-        // A message that arrives before this node's proof is a protocol violation.
+        // The message must not overtake this node's queued proof. The peer would treat that as a
+        // protocol violation.
         let send_queue = self.send_queues.get(&group);
         if send_queue.is_some_and(|queue| queue.handshakes > 0)
             || self.control.len() == CONTROL_MESSAGES_MAX

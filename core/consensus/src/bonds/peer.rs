@@ -237,9 +237,9 @@ impl BondPeer {
             self.offers_due = true;
             self.interest.update(group, shared);
         }
-        // End a bond that existed only because the peer was sought. If the peer is a current member
-        // whose catalog entry is late, it immediately offers a new bond. A departed member does
-        // not.
+        // End a bond that was wanted only because of a `Seek` input. If the peer is a current
+        // member and the catalog is merely out of date, the peer immediately offers a new bond. A
+        // peer that has left the group sends no offer.
         if has_changed && !is_target && !self.interest.named.contains(&group) {
             self.end_bond(group, shared);
         }

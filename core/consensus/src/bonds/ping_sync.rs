@@ -8,19 +8,19 @@ use smalti_base::time::{Duration, Instant};
 
 use super::config::Config;
 
-/// Defines how early a ping may always be sent: the heartbeat interval divided by this number.
+/// A ping may always be sent early by up to the heartbeat interval divided by this number.
 const WINDOW_DIVISOR: u32 = 8;
 
-/// A ping may be sent earlier than that only once in this many intervals. Without the limit, early
-/// pings could trigger each other around a cycle of nodes indefinitely, and all nodes would ping
-/// twice as often.
+/// Only once in this many intervals may a ping be sent earlier than `WINDOW_DIVISOR` allows.
+/// Without the limit, early pings could trigger each other around a cycle of nodes indefinitely,
+/// and all nodes would ping twice as often.
 const SHIFT_COOLDOWN_INTERVALS: u32 = 8;
 
 /// Limits how early a node sends its pings.
 #[derive(Debug)]
 pub(super) struct PingSync {
-    /// The earliest time of the next scan. The links are scanned only once for pings that occur at
-    /// about the same time.
+    /// The earliest time at which the links are scanned again for pings to send early. Pings that
+    /// occur at about the same time therefore cause only one scan.
     scan_at: Instant,
     may_shift_at: Instant,
 }
@@ -33,8 +33,8 @@ impl PingSync {
         }
     }
 
-    /// Returns the time up to which scheduled pings are sent now, together with the current ping.
-    /// Returns `None` if the links were scanned recently.
+    /// Returns a cutoff time. Pings that are scheduled up to that time are sent now, together with
+    /// the current ping. Returns `None` if the links were scanned recently.
     pub(super) fn due_by(&mut self, now: Instant, config: &Config) -> Option<Instant> {
         if now < self.scan_at {
             return None;

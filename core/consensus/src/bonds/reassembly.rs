@@ -21,8 +21,9 @@ pub(super) struct Reassembly {
 impl Reassembly {
     /// Adds a fragment, and returns the message if it is complete.
     ///
-    /// A fragment that does not continue the group's message is ignored. The start of its message
-    /// has arrived before the bond was established again.
+    /// A fragment that does not continue the group's incomplete message is ignored. This happens if
+    /// the bond ended and was established again in the middle of a message, so that the earlier
+    /// fragments were discarded.
     pub(super) fn push(
         &mut self,
         group: GroupId,
@@ -34,7 +35,8 @@ impl Reassembly {
         }
         if offset == 0 {
             self.discard(group);
-            // A message counts towards the sender's queue limit until its last fragment is sent.
+            // An honest sender never exceeds this limit, because a message counts towards the limit
+            // of its send queue until the last fragment is sent.
             if self.reserved + total > QUEUED_BYTES_MAX {
                 return Err(CloseCode::TOO_MANY);
             }

@@ -106,8 +106,8 @@ impl Transmitter {
         priority: Priority,
         config: &Config,
     ) -> u64 {
-        // Each step ends with a flush, so urgent items remain only if the link is congested.
-        // Messages are not reordered otherwise.
+        // Reorder messages only if the link is congested. Each step ends with a flush, so an urgent
+        // item that is still queued indicates congestion.
         let is_congested = self.is_urgent || self.window.room() == 0;
         // A group without a backlog need not wait for the bulk data of other groups. Its messages
         // stay in order, because the control queue is served first.
@@ -260,8 +260,8 @@ impl Transmitter {
         due_by: Instant,
         shared: &mut BondsContext,
     ) -> Option<Duration> {
-        // An overdue ping may indicate a pause of this node or a failed link, which the timeout
-        // handler detects.
+        // Leave an overdue ping to the timeout handler, which checks whether this node was paused
+        // or the link has failed.
         let is_early = now < self.next_ping_at && self.next_ping_at <= due_by;
         let early = self.next_ping_at.since(now);
         (is_early && self.heartbeat(now, shared).is_ok()).then_some(early)

@@ -3,12 +3,13 @@
 //! A control message can overtake only the data that is still in the link's own queues. The buffers
 //! of the transport and of the network may hold many seconds of data on a slow path. The receiver
 //! therefore acknowledges the bytes that it has read, and reports how many of them have arrived
-//! within the last *horizon*. The sender limits its unacknowledged bytes to about that amount.
+//! within a recent period, called the *horizon*. The sender limits its unacknowledged bytes to
+//! about that amount.
 //!
 //! The horizon is at least two round-trip times, so the window grows exponentially until the path
 //! is full, as in TCP's slow start. After that, a frame is queued for at most about one horizon,
-//! regardless of the bandwidth. The sender cannot measure the rate itself. Acknowledgements arrive
-//! in bursts if the reverse path is busy too, which would inflate the result.
+//! regardless of the bandwidth. The receiver measures the rate because the sender would
+//! overestimate it: acknowledgements arrive in bursts if the reverse path is busy too.
 
 use std::collections::VecDeque;
 
@@ -16,7 +17,8 @@ use smalti_base::time::{Duration, Instant};
 
 use super::messages::Ack;
 
-/// The window of an idle link in bytes, which is also added to the measured window.
+/// The window of an idle link, in bytes. The window of a busy link is this size plus the bytes that
+/// arrived within the last horizon.
 pub(super) const WINDOW_MIN: u64 = 64 << 10;
 
 /// The number of received bytes at which an acknowledgement is sent immediately.
@@ -45,7 +47,7 @@ pub(super) struct SendWindow {
 }
 
 impl SendWindow {
-    /// Returns the count up to which bytes may be sent.
+    /// Returns the value that the total of sent bytes may reach before the window is full.
     const fn limit(&self) -> u64 {
         let (ack, _) = self.ack;
         ack.received + ack.recent + WINDOW_MIN

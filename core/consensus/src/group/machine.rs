@@ -267,8 +267,8 @@ impl<S: StateMachine> GroupMachine<S> {
         &self.group.config
     }
 
-    /// Returns this node as a departed member once it has left permanently, or `None` if no member
-    /// could wait for it.
+    /// Returns a state machine that answers for this node after it has left the group permanently.
+    /// Returns `None` if it has not left, or if no member could be waiting for it.
     ///
     /// The caller must not drive this state machine afterwards, and its stored state must never be
     /// used again. `incarnation` must never have been used.
@@ -484,10 +484,9 @@ impl<S: StateMachine> GroupMachine<S> {
 
     /// Returns the owner for which to open a session.
     ///
-    /// The leader opens no session for a run that is older than the one in the session table. After
-    /// a rollback of the local store, the current run can appear to be older, because the table may
-    /// record a higher boot number. In that case, the owner uses the recorded boot number plus one
-    /// (schedule H26).
+    /// The leader refuses a session to a run whose boot number is lower than the one in the session
+    /// table. This can affect the current run if the local store was rolled back. In that case, the
+    /// returned owner has the table's boot number plus one (schedule H26).
     ///
     /// Only sessions use the adjusted number. Other members must see the real, lower number, from
     /// which they detect that this member has forgotten its votes and acknowledgements.

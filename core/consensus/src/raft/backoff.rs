@@ -5,8 +5,8 @@
 //! sustain the overload. Like the view change timer of PBFT (Castro and Liskov 1999, section
 //! 4.5.2), the timeouts therefore double until a leader lasts.
 //!
-//! Only elections that have passed a pre-vote count. A partitioned member does not back off, and it
-//! repeats its pre-votes at the normal rate.
+//! Only an election that follows a successful pre-vote increases the timeouts. A partitioned member
+//! therefore does not back off, and repeats its pre-votes at the normal rate.
 
 use smalti_base::time::{Duration, Instant};
 
@@ -32,7 +32,8 @@ impl ElectionBackoff {
         self.changed_at = now;
     }
 
-    /// Forgets old elections one at a time, so that a lasting overload does not restart the storm.
+    /// Forgets old elections one at a time. If the timeouts were reset in one step, a lasting
+    /// overload would cause repeated elections again.
     pub(super) fn decay(&mut self, now: Instant, election_timeout: Duration) {
         let period = election_timeout.saturating_mul(DECAY_TIMEOUTS);
         while self.elections > 0 && now.since(self.changed_at) >= period {

@@ -87,7 +87,8 @@ pub(crate) struct Context {
     pub(crate) names: Names,
 }
 
-/// The maximum number of departed members that are recorded. Only voters are retained.
+/// The maximum number of departed members that are recorded. Each new departure also removes the
+/// records of members that are no longer voters.
 const DEPARTED_MAX: usize = 64;
 
 impl Context {

@@ -16,8 +16,8 @@ use crate::{
 
 impl Raft {
     /// Notifies the voters that this member no longer leads, so that they need not wait for a
-    /// timeout. They may still receive its messages even if it cannot receive theirs. If the group
-    /// is quiescent, the learners are notified too.
+    /// timeout. This is worthwhile even if the member hears nothing from them, because its own
+    /// messages may still arrive. If the group is quiescent, the learners are notified too.
     pub(super) fn resign(&self, ctx: &mut Context) {
         let message = Message::NotLeader {
             term: self.term,
@@ -183,9 +183,9 @@ impl Raft {
     ) {
         let is_granted = may_vote && self.would_vote(ctx, now, candidate, request, pre);
         // A learner that rejects a candidate's log must be prepared to campaign itself. The
-        // candidate may have a configuration that no other member has, and need this learner for a
-        // majority. If no other voter has a better log than the candidate, only this learner can
-        // then be elected.
+        // candidate may be the only member whose configuration lists this learner as a voter, and
+        // may need its vote for a majority. If no other voter has a better log than the candidate,
+        // this learner is then the only member that can be elected.
         let blocks_candidate = request.last < self.last() && !self.has_live_leader(now);
         if blocks_candidate && !mutant!(self.config, LearnerNeverStartsElection) {
             self.is_needed = true;
@@ -220,9 +220,9 @@ impl Raft {
         }
     }
 
-    /// Abandons the pre-vote if `rival` ranks higher, to avoid a split vote between two
-    /// simultaneous pre-candidates. Both compute the same ranking. A member yields at most once
-    /// between two leaders, because its rival may be unable to reach a majority.
+    /// Abandons this member's pre-vote if `rival` ranks higher, to avoid a split vote between two
+    /// simultaneous pre-candidates. Both members compute the same ranking. The rival may be unable
+    /// to reach a majority, so a member yields only once until it has a leader again.
     fn yield_to_rival(&mut self, ctx: &Context, rival: Member, last: Position) {
         if self.has_yielded || !matches!(self.state, RoleState::PreCandidate(_)) {
             return;
@@ -250,10 +250,11 @@ impl Raft {
         if self.is_rolled_back(&candidate) && !mutant!(self.config, VoteForRolledBack) {
             return false;
         }
-        // A member votes even if its own configuration does not list it, because it may be needed
-        // before it learns of its promotion (schedule H17). An observer is never promoted, so it
-        // refuses unless it may still be a voter from before it became an observer. In that case,
-        // the other voters may need it to elect the leader that replaces it.
+        // A member votes even if its own configuration does not list it, because its vote may be
+        // needed before it learns of its promotion (schedule H17). An observer is never promoted,
+        // so it normally refuses. The exception is an observer that may still be a voter from
+        // before it became an observer. The other voters may need its vote to elect the leader that
+        // replaces it.
         if self.is_observer() && !self.is_voter() && request.last <= self.last() {
             return false;
         }

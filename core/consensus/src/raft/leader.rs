@@ -102,8 +102,8 @@ pub(crate) struct LeaderState {
     pub(crate) no_transfer_before: Instant,
     /// The durable index at the last check, and the time since which it has not advanced.
     pub(crate) durable: (Index, Instant),
-    /// The index whose commit waits for learners, and its deadline. Only used with fewer than three
-    /// voters.
+    /// The index whose commit is delayed until the learners have replicated it, and the deadline of
+    /// that delay. Only used with fewer than three voters.
     pub(crate) held: Option<(Index, Instant)>,
     pub(crate) since: Instant,
     pub(crate) backlog: Backlog,

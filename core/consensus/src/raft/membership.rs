@@ -19,8 +19,8 @@ use super::target::{Contender, Rank, target};
 use crate::common::is_majority;
 use crate::{Intent, LeadershipPreference, Member, Message, Payload};
 
-/// The maximum probation, which is the time that a demoted member must stay caught up before the
-/// voter set grows to include it.
+/// The maximum length of a probation. A member that was demoted must stay caught up throughout its
+/// probation before the voter set grows to include it.
 const PROBATION_MAX: Duration = Duration::from_secs(300);
 /// The maximum number of entries that a caught-up member may lack.
 const LAG_MAX: u64 = 256;
@@ -349,8 +349,8 @@ impl Raft {
             || preference == Some(LeadershipPreference::Observer)
     }
 
-    /// Returns the number of demotions of `member` and of earlier nodes with the same name. Those
-    /// nodes count because an in-memory node in a crash loop has a new key after each restart.
+    /// Returns the number of demotions of `member` and of earlier nodes with the same name. An
+    /// in-memory node gets a new key at each restart, so only its name reveals a crash loop.
     fn demotions(&self, ctx: &Context, member: &Member) -> u32 {
         let configuration = self.log.configuration();
         let peers = ctx.names.predecessors(member.peer).chain([member.peer]);

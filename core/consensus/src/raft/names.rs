@@ -12,7 +12,8 @@ use smalti_base::time::{Duration, Instant};
 use super::context::{Context, Liveness, RaftPeer};
 use crate::{LocalName, NodeName, SharedNames};
 
-/// A message of a failed process may be handled this long after its successor has started.
+/// The maximum time between the start of a process and the handling of a delayed message from its
+/// failed predecessor.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// With the default settings, the failure detector reports an unresponsive node within this time.
@@ -36,7 +37,7 @@ pub(crate) struct Names {
     /// The holders of each name, in the order in which they started.
     holders: BTreeMap<NodeName, Vec<Holder>>,
     of_peer: BTreeMap<PeerId, NodeName>,
-    /// The shared names according to the applied log.
+    /// The names that two processes have held at the same time, according to the applied log.
     pub(crate) shared: SharedNames,
 }
 

@@ -1,16 +1,20 @@
 //! Automatic leader placement.
 //!
 //! The *distance* of a voter is the round-trip time in which it reaches a majority. Each voter
-//! announces its distance in its hello, but only after a large and lasting change, so a stable
-//! network causes no traffic. The leader selects a target by three criteria, in this order:
+//! measures its distance whenever it receives a *survey*, which lists the node's round-trip times
+//! to its peers. The voter announces the distance in its hello, but only after a large and lasting
+//! change, so a stable network causes no traffic. The leader selects a target by three criteria, in
+//! this order:
 //!
 //! 1. Only the voters with the best preference are considered.
-//! 2. A leader that is much further from a majority than the nearest of them is replaced.
+//! 2. If the leader's distance is much greater than the lowest distance among those voters, the
+//!    leadership moves to a *near* voter, whose distance is close to the lowest.
 //! 3. If the leader's node leads too many groups, the group moves to the near voter that ranks
 //!    highest by rendezvous hashing (Thaler and Ravishankar 1998).
 //!
-//! Leadership settles because all voters compare the same announced values. Every target is near,
-//! so it is not replaced because of its distance, and each further move leads to a higher rank.
+//! The moves eventually stop, because all voters compare the same announced distances. Every new
+//! leader is near, so rule 2 does not replace it, and each move under rule 3 leads to a higher
+//! rank.
 
 use std::collections::VecDeque;
 
@@ -23,8 +27,9 @@ use crate::{Event, Intent, Member, MoveReason, Survey};
 
 /// The number of consecutive surveys that must show a new distance before it is announced.
 const DISTANCE_SURVEYS: usize = 3;
-/// The number of consecutive surveys that must select a move before it takes place. It exceeds
-/// [`DISTANCE_SURVEYS`], because a new voter announces a distance of zero until it has measured it.
+/// The number of consecutive surveys that must select the same move before the leadership is
+/// transferred. It exceeds [`DISTANCE_SURVEYS`], so that a new voter has announced its real
+/// distance by then. Until its first announcement, its distance counts as zero.
 const TARGET_SURVEYS: u32 = 6;
 /// The part of the [`margin`] that does not depend on the distance. It exceeds the round-trip times
 /// within a data centre.
@@ -118,7 +123,8 @@ impl Raft {
     /// A voter that reaches no majority has the maximum distance. This prevents a move to a voter
     /// that would depose the leader and then lose its election.
     pub(crate) fn measure_distance(&mut self, ctx: &Context, survey: &Survey) -> bool {
-        // A quorum reaches the highest value first, so the times are subtracted from the maximum.
+        // `reached_by_quorum` returns the highest value that a quorum reaches, but the lowest time
+        // is needed here. Subtracting each time from `u64::MAX` reverses the order.
         let proximity = self.configuration().reached_by_quorum(|voter| {
             let is_direct = !ctx.relayed.contains_key(&voter.peer)
                 && (ctx.peer(voter)).is_some_and(|it| it.liveness != Liveness::Unreachable);
@@ -160,9 +166,9 @@ impl Raft {
         }
     }
 
-    /// Returns the voter that should replace this leader. Only a healthy group moves, because a
-    /// transfer is more likely to fail in another group, and leaders with different views of the
-    /// voters could undo each other's moves.
+    /// Returns the voter that should replace this leader. Returns `None` unless the group is
+    /// healthy. In an unhealthy group, a transfer is more likely to fail, and leaders with
+    /// different views of the voters could undo each other's moves.
     fn better_leader(
         &self,
         ctx: &Context,

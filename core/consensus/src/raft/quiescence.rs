@@ -41,8 +41,8 @@ impl LeaderState {
     /// Treats members as responsive while their nodes are reachable, because a quiescent leader
     /// receives no messages from them.
     ///
-    /// A member's group may hang although its node is alive. A member that has missed the last
-    /// heartbeat therefore gets only a quarter of `timeout` to reply to the next one.
+    /// A member may hang although its node is alive. If it has not answered the last heartbeat, it
+    /// therefore gets only a quarter of `timeout` to answer the next one.
     fn refresh_from_liveness(&mut self, ctx: &Context, now: Instant, timeout: Duration) {
         for (member, progress) in &mut self.progress {
             let peer = ctx.peers.get(&member.peer);

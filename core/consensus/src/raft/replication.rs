@@ -169,8 +169,9 @@ impl Raft {
         }
     }
 
-    /// Returns the time of the next heartbeat if one is due now. That time is never after the
-    /// leader must step down, so that failover is no slower than after a crash.
+    /// Returns the time of the next heartbeat if one is due now. The leader checks its quorum at
+    /// each heartbeat, so the time is capped at the moment when it would have to step down.
+    /// Failover is then no slower than after a crash.
     fn jittered_heartbeat(&mut self, ctx: &mut Context, now: Instant) -> Option<Instant> {
         let is_due = match &self.state {
             RoleState::Leader(leading) => now >= leading.heartbeat_at,
@@ -298,8 +299,8 @@ impl Raft {
         if append.term < self.term {
             let stale = AppendReply {
                 term: self.term,
-                // The sender may lead the current term by now, and would mistake a round of its
-                // earlier term for the confirmation of a read.
+                // Do not echo the round of this stale append. The sender may lead the current term
+                // by now, and could mistake the old round for the confirmation of a read.
                 round: Append::NO_ROUND,
                 outcome: AppendOutcome::Conflict {
                     rejected: append.previous.index,
@@ -426,9 +427,9 @@ impl Raft {
         now: Instant,
         mut entries: Vec<Entry>,
     ) {
-        // Entries above the commit index may come from a leader that never commits them. The
-        // fetched entries may have other predecessors at their source, so they must directly follow
-        // the commit index.
+        // Accept the entries only if they directly follow the commit index. Local entries above
+        // that index may come from a leader that never commits them, and may differ from the
+        // entries that precede the fetched ones at their source.
         entries.retain(|entry| entry.index > self.commit);
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return;

@@ -1,7 +1,7 @@
 //! The Raft state of a member in one generation, and its role transitions.
 //!
-//! A member that switches generations gets a new value, so that no vote or other state is carried
-//! over by mistake.
+//! A member that switches generations gets a new `Raft` value, so that no vote or other state is
+//! carried over by mistake.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -302,9 +302,9 @@ impl Raft {
         self.log.last()
     }
 
-    /// Returns the latest configuration in the log, whether or not it is committed. If a
-    /// configuration took effect only on commit, the previous voters could form a majority that
-    /// includes no member with the new entry.
+    /// Returns the latest configuration in the log, whether or not it is committed. A configuration
+    /// must take effect when it is appended. Otherwise, the previous voters could form a majority
+    /// in which no member has the new configuration's entry.
     pub(crate) fn configuration(&self) -> &Arc<Configuration> {
         if mutant!(self.config, ConfigurationInForceOnCommit) {
             return self.log.configuration_as_of(self.commit);

@@ -49,9 +49,9 @@ pub(super) fn target(config: &Config, mut contenders: Vec<Contender>) -> Option<
     let seated = contenders.iter().take(size).map(|it| it.member);
     let mut target: BTreeSet<Member> = seated.collect();
     if !is_majority(target.iter(), |it| reachable.contains(it)) {
-        // The shutdown of an in-memory member cannot be refused, and the group would lose its
-        // quorum. The target therefore shrinks to its reachable members. A durable group keeps its
-        // unreachable voters, because they store copies of the data.
+        // An in-memory member cannot be kept from shutting down, even if the group would lose its
+        // quorum. If a voter is leaving, the target therefore shrinks to its reachable members. A
+        // durable group keeps its unreachable voters, because they store copies of the data.
         if !has_leavers || config.storage == StorageClass::Durable {
             return None;
         }
@@ -76,8 +76,8 @@ fn size(config: &Config, contenders: &[Contender]) -> usize {
     let filled = healthy(Rank::Learner).max(healthy(Rank::OnProbation).min(3));
     let grown = odd(filled.min(max));
     // Seats are removed in pairs, once two voters have failed. Failures never shrink a group below
-    // three voters: two voters also need two for a majority, and the third voter may return
-    // (schedule H15).
+    // three voters. Shrinking to two would gain nothing, because a majority would still be two, and
+    // the third voter may return (schedule H15).
     let needed = (up_to(Rank::Stopping) | 1).max(3);
     let mut size = voters.min(needed).min(max).min(up_to(Rank::Unfit));
     if mutant!(config, ThreeDemotedToTwo) {

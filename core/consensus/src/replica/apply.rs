@@ -22,8 +22,8 @@ use crate::{
 /// The approximate size of a snapshot chunk in bytes.
 pub(crate) const CHUNK_LEN: usize = 64 << 10;
 
-/// The output size at which one call of `run` stops applying commands. A session with a lower limit
-/// can then evict outputs before more are produced.
+/// The total output size at which one call of `run` stops applying commands. The session can then
+/// evict outputs that exceed its own limit before more are produced.
 const RUN_BYTES: usize = 256 << 10;
 
 /// The maximum number of commands per call to the state machine.
@@ -196,8 +196,9 @@ impl<S: StateMachine> Replica<S> {
         self.state().freeze().chunks(CHUNK_LEN).unwrap_or_default()
     }
 
-    /// Sets the owner whose session is reported. The owner is this node's current run, with a boot
-    /// number that was raised to get a session.
+    /// Sets the owner whose session is reported. The owner is still this node's current run. Only
+    /// its boot number is raised, so that the leader grants it a session after a rollback of the
+    /// store.
     pub(crate) const fn set_owner(&mut self, owner: SessionOwner) {
         self.owner = owner;
     }

@@ -6,8 +6,9 @@
 //! leader.
 //!
 //! A timeout does not show that commands were lost, because the link or `apply` may just be slow.
-//! The client therefore sends a *probe* behind its commands, which the leader answers with its last
-//! log index. Commands that are still incomplete when that index has been applied were lost.
+//! After a timeout, the client therefore sends a *probe*, which reaches the leader after the
+//! commands. The leader answers with its last log index. If a command from before the probe is
+//! still incomplete once that index has been applied, the command was lost.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -33,8 +34,9 @@ const BATCH_COUNT_MAX: u32 = 4_096;
 /// The size in bytes at which a batch is full.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// The number of in-flight batches at which new commands accumulate for up to [`LINGER`], because
-/// most of the cost of a batch is independent of its size.
+/// If this many batches are in flight, new commands accumulate for up to [`LINGER`] before they are
+/// sent. Larger batches are more efficient, because most of the cost of a batch is independent of
+/// its size.
 const FLIGHTS_MAX: usize = 4;
 
 /// The maximum time for which a batch waits for more commands. Without this limit, commands would
@@ -81,7 +83,8 @@ pub(crate) struct SessionClient {
     /// The first incomplete command at the time of the last resend. Further gap reports for that
     /// command are redundant.
     resent_from: Option<Sequence>,
-    /// The outcomes to report, each with the id of its first call.
+    /// The outcomes to report. An outcome may cover several consecutive calls, and is stored with
+    /// the id of the first one.
     ended: VecDeque<(CallId, Outcome)>,
     stopped: bool,
 }
@@ -188,8 +191,8 @@ impl SessionClient {
         self.owner
     }
 
-    /// Sets the owner for which a session is opened. The owner is this run, with a boot number that
-    /// was raised to get a session.
+    /// Sets the owner for which a session is opened. The owner is still this run. Only its boot
+    /// number is raised, so that the leader grants it a session after a rollback of the store.
     pub(crate) const fn set_owner(&mut self, owner: SessionOwner) {
         self.owner = owner;
     }
@@ -296,7 +299,8 @@ impl SessionClient {
         let linger_until = self.linger_until.take();
         let mut outgoing = Outgoing::default();
         if target != self.target || (is_due && self.refused) {
-            // A new leader has not received the requests, and a refusal has discarded them.
+            // Resend everything. Either the leader is new and has not received the requests, or it
+            // has refused and discarded them.
             self.target = target;
             self.refused = false;
             self.deadline = None;
@@ -420,8 +424,8 @@ impl SessionClient {
         }
     }
 
-    /// Handles the installation of a snapshot, whose sessions have the outcomes of the skipped
-    /// commands.
+    /// Handles the installation of a snapshot. This node never applies the commands that the
+    /// snapshot covers, so their outcomes are read from the snapshot's session table.
     pub(crate) fn restored(&mut self, now: Instant, generation: Generation, sessions: &Sessions) {
         if let Some(id) = self.session {
             match sessions.get(id) {

@@ -101,8 +101,9 @@ impl ConflictState {
 
     /// Returns the conflict state of a generation that is recovered from this one.
     ///
-    /// A seal is lifted, because the members that needed the recovery could not switch. A conflict
-    /// remains, because only `resolve` may choose between two sets of durable writes.
+    /// The new generation is not sealed, because a recovery shows that the members could not switch
+    /// to the winner. An unresolved conflict is carried over, because only `resolve` may choose
+    /// between two sets of durable writes.
     pub(crate) fn recovered(&self, config: &Config, ancestor: Ancestor, by_operator: bool) -> Self {
         let mut state = Self {
             seal: None,

@@ -36,8 +36,8 @@ impl Sessions {
     /// session id, which is the existing one if this run already has a session.
     ///
     /// The sessions of the peer's other runs end, because no caller waits for them. Returns `None`
-    /// if a later run of the member already has a session. If the table exceeds `sessions_max`, the
-    /// least recently used sessions are evicted.
+    /// if a later run of the member already has a session. If the table then has more than
+    /// `sessions_max` sessions, the least recently used ones are evicted.
     pub(crate) fn open(
         &mut self,
         id: SessionId,

@@ -51,7 +51,8 @@ pub struct Attempt {
     pub number: u32,
     /// Whether the call may queue at the handler.
     pub may_wait: bool,
-    /// The first attempt at this handler, if a call with an idempotency key is repeated.
+    /// If this attempt repeats a call with an idempotency key, the incarnation of the handler's
+    /// node that the first attempt was sent to, and the time of sending.
     pub first: Option<(Incarnation, Instant)>,
     /// Whether the handler was selected by a routing key. An error may then be specific to that
     /// key.
@@ -65,7 +66,8 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Returns the description of the first attempt, which a retry sends to the handler.
+    /// Returns the description of the call's first attempt if this attempt is a retry. The retry
+    /// sends that description to the handler.
     #[must_use]
     pub fn repeats(&self, now: Instant) -> Option<PriorAttempt> {
         self.first.map(|(run, at)| PriorAttempt {
@@ -74,7 +76,8 @@ impl Attempt {
         })
     }
 
-    /// Returns whether the attempt should end because its handler is suspected and another is not.
+    /// Returns whether the attempt should move to another handler. This requires that its own
+    /// handler is suspected of having failed and that another handler is not.
     #[must_use]
     pub fn should_move(&self, is_sent: bool, candidates: &Candidates<'_>) -> bool {
         let is_healthy = |peer| !candidates.suspects.contains(peer);
@@ -170,7 +173,8 @@ pub struct Router {
     /// used the key.
     has_pinned: bool,
     attempts: u32,
-    /// The handlers that have failed, were full, or had a full queue since the last pause.
+    /// The handlers that this call skips because they have failed since the last pause. The next
+    /// two fields hold the handlers that had no free slot and those whose queue was full.
     excluded: BTreeSet<PeerId>,
     full: BTreeSet<PeerId>,
     overflowing: BTreeSet<PeerId>,
@@ -344,7 +348,7 @@ impl Router {
             AttemptError::Unreachable | AttemptError::Refused(CallRefusal::Busy) if is_repeated => {
                 self.must_pause = true;
             }
-            // The handler does not know the outcome of the first attempt.
+            // The handler has refused a retry, so the outcome of the first attempt remains unknown.
             AttemptError::Refused(_) if is_repeated => self.is_over = true,
             AttemptError::Refused(CallRefusal::Forgotten) => self.end_with(Failure::Unknown),
             AttemptError::Unreachable => self.exclude(peer),

@@ -78,8 +78,8 @@ pub struct Call {
     /// The first attempt, if this call is a retry and the outcome of that attempt is unknown.
     pub repeats: Option<PriorAttempt>,
     /// The version of the caller's catalog entry that announced its current tickets, or `None` if
-    /// it has no tickets. Before the handler rejects the call, it must have validated tickets of at
-    /// least this version.
+    /// it has no tickets. The handler may reject the call only after it has validated the tickets
+    /// of this version or a later one.
     pub tickets: Option<EntryVersion>,
     /// Whether the call may queue if the handler is full. Otherwise the handler refuses it.
     pub may_wait: bool,
@@ -138,9 +138,9 @@ impl Described {
     /// Decodes a value of the described type as a `D`.
     ///
     /// # Errors
-    /// Fails if the bytes are malformed, if the types are incompatible, or if the types differ and
-    /// this one has no schema. The encoding contains no field names, so it could be misinterpreted
-    /// without a schema.
+    /// Fails if the bytes are malformed or the types are incompatible. It also fails if the
+    /// described type differs from `D` and has no schema, because the encoding contains no field
+    /// names and could be misinterpreted.
     pub fn read<D: Datum>(&self, bytes: Bytes) -> Result<D, DecodeError> {
         if self.digest == D::schema() {
             return D::decode(bytes);

@@ -22,8 +22,9 @@
 //! | [`scheduler`] | the assignment of jobs to workers, and their failure |
 //! | [`outcomes`] | whether a call with an idempotency key has already run |
 //!
-//! A function that is not idempotent never runs twice for one call. Such a call is sent again only
-//! if no handler can have started it, or to the same handler with its idempotency key.
+//! A function that is not idempotent never runs twice for one call. A call of such a function is
+//! sent again in only two cases. Either no handler can have started the call, or the call has an
+//! idempotency key and is sent to the same handler.
 
 pub mod call;
 mod message;

@@ -88,7 +88,8 @@ impl<T: Clone> Outcomes<T> {
 
     /// Looks up a call that was received at `arrived`, and stores `record` if the call is new.
     ///
-    /// Safety: a call is started only if this incarnation of the node can prove that it is new.
+    /// Safety: a call must not run twice. It is therefore reported as new only if this incarnation
+    /// of the node can prove that no earlier attempt has started.
     pub fn take(
         &mut self,
         now: Instant,

@@ -22,7 +22,8 @@ use super::Key;
 const HALF_LIFE: Duration = Duration::from_secs(5);
 /// The latency estimate of a handler whose round-trip time is unknown.
 const LATENCY_UNKNOWN: Duration = Duration::from_millis(1);
-/// The lowest latency estimate, so that running calls always add to the cost.
+/// The lower bound of a latency estimate. With an estimate of zero, a handler's running calls would
+/// not add to its cost.
 const LATENCY_MIN: Duration = Duration::from_micros(20);
 /// The minimum number of consecutive failures for an ejection.
 const FAILURES_MIN: u32 = 5;
@@ -38,7 +39,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RETENTION: Duration = Duration::from_secs(300);
 /// The maximum number of idempotency keys whose handler is remembered.
 const PINS_MAX: usize = 16_384;
-/// The retry budget allows a burst of 10 retries, and then one per 5 calls (gRFC A6).
+/// The cost of one retry in the retry budget, to which each call adds one. The budget allows a
+/// burst of 10 retries, and then one retry per 5 calls (gRFC A6).
 const RETRY_COST: u32 = 5;
 const RETRY_BUDGET: u32 = 10 * RETRY_COST;
 
@@ -98,7 +100,8 @@ impl Handler {
         (self.latency / (1 << halvings.min(31))).max(LATENCY_MIN)
     }
 
-    /// Raises the estimate immediately, and lowers it slowly. A fast failure does not lower it.
+    /// Updates the latency estimate with a sample. The estimate rises immediately and falls slowly.
+    /// A call that fails fast does not lower it.
     fn measure(&mut self, now: Instant, latency: Duration, has_succeeded: bool) {
         let estimate = self.latency(now);
         if latency > estimate {

@@ -16,7 +16,7 @@ use super::call::{Attempt, AttemptError, Failure, RETRY_BACKOFF, RUNNING_MAX, Re
 use super::pool::{Candidates, Pool};
 
 /// The time for which a share of the jobs is held back for a new worker that has not answered yet.
-/// Otherwise the nearest worker would take all jobs of the first burst.
+/// Without this grace period, the worker that answers first would take all jobs of the first burst.
 const FIRST_REPLY_GRACE: Duration = Duration::from_millis(250);
 
 /// Identifies a job. Older jobs have lower identifiers and start first.
@@ -29,7 +29,7 @@ pub struct SchedulerSettings {
     pub is_idempotent: bool,
     /// The time from the submission of a job to its deadline.
     pub timeout: Duration,
-    /// The maximum number of attempts that a worker may have started.
+    /// The maximum number of attempts per job. Only attempts that a worker may have started count.
     pub max_attempts: u32,
 }
 
@@ -67,11 +67,12 @@ enum Reservation {
 #[derive(Debug, Default)]
 struct Worker {
     /// The estimated number of free slots. It starts at zero, so that a worker receives jobs only
-    /// after it has answered. A crashed worker never refuses a job, and would otherwise receive all
-    /// of them.
+    /// after it has answered. Otherwise a crashed worker would receive all jobs, because it never
+    /// refuses one.
     credit: u32,
     reservation: Reservation,
-    /// The end of the [`FIRST_REPLY_GRACE`] period, unless the worker has answered.
+    /// The end of the worker's [`FIRST_REPLY_GRACE`] period. The period ends early if the worker
+    /// answers.
     awaited_until: Instant,
     /// The number of consecutive failed attempts and reservations.
     consecutive_errors: u32,
@@ -150,7 +151,8 @@ impl Scheduler {
         }
     }
 
-    /// Handles the result of a reservation, which is the number of further free slots or an error.
+    /// Handles the result of a reservation. If the reservation was granted, `result` is the number
+    /// of slots that are free in addition to the reserved one.
     pub fn reserved(&mut self, now: Instant, peer: PeerId, result: Result<u32, AttemptError>) {
         let worker = self.workers.entry(peer).or_default();
         worker.awaited_until = Instant::ZERO;
@@ -280,8 +282,8 @@ impl Scheduler {
         std::mem::take(&mut self.actions)
     }
 
-    /// Starts jobs until no worker has a free slot, and reserves a slot at each worker without
-    /// credit.
+    /// Starts jobs until no worker has a free slot. Then reserves a slot at each worker that is not
+    /// known to have a free one.
     fn assign(&mut self, now: Instant, pool: &mut Pool, candidates: &Candidates<'_>) {
         let mut peers = pool.healthiest(now, candidates, &BTreeSet::new());
         let new = || Worker {

@@ -79,8 +79,8 @@ impl History {
         }
     }
 
-    /// Returns the default history of a producer with a fold, from which views catch up after
-    /// receiving the state.
+    /// Returns the default history of a producer that folds its messages into a state. A view first
+    /// receives the state, and then reads the later messages from this history.
     #[doc(hidden)]
     pub const fn for_fold() -> Self {
         Self::last(1_000_000).max_bytes(BYTES_MAX / 4)
@@ -214,7 +214,7 @@ impl Position {
 }
 
 impl Start {
-    /// Returns the start position for a producer that the consumer has no position for.
+    /// Returns where to start with a producer if the consumer has no stored position for it.
     pub(crate) const fn initial_position(&self) -> StartAt {
         match self {
             Self::Now => StartAt::Now,

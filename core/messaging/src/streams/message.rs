@@ -49,8 +49,8 @@ pub struct SubscribeFrom {
     /// The requested start position.
     pub start_at: StartAt,
     /// The version of the consumer's catalog entry that announced its current tickets, or `None` if
-    /// it has no tickets. Before the producer rejects the request, it must have validated tickets
-    /// of at least this version.
+    /// it has no tickets. The producer may reject the request only after it has validated the
+    /// tickets of this version or a later one.
     pub tickets: Option<EntryVersion>,
 }
 
@@ -92,7 +92,8 @@ pub enum Marker {
         /// The encoded schema, if the type has a description.
         description: Option<Bytes>,
     },
-    /// A chunk of the producer's folded state, which covers all messages before the next one.
+    /// A chunk of the producer's folded state. The complete state covers every message that
+    /// precedes the subscription's next message.
     State {
         /// The next bytes of the encoded state.
         chunk: Bytes,
@@ -123,11 +124,11 @@ pub enum Reply {
 /// The result of a consumer's compatibility check of the producer's schema.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SchemaCheck {
-    /// The consumer can decode the messages, or only some of them if a difference is included.
-    /// Another reply follows.
+    /// The consumer can decode the messages. If the value is a difference, the consumer can decode
+    /// only some of them. The producer then sends another reply.
     Readable(Option<Difference>),
-    /// The consumer cannot decode any message. The stream stays open until either side ends, so
-    /// that the producer can report the consumer.
+    /// The consumer cannot decode any message. The stream stays open until the consumer or the
+    /// producer ends, so that the producer can list the consumer as incompatible.
     Unreadable(Difference),
 }
 

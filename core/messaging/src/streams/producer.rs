@@ -1,9 +1,10 @@
 //! The producer's state machine, which admits consumers, disconnects slow ones and drains on close.
 //!
-//! The worker reports each subscription request and whether the application's predicates accept it,
-//! and executes the outputs. Messages bypass the state machine, through a queue that all
-//! subscriptions share. The state machine is notified when the queue becomes full, and then
-//! inspects it periodically until it has free capacity.
+//! The producer's worker task drives the state machine. It reports each subscription request,
+//! together with the result of the application's predicates, and executes the outputs. Messages
+//! bypass the state machine, through a queue that all subscriptions share. The state machine is
+//! notified when the queue becomes full, and then inspects the queue periodically until capacity is
+//! free again.
 //!
 //! If the producer is at capacity, new consumers join a FIFO waiting list. Admission is therefore
 //! fair, and consumers do not need to poll.
@@ -112,9 +113,9 @@ pub enum Input {
         /// Whether the queue is full.
         full: bool,
         /// The subscriptions that have not taken the oldest message, each with a progress counter
-        /// and a grace period. The counter changes whenever any bytes are sent. The grace period is
-        /// the time for which the connection may block writes although the consumer is reading. It
-        /// extends the lag timeout by up to 30 s.
+        /// and a grace period. The counter changes whenever any bytes are sent. The grace period
+        /// allows for a slow connection, which can block writes even while the consumer is reading.
+        /// The lag timeout is extended by the grace period, but by no more than 30 s.
         waiting: Vec<(SubscriptionId, u64, Duration)>,
     },
     /// The last handle was dropped, or the node is shutting down.
@@ -250,7 +251,7 @@ pub struct ProducerMachine {
     waiting: BTreeMap<SubscriptionId, Subscription>,
     /// An index of both `subscriptions` and `waiting`.
     by_consumer: BTreeMap<(PeerId, ConsumerNumber), SubscriptionId>,
-    /// The number of subscriptions for each distinct criteria.
+    /// The number of subscriptions that use each distinct set of criteria.
     criteria: BTreeMap<Criteria, usize>,
     /// `None` while the queue is not full.
     lag: Option<Lag>,
@@ -586,7 +587,8 @@ impl smalti_base::Machine for ProducerMachine {
         {
             let left: Vec<SubscriptionId> = self.subscriptions.keys().copied().collect();
             for id in left {
-                // Queued messages are discarded, so the code must not indicate a clean end.
+                // The consumer loses its queued messages, so the close code must not indicate a
+                // clean end.
                 self.disconnect(id, CloseCode::STREAM_TOO_SLOW);
             }
             self.end_if_drained();
@@ -1082,8 +1084,9 @@ mod tests {
     }
 
     proptest! {
-        /// Each request gets one reply, or is put on the waiting list and gets at most one more.
-        /// The outputs, the events and the state machine agree on the set of subscriptions.
+        /// Each request gets exactly one immediate reply. If that reply puts the request on the
+        /// waiting list, at most one more reply follows. The outputs, the events and the state
+        /// machine agree on the set of subscriptions.
         #[test]
         fn requests_are_answered_once_and_outputs_agree(steps in steps(), has_history: bool) {
             let config = Config { max_consumers: 4, max_waiting: 3, has_history, ..Config::default() };

@@ -580,9 +580,9 @@ impl Progress {
 
     /// Records a whole segment like [`advance`](Self::advance).
     ///
-    /// The range that the segment skips may start before this position. Consumers with equal
-    /// criteria share segments, so a segment can start at the position of a consumer that
-    /// subscribed earlier.
+    /// A selected segment may start with skipped sequence numbers that are before this position.
+    /// This is not an error. Consumers with equal criteria share segments, so a segment can start
+    /// at the position of a consumer that subscribed earlier.
     ///
     /// # Errors
     /// Returns [`SegmentError::Repeated`] if a message is before the expected sequence number.

@@ -2,9 +2,9 @@
 //!
 //! Each command is labelled with its schema, so that members with a different command type can
 //! decode it by field and variant names. The schemas are stored in the log too. A member attaches
-//! its schema to its commands until it has applied a command that carries the schema. The mapping
-//! from labels to schemas is therefore part of the replicated state. It is identical on all
-//! members, and every snapshot contains it.
+//! its full schema to each command until it has applied one command that carries this schema. From
+//! then on, it sends only the label. The mapping from labels to schemas is therefore part of the
+//! replicated state. It is identical on all members, and every snapshot contains it.
 //!
 //! ```text
 //! command                           the batch has the label, and the schema is in the log
@@ -31,8 +31,8 @@ pub(super) use tests::with_schema;
 pub(super) use writer::{CommandWriteError, CommandWriter};
 
 /// The maximum number of command schemas that a group retains. If a command introduces one more,
-/// every member evicts the least recently used schema. A command that has only the label of an
-/// evicted schema is not applied.
+/// every member evicts the least recently used schema. A later command that refers to the evicted
+/// schema by its label alone is not applied.
 const SCHEMAS_MAX: usize = 256;
 
 /// The identifier of a schema in the log, which is a prefix of the schema's digest.

@@ -108,7 +108,8 @@ impl CommandReader {
         }
     }
 
-    /// Returns the command without its header, and its schema unless that is this node's own.
+    /// Returns the command without its header, together with the command's schema. The schema is
+    /// `None` if it is this node's own.
     #[inline(never)]
     fn find_body<'a>(
         &mut self,
@@ -166,8 +167,8 @@ impl CommandReader {
         Ok(command)
     }
 
-    /// Notifies the encoder of the schemas that it no longer needs to send, and of the latest
-    /// schema.
+    /// Notifies the encoder of the schemas that are in the log, which it no longer needs to attach
+    /// to commands. Also passes it the schema of the latest command.
     fn notify_writer(&self) {
         let labels = self.known.iter().map(|known| known.label);
         let latest = self.known.first().and_then(|known| known.schema.clone());

@@ -163,7 +163,7 @@ pub(super) fn read_by<M: StateMachine>(command: &[u8]) -> bool {
         .is_ok()
 }
 
-/// Makes `writer` write for one other voter, which has the command type of `voter`.
+/// Configures `writer` as if the group had one other voter, with the command type of `voter`.
 pub(super) fn set_voter(writer: &CommandWriter, voter: &CommandWriter) {
     let info = voter.command_type().unwrap();
     let schema = Schema::from_bytes(&info.schema.to_bytes().unwrap()).unwrap();

@@ -22,14 +22,14 @@ use crate::groups::machine::StateMachine;
 
 /// The command encoder of one group on this node.
 ///
-/// Connected members that would replace a missing voter count as voters here.
+/// In this type, "voters" also includes the connected members that would replace a missing voter.
 ///
 /// If all voters have this node's command type, a command is encoded directly. If a voter has
 /// another type, for example during a rolling upgrade, the command is checked first. The encoder
 /// removes the fields that the voter does not know, and decodes the result with the local type. If
 /// that yields a different command, the voter would misinterpret the command, so it is not sent. A
-/// command that passes is sent in the voter's schema, unless that schema has fields that the local
-/// type lacks.
+/// command that passes the check is sent in the voter's schema, provided that the local type has
+/// all fields of that schema.
 pub(in crate::groups) struct CommandWriter {
     own: Option<LocalType>,
     /// Whether checks can be skipped, because all voters have the local type and its schema is in
@@ -192,8 +192,9 @@ impl CommandWriter {
 
     /// Checks that all voters can decode the `values` of a command, which are encoded in `schema`.
     ///
-    /// A voter that has not announced its type is checked against `present`, the other schemas of
-    /// the existing values.
+    /// If a voter has not announced its type, the values are checked against the schemas in
+    /// `present` instead. These are the other schemas in which the values already in the state are
+    /// encoded.
     ///
     /// # Errors
     /// Returns the first voter that cannot decode a value, with the schema difference.
@@ -321,7 +322,8 @@ fn mismatch(own: &Schema, fallback_name: &str, there: &str) -> Difference {
 /// Re-encodes a command in the schema `theirs`.
 ///
 /// # Errors
-/// Fails if the conversion loses information, so that the result decodes to a different command.
+/// Fails if the conversion loses information, which means that the result would decode to a
+/// different command.
 fn convert_losslessly<C: Serialize + DeserializeOwned + 'static>(
     encoded: &[u8],
     own: &Schema,

@@ -38,13 +38,14 @@ use crate::task::Tasks;
 use crate::task::driver::drive;
 use crate::tickets::Gate;
 
-/// How long a bootstrap peer without stored state waits by default for the members of existing
-/// groups to reconnect. A member detects a dead connection within 10 s and then reconnects within 3
-/// s.
+/// The default time for which a bootstrap peer waits after it starts without stored state. The wait
+/// lets the members of existing groups reconnect to it. A member detects a dead connection within
+/// 10 s and then reconnects within 3 s.
 const COLD_WAIT: Duration = Duration::from_secs(15);
-/// The wait if the peer is listed by a DNS name. It adds 30 s, a typical DNS cache time.
+/// Replaces `COLD_WAIT` if the peer is listed by a DNS name. It adds 30 s, a typical DNS cache
+/// time.
 const COLD_WAIT_BY_NAME: Duration = Duration::from_secs(45);
-/// The wait if the peer listens only on loopback.
+/// Replaces `COLD_WAIT` if the peer listens only on loopback.
 const COLD_WAIT_ON_LOOPBACK: Duration = Duration::from_secs(2);
 
 /// The settings and resources of group creation.

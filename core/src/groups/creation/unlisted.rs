@@ -21,8 +21,9 @@ use crate::task::Tasks;
 
 /// The catalog extension that marks a node without a list.
 const EXTENSION: u16 = 2;
-/// The maximum number of candidates for the list. Spare candidates are needed because the catalog
-/// lists a crashed node for minutes. The state machine skips candidates that it cannot reach.
+/// The maximum number of candidates for the bootstrap list. Spare candidates are needed because a
+/// crashed node stays in the catalog for minutes. The state machine skips candidates that it cannot
+/// reach.
 const CANDIDATES_MAX: usize = 32;
 
 pub(super) fn start(

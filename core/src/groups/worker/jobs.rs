@@ -118,8 +118,9 @@ impl GroupWorker {
         }
     }
 
-    /// Handles the events and timeouts of a member that may have been paused, before the next job
-    /// pauses it again. Messages come first, so that the leader does not appear to have timed out.
+    /// Handles the events and timeouts that have accumulated while a job paused this member, before
+    /// the next job pauses it again. Messages are handled before timeouts, so that the leader does
+    /// not appear to have timed out.
     fn catch_up_on_events(&mut self, now: Instant) {
         for _ in 0..EVENTS_PER_TURN_MAX {
             let Ok(event) = self.parts.events.try_recv() else {

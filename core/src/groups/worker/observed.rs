@@ -25,7 +25,8 @@ impl GroupWorker {
         let schema = command_type.and_then(|it| it.schema.to_bytes());
         let schema = schema.unwrap_or_default();
         if let Some((state, len)) = self.parts.machine.state().digest() {
-            // With powers of two, members report common indexes even if their intervals differ.
+            // Round the interval up to a power of two. Members with different intervals then still
+            // report at some of the same indexes, where their states can be compared.
             let every = (len as u64 / BYTES_PER_ENTRY).next_power_of_two();
             let every = every.max(REPORT_INTERVAL_MIN);
             self.next_report = Index((version.index.0 / every + 1) * every);

@@ -25,9 +25,9 @@ impl GroupWorker {
                 "found values that cannot be decoded; checking again after catching up"
             );
         }
-        // Do not announce the command type while this node may be about to stop. Once a type is
-        // announced, the other members refuse writes that it cannot decode, and they continue to do
-        // so after this node has stopped.
+        // Do not announce the command type while this node may be about to stop. Once this node has
+        // announced its type, the other members refuse all writes that the type cannot decode. They
+        // would continue to refuse those writes after this node had stopped.
         if self.is_unvalidated || state.failed().is_some() {
             return false;
         }

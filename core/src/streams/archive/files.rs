@@ -36,7 +36,8 @@ pub(super) struct HistoryFiles {
 }
 
 impl HistoryFiles {
-    /// Opens the history `name`, and finds its end. A torn write after the end is never read.
+    /// Opens the history `name`, and finds the end of its intact records. Any bytes that a torn
+    /// write has left after that end are never read.
     ///
     /// # Errors
     /// Returns the disk's error if a read fails, because unreadable bytes may hold synced messages.
@@ -186,8 +187,8 @@ impl HistoryFiles {
 
     /// Appends a commit marker after a successful [`write`](Self::write).
     ///
-    /// The marker is not synced, which would double the cost of a batch. The next sync or the
-    /// operating system's writeback makes it durable.
+    /// The marker is not synced, because a second sync would double the cost of a batch. The next
+    /// sync or the operating system's writeback makes the marker durable.
     fn commit(&mut self, now: WallTime) {
         let (Some(&last), Some(file)) = (self.index.last_file(), &self.last) else {
             return;
@@ -281,9 +282,10 @@ pub(super) struct FileReadBuffer {
 }
 
 impl FileReadBuffer {
-    /// Reads the record at byte `position` of a file of `len` bytes. Returns the record, or `None`
-    /// if the bytes are damaged, and the position after them. If the record is not in the chunk, at
-    /// least `read_len` bytes are read.
+    /// Reads the record at byte `position` of a file of `len` bytes. Returns the record and the
+    /// position after it. If the bytes are damaged, returns `None` and the position after the
+    /// damage. If the record is not in the buffer, at least `read_len` bytes are read from the
+    /// file.
     pub(super) fn record(
         &mut self,
         file: &dyn DiskFile,

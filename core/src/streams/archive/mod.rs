@@ -102,7 +102,7 @@ pub(super) struct ArchiveWriterParams {
     pub(super) instance: ProducerInstance,
     /// Cancelled when the previous producer with this history has finished writing.
     pub(super) predecessor: Option<CancellationToken>,
-    /// Lets the next producer with this history start writing when it is dropped.
+    /// Dropping this guard lets the next producer with this history start writing.
     pub(super) _finished: DropGuard,
 }
 
@@ -292,8 +292,8 @@ impl Archive {
         }
     }
 
-    /// Writes a batch, which stays in memory if the write fails. Returns `None` instead of the
-    /// files if they must be reopened.
+    /// Writes a batch, which stays in memory if the write fails. Returns the files for the next
+    /// write, or `None` if they must be reopened.
     async fn store(
         &self,
         mut files: HistoryFiles,

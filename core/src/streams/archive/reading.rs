@@ -51,7 +51,8 @@ impl ArchiveReader {
             let (record, end) = match self.chunk.record(&**file, *position, info.len, limit) {
                 Ok(read) => read,
                 Err(error) if scan.is_empty() => return Err(error),
-                // After an error, deliver the batch. The next call retries the failed read.
+                // The read has failed, but the batch already has messages, so return them. The next
+                // call retries the failed read.
                 Err(_) => break,
             };
             let step = match record {

@@ -157,7 +157,8 @@ impl Fanout {
     }
 
     /// Encodes `message` into the queue. With `force`, the message is accepted even if the queue is
-    /// full or offline, because a `Sink` has already reported readiness.
+    /// full or offline. A `Sink` uses this, because it must accept a message once it has reported
+    /// readiness.
     pub(super) fn push<D: Datum>(
         &self,
         message: &D,
@@ -385,7 +386,8 @@ impl Fanout {
             state.full_notified = false;
             return (false, Vec::new());
         }
-        // If the byte limit is reached, any send queue may be responsible.
+        // The byte limit applies to all send queues together. If it is reached, any send queue may
+        // be responsible, even one that is below the message limit.
         let bytes = state.bytes();
         let by_bytes = bytes >= BYTES_MAX;
         let waiting = state.cursors.iter().filter(|(_, cursor)| {
@@ -448,8 +450,8 @@ impl FanoutState {
         }
     }
 
-    /// Returns how many small messages fit without another capacity check, given that one message
-    /// fits.
+    /// Returns how many small messages can be enqueued before capacity must be checked again. The
+    /// caller must already have checked that one message fits.
     fn unchecked_capacity(&self, capacity: Capacity) -> u64 {
         let has_headroom = self.has_one_send_queue()
             && capacity.has_room_for_small_batch(self.all.messages(), self.bytes());

@@ -188,7 +188,8 @@ impl Fanout {
         if cursor.until.is_some() {
             reader.cursor.finish(end);
         }
-        // The writer may have emptied its queue and become idle since the inspection.
+        // Wake the writer if it is idle. It may have emptied its queue since it was found to be
+        // lagging.
         let writer = send_queue.idle.remove(&id);
         send_queue.unsubscribe(cursor, undelivered);
         state.forget(id);

@@ -19,8 +19,8 @@ use smalti_messaging::streams::segment::{DatumTooLarge, Header, Segment, Segment
 use super::super::capacity::SMALL_MESSAGE_LEN;
 use super::undelivered::Undelivered;
 
-/// The maximum number of full blocks that are retained for reuse. This covers the data that the
-/// queue and the transport hold by default.
+/// The maximum number of full blocks that are retained for reuse. With the default settings, this
+/// many blocks can store all data that is in the queue and in the transport's buffers.
 const SPARE_BLOCKS_MAX: usize = 10;
 
 /// The reason why a message was not queued.
@@ -244,7 +244,8 @@ impl SendQueue {
             && let Some(open) = &self.open
             && at().since(open.at()) >= SEGMENT_SPAN
         {
-            // Seal the segment once it is `SEGMENT_SPAN` old. There is no writer to seal it, so it
+            // Seal the segment once it is `SEGMENT_SPAN` old. Normally a subscription's writer
+            // seals the open segment, but no subscription is receiving messages, so the segment
             // would otherwise stay open until it is full.
             self.seal();
         }
@@ -434,8 +435,8 @@ impl SendQueue {
     fn left(&self, cursor: &Cursor) -> Range<usize> {
         let until = cursor.until.unwrap_or_else(|| self.end());
         if cursor.segment == until {
-            // The subscription has no segments left. Its cursor may be before `first_sealed`, in
-            // which case the subtraction below would underflow.
+            // The subscription has no segments left. Return early, because its cursor may be before
+            // `first_sealed`, in which case the subtraction below would underflow.
             return 0..0;
         }
         let index_of = |segment| (segment - self.first_sealed) as usize;

@@ -261,8 +261,8 @@ fn push_that_panics(fanout: &Fanout, faulty: &FaultyMessage) {
 fn a_panicking_encoder_does_not_affect_other_messages() {
     let fanout = online(10);
     fanout.subscribe(id(0), None);
-    // The panic occurs at the start of a segment (followed by a take or a push), and in the middle
-    // of one.
+    // The encoder panics at the start of a segment and in the middle of one. After a panic at the
+    // start, the test covers both a take and a push as the next operation.
     push_that_panics(&fanout, &FaultyMessage::Appends);
     assert_eq!(take(&fanout, id(0)), []);
     push_that_panics(&fanout, &FaultyMessage::Appends);
@@ -413,8 +413,8 @@ fn filtered_messages_leave_no_gap() {
     for n in 0..2 {
         let (messages, covered) = take_selected(&fanout, id(n));
         assert_eq!(messages, [chosen(2_000, "a2000")]);
-        // The segment starts at 4, the position of the first consumer. That consumer would
-        // otherwise see a gap.
+        // The segment starts at 4, the position of the first consumer. If the segment started any
+        // later, that consumer would see a gap.
         assert_eq!(covered, [(4, 2_001)]);
     }
 }

@@ -7,7 +7,8 @@ use bytes::Bytes;
 
 #[derive(Default)]
 pub(super) struct Undelivered {
-    /// The number of send queues that contain each message that has not been taken yet.
+    /// For each message that no subscription has taken yet, the number of send queues that contain
+    /// it. The key is the message's sequence number.
     waiting: BTreeMap<u64, usize>,
     /// The encoded messages that no subscription will take.
     queue: VecDeque<Bytes>,

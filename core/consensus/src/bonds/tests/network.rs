@@ -62,7 +62,7 @@ pub(super) struct BondNetwork {
     partitioned: BTreeSet<(usize, usize)>,
     /// The pairs of nodes whose links stay open but deliver nothing.
     stalled: BTreeSet<(usize, usize)>,
-    /// The pairs in which the first node rejects the tickets of the second.
+    /// The pairs `(a, b)` in which node `a` rejects the tickets of node `b`.
     rejected: BTreeSet<(usize, usize)>,
     runs: u32,
     pub(super) frames: u64,

@@ -49,8 +49,8 @@ fn linked() -> BondNetwork {
     net
 }
 
-/// Lets node 0 offer a bond and then reject the ticket of node 1, after each delay up to 1.5 s.
-/// Asserts that no bond remains.
+/// Lets node 0 offer a bond and then reject the ticket of node 1, and asserts that no bond remains.
+/// Repeats this with delays of up to 1.5 s between the offer and the rejection.
 fn assert_rejection_withdraws_offer(peer_pauses_for: Duration) {
     for millis in (0..1_500).step_by(10) {
         let mut net = linked();

@@ -16,15 +16,17 @@ use crate::{
     Entry, Event, Index, Input, Message, Payload, RestoreError, Snapshot, StateMachine, StopReason,
 };
 
-/// A backlog of this many times [`StateMachine::small_len_max`] is applied in the background, even
-/// without [`blocking_apply`](crate::Config::blocking_apply). It follows a restart or a catch-up.
+/// If the unapplied entries exceed this multiple of [`StateMachine::small_len_max`], they are
+/// applied in the background even without [`blocking_apply`](crate::Config::blocking_apply). Such a
+/// backlog occurs after a restart or a catch-up.
 const INLINE_BACKLOG_FACTOR: u64 = 16;
 
-/// The size of the backlog in bytes at which the member pauses during each job. This is the
-/// backpressure that bounds the log of a member that applies too slowly.
+/// The size of the unapplied entries, in bytes, above which the member pauses whenever a job runs.
+/// This backpressure bounds the log of a member that applies entries too slowly.
 const BACKLOG_MAX: u64 = 128 << 20;
 
-/// The size in bytes at which a job takes no further entries, unless the backlog is very long.
+/// The size in bytes at which a job takes no further entries. If a sixteenth of the backlog is
+/// larger, that is the limit instead.
 const JOB_BYTES: u64 = 8 << 20;
 
 /// The work on a member's state that must not block its consensus task.
@@ -223,8 +225,8 @@ impl<S: StateMachine> GroupMachine<S> {
 
     /// Returns the committed entries for the next job.
     fn next_entries(&self) -> Vec<Entry> {
-        // Taking a share of the backlog ensures that jobs keep up with the entries that arrive
-        // between them.
+        // Let the job grow with the backlog, so that jobs keep up with the entries that are
+        // committed between one job and the next.
         let mut left = JOB_BYTES.max(self.backlog() / 16);
         let indexes = self.replica.applied().index.next().0..=self.group.raft.commit().0;
         let entries = indexes.map_while(|index| self.group.raft.log().entry(Index(index)));

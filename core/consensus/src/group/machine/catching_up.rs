@@ -67,8 +67,9 @@ impl<S: StateMachine> GroupMachine<S> {
     /// excluded, because their data cannot be trusted.
     fn sources(&self) -> Vec<(Member, Index)> {
         let group = &self.group;
-        // Fetch only from peers that have received this member's hello, because other peers ignore
-        // the request. The hello waits for a disk write, so a request could otherwise overtake it.
+        // Fetch only from peers that have received this member's hello, because a peer ignores
+        // requests until then. The hello is sent only after a disk write, so a request could
+        // otherwise overtake it.
         let knows_us = |member: &Member| {
             let handshake = group.handshakes.get(&member.peer);
             handshake.is_some_and(|it| it.pong > 0) || group.raft.leader() == Some(*member)

@@ -164,8 +164,9 @@ impl<S: StateMachine> GroupMachine<S> {
         let ancestor = Ancestor {
             generation: verified.generation,
             at: verified.at,
-            // This recovery has no proof. No voter has promised to stop participating, so an
-            // unreachable voter may still continue the previous generation.
+            // Unlike a normal recovery, this one is not backed by promises of the voters to stop
+            // participating. An unreachable voter may therefore still continue the previous
+            // generation.
             promise_digest: None,
         };
         self.start_recovered_generation(

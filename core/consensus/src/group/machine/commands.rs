@@ -12,11 +12,12 @@ use crate::{
 /// The size of commands, in bytes, that may take a noticeable time to cross a slow link.
 const BULK_BYTES: usize = 32 << 10;
 
-/// The pending calls that may be appended only in one term of this member's leadership.
+/// The pending calls that are bound to a term. They may be appended only while this member leads
+/// that term.
 #[derive(Debug, Default)]
 pub(super) struct TermBound {
-    /// The member and the term to which `calls` are bound. The term alone could recur in another
-    /// generation, but the member has a different incarnation there.
+    /// The member and the term to which `calls` are bound. The member is included because the same
+    /// term number can recur in another generation, where the member has a different incarnation.
     leadership: Option<(Member, Term)>,
     calls: BTreeSet<CallId>,
     /// The calls that were cancelled because their term has ended, and whose outcome is not known
@@ -66,7 +67,8 @@ impl<S: StateMachine> GroupMachine<S> {
 
     /// Starts to wait for a quiescent leader, which wakes when the new commands arrive.
     fn expect_leader_response(&mut self) {
-        // A large transfer can outlast the election timeout, so a hello wakes the leader earlier.
+        // A quiescent leader wakes only once the commands have arrived, and sending large ones can
+        // take longer than the election timeout. Send a hello first to wake the leader in time.
         if self.group.raft.follows_quiescent_leader() && self.client.pending_bytes() >= BULK_BYTES {
             self.group.probe_quiescent_leader(self.now);
         } else {

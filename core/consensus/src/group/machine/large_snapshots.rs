@@ -16,10 +16,11 @@ use crate::{
     chunk_digest,
 };
 
-/// The maximum number of bytes that one job encodes, except for its last chunk.
+/// The size in bytes at which a job encodes no further chunk.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// The assumed speed of saving a snapshot in bytes per millisecond, for staggering the members.
+/// The assumed speed of saving a snapshot, in bytes per millisecond. It determines the delays with
+/// which the voters take turns to save a snapshot.
 const BYTES_PER_MILLISECOND: u64 = 100_000;
 
 /// The maximum number of pending chunk reads for one peer. An honest peer requests fewer.
@@ -84,8 +85,8 @@ struct Encoding {
     stage: EncodingStage,
     /// The chunks so far, or `None` if they are staged in the store.
     retained: Option<Vec<Bytes>>,
-    /// While other members take their turn: a time and a total log size. The encoding starts when
-    /// either is reached.
+    /// The time and the total log size for which the encoding waits, so that other voters save
+    /// their snapshots first. The encoding starts when either is reached. `None` once it may start.
     start: Option<(Instant, u64)>,
 }
 
@@ -100,7 +101,8 @@ enum EncodingStage {
 #[derive(Default)]
 pub(super) struct LargeSnapshots {
     encoding: Option<Encoding>,
-    /// The total log size at the saved snapshot and the size of that snapshot, if it is large.
+    /// If the saved snapshot is large: the total size of the log at its position, and the size of
+    /// the snapshot itself.
     saved: Option<(u64, u64)>,
     /// The peers that wait for a manifest, each with the lowest position that it accepts.
     waiting: BTreeMap<PeerId, Position>,
@@ -108,7 +110,7 @@ pub(super) struct LargeSnapshots {
     /// has finished, so its chunks cannot be mistaken for those of the next snapshot.
     has_job: bool,
     reads: VecDeque<ChunkRead>,
-    /// The number of leading `reads` that the driver has started.
+    /// The number of requests at the front of `reads` that the driver has started.
     started_reads: usize,
 }
 
@@ -134,9 +136,9 @@ impl LargeSnapshots {
         Some(self.encoding.as_ref()?.start?.0)
     }
 
-    /// Returns the log growth between two saved snapshots, which is between half of the previous
-    /// snapshot's size and its full size. Snapshots then cost a constant per written byte (Ongaro
-    /// 2014, section 5.1.2).
+    /// Returns the number of bytes by which the log grows between two saved snapshots. This is the
+    /// size of the previous snapshot, rounded down to a power of two. The cost of snapshots per
+    /// written byte is therefore constant (Ongaro 2014, section 5.1.2).
     ///
     /// Rounding to a power of two makes the members save the same snapshot points, so that they can
     /// compare their states and serve a transfer together.
@@ -144,7 +146,8 @@ impl LargeSnapshots {
         self.saved.map_or(1, |(_, len)| 1 << len.max(1).ilog2())
     }
 
-    /// Returns whether a snapshot point at which the log has a total size of `log_bytes` is saved.
+    /// Returns whether the log has grown enough to save another snapshot. `log_bytes` is the total
+    /// size of the log at the snapshot point.
     fn is_due(&self, log_bytes: u64) -> bool {
         let period = self.period();
         self.saved
@@ -261,7 +264,8 @@ impl<S: StateMachine> GroupMachine<S> {
         }
         let cached = self.snapshot_cache.latest().map(|it| it.manifest.position);
         let cached = cached.filter(|cached| *cached >= lowest);
-        // A snapshot that the log does not continue would leave the peer with another gap.
+        // Do not offer a cached snapshot if the entries directly after it have been compacted. The
+        // peer would need another snapshot after installing it.
         let first_retained = self.group.raft.log().first_retained();
         if is_large && cached.is_none_or(|cached| cached.index.next() < first_retained) {
             self.large.waiting.insert(peer, lowest);
@@ -300,8 +304,9 @@ impl<S: StateMachine> GroupMachine<S> {
 
     /// Publishes a completely encoded snapshot. Returns whether its chunks are in memory.
     fn complete_encoding(&mut self, now: Instant) -> bool {
-        // Saving a snapshot deletes the previous one, which would abort its transfers. The wait is
-        // bounded, so that a peer cannot prevent compaction.
+        // Saving a snapshot deletes the previous one, so wait while a peer is fetching the previous
+        // one. The wait ends once the log has grown too much, so that a peer cannot prevent
+        // compaction.
         let may_wait = self.snapshot_cache.is_store_fetched() && self.large.waiting.is_empty();
         let (log_bytes, window) = (self.replica.log_bytes(), self.group.config.snapshot_bytes);
         let is_ready = |it: &mut Encoding| {

@@ -28,8 +28,8 @@ impl<S: StateMachine> GroupMachine<S> {
         self.is_caught_up() && has_started
     }
 
-    /// Returns whether the member has applied all writes that were acknowledged before it found its
-    /// leader.
+    /// Returns whether the member has applied every write that was already acknowledged when the
+    /// member found its leader.
     pub(super) fn is_caught_up(&self) -> bool {
         let (Some(readiness), Some(leadership)) = (&self.readiness, self.leadership()) else {
             return false;
@@ -145,8 +145,8 @@ impl<S: StateMachine> GroupMachine<S> {
     /// Returns whether the stored state must be deleted once this member has ended.
     #[must_use]
     pub fn must_delete_store(&self) -> bool {
-        // A member that has left must delete its store, because the other members may treat the
-        // departure as proof that it never votes again.
+        // A member that has left must delete its store. The other members may rely on its departure
+        // as proof that it will never vote again.
         let has_left = self.group.departure.is_complete;
         self.is_deleted || (has_left && !mutant!(self.group.config, StoreRetainedAfterLeave))
     }

@@ -37,8 +37,8 @@ impl<S: StateMachine> GroupMachine<S> {
         let Some((id, mut envelope)) = group.route_incoming(now, by, envelope) else {
             return;
         };
-        // Terms count up from one, so no correct member reaches the limit. A term near the maximum
-        // could overflow.
+        // Reject a term above `TERM_MAX`, because incrementing it could overflow. Terms count up
+        // from one, so no correct member reaches that limit.
         let is_term_invalid = envelope.message.term() > Some(TERM_MAX);
         let Some(peer) = group.ctx.peers.get(&id).filter(|_| !is_term_invalid) else {
             return;
@@ -120,8 +120,8 @@ impl<S: StateMachine> GroupMachine<S> {
         let group = &mut self.group;
         let (raft, ctx) = (&mut group.raft, &mut group.ctx);
         match message {
-            // A vote or an acknowledgement could keep a generation alive that this member has
-            // promised to leave.
+            // This member has promised to leave its generation. It must not keep the generation
+            // alive with a vote or an acknowledgement.
             Message::PreVote(request) | Message::RequestVote(request) => {
                 let may_vote = !group.is_blocked_by_promise(&from);
                 if group.raft.follows_quiescent_leader() && group.raft.has_live_leader(now) {

@@ -95,7 +95,8 @@ impl<S: StateMachine> GroupMachine<S> {
         // A restart loads the durable snapshot and replays the log. Compacting beyond that snapshot
         // would leave a gap (schedule H25).
         let covered = self.saving.durable_index();
-        // The peers that wait for an encoding also need the entries after it.
+        // Retain the entries after the snapshot that is being encoded. The peers that wait for that
+        // snapshot will need them.
         let mut covered = covered
             .or(self.large.encoding_index())
             .unwrap_or(point.index);

@@ -1,8 +1,8 @@
 //! Switches a member to another generation.
 //!
-//! A member leaves its generation only after it has downloaded a snapshot of the other one. Until
-//! then, its own state may be the best surviving copy. With the snapshot, the member does not
-//! depend on the survival of the other generation's members.
+//! A member leaves its generation only after it has downloaded a snapshot of the target generation.
+//! Until then, its own state may be the best surviving copy. Once it has the snapshot, the member
+//! can continue even if all members of the target generation fail.
 
 use std::sync::Arc;
 
@@ -154,9 +154,10 @@ impl<S: StateMachine> GroupMachine<S> {
                 // so.
                 None => self.switch = None,
             },
-            // Check that this generation also loses to the downloaded snapshot. A lagging source
-            // may send a snapshot from before the writes or the rank that made its generation win.
-            // Switching to that snapshot could discard the last copy of this member's state.
+            // Repeat the comparison of the two generations with the downloaded snapshot. A lagging
+            // source may send a snapshot that predates the writes or the rank with which its
+            // generation won. Switching to that snapshot could discard the last copy of this
+            // member's state.
             SwitchReason::Sealed(seal)
                 if seal.summary.decision(&origin.summary, &self.group.config)
                     != ConflictDecision::Switch
@@ -179,9 +180,10 @@ impl<S: StateMachine> GroupMachine<S> {
     ) {
         let applied = self.replica.applied().index;
         // Decide whether the new generation certainly contains every entry that this member knows
-        // to be committed. This holds if the generation was created under this member's promise.
-        // The digests must be compared, because the promise may belong to an earlier attempt that
-        // failed. A generation from a later attempt, with or without proof, may lack those entries.
+        // to be committed. This holds if this member made its promise for the recovery attempt that
+        // created the generation, which the digests show. Having made a promise is not enough. It
+        // may belong to an earlier attempt that failed, and a generation from a later attempt,
+        // forced or not, may lack those entries.
         let promise_digest = self.group.recovering.promise_digest();
         let is_ours = promise_digest == ancestor.promise_digest
             || mutant!(self.group.config, PromiseDigestNotChecked);

@@ -43,8 +43,9 @@ enum Residence {
 
 /// The latest snapshot, and an older one while a peer is still fetching it.
 ///
-/// Fetching a snapshot may take longer than creating the next one. To let the transfer complete,
-/// the cache retains that snapshot and, within limits, the log after it.
+/// A newer snapshot may be created before a peer has finished fetching the previous one. To let
+/// that transfer complete, the cache retains the previous snapshot and, within limits, the log
+/// after it.
 #[derive(Debug)]
 pub(crate) struct SnapshotCache {
     latest: Option<Arc<Snapshot>>,

@@ -16,10 +16,11 @@
 //!                +------- BackingOff <--------------------+       Lost
 //! ```
 //!
-//! A consumer with a producer limit selects the producers with the lowest [`Cost`]. It switches
-//! only to a producer that was better by a margin in two consecutive periodic reviews. It
-//! subscribes to the new producer first, and then lets the old producer send its queued messages. A
-//! producer that is lost or puts the consumer on its waiting list is replaced immediately.
+//! A consumer with a producer limit selects the producers with the lowest [`Cost`]. It reviews the
+//! costs periodically, and switches to another producer only if that producer was better by a
+//! margin in two consecutive reviews. It subscribes to the new producer first, and then lets the
+//! old producer send its queued messages. If a producer is lost or puts the consumer on its waiting
+//! list, the consumer replaces it immediately.
 //!
 //! If the predicates no longer accept a producer, the consumer unsubscribes immediately. If the
 //! catalog no longer lists a producer, the producer is closing, and may still have messages to
@@ -28,10 +29,10 @@
 //!
 //! The consumer remembers its position in each producer's sequence, and the next subscription
 //! resumes there. Messages that are no longer available are reported as missing, even if the
-//! producer has restarted. A position belongs to one *run* of the producer, which lasts from its
-//! creation until it closes or crashes. A producer that still knows the position accepts the
-//! subscription in that run. If it accepts in another run, the consumer reports that the history is
-//! lost.
+//! producer has restarted. A position belongs to one *run* of the producer, which lasts from the
+//! producer's creation until it closes or crashes. When a producer accepts a subscription, it names
+//! a run. If the producer still knows the requested position, it names the run of that position. If
+//! it names another run, the consumer reports that the history is lost.
 
 mod cost;
 mod positions;
@@ -69,7 +70,7 @@ pub struct Config {
     /// The maximum number of producers to subscribe to. The default, `None`, means all. Zero is
     /// treated as one.
     pub max_producers: Option<usize>,
-    /// The start position for a producer that the consumer has no position for. Defaults to
+    /// Where to start with a producer if the consumer has no stored position for it. Defaults to
     /// [`Start::Now`].
     pub start: Start,
     /// The schema digest of the folded state to request, if the consumer belongs to a view.
@@ -159,7 +160,7 @@ pub enum Input {
         refusal: SubscriptionRefusal,
     },
     /// The producer's message type is incompatible. The attempt stays open until it is lost or
-    /// cancelled, so that the producer can report this consumer.
+    /// cancelled, so that the producer can list this consumer as incompatible.
     Incompatible {
         /// The attempt.
         attempt: AttemptId,
@@ -173,8 +174,8 @@ pub enum Input {
         /// The schema difference.
         difference: Difference,
     },
-    /// An attempt has failed, or its subscription has ended. This input must also follow
-    /// [`Output::Unsubscribe`], before any other input.
+    /// An attempt has failed, or its subscription has ended. The worker must also answer each
+    /// [`Output::Unsubscribe`] with this input, before it sends any other input.
     Lost {
         /// The attempt.
         attempt: AttemptId,
@@ -273,9 +274,10 @@ pub enum Event {
     /// not those missed at the end of the previous run.
     ///
     /// Messages that the consumer's criteria filter out are not counted, with two exceptions.
-    /// Messages sent while the consumer was not subscribed are all counted, because the criteria
-    /// were not evaluated. Messages filtered out just before a subscription ended are also counted,
-    /// because a producer reports filtered messages only with the next matching one.
+    /// First, all messages sent while the consumer was not subscribed are counted, because the
+    /// criteria were not evaluated. Second, messages that were filtered out just before a
+    /// subscription ended are counted. A producer reports filtered messages only together with the
+    /// next matching message, so the consumer never learns that these were filtered out.
     Lagged {
         /// The producer.
         peer: PeerId,
@@ -371,11 +373,13 @@ pub struct ConsumerMachine {
     positions: BTreeMap<PeerId, (ProducerPosition, u64)>,
     /// For each unanswered attempt to resume, the producer run that the attempt requested.
     resuming: BTreeMap<AttemptId, ProducerInstance>,
-    /// The deadlines of all backoffs and of all subscriptions that are being left.
+    /// The time at which each backoff ends, and the deadline by which each replaced producer must
+    /// have sent its queued messages.
     deadlines: BTreeSet<(Instant, PeerId)>,
     /// The time of the next review, if there are alternative producers.
     review_at: Option<Instant>,
-    /// The best standby producer and the active producer that it beat in the last review.
+    /// The switch that the last review proposed: the best standby producer, and the active producer
+    /// that it would replace.
     better: Option<(PeerId, PeerId)>,
     next_attempt: u64,
     closed: bool,
@@ -508,8 +512,8 @@ impl ConsumerMachine {
         }
     }
 
-    /// Returns whether an accepted producer can be tried now, because it is new or has restarted
-    /// during a backoff.
+    /// Returns whether the consumer should subscribe to an accepted producer now. This is the case
+    /// if the producer is new, or if it has restarted while the consumer was backing off.
     fn should_try(&self, peer: PeerId, restarted: bool) -> bool {
         match self.producers.get(&peer).map(|producer| &producer.link) {
             Some(None) => true,
@@ -603,7 +607,8 @@ impl ConsumerMachine {
         }
     }
 
-    /// Switches to a better producer if the previous review had the same result.
+    /// Updates the costs of the producers. Switches to a standby producer if it has clearly beaten
+    /// the same active producer in both this review and the previous one.
     fn reviewed(&mut self, costs: BTreeMap<PeerId, Cost>) {
         for (peer, cost) in costs {
             if let Some(producer) = self.producers.get_mut(&peer) {
@@ -719,8 +724,9 @@ impl ConsumerMachine {
                 | ProducerLink::Waiting(attempt)
                 | ProducerLink::Incompatible { attempt, .. },
             ) => {
-                // Wait for the final position in any case, because the subscription may have
-                // started even though the worker has not reported that yet.
+                // Wait for the worker to report the final position, even though the attempt is not
+                // known to be subscribed. The subscription may have started without the worker
+                // having reported it yet.
                 self.leaving.insert(attempt, peer);
                 self.outputs.push_back(Output::Unsubscribe(attempt));
             }

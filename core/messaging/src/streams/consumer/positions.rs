@@ -7,8 +7,8 @@ use super::{AttemptId, ConsumerMachine, Event, Output, POSITIONS_MAX, Span};
 use crate::streams::{ProducerInstance, ProducerPosition};
 
 impl ConsumerMachine {
-    /// Reports a lost history if `attempt` was accepted in another run than it requested.
-    /// `accepted` is `None` if the attempt has ended without being accepted.
+    /// Reports a lost history if the producer accepted `attempt` in a different run than the
+    /// attempt requested. `accepted` is `None` if the attempt has ended without being accepted.
     pub(super) fn check_history(
         &mut self,
         attempt: AttemptId,
@@ -55,7 +55,8 @@ impl ConsumerMachine {
         let Some(Span { accepted, next, .. }) = span else {
             return;
         };
-        // This returns zero if the start has already been reported.
+        // If the start of the subscription has already been recorded, `missing` is zero, so no gap
+        // is counted twice.
         let missing = self.record_start(peer, accepted);
         self.missing(peer, missing);
         // Safety: resuming at `next` neither repeats nor skips a message.

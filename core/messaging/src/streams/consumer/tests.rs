@@ -150,7 +150,7 @@ fn listed_producers_are_subscribed_to_and_removed_when_they_end() {
     );
 }
 
-/// The catalog update that removes two producers overtakes their replies.
+/// Two producers are removed from the catalog before their replies reach the consumer.
 fn pending_requests_survive_catalog_removal(config: Config) {
     let mut machine = ConsumerMachine::new(config, ChaCha8Rng::seed_from_u64(7));
     let now = Instant::ZERO;
@@ -448,8 +448,8 @@ fn a_subscription_cancelled_before_its_start_is_reported_retains_its_position() 
         accepted: false,
         ..candidate(1)
     };
-    // The cancelled attempt is the first subscription, a later subscription, or one that never
-    // started.
+    // The three cases cancel the first subscription, a later subscription, and an attempt that
+    // never became a subscription.
     for (attempt, ended, reported, next, missing) in [
         (0, span(RUN, 5, 10), 0, 12, 2),
         (2, span(RUN, 15, 17), 3, 17, 0),

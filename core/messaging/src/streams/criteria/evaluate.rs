@@ -10,8 +10,8 @@ use serde::ser::{self, Serialize};
 
 use super::{Comparison, STEPS_MAX, Step, Value, ValueKind};
 
-/// Returns a bit mask of the comparisons in `steps` that hold for the value which `visit` passes to
-/// the probe.
+/// Returns a bit mask of the comparisons in `steps` that hold for a message. `visit` must pass the
+/// message to the probe.
 pub(super) fn satisfied(steps: &[Step], visit: impl FnOnce(&mut Probe<'_>)) -> u64 {
     let mut found = 0;
     let active = steps

@@ -174,8 +174,8 @@ impl Criteria {
     /// Evaluates the expression. Bit `n` of `satisfied` is set if step `n` is a comparison that
     /// holds.
     fn evaluate(&self, satisfied: u64) -> bool {
-        // The lowest bit is the top of the stack. Each step pushes at most one bit, so it cannot
-        // overflow.
+        // `stack` holds one boolean per bit, with the top of the stack in the lowest bit. It cannot
+        // overflow, because there are at most 64 steps and each pushes at most one bit.
         let mut stack = 0u64;
         for (n, step) in self.steps.iter().enumerate().take(STEPS_MAX) {
             stack = match step {

@@ -201,8 +201,8 @@ impl Buffer {
         self.update_backlog();
     }
 
-    /// Merges consecutive short segments, whose overhead would otherwise dominate the memory use
-    /// of a slow producer. A message is copied at most once.
+    /// Merges consecutive short segments. Otherwise the overhead per segment would dominate the
+    /// memory use of a producer with a low message rate. A message is copied at most once.
     fn merge_short(&mut self) {
         let Some(last) = self.segments.len().checked_sub(1) else {
             return;
@@ -309,7 +309,8 @@ impl Buffer {
             StartAt::Now | StartAt::State(_) => next,
             StartAt::Last(messages) => last(messages),
             StartAt::Oldest => last(u64::MAX),
-            // The limits do not apply to a resuming consumer, so that its gap is minimal.
+            // A resuming consumer may read every buffered segment, even one that exceeds the
+            // retention limits, so that it misses as few messages as possible.
             StartAt::At(position) => {
                 let oldest = self.segments.front().map_or(next, |front| front.first);
                 position.next.clamp(oldest, next)
@@ -385,7 +386,8 @@ impl Buffer {
             len += segment.len();
             end = segment.end();
         }
-        // A later merge must not span `end`, or the follower would process messages twice.
+        // Prevent the existing segments from being merged with later ones. If a merged segment
+        // spanned `end`, the follower would process some messages twice.
         self.short = 0;
         Some((segments, end))
     }

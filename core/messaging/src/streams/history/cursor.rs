@@ -73,8 +73,9 @@ impl Cursor {
     }
 
     /// Records the result of [`Buffer::read`]: the number of messages and the next sequence number.
-    /// If `buffer` has no more messages, the subscription counts as caught up. In that case,
-    /// `buffer` must be up to date with everything that the producer has sent.
+    /// If `buffer` has no more messages, the subscription counts as caught up. The caller must
+    /// therefore ensure that an exhausted `buffer` lacks none of the newest messages that the
+    /// producer has sent.
     pub fn advance(&mut self, buffer: &Buffer, messages: u64, next: u64) -> CatchUp {
         self.next = buffer.base() + next;
         let has_more = buffer.has_more(next);

@@ -12,8 +12,8 @@ use super::record::{Content, MessageType, Record, Run, RunTable};
 use crate::streams::segment::{Header, without_messages};
 use crate::streams::{ProducerInstance, ProducerPosition, StartAt};
 
-/// The bounds in bytes of the size at which a file is full. Within these bounds, that size is a
-/// quarter of the history's size limit.
+/// A file is full when it reaches a quarter of the history's size limit. This constant and the next
+/// one are the lower and upper bounds of that file size, in bytes.
 const FILE_LEN_MIN: u64 = 64 << 10;
 const FILE_LEN_MAX: u64 = 16 << 20;
 /// A file is also full once it is older than the history's age limit divided by this number.
@@ -169,8 +169,9 @@ impl Index {
             instance: run.instance,
             next: offset - run.first,
         };
-        // Accepting in the requested run tells the consumer that its position is still valid. The
-        // replay then announces the run that contains `offset`.
+        // Accept the subscription in the run that the consumer requested, which tells the consumer
+        // that its position is still valid. The replay then sends a marker for the run that
+        // contains `offset`.
         if let StartAt::At(requested) = *start_at
             && requested.instance != position.instance
             && let Some(requested_offset) = self.offset(&requested)
@@ -221,7 +222,9 @@ impl Index {
             }],
         };
         for run in runs {
-            // The second copy of a table replaces the first, and the runs must remain sorted.
+            // Each run table is stored twice, so a run may already be known. Remove the earlier
+            // copy of the run. Also remove any run that starts after it, so that the runs remain
+            // sorted.
             let is_replaced = |last: &Run| last.instance == run.instance || last.first > run.first;
             while self.runs.back().is_some_and(is_replaced) {
                 self.runs.pop_back();
@@ -334,7 +337,8 @@ impl Index {
 
     /// Records that the newest run's messages before sequence number `end` are durable.
     pub fn appended(&mut self, end: u64, now: WallTime) {
-        // Recovery may already have found messages whose write had been reported as failed.
+        // The end must not move backwards. A write that was reported as failed may still have
+        // reached the disk, and recovery may already have counted its messages.
         self.end = self.end.max(self.base() + end);
         if let Some(last) = self.files.back_mut() {
             last.modified = now;

@@ -18,8 +18,8 @@
 //!
 //! Most frames are segments, exactly as consumers receive them. A frame without messages is a
 //! [`RunTable`] or a commit marker. Every file and every run starts with two copies of a run table.
-//! A commit marker is written after each sync, so damage before a marker is corruption and not a
-//! torn write.
+//! A commit marker is written after each sync, so it proves that all earlier bytes were durable.
+//! Damage before a marker is therefore corruption and not a torn write.
 
 use std::ops::Range;
 use std::sync::Arc;

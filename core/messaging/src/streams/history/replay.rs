@@ -156,7 +156,8 @@ impl Replay {
             return messages;
         };
         if filter.next != from {
-            // This is the first batch, or the live queue has delivered the messages in between.
+            // Restart the filter at `from`. Either this is the first batch, or the consumer has
+            // received the messages since the previous batch from the live queue.
             (filter.reported, filter.next) = (from, from);
         }
         let mut out = BytesMut::new();
@@ -198,8 +199,9 @@ impl Filter {
         messages
     }
 
-    /// Skips the evicted messages before sequence number `first`. Filtered messages are reported
-    /// first, so that the consumer counts only the evicted messages as missing.
+    /// Skips the evicted messages before sequence number `first`. Any messages that were filtered
+    /// out before the gap are reported first, so that the consumer counts only the evicted messages
+    /// as missing.
     fn skip_to(&mut self, first: u64, out: &mut BytesMut) {
         if first > self.next {
             self.report_filtered(out);
