@@ -1,5 +1,7 @@
 //! Tests groups with default settings on links with little bandwidth.
 
+#![expect(clippy::disallowed_types, reason = "tokio's clock is simulated")]
+
 use std::cell::Cell;
 use std::error::Error;
 use std::rc::Rc;
