@@ -79,6 +79,15 @@ pub struct History<T> {
     bytes: usize,
 }
 
+impl<T> Clone for History<T> {
+    fn clone(&self) -> Self {
+        Self {
+            entries: self.entries.clone(),
+            ..*self
+        }
+    }
+}
+
 impl<T> Default for History<T> {
     fn default() -> Self {
         Self::new()

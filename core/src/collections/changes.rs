@@ -167,19 +167,16 @@ impl ChangeFollower {
             // that the stream is polled again once the changes of those commands are published.
             self.published.watch(cx);
             let cursor = &mut self.cursor;
-            let advance = self.shared.snapshot.with_machine(|machine, version| {
-                if machine.is_hidden() {
-                    return Ok(Advance::CaughtUp);
-                }
-                let history = machine.history();
-                match cursor.advance(history, version) {
-                    Advance::Lagged => {
-                        cursor.begin_after(history, version);
-                        Err(ErasedView::of(machine, version))
+            let advance =
+                self.shared.snapshot.with_history(|history, version, view| {
+                    match cursor.advance(history, version) {
+                        Advance::Lagged => {
+                            cursor.begin_after(history, version);
+                            Err(view())
+                        }
+                        other => Ok(other),
                     }
-                    other => Ok(other),
-                }
-            });
+                });
             match advance {
                 Some(Ok(Advance::Progressed)) => {}
                 Some(Err(seen)) => return Poll::Ready(Some(Err(seen))),

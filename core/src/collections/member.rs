@@ -193,10 +193,9 @@ impl StateMachine for CollectionMember {
         self.is_hidden.set(machine.is_hidden());
     }
 
-    /// Leaves a view, so that reads do not block until the job has finished.
     fn prepare_for_job(&self) {
         self.lock()
-            .get_or_insert_with(|| self.shared.snapshot.take(true));
+            .get_or_insert_with(|| self.shared.snapshot.take_for_job());
     }
 
     fn publish(&self, version: Option<Version>) {

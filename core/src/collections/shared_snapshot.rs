@@ -12,7 +12,7 @@
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
 use smalti_base::sync::IgnorePoison;
-use smalti_collections::{CollectionMachine, Schemas};
+use smalti_collections::{AnyChange, CollectionMachine, History, Schemas};
 use smalti_consensus::Version;
 
 use super::view::ErasedView;
@@ -37,6 +37,8 @@ pub(super) struct PublishedState {
     schemas: Arc<Schemas>,
     /// The view of the published contents, once a reader has requested it.
     view: Option<ErasedView>,
+    /// A copy of the published history, while a background job holds the state machine.
+    history: Option<History<AnyChange>>,
     published: u64,
     /// The number of readers that are blocked until the state machine is returned.
     waiting: usize,
@@ -51,6 +53,7 @@ impl SharedSnapshot {
                 machine: Some(Box::new(machine)),
                 version: None,
                 view: None,
+                history: None,
                 published: 0,
                 waiting: 0,
             }),
@@ -75,6 +78,14 @@ impl SharedSnapshot {
         machine.expect("the member returns the state machine before taking it again")
     }
 
+    /// Takes the state machine for a background job, and leaves a view and the history. Jobs can
+    /// follow each other without a pause, so readers must not have to wait for the state machine.
+    pub(super) fn take_for_job(&self) -> Box<CollectionMachine> {
+        let machine = self.take(true);
+        self.lock().history = (!machine.is_hidden()).then(|| machine.history().clone());
+        machine
+    }
+
     /// Publishes the contents of `machine` at `version`, and wakes all waiters.
     pub(super) fn publish(&self, machine: Box<CollectionMachine>, version: Option<Version>) {
         let mut state = self.lock();
@@ -85,7 +96,7 @@ impl SharedSnapshot {
         }
         // Drop the old view after releasing the lock, because it may be the last owner of much
         // data.
-        let previous = state.view.take();
+        let previous = (state.view.take(), state.history.take());
         state.machine = Some(machine);
         self.release(state);
         drop(previous);
@@ -163,6 +174,21 @@ impl SharedSnapshot {
         let state = self.lock();
         let machine = state.machine.as_ref()?;
         Some(with_machine(machine, state.version))
+    }
+
+    /// Calls `read` with the published history, its version, and a function that returns the
+    /// matching view. Returns `None` if the history is hidden or is being changed.
+    pub(super) fn with_history<R>(
+        &self,
+        read: impl FnOnce(&History<AnyChange>, Option<Version>, &dyn Fn() -> ErasedView) -> R,
+    ) -> Option<R> {
+        let state = self.lock();
+        let Some(machine) = &state.machine else {
+            let (history, view) = (state.history.as_ref()?, state.view.as_ref()?);
+            return Some(read(history, state.version, &|| view.clone()));
+        };
+        let view = || ErasedView::of(machine, state.version);
+        (!machine.is_hidden()).then(|| read(machine.history(), state.version, &view))
     }
 
     /// Returns a counter that increases whenever new contents are published.

@@ -222,6 +222,8 @@ pub trait Snapshot: Send + Sized + 'static {
     /// Encodes the state as a sequence of chunks of about `len` bytes each.
     ///
     /// The chunks are decoded once before the log is compacted. If that fails, the log is retained.
+    /// An in-memory group with more than 1 MiB of state is an exception. It compacts its log first,
+    /// and encodes the state only when another member needs it.
     fn chunks(&self, len: usize) -> Vec<Bytes>;
 
     /// Returns an iterator that encodes the same chunks as [`chunks`](Self::chunks) one at a time.

@@ -40,7 +40,7 @@ pub(crate) type DurabilityCallback = Box<dyn Fn(Result<WriteId, StorageError>) +
 /// - A leader rejects commands while too many entries or bytes are not both committed and durable.
 /// - A follower acknowledges only durable entries, and receives only a few appends beyond them.
 /// - Catch-up pauses while the disk is behind.
-/// - Snapshots are saved at most one mebibyte at a time.
+/// - A group saves its own snapshot one mebibyte at a time, and installs one download at a time.
 ///
 /// A queued write is small, because it shares its commands and chunks with the in-memory log.
 #[derive(Clone)]

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use bytes::Bytes;
 use smalti_base::id::{Incarnation, NetworkId, SecretKey};
 use smalti_base::time::{Instant, WallTime};
-use smalti_consensus::{HardState, Position, Runs, Term};
+use smalti_consensus::{HardState, Position, Runs, StagedChunk, Term};
 
 use super::*;
 use crate::runtime::{
@@ -285,6 +285,30 @@ fn one_sync_covers_all_groups_and_acknowledges_their_last_writes() {
     );
     b.write(WriteId(2), write(22));
     assert_eq!(fixture.round(), ["write 22 of b", "sync", "b: 2 durable"]);
+}
+
+#[test]
+fn a_queued_snapshot_does_not_delay_other_groups() {
+    let fixture = Fixture::new();
+    let (a, b) = (fixture.opened("a"), fixture.opened("b"));
+    fixture.log();
+    for number in 1..=4 {
+        let mut write = write(number);
+        write.staged = Some(StagedChunk {
+            position: Position::ZERO,
+            number: number as u32,
+            bytes: vec![0; 1 << 20].into(),
+        });
+        a.write(WriteId(number), write);
+    }
+    b.write(WriteId(1), write(21));
+    assert_eq!(fixture.round()[0], "write 1 of a");
+    assert_eq!(
+        fixture.round()[..3],
+        ["write 2 of a", "write 21 of b", "sync"]
+    );
+    assert_eq!(fixture.round()[..2], ["write 3 of a", "sync"]);
+    assert_eq!(fixture.round()[..2], ["write 4 of a", "sync"]);
 }
 
 #[test]

@@ -24,6 +24,10 @@ use crate::task::tasks::TaskGuard;
 /// indefinitely.
 const ROUND_MAX: usize = 1_024;
 
+/// The size in bytes of the snapshot chunks at which a round takes no more writes of their group. A
+/// downloaded snapshot is queued all at once, and must not delay the writes of other groups.
+const STAGED_PER_ROUND_MAX: usize = 1 << 20;
+
 /// A request to the store.
 pub(super) enum StoreRequest {
     Open {
@@ -38,6 +42,22 @@ pub(super) enum StoreRequest {
     Release { number: u64 },
     /// Closes the store. The sender, if any, is notified on completion.
     Close(Option<oneshot::Sender<()>>),
+}
+
+impl StoreRequest {
+    /// Returns the group whose data the request accesses.
+    const fn group(&self) -> Option<GroupId> {
+        match self {
+            Self::Open { group, .. }
+            | Self::Run(
+                StoreJob::Load { group, .. }
+                | StoreJob::ReadChunk { group, .. }
+                | StoreJob::Write { group, .. }
+                | StoreJob::Forget { group, .. },
+            ) => Some(*group),
+            Self::Release { .. } | Self::Close(_) => None,
+        }
+    }
 }
 
 /// A notification that runs after the lock is released. It may wake a task of any executor, which
@@ -219,8 +239,10 @@ impl WriteQueueState {
             StorageState::Idle(_) | StorageState::Lost => {}
             StorageState::Busy | StorageState::Closing | StorageState::Closed => return None,
         }
-        let mut jobs = Vec::new();
+        let (mut jobs, mut skipped) = (Vec::new(), Vec::new());
+        let mut staged = BTreeMap::<GroupId, usize>::new();
         while jobs.len() < ROUND_MAX {
+            let has_had_its_share = |group| staged.get(&group) >= Some(&STAGED_PER_ROUND_MAX);
             match self.queue.pop_front() {
                 Some(StoreRequest::Close(reply)) if jobs.is_empty() => {
                     return Some(self.close(reply));
@@ -229,9 +251,24 @@ impl WriteQueueState {
                     self.queue.push_front(close);
                     break;
                 }
-                Some(request) => jobs.extend(self.job(request)),
+                // All later requests of a group are skipped too, which preserves their order.
+                Some(request) if request.group().is_some_and(has_had_its_share) => {
+                    skipped.push(request);
+                }
+                Some(request) => {
+                    let job = self.job(request);
+                    if let Some(StoreJob::Write { group, write, .. }) = &job
+                        && let Some(chunk) = &write.staged
+                    {
+                        *staged.entry(*group).or_default() += chunk.bytes.len();
+                    }
+                    jobs.extend(job);
+                }
                 None => break,
             }
+        }
+        for request in skipped.into_iter().rev() {
+            self.queue.push_front(request);
         }
         if jobs.is_empty() {
             return None;

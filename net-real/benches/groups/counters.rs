@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use smalti::Bytes;
 use smalti::backend::QuicRuntime;
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
 use smalti_base::time::{Instant as NodeInstant, WallTime};
 use smalti_consensus::{Position, Recovered, Storage, StorageError, Write};
+use smalti_core::Bytes;
 use smalti_core::network::Backend;
 use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, Endpoint, EndpointConfig, Entropy, OpenStore,

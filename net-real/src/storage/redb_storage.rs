@@ -308,9 +308,16 @@ impl Storage for RedbStorage {
     ) -> Result<Option<Bytes>, StorageError> {
         self.run_or_close(|this| {
             let snapshot = this.groups.get(group).and_then(|it| it.snapshot.as_ref());
-            match snapshot.filter(|it| it.manifest.position == position) {
-                Some(snapshot) => Ok(this.files.read(snapshot, number as usize, 1)?.pop()),
-                None => Ok(None),
+            let Some(snapshot) = snapshot.filter(|it| it.manifest.position == position) else {
+                return Ok(None);
+            };
+            match this.files.read(snapshot, number as usize, 1) {
+                // Nothing was written, so the store is intact. The peer asks another member.
+                Err(StorageError::Disk { cause, .. }) => {
+                    tracing::warn!(%cause, "failed to read a snapshot for another member");
+                    Ok(None)
+                }
+                chunks => Ok(chunks?.pop()),
             }
         })
     }

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{self, join_all};
 use smalti_base::id::UniqueId;
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::groups::{
@@ -66,6 +67,34 @@ fn a_new_member_receives_a_large_map_that_survives_a_power_loss() {
         });
         simulation.duration(120 * SECOND).run().unwrap();
     }
+}
+
+#[test]
+fn a_change_stream_keeps_up_with_continuous_background_jobs() {
+    let simulation = Simulation::new(1).without_tokio_timers();
+    let simulation = simulation.host("a", async |node| {
+        let config = ConsensusConfig::default().with_blocking_apply(true);
+        let config = CollectionConfig::default().with_consensus_config(config);
+        let map = Map::<u32, u32>::builder(&node, "map").with_config(config);
+        let map = &map.online_writer().await?;
+        let (mut changes, written) = (map.changes(None), &Cell::new(0));
+        let writers = join_all((0..8).map(async |key| {
+            sleep(key * SECOND / 300).await;
+            for value in 0..50 {
+                map.insert(key, value).await.unwrap();
+                written.set(written.get() + 1);
+            }
+        }));
+        let reader = async {
+            for seen in 0..400 {
+                changes.next().await.unwrap().unwrap();
+                assert!(written.get() <= seen + 16, "the stream has fallen behind");
+            }
+        };
+        future::join(writers, reader).await;
+        Ok(())
+    });
+    simulation.duration(60 * SECOND).run().unwrap();
 }
 
 /// A state of `count` chunks of `len` bytes, which counts how often it is encoded for a snapshot.

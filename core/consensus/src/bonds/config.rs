@@ -101,7 +101,7 @@ pub enum BondsConfigError {
         "the link timeout of {link_timeout:?} is too short for heartbeats that are up to {longest:?} \
          apart; raise max_missed_heartbeats or lower heartbeat_jitter"
     )]
-    ElectionTimeoutTooShort {
+    LinkTimeoutTooShort {
         /// The link timeout, which is `heartbeat_interval` times `max_missed_heartbeats`.
         link_timeout: Duration,
         /// The longest time between two heartbeats, which is `heartbeat_interval` plus
@@ -127,7 +127,7 @@ impl Config {
     /// # Errors
     ///
     /// - [`Zero`](BondsConfigError::Zero) if `heartbeat_interval` or `handshake_timeout` is zero.
-    /// - [`ElectionTimeoutTooShort`](BondsConfigError::ElectionTimeoutTooShort) if
+    /// - [`LinkTimeoutTooShort`](BondsConfigError::LinkTimeoutTooShort) if
     ///   `max_missed_heartbeats` intervals are shorter than twice the sum of `heartbeat_interval`
     ///   and `heartbeat_jitter`.
     ///
@@ -153,7 +153,7 @@ impl Config {
             self.heartbeat_interval + self.heartbeat_jitter,
         );
         if link_timeout < 2 * longest {
-            return Err(BondsConfigError::ElectionTimeoutTooShort {
+            return Err(BondsConfigError::LinkTimeoutTooShort {
                 link_timeout,
                 longest,
             });
@@ -193,7 +193,7 @@ mod tests {
         };
         assert!(matches!(
             impatient.validate(),
-            Err(BondsConfigError::ElectionTimeoutTooShort { .. })
+            Err(BondsConfigError::LinkTimeoutTooShort { .. })
         ));
     }
 }

@@ -322,7 +322,7 @@ impl<S: StateMachine> GroupMachine<S> {
             .commit()
             .min(self.group.ctx.disk.durable_last());
         let entries = self.group.raft.last().index.0 - settled.0;
-        entries >= UNCOMMITTED_MAX || bytes >= UNCOMMITTED_BYTES_MAX
+        entries >= UNCOMMITTED_MAX || bytes >= UNCOMMITTED_BYTES_MAX || self.is_backlogged()
     }
 
     // ---- Turns ----

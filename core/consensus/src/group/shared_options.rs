@@ -162,7 +162,8 @@ impl Group {
         };
         // Wait until all entries of earlier leaders have been applied, so that the active rules are
         // up to date.
-        let is_applied = self.applied >= self.raft.commit().max(leading.rules_index);
+        let is_applied = self.raft.log().term_at(self.applied) == Some(leading.term)
+            && self.applied >= leading.rules_index;
         if !self.raft.has_committed_in_term() || !is_applied {
             return;
         }

@@ -44,7 +44,7 @@ pub(super) struct SnapshotHeader {
 }
 
 impl<F> Frozen<F> {
-    pub(super) const fn summary(&self) -> Summary {
+    pub(crate) const fn summary(&self) -> Summary {
         self.conflict_state.summary(self.generation)
     }
 }

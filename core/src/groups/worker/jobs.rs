@@ -9,7 +9,7 @@ use bytes::Bytes;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::group::{EncodedPart, FinishedStateJob};
 
-use super::{EVENTS_PER_TURN_MAX, GroupWorker};
+use super::GroupWorker;
 use crate::groups::erased::ErasedMachine;
 use crate::groups::error::Stopped;
 use crate::runtime::{BoxFuture, run_blocking};
@@ -107,7 +107,6 @@ impl GroupWorker {
                 let took = now.since(self.jobs.state_started_at);
                 self.parts.meter.applies.record(took, 1);
                 self.parts.machine.state_job_finished(now, *job);
-                self.catch_up_on_events(now);
             }
             FinishedJob::Encode(part) => self.parts.machine.encode_job_finished(now, part),
             FinishedJob::Read(bytes) => self.parts.machine.chunk_read_finished(bytes),
@@ -115,21 +114,6 @@ impl GroupWorker {
                 let reason = Stopped::Panicked("a background job did not finish".to_owned());
                 self.stopped.get_or_insert(reason);
             }
-        }
-    }
-
-    /// Handles the events and timeouts that have accumulated while a job paused this member, before
-    /// the next job pauses it again. Messages are handled before timeouts, so that the leader does
-    /// not appear to have timed out.
-    fn catch_up_on_events(&mut self, now: Instant) {
-        for _ in 0..EVENTS_PER_TURN_MAX {
-            let Ok(event) = self.parts.events.try_recv() else {
-                break;
-            };
-            self.handle(now, event);
-        }
-        if self.deadline().is_some_and(|(at, _)| at <= now) {
-            self.handle_timeout();
         }
     }
 

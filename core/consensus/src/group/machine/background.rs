@@ -5,15 +5,18 @@
 //! until the job has returned. To the other members, that is indistinguishable from a slow process,
 //! so a pause never affects safety.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use smalti_base::Machine;
+use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
 use crate::replica::{Applied, Replica};
 use crate::{
-    Entry, Event, Index, Input, Message, Payload, RestoreError, Snapshot, StateMachine, StopReason,
+    Entry, Event, Index, Input, Member, Payload, RestoreError, Snapshot, StateMachine, StopReason,
+    Summary,
 };
 
 /// If the unapplied entries exceed this multiple of [`StateMachine::small_len_max`], they are
@@ -21,12 +24,11 @@ use crate::{
 /// backlog occurs after a restart or a catch-up.
 const INLINE_BACKLOG_FACTOR: u64 = 16;
 
-/// The size of the unapplied entries, in bytes, above which the member pauses whenever a job runs.
-/// This backpressure bounds the log of a member that applies entries too slowly.
+/// The size of the backlog in bytes above which the member accepts no further entries. This is the
+/// backpressure that bounds the log of a member that applies too slowly.
 const BACKLOG_MAX: u64 = 128 << 20;
 
-/// The size in bytes at which a job takes no further entries. If a sixteenth of the backlog is
-/// larger, that is the limit instead.
+/// The size in bytes at which a job takes no further entries.
 const JOB_BYTES: u64 = 8 << 20;
 
 /// The work on a member's state that must not block its consensus task.
@@ -78,6 +80,8 @@ pub(super) struct Background {
     /// The inputs that arrived during a pause. The driver stops reading inputs when the member
     /// pauses, which bounds this queue.
     deferred: Vec<Input>,
+    /// The latest request of each peer for a snapshot to switch to, which may require the state.
+    pub(super) state_requests: BTreeMap<PeerId, (Member, Option<Summary>)>,
     /// A committed index, and the total size of the log up to it.
     pub(super) counted: (Index, u64),
 }
@@ -99,7 +103,6 @@ impl<S: StateMachine> GroupMachine<S> {
         }
         let needs_state = || {
             !self.background.deferred.is_empty()
-                || self.backlog() > BACKLOG_MAX
                 || self.client.owner().member != self.group.raft.me()
                 || self.group.recovering.has_decided()
                 || self.group.observer_restore.is_scheduled()
@@ -142,6 +145,12 @@ impl<S: StateMachine> GroupMachine<S> {
             }
             StateWork::Install(snapshot, result) => self.installed(now, &snapshot, result),
         }
+        let requests = std::mem::take(&mut self.background.state_requests);
+        if !self.group.is_stopped() {
+            for (from, above) in requests.into_values() {
+                self.serve_snapshot(now, from, above.as_ref());
+            }
+        }
         for input in std::mem::take(&mut self.background.deferred) {
             self.handle(now, input);
         }
@@ -149,11 +158,7 @@ impl<S: StateMachine> GroupMachine<S> {
 
     /// Returns `input` if it can be handled now, and otherwise queues it until the job finishes.
     pub(super) fn unless_deferred(&mut self, input: Input) -> Option<Input> {
-        let needs_state = match &input {
-            Input::Deleted(_) => true,
-            Input::Message(_, envelope) => matches!(envelope.message, Message::FetchState { .. }),
-            _ => false,
-        };
+        let needs_state = matches!(input, Input::Deleted(_));
         if self.is_paused() || (needs_state && self.replica.is_lent()) {
             self.background.deferred.push(input);
             return None;
@@ -211,6 +216,11 @@ impl<S: StateMachine> GroupMachine<S> {
         committed.saturating_sub(self.replica.log_bytes())
     }
 
+    /// Returns whether the member must apply entries before it accepts more.
+    pub(super) fn is_backlogged(&self) -> bool {
+        self.backlog() > BACKLOG_MAX
+    }
+
     fn count_backlog(&mut self) {
         let (index, bytes) = &mut self.background.counted;
         if *index <= self.replica.applied().index {
@@ -225,9 +235,7 @@ impl<S: StateMachine> GroupMachine<S> {
 
     /// Returns the committed entries for the next job.
     fn next_entries(&self) -> Vec<Entry> {
-        // Let the job grow with the backlog, so that jobs keep up with the entries that are
-        // committed between one job and the next.
-        let mut left = JOB_BYTES.max(self.backlog() / 16);
+        let mut left = JOB_BYTES;
         let indexes = self.replica.applied().index.next().0..=self.group.raft.commit().0;
         let entries = indexes.map_while(|index| self.group.raft.log().entry(Index(index)));
         let entries = entries.take_while(|entry| {

@@ -99,6 +99,7 @@ impl<S: StateMachine> GroupMachine<S> {
         while !is_disk_behind
             && !self.replica.is_lent()
             && !self.is_paused()
+            && !self.is_backlogged()
             && let Some(fetched) = self.catch_up.as_mut().and_then(CatchUp::poll_output)
         {
             match fetched {

@@ -12,8 +12,8 @@ use smalti_base::time::{Duration, Instant};
 
 use super::GroupMachine;
 use crate::{
-    ChunkStream, Index, Manifest, Message, Position, Snapshot, StagedChunk, StateMachine, WriteId,
-    chunk_digest,
+    ChunkStream, Config, ConflictDecision, Index, Manifest, Message, Position, Snapshot,
+    StagedChunk, StateMachine, Summary, WriteId, chunk_digest,
 };
 
 /// The size in bytes at which a job encodes no further chunk.
@@ -79,6 +79,7 @@ pub struct ChunkRead {
 struct Encoding {
     /// The manifest, with the digests of the chunks so far.
     manifest: Manifest,
+    summary: Summary,
     /// The total size of the log at the snapshot's position.
     log_bytes: u64,
     len: u64,
@@ -104,6 +105,8 @@ pub(super) struct LargeSnapshots {
     /// If the saved snapshot is large: the total size of the log at its position, and the size of
     /// the snapshot itself.
     saved: Option<(u64, u64)>,
+    /// The last snapshot that was encoded completely.
+    encoded: Option<(Position, Summary)>,
     /// The peers that wait for a manifest, each with the lowest position that it accepts.
     waiting: BTreeMap<PeerId, Position>,
     /// Whether a job is running, possibly for an abandoned snapshot. No other job starts until it
@@ -124,12 +127,23 @@ impl LargeSnapshots {
     /// Forgets the snapshots and the requests of the previous generation.
     pub(super) fn reset(&mut self) {
         self.replace_saved(None);
+        self.encoded = None;
         self.waiting.clear();
     }
 
     /// Returns the index of the snapshot that is being encoded.
     pub(super) fn encoding_index(&self) -> Option<Index> {
         Some(self.encoding.as_ref()?.manifest.position.index)
+    }
+
+    /// Returns the position of an encoded or partly encoded snapshot to which the members of the
+    /// generation `loser` may switch.
+    pub(super) fn lowest_above(&self, loser: &Summary, config: &Config) -> Option<Position> {
+        let encoding = self.encoding.as_ref();
+        let encoding = encoding.map(|it| (it.manifest.position, it.summary));
+        let mut known = self.encoded.into_iter().chain(encoding);
+        let wins = |ours: &Summary| loser.decision(ours, config) == ConflictDecision::Switch;
+        Some(known.find(|(_, ours)| wins(ours))?.0)
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
@@ -317,6 +331,7 @@ impl<S: StateMachine> GroupMachine<S> {
             return false;
         };
         let manifest = encoding.manifest;
+        self.large.encoded = Some((manifest.position, encoding.summary));
         if let Some(chunks) = encoding.retained {
             let snapshot = Arc::new(Snapshot { manifest, chunks });
             self.snapshot_cache.put(now, snapshot);
@@ -347,6 +362,7 @@ impl<S: StateMachine> GroupMachine<S> {
         let growth = turn * self.large.period() / (2 * voters.len().max(1) as u64);
         Some(Encoding {
             manifest,
+            summary: point.summary(),
             log_bytes: point.log_bytes,
             len: 0,
             stage: EncodingStage::Idle(stream, WriteId(0)),

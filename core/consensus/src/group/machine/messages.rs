@@ -117,6 +117,7 @@ impl<S: StateMachine> GroupMachine<S> {
     /// Handles a message from the current incarnation of a member of this generation.
     fn member_message(&mut self, now: Instant, from: Member, message: Message) {
         let is_pre = matches!(message, Message::PreVote(_));
+        let is_backlogged = self.is_backlogged();
         let group = &mut self.group;
         let (raft, ctx) = (&mut group.raft, &mut group.ctx);
         match message {
@@ -130,6 +131,8 @@ impl<S: StateMachine> GroupMachine<S> {
                 let (raft, ctx) = (&mut group.raft, &mut group.ctx);
                 raft.on_vote_request(ctx, now, from, (request, is_pre), may_vote);
             }
+            // Treat the entries as lost. Heartbeats continue, and the leader retries later.
+            Message::Append(append) if is_backlogged && !append.entries.is_empty() => {}
             Message::Append(append) => {
                 let (commit, first_retained) = (append.commit, append.first_retained);
                 let is_gap = !group.is_blocked_by_promise(&from)
@@ -274,15 +277,28 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     /// Handles a snapshot request from a member that is switching to this generation.
-    fn serve_snapshot(&mut self, now: Instant, from: Member, above: Option<&Summary>) {
+    pub(super) fn serve_snapshot(&mut self, now: Instant, from: Member, above: Option<&Summary>) {
+        if self.replica.is_lent() {
+            let requests = &mut self.background.state_requests;
+            requests.insert(from.peer, (from, above.copied()));
+            return;
+        }
         let lowest = match above {
-            None => self.replica.ensure_point(),
+            // Any snapshot of this generation suffices.
+            None => self.replica.ensure_point().map(|_| Position::ZERO),
             Some(_) if mutant!(self.group.config, LeavesWithLosingState) => {
                 self.replica.ensure_point()
             }
             // A generation that is not open accepts no members.
             Some(above) if self.group.generation_status.is_open() => {
-                self.replica.ensure_point_above(above)
+                // Prefer an older snapshot that is already encoded. In a busy group, a large
+                // snapshot is no longer the latest one when its encoding ends.
+                let latest = self.replica.ensure_point_above(above);
+                latest.map(|latest| {
+                    self.large
+                        .lowest_above(above, &self.group.config)
+                        .unwrap_or(latest)
+                })
             }
             Some(_) => None,
         };

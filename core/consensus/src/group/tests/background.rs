@@ -73,3 +73,26 @@ fn followers_elect_a_leader_during_a_slow_apply() {
     net.run(5 * SECOND);
     assert!(net.leader().is_some());
 }
+
+#[test]
+fn a_member_that_cannot_keep_up_stops_accepting_entries_without_an_election() {
+    let (mut net, leader) = blocking_group();
+    let (slow, term) = ((leader + 1) % 3, net.status(leader).term);
+    let mut job = None;
+    for call in 0..20 {
+        let command = Bytes::from(vec![call as u8; COMMAND_LEN_MAX]);
+        net.input(leader, Input::Execute(CallId(call), command));
+        net.run(SECOND);
+        job = job.or_else(|| net.take_job(slow));
+        finish_jobs(&mut net);
+    }
+    assert_eq!(net.hooks.calls.len(), 20);
+    assert!(net.status(slow).last.index < net.status(leader).last.index);
+
+    net.finish_job(slow, job.unwrap());
+    for _ in 0..30 {
+        finish_jobs(&mut net);
+    }
+    assert_eq!(net.list(slow).len(), 20);
+    assert_eq!(net.status(slow).term, term);
+}
