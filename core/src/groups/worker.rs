@@ -224,6 +224,9 @@ impl GroupWorker {
         // Handle queued events before the timeout. On an overloaded node, the message that would
         // prevent the timeout may already be in the queue.
         for _ in 0..EVENTS_PER_TURN_MAX {
+            if self.parts.machine.is_paused() {
+                break;
+            }
             let Ok(event) = self.parts.events.try_recv() else {
                 break;
             };

@@ -183,6 +183,7 @@ impl GroupStore {
 impl Drop for GroupStore {
     fn drop(&mut self) {
         self.request(StoreRequest::Release {
+            group: self.group,
             number: self.number,
         });
     }

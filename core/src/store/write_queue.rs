@@ -39,7 +39,7 @@ pub(super) enum StoreRequest {
     /// Runs a write or a deletion.
     Run(StoreJob),
     /// Reports that the handle with this number was dropped.
-    Release { number: u64 },
+    Release { group: GroupId, number: u64 },
     /// Closes the store. The sender, if any, is notified on completion.
     Close(Option<oneshot::Sender<()>>),
 }
@@ -49,13 +49,14 @@ impl StoreRequest {
     const fn group(&self) -> Option<GroupId> {
         match self {
             Self::Open { group, .. }
+            | Self::Release { group, .. }
             | Self::Run(
                 StoreJob::Load { group, .. }
                 | StoreJob::ReadChunk { group, .. }
                 | StoreJob::Write { group, .. }
                 | StoreJob::Forget { group, .. },
             ) => Some(*group),
-            Self::Release { .. } | Self::Close(_) => None,
+            Self::Close(_) => None,
         }
     }
 }
@@ -311,7 +312,7 @@ impl WriteQueueState {
                 })
             }
             StoreRequest::Run(job) => Some(job),
-            StoreRequest::Release { number } => {
+            StoreRequest::Release { number, .. } => {
                 self.open.remove(&number);
                 None
             }

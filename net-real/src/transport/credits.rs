@@ -10,11 +10,12 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, Once};
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, BufMut};
+use futures_util::future;
 use quinn::VarInt;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
@@ -264,14 +265,24 @@ impl SendCredit {
     /// Retains the stream's window reservation until the peer has acknowledged the finished
     /// `stream`. Without the reservation, the unacknowledged data would fill the part of the send
     /// window that the other streams share.
-    pub(super) fn release_when_acknowledged(self, stream: &quinn::SendStream) {
-        if self.window.reserved() > 0 {
-            let (runtime, acknowledged) = (self.credits.runtime.clone(), stream.stopped());
-            runtime.spawn(Box::pin(async move {
-                let _ = acknowledged.await;
-                drop(self);
-            }));
+    ///
+    /// The caller must notify the result if it resets the stream, because quinn does not report the
+    /// acknowledgement of a reset.
+    pub(super) fn release_when_acknowledged(
+        self,
+        stream: &quinn::SendStream,
+    ) -> Option<Arc<Notify>> {
+        if self.window.reserved() == 0 {
+            return None;
         }
+        let (runtime, acknowledged) = (self.credits.runtime.clone(), stream.stopped());
+        let on_reset = Arc::new(Notify::new());
+        let reset = on_reset.clone();
+        runtime.spawn(Box::pin(async move {
+            future::select(pin!(acknowledged), pin!(reset.notified())).await;
+            drop(self);
+        }));
+        Some(on_reset)
     }
 }
 

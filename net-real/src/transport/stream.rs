@@ -10,6 +10,7 @@ use quinn::{StoppedError, VarInt};
 use smalti_base::wire::CloseCode;
 use smalti_core::runtime::flow_control::{CREDIT_INTERVAL, Credit, ReceiveWindow};
 use smalti_core::runtime::{BoxFuture, ConnectionError, RecvStream, SendStream, StreamError};
+use tokio::sync::Notify;
 
 use super::connection::HalfCounter;
 use super::credits::{Credits, SendCredit};
@@ -37,6 +38,8 @@ pub(super) struct QuicSendStream {
     credits: Arc<Credits>,
     /// `None` while the stream is too short to receive a credit, and after it has ended.
     credit: Option<SendCredit>,
+    /// Releases the window of a finished stream that is reset before it has been acknowledged.
+    on_reset: Option<Arc<Notify>>,
     close: Arc<LocalClose>,
     /// Retained between polls, so that it stays registered as a waiter.
     stopped: Option<BoxFuture<'static, Result<Option<VarInt>, StoppedError>>>,
@@ -56,6 +59,7 @@ impl QuicSendStream {
             written: 0,
             credits,
             credit: None,
+            on_reset: None,
             close,
             stopped: None,
             _accepted: accepted,
@@ -68,6 +72,7 @@ impl QuicSendStream {
             // An error means that the stream has already ended.
             let _ = self.inner.reset(var_int(code));
             self.credit = None;
+            self.on_reset.take().inspect(|it| it.notify_one());
         }
     }
 
@@ -136,7 +141,7 @@ impl SendStream for QuicSendStream {
             // An error means that the peer has stopped the stream, which `poll_stopped` reports.
             let _ = self.inner.finish();
             if let Some(credit) = self.credit.take() {
-                credit.release_when_acknowledged(&self.inner);
+                self.on_reset = credit.release_when_acknowledged(&self.inner);
             }
         }
     }
@@ -276,7 +281,7 @@ impl QuicRecvStream {
     ) -> Poll<Result<Option<usize>, StreamError>> {
         let reassembly = self.reassembly.get_or_insert_default();
         let (start, credit) = (self.window.read(), self.window.granted());
-        let (mut len, mut has_ended) = (0, false);
+        let (mut len, mut has_ended, mut lost) = (0, false, None);
         // While there is a gap, take all that has arrived, so that no gaps accumulate in quinn.
         while len < limit || !reassembly.is_empty() {
             let is_in_order = reassembly.is_empty();
@@ -284,6 +289,11 @@ impl QuicRecvStream {
             let Poll::Ready(read) = pin!(self.inner.read_chunk(wanted, false)).poll(cx) else {
                 break;
             };
+            if let Err(error @ quinn::ReadError::ConnectionLost(_)) = read {
+                // Return the data that has arrived first. quinn repeats the error on the next read.
+                lost = Some(error);
+                break;
+            }
             let Some(chunk) = read.map_err(|error| self.close.read_error(error))? else {
                 has_ended = true;
                 break;
@@ -300,7 +310,10 @@ impl QuicRecvStream {
         len += reassembly.take(start + len as u64, limit - len, chunks);
         match len {
             0 if has_ended => Poll::Ready(Ok(None)),
-            0 => Poll::Pending,
+            0 => match lost {
+                Some(error) => Poll::Ready(Err(self.close.read_error(error))),
+                None => Poll::Pending,
+            },
             len => Poll::Ready(Ok(Some(len))),
         }
     }

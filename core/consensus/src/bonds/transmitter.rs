@@ -108,7 +108,9 @@ impl Transmitter {
     ) -> u64 {
         // Reorder messages only if the link is congested. Each step ends with a flush, so an urgent
         // item that is still queued indicates congestion.
-        let is_congested = self.is_urgent || self.window.room() == 0;
+        let is_congested = self.is_urgent
+            || self.window.room() == 0
+            || self.in_flight.len() >= FRAMES_IN_FLIGHT_MAX;
         // A group without a backlog need not wait for the bulk data of other groups. Its messages
         // stay in order, because the control queue is served first.
         let is_idle = || self.queued_bytes(group) == 0 && self.window.allows_overdraft();

@@ -16,7 +16,7 @@ use super::state::Raft;
 const ELECTIONS_FREE: u32 = 2;
 /// The maximum number of times that the timeouts double.
 const DOUBLINGS_MAX: u32 = 2;
-/// The number of election timeouts without an election after which one election is forgotten.
+/// The number of election timeouts after which one election is forgotten.
 const DECAY_TIMEOUTS: u32 = 30;
 
 /// Counts the recent elections in which a member was a candidate or was requested to vote.
@@ -28,8 +28,12 @@ pub(super) struct ElectionBackoff {
 
 impl ElectionBackoff {
     pub(super) fn record_election(&mut self, now: Instant) {
+        // Only the first election and those at the limit restart the decay. Otherwise, unrelated
+        // failovers that are almost a period apart would add up.
+        if self.elections == 0 || self.elections == ELECTIONS_FREE + DOUBLINGS_MAX {
+            self.changed_at = now;
+        }
         self.elections = (self.elections + 1).min(ELECTIONS_FREE + DOUBLINGS_MAX);
-        self.changed_at = now;
     }
 
     /// Forgets old elections one at a time. If the timeouts were reset in one step, a lasting

@@ -22,6 +22,7 @@ use smalti_base::id::{Digest, GroupId};
 use smalti_base::time::{Duration, Instant};
 
 use super::context::{Context, Liveness};
+use super::progress::Progress;
 use super::state::Raft;
 use crate::{Event, Intent, Member, MoveReason, Survey};
 
@@ -88,12 +89,13 @@ struct Site {
 
 /// Returns the voter among `others` that is a better leader than `leader`, if there is one.
 fn better_site(group: GroupId, leader: Site, others: &[Site]) -> Option<(Member, MoveReason)> {
-    let all = others.iter().chain([&leader]);
+    let others = others
+        .iter()
+        .filter(|it| it.distance < Duration::from_nanos(u64::MAX));
+    let all = others.clone().chain([&leader]);
     let (reluctance, nearest) = all.map(|it| (it.reluctance, it.distance)).min()?;
     let is_far = leader.distance.saturating_sub(nearest) > margin(nearest);
-    let near = others
-        .iter()
-        .filter(|it| it.reluctance == reluctance && !is_further(it.distance, nearest));
+    let near = others.filter(|it| it.reluctance == reluctance && !is_further(it.distance, nearest));
     let rank = |site: &&Site| {
         let parts = [&group.as_bytes()[..], &site.member.peer.as_bytes()[..]];
         Digest::of("smalti leader placement", &parts)
@@ -180,7 +182,12 @@ impl Raft {
             && self.intent == Intent::Running
             && self.accepts_commands()
             && self.is_stable()
-            && self.backoff.factor() == 1;
+            && self.backoff.factor() == 1
+            // A leader that fills its links inflates its own round-trip times. Its successor would
+            // do the same, so the leadership would never settle.
+            && self.leader_state().is_some_and(|leading| {
+                !leading.progress.values().any(Progress::has_backlog)
+            });
         if !may_move {
             return None;
         }

@@ -142,7 +142,12 @@ impl Progress {
     /// Returns whether an append may reach the member late, because many bytes are in flight or the
     /// member has not answered the last periodic heartbeat.
     pub(crate) const fn may_be_congested(&self) -> bool {
-        self.in_flight_bytes >= BACKLOG_BYTES || self.round < self.heartbeat_round
+        self.has_backlog() || self.round < self.heartbeat_round
+    }
+
+    /// Returns whether enough bytes are in flight to delay other messages.
+    pub(crate) const fn has_backlog(&self) -> bool {
+        self.in_flight_bytes >= BACKLOG_BYTES
     }
 
     /// Records a periodic heartbeat in `round`. Allows another probe, because one that is still

@@ -53,7 +53,7 @@ impl Raft {
 
     /// Starts a transfer because this leader is stopping or must not lead. It cannot wait for a
     /// lagging voter, so it selects among those that are caught up.
-    pub(super) fn step_down(&mut self, ctx: &mut Context, now: Instant) {
+    pub(crate) fn step_down(&mut self, ctx: &mut Context, now: Instant) {
         let caught_up = self.successors(ctx, now).filter(|it| it.matched.is_some());
         if let Some(target) = best(caught_up).filter(|_| self.may_transfer(now)) {
             self.start_transfer(ctx, now, target, false);

@@ -77,6 +77,8 @@ pub(super) struct Background {
     pub(super) installing: Option<Arc<Snapshot>>,
     /// Whether the committed entries are left to the next job.
     has_entries: bool,
+    /// The start time of the latest job.
+    lent_at: Instant,
     /// The inputs that arrived during a pause. The driver stops reading inputs when the member
     /// pauses, which bounds this queue.
     deferred: Vec<Input>,
@@ -123,6 +125,7 @@ impl<S: StateMachine> GroupMachine<S> {
             }
             None => return None,
         };
+        self.background.lent_at = self.now;
         let replica = self.replica.lend();
         Some(StateJob { replica, work })
     }
@@ -172,6 +175,11 @@ impl<S: StateMachine> GroupMachine<S> {
             return;
         };
         self.count_backlog();
+        // A backlogged leader accepts no commands, but its heartbeats prevent an election.
+        let is_stuck = now.since(self.background.lent_at) >= self.group.config.election_timeout;
+        if self.is_backlogged() && self.replica.is_lent() && is_stuck {
+            self.group.raft.step_down(&mut self.group.ctx, now);
+        }
         let inline_max = self.replica.small_len_max();
         let is_inline = !self.group.config.blocking_apply
             && self.backlog() <= inline_max.saturating_mul(INLINE_BACKLOG_FACTOR);

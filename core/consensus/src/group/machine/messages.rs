@@ -131,8 +131,13 @@ impl<S: StateMachine> GroupMachine<S> {
                 let (raft, ctx) = (&mut group.raft, &mut group.ctx);
                 raft.on_vote_request(ctx, now, from, (request, is_pre), may_vote);
             }
-            // Treat the entries as lost. Heartbeats continue, and the leader retries later.
-            Message::Append(append) if is_backlogged && !append.entries.is_empty() => {}
+            // The leader waits for the acknowledgement of the entries in flight, and repeats them
+            // once this member reports the gap.
+            Message::Append(append) if is_backlogged => {
+                let (term, round) = (append.term, append.round);
+                self.member_message(now, from, Message::Heartbeat { term, round });
+            }
+            Message::TimeoutNow { .. } if is_backlogged => {}
             Message::Append(append) => {
                 let (commit, first_retained) = (append.commit, append.first_retained);
                 let is_gap = !group.is_blocked_by_promise(&from)

@@ -96,3 +96,18 @@ fn a_member_that_cannot_keep_up_stops_accepting_entries_without_an_election() {
     assert_eq!(net.list(slow).len(), 20);
     assert_eq!(net.status(slow).term, term);
 }
+
+#[test]
+fn a_leader_whose_apply_hangs_is_replaced_once_it_accepts_no_commands() {
+    let (mut net, leader) = blocking_group();
+    let mut job = None;
+    for call in 0..19 {
+        let command = Bytes::from(vec![call as u8; COMMAND_LEN_MAX]);
+        net.input((leader + 1) % 3, Input::Execute(CallId(call), command));
+        net.run(SECOND);
+        job = job.or_else(|| net.take_job(leader));
+        finish_jobs(&mut net);
+    }
+    assert_eq!(net.hooks.calls.len(), 19);
+    assert_ne!(net.leader(), Some(leader));
+}
