@@ -9,7 +9,9 @@
 //!
 //! # Examples
 //! ```
-//! use smalti::backend::runtime::flow_control::{ReceiveWindow, RoundTrip, SendWindow, WindowBudget};
+//! use smalti::backend::runtime::flow_control::{
+//!     ReceiveWindow, RoundTrip, SendWindow, WindowBudget,
+//! };
 //! use smalti::backend::runtime::limits::STREAM_WINDOW;
 //! use smalti::primitives::{Duration, Instant};
 //!
