@@ -184,7 +184,7 @@ enum NodeStep {
     Join,
     /// The node leaves gracefully.
     Leave(NodeIndex),
-    /// The process of a node that has left exits.
+    /// A node exits after it has left the network.
     Exit(NodeIndex),
     /// The node crashes and stays down unless a fault restarts it.
     Crash(NodeIndex),

@@ -98,7 +98,7 @@ pub(crate) struct Handshake {
     pub(super) winner: Option<Winner>,
     /// The highest hello number received from the peer.
     pub(super) ping: u64,
-    /// The highest local hello number that the peer has acknowledged in its current incarnation.
+    /// The number of the latest hello that the peer's current incarnation has acknowledged.
     pub(super) pong: u64,
     /// The acknowledgement in the peer's latest hello.
     pub(super) last_pong: u64,

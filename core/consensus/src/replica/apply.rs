@@ -600,7 +600,8 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    /// Returns the position of the latest snapshot, which is the current state if there is none.
+    /// Returns the position of the latest snapshot. If there is none, freezes the current state
+    /// first.
     pub(crate) fn ensure_point(&mut self) -> Option<Position> {
         if matches!(self.latest, LatestSnapshot::None) {
             self.freeze_now();
