@@ -321,8 +321,8 @@ impl<K: Key, V: Value> Leases<K, V> {
         self.table.when().updated()
     }
 
-    /// Releases this node's leases, leaves the underlying group permanently, and deletes this node's
-    /// copy. All handles on this node stop working.
+    /// Releases this node's leases, leaves the underlying group permanently, and deletes this
+    /// node's copy. All handles on this node stop working.
     ///
     /// # Errors
     /// Fails if this node has the last durable copy, or if the remaining voters would lack a

@@ -462,8 +462,9 @@ impl Network {
     /// change. The read is local to the peer, so it is not linearizable.
     ///
     /// This node needs the same credentials as any reader: the group key and the group's tickets.
-    /// It needs no write key, and being a named operator has no effect. The peer must prove that it
-    /// could write to the collection. [`inspect`](Self::inspect) returns the groups of a peer.
+    /// The write key is not required, and operator rights do not replace these credentials. The
+    /// peer must prove that it could write to the collection. [`inspect`](Self::inspect) returns
+    /// the groups of a peer.
     ///
     /// # Errors
     /// Returns [`OperationError::Refused`] if a credential is missing, the group is not a

@@ -381,13 +381,13 @@ impl ProducerWorker {
     /// Returns the bytes that the transport has accepted for each node, excluding consumers that
     /// are reading from the history.
     ///
-    /// Lag detection uses these counts as its measure of progress. It counts bytes instead of
-    /// segments, because a writer takes a batch immediately but may need a long time to write it.
-    /// It counts per node, because a node's consumers share a connection, and QUIC gives the send
-    /// window to the first writer that requests it. A healthy consumer can therefore receive
-    /// nothing for seconds while the node's other consumers use the whole window. Counting per node
-    /// still detects a consumer that really blocks the queue. In that case, the node's other
-    /// consumers run out of messages, so the node's count stops growing.
+    /// Lag detection uses these counts as its measure of progress. Progress is measured in bytes
+    /// instead of segments, because a writer takes a batch immediately but may need a long time to
+    /// write it. The counts are per node, because a node's consumers share a connection, and QUIC
+    /// gives the send window to the first writer that requests it. A healthy consumer can therefore
+    /// receive nothing for seconds while the node's other consumers use the whole window. Counting
+    /// per node still detects a consumer that really blocks the queue. In that case, the node's
+    /// other consumers run out of messages, so the node's count stops growing.
     fn bytes_sent_by_node(&self) -> BTreeMap<PeerId, u64> {
         let mut bytes_sent = BTreeMap::new();
         for id in self.core.fanout.queued() {

@@ -1,9 +1,10 @@
 //! The exchange of flow-control credits for the streams of one connection.
 //!
 //! Quinn cannot change the window of a stream after the handshake. Its window is therefore set to
-//! the maximum, and each sender obeys the [credits](smalti_core::runtime::flow_control) that the
-//! receiver sends on a unidirectional stream. A peer that ignores the credits is still limited by
-//! the receive window of the connection, which quinn enforces.
+//! the maximum, and each sender limits its writes to the
+//! [credits](smalti_core::runtime::flow_control) that the receiver sends on a unidirectional
+//! stream. A peer that ignores the credits is still limited by the receive window of the
+//! connection, which quinn enforces.
 //!
 //! The credit stream and its tasks are created on first use, so a connection that carries only
 //! short streams does not pay for them.

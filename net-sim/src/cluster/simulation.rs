@@ -53,7 +53,7 @@ pub(super) type Script = Rc<dyn Fn(Control) -> LocalFuture<()>>;
 pub(super) enum StartKey {
     /// The key that is derived from the seed and the host name, on the first start.
     New,
-    /// The same key as on the first start.
+    /// The key of the first start, which the host has retained.
     Retained,
     /// The key in the data directory, or a new random key if none is stored.
     Generated,

@@ -274,8 +274,8 @@ impl RaftCluster {
         ctx.deliver(node, Input::Resolve(keep));
     }
 
-    /// Answers a request to create the group, in place of the bootstrap peers. Unlike a real quorum
-    /// of bootstrap peers, this lets both sides of a partition create the group.
+    /// Simulates the bootstrap peers' response to a request to create the group. Unlike a real
+    /// quorum, the simulation lets both sides of a partition create the group.
     fn answer_claim(&mut self, node: NodeIndex, ctx: &mut RaftContext) {
         if let Some(generation) = self.node(node).unconfirmed() {
             ctx.deliver(node, Input::Confirm(generation));

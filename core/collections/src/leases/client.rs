@@ -198,8 +198,9 @@ impl Client {
         if self.has_lapsed(now) {
             self.lose_leases();
         } else if let Some(session) = self.session {
-            // It is safe to read grants from a replica that lags. A grant ends only if this client
-            // releases it or the session expires, and a lapsed session was handled above.
+            // A lagging replica cannot report a grant that has already ended. A grant ends only if
+            // this client releases it or the session expires, and a lapsed session was handled
+            // above.
             self.waiting.retain(|id, _| {
                 let token = table.granted(session, *id);
                 self.events

@@ -101,8 +101,8 @@ impl Summary {
         let Some(theirs) = other.latest_write() else {
             return true;
         };
-        // `other` was recovered from this generation and has no writes of its own. Each entry that
-        // it has inherited is either in this log too, or was never committed.
+        // `other` was recovered from this generation and has accepted no writes since then. Each
+        // inherited entry is either in this log too, or was never committed.
         if theirs.generation == self.generation {
             return theirs.at.index <= self.last_write.index;
         }

@@ -439,7 +439,7 @@ pub struct CommandSchema {
 pub enum Intent {
     /// The member waits to become ready for the first time.
     Starting,
-    /// The member is running normally, and waits for no voter change.
+    /// The member is running normally and is not waiting for a membership change.
     #[default]
     Running,
     /// The member is durable and is shutting down. It may return with its log.

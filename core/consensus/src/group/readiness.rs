@@ -2,10 +2,10 @@
 //! acknowledged before it found its current leader.
 //!
 //! Comparing the applied index with the commit index cannot establish this, because the commit
-//! index may be too low. A follower's commit index never exceeds the end of its own log. A new
-//! leader's commit index may be far below the writes that its predecessors acknowledged. After a
-//! restart, the commit index falls back to the latest snapshot. The member therefore performs one
-//! strong read for each leader that it follows.
+//! index may be too low. A follower's commit index is limited to the entries that the follower has
+//! received. A new leader's commit index may be far below the writes that its predecessors
+//! acknowledged. After a restart, the commit index falls back to the latest snapshot. The member
+//! therefore performs one strong read for each leader that it follows.
 
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};

@@ -1,8 +1,8 @@
 //! Decides whether a node may be stopped during a rolling restart.
 //!
 //! The leader grants permission to one member at a time, and only while all members are caught up.
-//! It grants the next permission once the previous member has stopped and the group again has as
-//! many caught-up members as before, or once the previous permission has expired.
+//! The next member receives permission once the previous member has stopped and the group again has
+//! as many caught-up members as before, or once the previous permission has expired.
 
 use smalti_base::time::{Duration, Instant};
 

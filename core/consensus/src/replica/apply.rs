@@ -217,7 +217,7 @@ impl<S: StateMachine> Replica<S> {
         self.log_bytes = 0;
     }
 
-    /// Returns the application's state, which must not be lent.
+    /// Returns the application's state. Panics if a background job holds the state.
     pub(crate) const fn state(&self) -> &S {
         self.state.as_ref().expect(LENT)
     }

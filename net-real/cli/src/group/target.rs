@@ -120,8 +120,8 @@ pub(crate) fn select(claims: &[Claim], wanted: &str) -> Result<(BTreeSet<GroupId
     };
     let by_id = groups(&|it| !wanted.is_empty() && it.group.to_string().starts_with(wanted));
     let by_name = groups(&|it| it.name == wanted);
-    // A match by id takes precedence, because an impostor can use the id of the real group as the
-    // name of its own group.
+    // A match by id takes precedence, because an impostor can create a group whose name equals the
+    // id of the real group.
     if !by_id.is_empty() && (by_name.is_empty() || wanted.len() >= SHORT_ID_LEN) {
         return Ok((by_id, true));
     }

@@ -283,7 +283,7 @@ impl Tdx {
     /// upgrade of the image.
     ///
     /// For registers that the variant does not specify, the validator's own requirements apply. If
-    /// the validator has no requirements of its own, a trust domain must match one of the variants.
+    /// the validator specifies no registers, a trust domain must match one of the variants.
     ///
     /// # Examples
     /// ```

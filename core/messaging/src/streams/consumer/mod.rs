@@ -70,7 +70,7 @@ pub struct Config {
     /// The maximum number of producers to subscribe to. The default, `None`, means all. Zero is
     /// treated as one.
     pub max_producers: Option<usize>,
-    /// Where to start with a producer if the consumer has no stored position for it. Defaults to
+    /// The start position for a producer for which the consumer has no stored position. Defaults to
     /// [`Start::Now`].
     pub start: Start,
     /// The schema digest of the folded state to request, if the consumer belongs to a view.
