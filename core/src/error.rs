@@ -89,6 +89,14 @@ pub enum ErrorKind {
 
 impl Error {
     /// Creates an error of an operation that has had no effect.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::{Error, ErrorKind};
+    ///
+    /// let error = Error::new(ErrorKind::InvalidInput, "the price must be positive");
+    /// assert!(!error.may_have_applied());
+    /// ```
     pub fn new(kind: ErrorKind, error: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         Self {
             kind,
@@ -98,6 +106,19 @@ impl Error {
     }
 
     /// Returns the category of the error.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(error: smalti::Error) {
+    /// use smalti::ErrorKind;
+    ///
+    /// let http_status = match error.kind() {
+    ///     ErrorKind::InvalidInput => 400,
+    ///     ErrorKind::Busy | ErrorKind::Unavailable => 503,
+    ///     _ => 500,
+    /// };
+    /// # }
+    /// ```
     #[must_use]
     pub const fn kind(&self) -> ErrorKind {
         self.kind
@@ -107,6 +128,14 @@ impl Error {
     ///
     /// This is the case if the cause is temporary and the operation has certainly had no effect. An
     /// idempotent operation can also be retried if it [may have applied](Self::may_have_applied).
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::{Error, ErrorKind};
+    ///
+    /// assert!(Error::new(ErrorKind::Busy, "the queue is full").is_retryable());
+    /// assert!(!Error::new(ErrorKind::InvalidInput, "the name is empty").is_retryable());
+    /// ```
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         let is_temporary = matches!(
@@ -117,6 +146,15 @@ impl Error {
     }
 
     /// Returns whether the write, call or command may have taken effect despite the error.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::Error;
+    /// use smalti::groups::CommandError;
+    ///
+    /// assert!(Error::from(CommandError::<u64>::Unknown).may_have_applied());
+    /// assert!(!Error::from(CommandError::Busy(5_u64)).may_have_applied());
+    /// ```
     #[must_use]
     pub const fn may_have_applied(&self) -> bool {
         self.may_have_applied

@@ -83,6 +83,10 @@ pub use self::task::watch;
 /// let producer = Prices::producer(&network);
 /// # }
 /// ```
+///
+/// # Guarantees
+/// A declaration only defines a type, and starts nothing until you use that type with a node. The
+/// resulting handles have the same guarantees as those that you create with a builder.
 pub mod declare {
     pub use crate::collections::declare::*;
     pub use crate::functions::declare::*;
@@ -91,9 +95,9 @@ pub mod declare {
 
 /// Identifiers, time and other types that all modules share.
 ///
-/// An [`Id`](primitives::Id) that is created from a name has the same value on every node. An
-/// [`Instant`](primitives::Instant) is monotonic, but is meaningful only on the node that created
-/// it. A [`WallTime`](primitives::WallTime) can be sent to other nodes, but may jump.
+/// An [`Id`](primitives::Id) identifies a network, stream, group, collection or function, and a
+/// [`PeerId`] identifies a node. [`Network::clock`] provides the time types, and
+/// [`watch`] is a channel that behaves deterministically in a simulation.
 ///
 /// # Examples
 /// ```
@@ -102,6 +106,12 @@ pub mod declare {
 /// assert_eq!(StreamId::from("orders").name(), Some("orders"));
 /// assert!(Instant::ZERO + Duration::from_secs(1) > Instant::ZERO);
 /// ```
+///
+/// # Guarantees
+/// - An [`Id`](primitives::Id) that is created from a name has the same value on every node.
+/// - An [`Instant`](primitives::Instant) is monotonic, but is meaningful only on the node that
+///   created it.
+/// - A [`WallTime`](primitives::WallTime) can be sent to other nodes, but may jump.
 pub mod primitives {
     #[doc(no_inline)]
     pub use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Repository-wide checks that neither the compiler nor Clippy performs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -270,6 +270,71 @@ fn source_files_are_within_the_line_limit() {
         long, [""; 0],
         "split files that have more than {LINES_MAX} lines"
     );
+}
+
+#[test]
+fn type_names_are_unique_within_a_crate() {
+    const CONVENTIONAL: [&str; 5] = ["Config", "Error", "Event", "Input", "Output"];
+    // Each entry is a file, and the names that it may share with another file.
+    const EXEMPT: [(&str, &[&str]); 1] = [
+        // Two versions of one application must use the same names.
+        (
+            "sim-tests/src/versions/old.rs",
+            &["Count", "Ledger", "Note", "Op", "Tick"],
+        ),
+    ];
+    let sources = files(".", &[".rs"]);
+    let mut definitions = BTreeMap::<_, Vec<&str>>::new();
+    for File { path, text } in &sources {
+        for name in text.lines().filter_map(defined_type) {
+            let is_exempt = EXEMPT
+                .iter()
+                .any(|(file, names)| path.ends_with(file) && names.contains(&name));
+            if !is_exempt && !CONVENTIONAL.contains(&name) {
+                let paths = definitions.entry((crate_of(path), name)).or_default();
+                paths.push(path);
+            }
+        }
+    }
+    assert!(definitions.len() > 100, "the types should be found");
+    definitions.retain(|_, paths| paths.len() > 1);
+    assert!(
+        definitions.is_empty(),
+        "give these types distinct, descriptive names: {definitions:#?}"
+    );
+}
+
+/// Returns the name of the module-level type or trait whose definition starts on `line`.
+fn defined_type(line: &str) -> Option<&str> {
+    let item = match line.strip_prefix("pub") {
+        Some(rest) => rest.split_once(' ')?.1,
+        None => line,
+    };
+    let (keyword, rest) = item.split_once(' ')?;
+    let name = rest.split(|c: char| !c.is_alphanumeric()).next()?;
+    let is_type = ["struct", "enum", "trait", "type"].contains(&keyword);
+    is_type.then_some(name)
+}
+
+/// Returns a path that identifies the library, binary, test or benchmark that contains `path`.
+fn crate_of(path: &str) -> PathBuf {
+    let file = Path::new(path);
+    let package = file
+        .ancestors()
+        .find(|folder| root().join(folder).join("Cargo.toml").is_file())
+        .expect("a source file should be inside a package");
+    let inside = file
+        .strip_prefix(package)
+        .expect("the file should be under its package");
+    let depth = if inside.starts_with("src/bin") {
+        3
+    } else if inside.starts_with("src") {
+        1
+    } else {
+        2
+    };
+    let target: PathBuf = inside.components().take(depth).collect();
+    package.join(target).with_extension("")
 }
 
 #[test]

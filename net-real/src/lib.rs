@@ -160,8 +160,6 @@ macro_rules! id {
 
 /// The traits, macros and types that most applications need.
 ///
-/// The prelude contains no modules, and no name that the standard library uses.
-///
 /// # Examples
 /// ```
 /// use smalti::prelude::*;
@@ -172,6 +170,10 @@ macro_rules! id {
 ///     Ok(Greetings::consumer(network).build()?)
 /// }
 /// ```
+///
+/// # Guarantees
+/// The prelude contains no modules, and no name that the standard library uses. A glob import
+/// therefore never shadows a type such as `Vec`.
 pub mod prelude {
     #[doc(no_inline)]
     pub use crate::declare::FunctionDef;

@@ -24,8 +24,8 @@ use smalti_core::discovery::HostAddr;
 use smalti_core::monitoring::Metrics;
 use smalti_core::network::{Backend, DefaultBackend, Provides};
 use smalti_core::runtime::{
-    BindError, BlockingWork, BoxFuture, Clock, DhtKeys, Disk, Endpoint, EndpointConfig, Entropy,
-    LocalDiscovery, OpenStore, Presence, Spawner, Stores, Transport, run_blocking,
+    BindError, BlockingWork, BoxFuture, DhtKeys, Disk, Endpoint, EndpointConfig, Entropy,
+    LocalDiscovery, OpenStore, Presence, Spawner, Stores, TimeSource, Transport, run_blocking,
 };
 use smalti_discovery::PeerEntry;
 use tokio::runtime::Handle;
@@ -86,6 +86,17 @@ impl QuicRuntime {
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::sync::Arc;
+    /// use smalti::backend::QuicRuntime;
+    ///
+    /// let runtime = QuicRuntime::new();
+    /// let network = smalti::Network::builder("my-app").build_on(Arc::new(runtime)).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     #[expect(clippy::new_without_default, reason = "it can panic")]
     pub fn new() -> Self {
@@ -93,6 +104,19 @@ impl QuicRuntime {
     }
 
     /// Creates a backend on the given tokio runtime, whose time and I/O drivers must be enabled.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(handle: tokio::runtime::Handle)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::sync::Arc;
+    /// use smalti::backend::QuicRuntime;
+    ///
+    /// // `handle` belongs to a tokio runtime that is dedicated to networking.
+    /// let runtime = QuicRuntime::on(handle);
+    /// let network = smalti::Network::builder("my-app").build_on(Arc::new(runtime)).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn on(tokio: Handle) -> Self {
         Self {
@@ -108,6 +132,18 @@ impl QuicRuntime {
     /// Sets a function that wraps the UDP socket of each endpoint that is bound afterwards.
     ///
     /// Tests can use this to simulate a NAT, for example.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::backend::QuicRuntime;
+    ///
+    /// let runtime = QuicRuntime::new().with_socket(|socket| {
+    ///     println!("bound to {:?}", socket.local_addr());
+    ///     socket
+    /// });
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn with_socket(
         self,
@@ -118,6 +154,17 @@ impl QuicRuntime {
     }
 
     /// Sets the limits and timeouts of the endpoints that are bound afterwards.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::backend::{QuicRuntime, Tuning};
+    ///
+    /// let mut tuning = Tuning::default();
+    /// tuning.idle_timeout = std::time::Duration::from_secs(30);
+    /// let runtime = QuicRuntime::new().with_tuning(tuning);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn with_tuning(self, tuning: Tuning) -> Self {
         Self { tuning, ..self }
@@ -127,6 +174,15 @@ impl QuicRuntime {
     /// [`with_dht`](smalti_core::NetworkBuilder::with_dht).
     ///
     /// This lets tests use a private DHT instead of `BitTorrent`'s.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::backend::QuicRuntime;
+    ///
+    /// let runtime = QuicRuntime::new().with_dht_nodes(["10.0.0.1:6881".to_owned()]);
+    /// # Ok(()) }
+    /// ```
     #[cfg(feature = "dht")]
     #[must_use]
     pub fn with_dht_nodes(self, nodes: impl IntoIterator<Item = String>) -> Self {
@@ -139,6 +195,21 @@ impl QuicRuntime {
     /// # Errors
     /// Returns [`BindError::Address`] if none of the addresses can be bound, or
     /// [`BindError::Configuration`] if the endpoint cannot be configured.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(secret_key: smalti::SecretKey)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::backend::QuicRuntime;
+    /// use smalti::backend::runtime::{Endpoint, EndpointConfig};
+    /// use smalti::network::Alpn;
+    ///
+    /// let (addresses, protocols) = (vec!["0.0.0.0:4433".parse()?], vec![Alpn::new("/echo/1")]);
+    /// let config = EndpointConfig { secret_key, addresses, protocols };
+    /// let endpoint = QuicRuntime::new().bind_quic(config)?;
+    /// println!("listening on {:?}", endpoint.addresses());
+    /// # Ok(()) }
+    /// ```
     pub fn bind_quic(&self, config: EndpointConfig) -> Result<Arc<QuicEndpoint>, BindError> {
         let socket = self.bind_socket(config.addresses)?;
         let runtime = Arc::new(QuinnRuntime(self.tokio.clone()));
@@ -280,7 +351,7 @@ fn feature_disabled(feature: &str) -> io::Error {
     io::Error::new(io::ErrorKind::Unsupported, reason)
 }
 
-impl Clock for QuicRuntime {
+impl TimeSource for QuicRuntime {
     fn now(&self) -> Instant {
         let nanos = self.started.elapsed().as_nanos();
         Instant::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))

@@ -9,6 +9,10 @@
 //! smalti::standalone::run(&network).await?;
 //! # Ok(()) }
 //! ```
+//!
+//! # Guarantees
+//! After [`run`] has been called, the first signal starts a graceful shutdown instead of killing
+//! the process. A second signal ends the wait for that shutdown.
 
 use std::io;
 

@@ -40,16 +40,40 @@ pub struct Coverage(BTreeMap<&'static str, u64>);
 
 impl Coverage {
     /// Declares `state` as a coverage point without counting it as reached.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Coverage;
+    /// let mut coverage = Coverage::default();
+    /// coverage.expect("failover");
+    /// assert_eq!(coverage.unreached().next(), Some("failover"));
+    /// ```
     pub fn expect(&mut self, state: &'static str) {
         self.0.entry(state).or_default();
     }
 
     /// Records that `state` was reached once.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Coverage;
+    /// let mut coverage = Coverage::default();
+    /// coverage.reach("retry");
+    /// assert_eq!(coverage.count("retry"), 1);
+    /// ```
     pub fn reach(&mut self, state: &'static str) {
         self.reach_times(state, 1);
     }
 
     /// Records that `state` was reached `times` times.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Coverage;
+    /// let mut coverage = Coverage::default();
+    /// coverage.reach_times("retry", 3);
+    /// assert_eq!(coverage.count("retry"), 3);
+    /// ```
     pub fn reach_times(&mut self, state: &'static str, times: u64) {
         if times > 0 {
             *self.0.entry(state).or_default() += times;
@@ -57,12 +81,29 @@ impl Coverage {
     }
 
     /// Returns the number of times that `state` was reached.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(report: smalti_sim::Report) {
+    /// assert!(report.coverage.count("retry") > 0, "the run did not test retries");
+    /// # }
+    /// ```
     #[must_use]
     pub fn count(&self, state: &str) -> u64 {
         self.0.get(state).copied().unwrap_or_default()
     }
 
     /// Adds the coverage points and counts of `other`.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Coverage;
+    /// let (mut total, mut run) = (Coverage::default(), Coverage::default());
+    /// total.reach("retry");
+    /// run.reach("retry");
+    /// total.add(&run);
+    /// assert_eq!(total.count("retry"), 2);
+    /// ```
     pub fn add(&mut self, other: &Self) {
         for (state, times) in &other.0 {
             *self.0.entry(state).or_default() += times;
@@ -70,12 +111,30 @@ impl Coverage {
     }
 
     /// Returns the reached coverage points and their counts, sorted by name.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(report: smalti_sim::Report) {
+    /// for (point, times) in report.coverage.iter() {
+    ///     println!("{point}: {times}");
+    /// }
+    /// # }
+    /// ```
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let all = self.0.iter().map(|(state, times)| (*state, *times));
         all.filter(|(_, times)| *times > 0)
     }
 
     /// Returns the coverage points that were [declared](Self::expect) but not reached.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(report: smalti_sim::Report) {
+    /// for point in report.coverage.unreached() {
+    ///     println!("not tested: {point}");
+    /// }
+    /// # }
+    /// ```
     pub fn unreached(&self) -> impl Iterator<Item = &'static str> {
         let all = self.0.iter();
         all.filter(|(_, times)| **times == 0)

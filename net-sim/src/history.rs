@@ -12,9 +12,16 @@
 //! let put = history.call(ClientId(1), "put 5", SimTime::from_nanos(10));
 //! let get = history.call(ClientId(2), "get", SimTime::from_nanos(12));
 //! history.returned(get, Some(5), SimTime::from_nanos(20));
-//! history.unknown(put); // it timed out: it may have taken effect, or may yet
+//! history.unknown(put); // The call timed out, so it may still take effect.
 //! assert_eq!(history.operations().count(), 2);
 //! ```
+//!
+//! # Guarantees
+//!
+//! - An operation has at most one outcome. Recording a second outcome panics.
+//! - An operation never returns before its call.
+//! - An operation without a recorded outcome is treated as unknown, so a checker allows it to take
+//!   effect at any time after its call, or never.
 //!
 //! # Ordering
 //!
@@ -134,7 +141,18 @@ impl<Op, Output> Operation<Op, Output> {
     }
 }
 
-/// The client operations of a run. See the [module](self) for an example.
+/// The client operations of a run.
+///
+/// # Examples
+/// ```
+/// use smalti_sim::history::{ClientId, History};
+/// use smalti_sim::time::SimTime;
+///
+/// let mut history = History::new();
+/// let get = history.call(ClientId(1), "get", SimTime::from_nanos(10));
+/// history.returned(get, 5, SimTime::from_nanos(20));
+/// assert_eq!(history.operations().next().unwrap().output(), Some(&5));
+/// ```
 #[derive(Clone, Debug)]
 pub struct History<Op, Output> {
     operations: Vec<Operation<Op, Output>>,
@@ -150,6 +168,15 @@ impl<Op, Output> Default for History<Op, Output> {
 
 impl<Op, Output> History<Op, Output> {
     /// Creates an empty history.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::history::History;
+    /// use smalti_sim::linearizability::{RegisterOp, RegisterOutput};
+    ///
+    /// let history = History::<RegisterOp<u32>, RegisterOutput<u32>>::new();
+    /// assert_eq!(history.operations().count(), 0);
+    /// ```
     #[must_use]
     pub const fn new() -> Self {
         Self {
@@ -159,6 +186,17 @@ impl<Op, Output> History<Op, Output> {
     }
 
     /// Records that `client` called `op`. The outcome is unknown until it is recorded.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::history::ClientId;
+    /// # use smalti_sim::history::History;
+    /// # use smalti_sim::time::SimTime;
+    /// let mut history = History::new();
+    /// // Record the call before sending the request, and the outcome after the reply.
+    /// let get = history.call(ClientId(1), "get", SimTime::from_nanos(10));
+    /// history.returned(get, 5, SimTime::from_nanos(20));
+    /// ```
     pub fn call(&mut self, client: ClientId, op: Op, time: SimTime) -> OpId {
         let called = self.moment(time);
         self.operations.push(Operation {
@@ -176,6 +214,17 @@ impl<Op, Output> History<Op, Output> {
     ///
     /// Panics if the operation has already ended, if it belongs to another history, or if `time` is
     /// before its call.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::history::ClientId;
+    /// # use smalti_sim::history::History;
+    /// # use smalti_sim::time::SimTime;
+    /// let mut history = History::new();
+    /// let get = history.call(ClientId(1), "get", SimTime::from_nanos(10));
+    /// history.returned(get, 5, SimTime::from_nanos(20));
+    /// assert_eq!(history.operations().next().unwrap().output(), Some(&5));
+    /// ```
     #[track_caller]
     pub fn returned(&mut self, id: OpId, output: Output, time: SimTime) {
         let returned = self.moment(time);
@@ -197,6 +246,17 @@ impl<Op, Output> History<Op, Output> {
     /// # Panics
     ///
     /// Panics if the operation has already ended or belongs to another history.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::history::ClientId;
+    /// # use smalti_sim::history::History;
+    /// # use smalti_sim::time::SimTime;
+    /// let mut history = History::<_, ()>::new();
+    /// let put = history.call(ClientId(1), "put 5", SimTime::ZERO);
+    /// history.unknown(put); // The request timed out.
+    /// assert_eq!(history.operations().next().unwrap().output(), None);
+    /// ```
     #[track_caller]
     pub fn unknown(&mut self, id: OpId) {
         self.outstanding(id, "unknown").end = Completion::Unknown;
@@ -210,6 +270,17 @@ impl<Op, Output> History<Op, Output> {
     /// # Panics
     ///
     /// Panics if the operation has already ended or belongs to another history.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::history::ClientId;
+    /// # use smalti_sim::history::History;
+    /// # use smalti_sim::time::SimTime;
+    /// let mut history = History::<_, ()>::new();
+    /// let put = history.call(ClientId(1), "put 5", SimTime::ZERO);
+    /// history.failed(put); // The server rejected the request.
+    /// assert_eq!(history.operations().count(), 0);
+    /// ```
     #[track_caller]
     pub fn failed(&mut self, id: OpId) {
         self.outstanding(id, "failed").end = Completion::Failed;
@@ -217,6 +288,17 @@ impl<Op, Output> History<Op, Output> {
 
     /// Returns the operations in the order in which they were recorded, except for those that
     /// [failed](Self::failed).
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::history::ClientId;
+    /// # use smalti_sim::history::History;
+    /// # use smalti_sim::time::SimTime;
+    /// let mut history = History::<_, ()>::new();
+    /// history.call(ClientId(1), "put 5", SimTime::ZERO);
+    /// let unanswered = history.operations().filter(|operation| operation.output().is_none());
+    /// assert_eq!(unanswered.count(), 1);
+    /// ```
     pub fn operations(&self) -> impl Iterator<Item = &Operation<Op, Output>> {
         let operations = self.operations.iter();
         operations.filter(|operation| !matches!(operation.end, Completion::Failed))

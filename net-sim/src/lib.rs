@@ -42,6 +42,14 @@
 //! | [`rng`] | Labelled random streams that are derived from one seed |
 //! | [`time`] | Simulated time, and clocks that drift and jump |
 //!
+//! # Guarantees
+//!
+//! - If the applications are deterministic, the same simulation with the same seed always produces
+//!   the same trace.
+//! - Time is simulated, so the speed and load of the machine do not affect the trace.
+//! - Simulated nodes use neither the real network nor the real disk.
+//! - A run that passes shows only that its seed found no failure. Simulation is not exhaustive.
+//!
 //! # Keeping an application deterministic
 //!
 //! An application must not:

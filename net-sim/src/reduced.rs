@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Cause, Operation, OperationId};
+use crate::cluster::{Cause, EnabledOperation, OperationId};
 use crate::faults::FaultSchedule;
 use crate::shrink::{FailedRun, Runner, kind_of, search};
 use crate::time::SimTime;
@@ -107,7 +107,7 @@ fn failed(report: &Report) -> FailedRun {
 
 /// Returns the time of each operation and a description that includes its host.
 pub(crate) fn describe<'a>(
-    operations: &'a [Operation],
+    operations: &'a [EnabledOperation],
     hosts: &'a [String],
 ) -> impl Iterator<Item = (SimTime, String)> + 'a {
     operations.iter().map(|it| {

@@ -16,6 +16,12 @@
 //! assert_eq!(roll(7), roll(7));
 //! assert!((1..=6).contains(&roll(7)));
 //! ```
+//!
+//! # Guarantees
+//!
+//! - A stream depends only on the seed and on its labels, including those of its branches.
+//! - Taking values from one stream does not affect any other stream.
+//! - Anyone who knows the seed can predict all values, so never use them as real secrets.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

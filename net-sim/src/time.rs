@@ -1,7 +1,7 @@
 //! Simulated time, and node clocks that deviate from it.
 //!
 //! A run has one global time, [`SimTime`]. Each node reads a [`NodeClock`], which may drift and
-//! jump. The monotonic clock of a node never goes backwards between two restarts.
+//! jump.
 //!
 //! # Examples
 //! ```
@@ -14,6 +14,13 @@
 //! let now = SimTime::from(Duration::from_secs(10));
 //! assert_eq!(clock.monotonic(now).as_nanos(), 11_000_000_000);
 //! ```
+//!
+//! # Guarantees
+//!
+//! - The monotonic clock of a node never goes backwards between two restarts. A jump affects only
+//!   the wall clock.
+//! - The drift of a clock never exceeds [`DRIFT_PPM_MAX`].
+//! - Clocks use integer arithmetic, so their readings are identical on every platform.
 
 use std::fmt;
 use std::time::Duration;

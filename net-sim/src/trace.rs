@@ -6,8 +6,6 @@
 //! checkpoints locate the range of events that contains the first difference. Another run with
 //! [`Trace::record_lines`] can then show those events as text.
 //!
-//! The hash detects accidental differences. It is not cryptographic.
-//!
 //! # Examples
 //! ```
 //! use smalti_sim::Simulation;
@@ -16,6 +14,12 @@
 //! let (first, second) = (simulation.run().unwrap(), simulation.run().unwrap());
 //! assert_eq!(first.trace.first_divergence(&second.trace), None);
 //! ```
+//!
+//! # Guarantees
+//!
+//! - The same events in the same order always produce the same hash and the same checkpoints.
+//! - Recording events as text does not change the hash.
+//! - The hash detects accidental differences with high probability, but is not cryptographic.
 
 use std::hash::Hasher;
 use std::ops::Range;

@@ -78,6 +78,17 @@ impl Backoff {
     /// # Errors
     /// - [`BackoffError::Delays`] if `first` is zero or greater than `max`.
     /// - [`BackoffError::Jitter`] if `jitter` is not between 0 and 1.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod streams { pub use smalti_base::backoff::*; } }
+    /// use std::time::Duration;
+    /// use smalti::streams::Backoff;
+    ///
+    /// let (first, max) = (Duration::from_millis(50), Duration::from_secs(2));
+    /// assert!(Backoff::new(first, max, 0.5).is_ok());
+    /// assert!(Backoff::new(max, first, 0.5).is_err());
+    /// ```
     pub fn new(first: Duration, max: Duration, jitter: f64) -> Result<Self, BackoffError> {
         if first.is_zero() || first > max {
             return Err(BackoffError::Delays { first, max });
@@ -89,6 +100,15 @@ impl Backoff {
     }
 
     /// Returns the maximum delay.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod streams { pub use smalti_base::backoff::*; } }
+    /// use std::time::Duration;
+    /// use smalti::streams::Backoff;
+    ///
+    /// assert_eq!(Backoff::default().max(), Duration::from_secs(5));
+    /// ```
     #[must_use]
     pub const fn max(&self) -> Duration {
         self.max

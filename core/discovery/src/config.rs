@@ -62,8 +62,9 @@ pub struct Config {
     /// The number of events that a subscriber can lag behind before it loses events. The default is
     /// 100.
     pub events_backlog: usize,
-    /// The interval between two round-trip time (RTT) measurements of one peer. The default is 30
-    /// s.
+    /// The interval between two round-trip time (RTT) measurements of one peer.
+    ///
+    /// The default is 30 s.
     #[serde(with = "humantime_serde")]
     pub rtt_probe_interval: Duration,
     /// The smoothed RTT above which a peer is hidden from the catalog. The default is no limit.
@@ -106,6 +107,16 @@ impl Default for Config {
 
 impl Config {
     /// Returns a builder with the default settings.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+    /// use smalti::discovery::Config;
+    ///
+    /// let config = Config::builder().with_tags("matcher").build()?;
+    /// assert_eq!(config.tags.len(), 1);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn builder() -> ConfigBuilder {
         ConfigBuilder::default()
     }
@@ -117,10 +128,20 @@ impl Config {
     ///
     /// - `announce_interval` or `rtt_probe_interval` is below 100 ms.
     /// - `announce_jitter` is not in the range `0.0..1.0`.
-    /// - `purge_after` is below twice the longest announce interval including jitter, or above 24
-    ///   h.
+    /// - `purge_after` is below twice the longest announce interval including jitter, or above
+    ///   24 h.
     /// - `events_backlog` is 0.
     /// - There are more than 64 bootstrap peers or 128 tags.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+    /// use smalti::discovery::{Config, ConfigError};
+    ///
+    /// let mut config = Config::default();
+    /// config.announce_jitter = 1.5;
+    /// assert_eq!(config.validate(), Err(ConfigError::Jitter(1.5)));
+    /// ```
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.announce_interval < MIN_INTERVAL {
             return Err(ConfigError::TooShort {
@@ -264,7 +285,18 @@ macro_rules! builder {
             /// Returns the configuration.
             ///
             /// # Errors
-            /// Fails if a value is out of range; see [`Config::validate`].
+            /// Returns a [`ConfigError`] if an interval is below 100 ms, the jitter is not in the
+            /// range `0.0..1.0`, `purge_after` is too short or too long, `events_backlog` is 0, or
+            /// there are too many bootstrap peers or tags. [`Config::validate`] lists the limits.
+            ///
+            /// # Examples
+            /// ```
+            /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+            /// use smalti::discovery::Config;
+            ///
+            /// assert!(Config::builder().with_events_backlog(1_000).build().is_ok());
+            /// assert!(Config::builder().with_events_backlog(0).build().is_err());
+            /// ```
             pub fn build(self) -> Result<Config, ConfigError> {
                 let default = Config::default();
                 let config = Config {
@@ -326,6 +358,18 @@ impl ConfigBuilder {
     /// Sets the mean interval between two announcements of an unchanged entry.
     ///
     /// The default is 15 s, and the minimum is 100 ms.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+    /// # use std::time::Duration;
+    /// use smalti::discovery::Config;
+    ///
+    /// // Reduce gossip traffic in a large network.
+    /// let config = Config::builder().with_announce_interval(Duration::from_secs(60)).build()?;
+    /// assert_eq!(config.announce_interval, Duration::from_secs(60));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub const fn with_announce_interval(mut self, interval: Duration) -> Self {
         self.announce_interval = Some(interval);
         self
@@ -334,6 +378,17 @@ impl ConfigBuilder {
     /// Sets the maximum random deviation from the announce interval, as a fraction of the interval.
     ///
     /// The default is 0.5. The value must be at least 0 and below 1.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+    /// use smalti::discovery::Config;
+    ///
+    /// // Announce every 12 s to 18 s.
+    /// let config = Config::builder().with_announce_jitter(0.2).build()?;
+    /// assert_eq!(config.announce_jitter, 0.2);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub const fn with_announce_jitter(mut self, jitter: f64) -> Self {
         self.announce_jitter = Some(jitter);
         self
@@ -343,6 +398,18 @@ impl ConfigBuilder {
     ///
     /// The default is 300 s. The value must be at least twice the longest announce interval
     /// including jitter, and at most 24 h.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+    /// # use std::time::Duration;
+    /// use smalti::discovery::Config;
+    ///
+    /// // Remove crashed peers from the catalog after one minute.
+    /// let config = Config::builder().with_purge_after(Duration::from_secs(60)).build()?;
+    /// assert_eq!(config.purge_after, Duration::from_secs(60));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub const fn with_purge_after(mut self, age: Duration) -> Self {
         self.purge_after = Some(age);
         self
@@ -352,6 +419,18 @@ impl ConfigBuilder {
     /// peers.
     ///
     /// The default is 10 s.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+    /// # use std::time::Duration;
+    /// use smalti::discovery::Config;
+    ///
+    /// // Report smaller clock skews.
+    /// let config = Config::builder().with_max_time_drift(Duration::from_secs(2)).build()?;
+    /// assert_eq!(config.max_time_drift, Duration::from_secs(2));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub const fn with_max_time_drift(mut self, drift: Duration) -> Self {
         self.max_time_drift = Some(drift);
         self
@@ -360,6 +439,17 @@ impl ConfigBuilder {
     /// Sets the number of events that a subscriber can lag behind before it loses events.
     ///
     /// The default is 100, and the minimum is 1.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+    /// use smalti::discovery::Config;
+    ///
+    /// // Tolerate bursts of events when many nodes start together.
+    /// let config = Config::builder().with_events_backlog(10_000).build()?;
+    /// assert_eq!(config.events_backlog, 10_000);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub const fn with_events_backlog(mut self, events: usize) -> Self {
         self.events_backlog = Some(events);
         self
@@ -368,12 +458,36 @@ impl ConfigBuilder {
     /// Sets the interval between two round-trip time measurements of one peer.
     ///
     /// The default is 30 s, and the minimum is 100 ms.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+    /// # use std::time::Duration;
+    /// use smalti::discovery::Config;
+    ///
+    /// // Detect latency changes sooner.
+    /// let config = Config::builder().with_rtt_probe_interval(Duration::from_secs(5)).build()?;
+    /// assert_eq!(config.rtt_probe_interval, Duration::from_secs(5));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub const fn with_rtt_probe_interval(mut self, interval: Duration) -> Self {
         self.rtt_probe_interval = Some(interval);
         self
     }
 
     /// Hides peers whose smoothed round-trip time exceeds `rtt`. By default, there is no limit.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+    /// # use std::time::Duration;
+    /// use smalti::discovery::Config;
+    ///
+    /// // Hide peers in distant regions.
+    /// let config = Config::builder().with_max_rtt(Duration::from_millis(50)).build()?;
+    /// assert_eq!(config.max_rtt, Some(Duration::from_millis(50)));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub const fn with_max_rtt(mut self, rtt: Duration) -> Self {
         self.max_rtt = Some(Some(rtt));
         self
@@ -383,6 +497,19 @@ impl ConfigBuilder {
     /// leadership.
     ///
     /// The default is 15 s.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+    /// # use std::time::Duration;
+    /// use smalti::discovery::Config;
+    ///
+    /// // Allow more time for calls to finish during a shutdown.
+    /// let builder = Config::builder().with_graceful_departure_window(Duration::from_secs(60));
+    /// let config = builder.build()?;
+    /// assert_eq!(config.graceful_departure_window, Duration::from_secs(60));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub const fn with_graceful_departure_window(mut self, window: Duration) -> Self {
         self.graceful_departure_window = Some(window);
         self
@@ -390,6 +517,17 @@ impl ConfigBuilder {
 
     /// Disables mDNS discovery. Peers added by [`with_bootstrap`](Self::with_bootstrap) are still
     /// dialled.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+    /// use smalti::discovery::Config;
+    ///
+    /// // The first node of a cluster waits for other nodes to dial it.
+    /// let config = Config::builder().no_auto_bootstrap().build()?;
+    /// assert!(!config.auto_bootstrap);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub const fn no_auto_bootstrap(mut self) -> Self {
         self.auto_bootstrap = Some(false);
         self

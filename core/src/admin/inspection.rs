@@ -118,6 +118,15 @@ pub struct HistoryReport {
 }
 
 /// A node's counters for one function, since the node started.
+///
+/// # Examples
+/// ```
+/// use smalti::functions::FunctionReport;
+///
+/// fn mean_latency(report: &FunctionReport) -> std::time::Duration {
+///     report.time.div_f64(report.calls.max(1) as f64)
+/// }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FunctionReport {
@@ -190,7 +199,7 @@ pub struct GroupReport {
     pub committed: Index,
     /// The index of the last entry that the node has applied.
     pub applied: Index,
-    /// Whether the group is [online](crate::groups::When::online) on the node.
+    /// Whether the group is [online](crate::groups::GroupConditions::online) on the node.
     pub is_online: bool,
     /// The unreachable voters, if the group has lost its quorum.
     pub missing: Option<Arc<[PeerId]>>,

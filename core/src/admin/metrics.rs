@@ -71,6 +71,14 @@ impl std::fmt::Debug for Metrics {
 }
 
 /// A node's current status, with its counters and histograms since it started.
+///
+/// # Examples
+/// ```no_run
+/// # fn example(network: smalti::Network) {
+/// let snapshot = network.metrics().read();
+/// println!("{} peers, {} groups", snapshot.peers, snapshot.groups.len());
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct MetricsSnapshot {
@@ -105,6 +113,15 @@ impl Metrics {
     /// Returns the address of the [Prometheus
     /// endpoint](crate::NetworkBuilder::with_prometheus_addr), or `None` if the node does not serve
     /// one.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) {
+    /// if let Some(address) = network.metrics().served_at() {
+    ///     println!("serving metrics at http://{address}/metrics");
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn served_at(&self) -> Option<SocketAddr> {
         self.served_at.get().copied()
@@ -159,6 +176,17 @@ impl MetricsSnapshot {
     ///
     /// The text is the body of `/readyz`. It has one line for each
     /// [unavailable](crate::groups::Unavailable) group, with the reason and the remedy.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) {
+    /// // The response to a readiness probe.
+    /// let (status, body) = match network.metrics().read().not_ready() {
+    ///     Some(reasons) => (503, reasons),
+    ///     None => (200, "ready".to_owned()),
+    /// };
+    /// # }
+    /// ```
     #[must_use]
     pub fn not_ready(&self) -> Option<String> {
         let line = |group: &GroupMetrics| {

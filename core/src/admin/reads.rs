@@ -304,6 +304,20 @@ impl Output<'_> {
 /// An entry or a change of a collection, with each element as one line of JSON.
 ///
 /// See [`Json`](crate::streams::Json) for the format of the elements.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::JsonReader;
+/// # async fn example(mut reader: JsonReader) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::collections::JsonEvent;
+///
+/// while let Some(event) = reader.recv().await? {
+///     if let JsonEvent::Change(change) = event {
+///         println!("{:?} = {:?}", change.key, change.value);
+///     }
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JsonChange {
@@ -322,6 +336,20 @@ pub struct JsonChange {
 }
 
 /// An event of a [`JsonReader`].
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::JsonReader;
+/// # async fn example(mut reader: JsonReader) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::collections::JsonEvent;
+///
+/// while let Some(event) = reader.recv().await? {
+///     if event == JsonEvent::Synced {
+///         println!("received the complete snapshot");
+///     }
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum JsonEvent {
@@ -420,6 +448,18 @@ impl JsonReader {
     }
 
     /// Returns the kind of the collection.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::JsonReader;
+    /// # async fn example(reader: JsonReader) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::collections::CollectionKind;
+    ///
+    /// if reader.kind() == CollectionKind::PriorityQueue {
+    ///     println!("priority, key, value");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn kind(&self) -> CollectionKind {
         self.accepted.kind
@@ -427,6 +467,16 @@ impl JsonReader {
 
     /// Returns whether the member follows a leader and has caught up. If not, its contents may be
     /// arbitrarily stale.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::JsonReader;
+    /// # async fn example(reader: JsonReader) -> Result<(), Box<dyn std::error::Error>> {
+    /// if !reader.is_online() {
+    ///     println!("warning: the contents may be stale");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_online(&self) -> bool {
         self.accepted.is_online
@@ -434,6 +484,16 @@ impl JsonReader {
 
     /// Returns whether the member requires tickets. If it does, use
     /// [`GroupCredentials::require_ticket`] to verify the member's own ticket.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::JsonReader;
+    /// # async fn example(reader: JsonReader) -> Result<(), Box<dyn std::error::Error>> {
+    /// if reader.requires_tickets() {
+    ///     println!("pass a validator to verify the member's ticket");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn requires_tickets(&self) -> bool {
         self.accepted.requires_tickets
@@ -451,6 +511,20 @@ impl JsonReader {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::JsonReader;
+    /// # async fn example(mut reader: JsonReader) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::collections::JsonEvent;
+    ///
+    /// while let Some(event) = reader.recv().await? {
+    ///     if let JsonEvent::Change(change) = event {
+    ///         println!("{:?} = {:?}", change.key, change.value);
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn recv(&mut self) -> Result<Option<JsonEvent>, OperationError> {
         if self.is_done {
             return Ok(None);

@@ -52,6 +52,17 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
 
     /// Sets the storage, secrets and consensus settings. By default, the collection is stored in
     /// memory and every node of the network can write to it.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::collections::{CollectionConfig, Map};
+    ///
+    /// let config = CollectionConfig::default().with_voters(3);
+    /// let builder = Map::<String, u64>::builder(&network, "prices").with_config(config);
+    /// let prices = builder.online_writer().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_config(mut self, config: CollectionConfig) -> Self {
         self.config = config;
         self
@@ -59,7 +70,8 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
 
     /// Opens the collection for reading and writing, without waiting for other nodes.
     ///
-    /// The contents may be incomplete until the writer is [online](super::When::online).
+    /// The contents may be incomplete until the writer is
+    /// [online](super::CollectionConditions::online).
     ///
     /// # Errors
     /// Fails if this node already has the collection open, if the configuration is invalid or
@@ -67,6 +79,16 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     ///
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::collections::Map;
+    ///
+    /// let prices = Map::<String, u64>::builder(&network, "prices").writer().await?;
+    /// prices.insert("bread".to_owned(), 310).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn writer(self) -> Result<Writer<C>, OpenError> {
         self.open(OpenMode::Writer).await.map(Writer::new)
     }
@@ -80,13 +102,24 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     ///
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::collections::Map;
+    ///
+    /// let prices = Map::<String, u64>::builder(&network, "prices").online_writer().await?;
+    /// println!("caught up with {} prices", prices.len());
+    /// # Ok(()) }
+    /// ```
     pub async fn online_writer(self) -> Result<Writer<C>, OpenError> {
         self.open(OpenMode::OnlineWriter).await.map(Writer::new)
     }
 
     /// Opens the collection for reading, without waiting for other nodes. A reader never votes.
     ///
-    /// The contents may be incomplete until the reader is [online](super::When::online).
+    /// The contents may be incomplete until the reader is
+    /// [online](super::CollectionConditions::online).
     ///
     /// # Errors
     /// Fails if this node already has the collection open, if the configuration is invalid, or if
@@ -94,6 +127,17 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     ///
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::collections::Map;
+    ///
+    /// let prices = Map::<String, u64>::builder(&network, "prices").reader().await?;
+    /// // Start serving immediately, with a fallback until the replica has caught up.
+    /// let price = prices.get("bread").unwrap_or(300);
+    /// # Ok(()) }
+    /// ```
     pub async fn reader(self) -> Result<Reader<C>, OpenError> {
         self.open(OpenMode::Reader).await.map(Reader::new)
     }
@@ -107,6 +151,16 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     ///
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::collections::Map;
+    ///
+    /// let prices = Map::<String, u64>::builder(&network, "prices").online_reader().await?;
+    /// println!("bread costs {:?}", prices.get("bread"));
+    /// # Ok(()) }
+    /// ```
     pub async fn online_reader(self) -> Result<Reader<C>, OpenError> {
         self.open(OpenMode::OnlineReader).await.map(Reader::new)
     }

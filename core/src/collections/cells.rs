@@ -19,8 +19,8 @@ pub type OnceReader<T> = Reader<Once<T>>;
 /// A read-write handle to a [`Once`].
 pub type OnceWriter<T> = Writer<Once<T>>;
 
-roles!([T: Value] Cell<T>);
-roles!([T: Value] Once<T>);
+roles!([T: Value] Cell<T>, "Cell", "u64", "limit");
+roles!([T: Value] Once<T>, "Once", "u64", "seed");
 
 impl<T: Value> Reader<Cell<T>> {
     /// Returns a clone of the value in the local replica. O(1).
@@ -38,18 +38,46 @@ impl<T: Value> Reader<Cell<T>> {
     }
 
     /// Returns a clone of the value. This is an alias of [`read`](Self::read).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::CellWriter;
+    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let current = limit.get().unwrap_or(100);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn get(&self) -> Option<T> {
         self.read()
     }
 
     /// Returns whether the cell has a value.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::CellWriter;
+    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// if limit.is_some() {
+    ///     println!("rate limiting is enabled");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_some(&self) -> bool {
         !self.is_empty()
     }
 
     /// Returns whether the cell has no value. O(1).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::CellWriter;
+    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// if limit.is_empty() {
+    ///     println!("rate limiting is disabled");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.view().is_empty()
@@ -58,20 +86,77 @@ impl<T: Value> Reader<Cell<T>> {
 
 writes!([T: Value] Cell<T> {
     /// Sets the value and returns the previous value. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::CellWriter;
-    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let previous: Option<u64> = limit.write(500).await?.output;
-    /// # Ok(()) }
-    /// ```
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::CellWriter;
+        /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        /// let previous: Option<u64> = limit.write(500).await?.output;
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::CellWriter;
+        /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = limit.batch();
+        /// let previous = batch.write(500);
+        /// let results = limit.commit(batch).await?.output;
+        /// println!("the limit was {:?}", results.get(&previous)?);
+        /// # Ok(()) }
+        /// ```
+    }
     fn write(value: T) -> Option<T> = CellOperation::Write(Some(AnyValue::new(value)));
 
     /// Sets the value and returns the previous value. This is an alias of [`write`](Self::write).
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::CellWriter;
+        /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        /// limit.set(500).await?;
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::CellWriter;
+        /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = limit.batch();
+        /// let previous = batch.set(500);
+        /// let results = limit.commit(batch).await?.output;
+        /// println!("the limit was {:?}", results.get(&previous)?);
+        /// # Ok(()) }
+        /// ```
+    }
     fn set(value: T) -> Option<T> = CellOperation::Write(Some(AnyValue::new(value)));
 
     /// Removes the value and returns it. O(1).
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::CellWriter;
+        /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        /// if let Some(previous) = limit.clear().await?.output {
+        ///     println!("removed the limit of {previous}");
+        /// }
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::CellWriter;
+        /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = limit.batch();
+        /// let previous = batch.clear();
+        /// let results = limit.commit(batch).await?.output;
+        /// println!("the limit was {:?}", results.get(&previous)?);
+        /// # Ok(()) }
+        /// ```
+    }
     fn clear() -> Option<T> = CellOperation::Write(None);
 });
 
@@ -80,16 +165,30 @@ exchanges!([T: Value] Cell<T> {
     ///
     /// The result contains the previous value. The result is `Ok` if the value was replaced, and
     /// `Err` otherwise. Values are compared by their encodings, not with `PartialEq`. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::CellWriter;
-    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Err(current) = limit.compare_exchange(Some(500), Some(600)).await? {
-    ///     println!("the limit is {:?}", current.output);
-    /// }
-    /// # Ok(()) }
-    /// ```
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::CellWriter;
+        /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        /// if let Err(current) = limit.compare_exchange(Some(500), Some(600)).await? {
+        ///     println!("the limit is {:?}", current.output);
+        /// }
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::CellWriter;
+        /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = limit.batch();
+        /// // Set the limit to 600 if it is unset or 500.
+        /// batch.compare_exchange(None, Some(600));
+        /// batch.compare_exchange(Some(500), Some(600));
+        /// limit.commit(batch).await?;
+        /// # Ok(()) }
+        /// ```
+    }
     fn compare_exchange(expected: Option<T>, new: Option<T>) -> Result<Option<T>, Option<T>> =
         CellOperation::CompareExchange {
             expected: expected.map(ExpectedValue::new),
@@ -99,24 +198,62 @@ exchanges!([T: Value] Cell<T> {
 
 impl<T: Value> Reader<Once<T>> {
     /// Returns a clone of the value, or `None` if this node has not received one. O(1).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::OnceWriter;
+    /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(value) = seed.read() {
+    ///     println!("the seed is {value}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn read(&self) -> Option<T> {
         self.view().read().cloned()
     }
 
     /// Returns a clone of the value. This is an alias of [`read`](Self::read).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::OnceWriter;
+    /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(value) = seed.get() {
+    ///     println!("the seed is {value}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn get(&self) -> Option<T> {
         self.read()
     }
 
     /// Returns whether this node has received the value.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::OnceWriter;
+    /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let is_initialized = seed.is_some();
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_some(&self) -> bool {
         !self.is_empty()
     }
 
     /// Returns whether this node has not received a value yet. O(1).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::OnceWriter;
+    /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// if seed.is_empty() {
+    ///     println!("waiting for the seed");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.view().is_empty()
@@ -150,20 +287,56 @@ impl<T: Value> Reader<Once<T>> {
 
 exchanges!([T: Value] Once<T> {
     /// Sets the value unless it is already set. If it is, `Err` contains the existing value. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::OnceWriter;
-    /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let value = match seed.write(42).await? {
-    ///     Ok(_) => 42,
-    ///     Err(existing) => existing.output,
-    /// };
-    /// # Ok(()) }
-    /// ```
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::OnceWriter;
+        /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        /// let value = match seed.write(42).await? {
+        ///     Ok(_) => 42,
+        ///     Err(existing) => existing.output,
+        /// };
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::OnceWriter;
+        /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = seed.batch();
+        /// let written = batch.write(42);
+        /// let results = seed.commit(batch).await?.output;
+        /// let value = results.get(&written)?.err().unwrap_or(42);
+        /// # Ok(()) }
+        /// ```
+    }
     fn write(value: T) -> Result<(), T> = OnceOperation::Write(AnyValue::new(value));
 
     /// Sets the value unless it is already set. This is an alias of [`write`](Self::write).
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::OnceWriter;
+        /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        /// if let Err(existing) = seed.set(42).await? {
+        ///     println!("the seed is already {}", existing.output);
+        /// }
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::OnceWriter;
+        /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = seed.batch();
+        /// let written = batch.set(42);
+        /// let results = seed.commit(batch).await?.output;
+        /// println!("this write was the first: {}", results.get(&written)?.is_ok());
+        /// # Ok(()) }
+        /// ```
+    }
     fn set(value: T) -> Result<(), T> = OnceOperation::Write(AnyValue::new(value));
 });
 

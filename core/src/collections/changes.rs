@@ -11,11 +11,23 @@ use smalti_collections::{AnyChange, Collection, History, HistoryEntry};
 use smalti_consensus::{Generation, Index, Version};
 
 use super::member::MemberShared;
-use super::view::{ErasedView, View};
+use super::view::{CollectionView, ErasedView};
 use crate::groups::GroupStatus;
 use crate::task::watched::{Edge, Watched};
 
 /// A change of a collection, and the version that includes it.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// let mut changes = prices.changes(prices.version());
+/// if let Some(Ok(changed)) = changes.next().await {
+///     println!("{:?} at {}", changed.change, changed.version);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Changed<T> {
     /// The version that includes this change and all earlier changes.
@@ -27,10 +39,22 @@ pub struct Changed<T> {
 /// The error for a change stream that has missed changes.
 ///
 /// The error contains the current contents. The stream continues with the changes that follow them.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// let mut changes = prices.changes(None);
+/// if let Some(Err(lagged)) = changes.next().await {
+///     println!("reloading {} prices", lagged.view.len());
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Lagged<C: Collection> {
     /// The contents, which include the missed changes.
-    pub view: View<C>,
+    pub view: CollectionView<C>,
 }
 
 impl<C: Collection> fmt::Display for Lagged<C> {
@@ -119,6 +143,18 @@ impl<C: Collection> Changes<C> {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut changes = prices.changes(prices.version());
+    /// while let Some(changed) = changes.next().await {
+    ///     println!("{:?}", changed?.change);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn next(&mut self) -> Option<ChangeResult<C>> {
         std::future::poll_fn(|cx| self.poll(cx)).await
     }
@@ -131,7 +167,7 @@ impl<C: Collection> Changes<C> {
                 change: C::change(change),
             }),
             Err(seen) => Err(Lagged {
-                view: View::of(seen),
+                view: CollectionView::of(seen),
             }),
         }))
     }

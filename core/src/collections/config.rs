@@ -64,6 +64,15 @@ impl CollectionConfig {
     ///
     /// [`with_voters`](Self::with_voters) and [`with_recover_after`](Self::with_recover_after) take
     /// precedence, regardless of the order of the calls.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::CollectionConfig;
+    /// use smalti::groups::ConsensusConfig;
+    ///
+    /// let consensus = ConsensusConfig::default().with_snapshot_interval(100_000);
+    /// let config = CollectionConfig::default().with_consensus_config(consensus);
+    /// ```
     #[must_use]
     pub fn with_consensus_config(mut self, config: Config) -> Self {
         self.consensus = Some(config);
@@ -72,6 +81,14 @@ impl CollectionConfig {
 
     /// Prevents this node from creating the collection. See
     /// [`GroupBuilder::join_only`](crate::groups::GroupBuilder::join_only).
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::CollectionConfig;
+    ///
+    /// // A worker waits for the servers to create the collection.
+    /// let worker = CollectionConfig::default().join_only().without_vote();
+    /// ```
     #[must_use]
     pub const fn join_only(mut self) -> Self {
         self.join_only = true;
@@ -150,6 +167,15 @@ impl CollectionConfig {
     }
 
     /// Sets the timeout for committing a write, including retries. The default is 30 s.
+    ///
+    /// # Examples
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use smalti::collections::CollectionConfig;
+    ///
+    /// let config = CollectionConfig::default().with_command_timeout(Duration::from_secs(5));
+    /// ```
     #[must_use]
     pub fn with_command_timeout(mut self, timeout: Duration) -> Self {
         self.command_timeout = timeout;
@@ -229,6 +255,16 @@ impl CollectionConfig {
     /// Without the secret itself, this node can only read, and opening a writer fails with
     /// [`OpenError::ReadOnly`](super::OpenError::ReadOnly). By default, every node that can open
     /// the collection can write to it.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::CollectionConfig;
+    /// use smalti::groups::WriteVerifier;
+    ///
+    /// fn read_only(verifier: WriteVerifier) -> CollectionConfig {
+    ///     CollectionConfig::default().with_write_verifier(verifier)
+    /// }
+    /// ```
     #[must_use]
     pub fn with_write_verifier(mut self, verifier: WriteVerifier) -> Self {
         self.write_verifier = Some(verifier);
@@ -239,6 +275,16 @@ impl CollectionConfig {
     ///
     /// By default, no ticket is required. See
     /// [`GroupBuilder::require_ticket`](crate::groups::GroupBuilder::require_ticket) for details.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::CollectionConfig;
+    /// use smalti::tickets::Jwt;
+    ///
+    /// fn staff_only(staff: Jwt) -> CollectionConfig {
+    ///     CollectionConfig::default().require_ticket(staff)
+    /// }
+    /// ```
     #[must_use]
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.validators.push(validator);

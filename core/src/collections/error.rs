@@ -8,6 +8,19 @@ use crate::collections::kinds::Batch;
 use crate::groups::{CommandError, JoinError, Stopped};
 
 /// An error from opening a collection or waiting for it to come online.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::collections::{Map, OpenError};
+///
+/// if let Err(OpenError::Schema(conflict)) =
+///     Map::<String, u64>::builder(&network, "prices").online_reader().await
+/// {
+///     eprintln!("this binary has incompatible types: {conflict}");
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -75,6 +88,18 @@ impl<C> WriteError<C> {
     ///
     /// Returns `None` if the write may have been applied, may still be applied, or cannot succeed
     /// on a retry.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Err(error) = prices.insert("bread".to_owned(), 310).await {
+    ///     let batch = error.into_batch().ok_or("the write cannot be retried safely")?;
+    ///     prices.commit(batch).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn into_batch(self) -> Option<Batch<C>> {
         match self {
@@ -89,6 +114,19 @@ impl<C> WriteError<C> {
     /// [exception](CommandError::is_rejected) is a recovery that was forced while the missing
     /// voters were still alive. The recovered generation may then apply a write that those voters
     /// have rejected.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// match prices.insert("bread".to_owned(), 310).await {
+    ///     Ok(_) => println!("applied"),
+    ///     Err(error) if error.is_rejected() => println!("not applied: {error}"),
+    ///     Err(error) => println!("outcome unknown: {error}"),
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_rejected(&self) -> bool {
         match self {

@@ -14,6 +14,18 @@ use crate::groups::{GroupStatus, Groups};
 use crate::task::watched::Watched;
 
 /// The kind of a collection.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::JsonReader;
+/// # async fn example(reader: JsonReader) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::collections::CollectionKind;
+///
+/// if reader.kind() == CollectionKind::PriorityQueue {
+///     println!("priority, key, value");
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]

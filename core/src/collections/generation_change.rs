@@ -13,8 +13,19 @@ use crate::groups::Snapshot as _;
 /// This node's switch to a new generation of a collection. The new generation may lack acknowledged
 /// writes.
 ///
-/// See [`Reader::take_generation_changes`](super::Reader::take_generation_changes) for an example.
-pub struct GenerationChange<C: Collection> {
+/// [`Reader::take_generation_changes`](super::Reader::take_generation_changes) returns the changes.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// for change in prices.take_generation_changes() {
+///     println!("switched from {} to {}: {:?}", change.from, change.into, change.cause);
+/// }
+/// # Ok(()) }
+/// ```
+pub struct CollectionGenerationChange<C: Collection> {
     /// The sequence number of the change, starting at 1 when the collection is opened on this node.
     pub number: u64,
     /// The last version that this node reached in the previous generation.
@@ -28,6 +39,17 @@ pub struct GenerationChange<C: Collection> {
 }
 
 /// The reason why a collection switched to a new generation.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// for change in prices.take_generation_changes() {
+///     eprintln!("writes may have been lost: {:?}", change.cause);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum GenerationChangeCause {
@@ -44,7 +66,7 @@ pub enum GenerationChangeCause {
     },
 }
 
-impl<C: Collection> GenerationChange<C> {
+impl<C: Collection> CollectionGenerationChange<C> {
     pub(super) fn new((number, change): (u64, groups::GenerationChange)) -> Self {
         let (from, into, cause) = match &change {
             groups::GenerationChange::Discarded(it) => {
@@ -73,6 +95,19 @@ impl<C: Collection> GenerationChange<C> {
     ///
     /// # Errors
     /// Fails if the contents are malformed or the local types cannot decode them.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// for change in prices.take_generation_changes() {
+    ///     if let Some(discarded) = change.discarded()? {
+    ///         prices.reapply(discarded).await?;
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn discarded(&self) -> Result<Option<C>, RestoreError> {
         let state: Option<CollectionSnapshot> = match &self.change {
             groups::GenerationChange::Discarded(discarded) => Some(discarded.state()?),
@@ -83,9 +118,9 @@ impl<C: Collection> GenerationChange<C> {
     }
 }
 
-impl<C: Collection> fmt::Debug for GenerationChange<C> {
+impl<C: Collection> fmt::Debug for CollectionGenerationChange<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GenerationChange")
+        f.debug_struct("CollectionGenerationChange")
             .field("number", &self.number)
             .field("from", &self.from)
             .field("into", &self.into)

@@ -13,11 +13,11 @@ use tokio_util::sync::DropGuard;
 
 use super::changes::Changes;
 use super::error::{OpenError, WriteError};
-use super::generation_change::GenerationChange;
+use super::generation_change::CollectionGenerationChange;
 use super::member::CollectionSnapshot;
 use super::opened::{CommitResult, OpenCollection};
-use super::view::View;
-use super::when::When;
+use super::view::CollectionView;
+use super::when::CollectionConditions;
 use crate::collections::kinds::{Batch, ResultIndex, Results};
 use crate::groups::{
     CommandError, DeleteError, Discarded, Executed, Generation, GroupEvent, GroupStatus,
@@ -98,6 +98,15 @@ impl<C: Collection> Reader<C> {
     }
 
     /// Returns the id of the collection.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("opened collection {:?}", prices.id());
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn id(&self) -> StoreId {
         self.opened.id
@@ -121,11 +130,22 @@ impl<C: Collection> Reader<C> {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn view(&self) -> View<C> {
-        View::of(self.opened.view())
+    pub fn view(&self) -> CollectionView<C> {
+        CollectionView::of(self.opened.view())
     }
 
     /// Returns the version of the local replica, or `None` if it has no writes yet. O(1).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(version) = prices.version() {
+    ///     println!("the local replica is at {version}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn version(&self) -> Option<Version> {
         self.opened.version()
@@ -153,8 +173,8 @@ impl<C: Collection> Reader<C> {
     /// println!("bread costs {:?}", view.get("bread"));
     /// # Ok(()) }
     /// ```
-    pub async fn strong(&self) -> Result<View<C>, QueryError> {
-        self.opened.strong().await.map(View::of)
+    pub async fn strong(&self) -> Result<CollectionView<C>, QueryError> {
+        self.opened.strong().await.map(CollectionView::of)
     }
 
     /// Returns a factory for conditions on the collection.
@@ -168,8 +188,8 @@ impl<C: Collection> Reader<C> {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn when(&self) -> When<C> {
-        When::new(&self.opened)
+    pub fn when(&self) -> CollectionConditions<C> {
+        CollectionConditions::new(&self.opened)
     }
 
     /// Waits until local reads see every write that was acknowledged on any node before the call.
@@ -222,12 +242,34 @@ impl<C: Collection> Reader<C> {
     }
 
     /// Returns this node's status in the collection's group.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let status = prices.status();
+    /// println!("leader: {:?}, voters: {}", status.leader, status.voters.len());
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn status(&self) -> GroupStatus {
         self.opened.status()
     }
 
     /// Subscribes to future events of the collection's group on this node.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut events = prices.events();
+    /// while let Some(event) = events.recv().await {
+    ///     println!("{event:?}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn events(&self) -> Events<GroupEvent> {
         self.opened.events()
@@ -239,6 +281,20 @@ impl<C: Collection> Reader<C> {
     /// # Errors
     /// Fails if `discarded` belongs to a different collection, or if the local types cannot decode
     /// it.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// # let mut events = prices.events();
+    /// use smalti::groups::GroupEvent;
+    ///
+    /// if let Some(Ok(GroupEvent::Discarded(discarded))) = events.recv().await {
+    ///     prices.reapply(prices.discarded_contents(&discarded)?).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn discarded_contents(&self, discarded: &Discarded) -> Result<C, RestoreError> {
         collection(&discarded.state::<CollectionSnapshot>()?.chunks(usize::MAX))
     }
@@ -249,7 +305,18 @@ impl<C: Collection> Reader<C> {
     ///
     /// The collection resumes when enough of the writers return, and recovers automatically if it
     /// is proved that they never will. Otherwise, [`Writer::recover`] forces a recovery without
-    /// them. [`When::quorum_lost`] waits for a loss of quorum.
+    /// them. [`CollectionConditions::quorum_lost`] waits for a loss of quorum.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(missing) = prices.missing_writers() {
+    ///     println!("lost quorum, waiting for {missing:?}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn missing_writers(&self) -> Option<Arc<[PeerId]>> {
         self.status().quorum_lost
@@ -258,9 +325,9 @@ impl<C: Collection> Reader<C> {
     /// Removes and returns the pending generation changes of this node, oldest first, with the
     /// contents that they discarded.
     ///
-    /// [`When::generation_changed`] signals a new change. Only the latest four are retained, and a
-    /// gap in their numbers shows that changes were dropped. All handles share one queue, which
-    /// does not survive a restart of the node.
+    /// [`CollectionConditions::generation_changed`] signals a new change. Only the latest four are
+    /// retained, and a gap in their numbers shows that changes were dropped. All handles share one
+    /// queue, which does not survive a restart of the node.
     ///
     /// # Examples
     /// ```
@@ -283,9 +350,9 @@ impl<C: Collection> Reader<C> {
     /// }
     /// ```
     #[must_use = "the returned changes are removed from the queue"]
-    pub fn take_generation_changes(&self) -> Vec<GenerationChange<C>> {
+    pub fn take_generation_changes(&self) -> Vec<CollectionGenerationChange<C>> {
         let changes = self.opened.take_generation_changes().into_iter();
-        changes.map(GenerationChange::new).collect()
+        changes.map(CollectionGenerationChange::new).collect()
     }
 
     /// Leaves the collection permanently, and deletes this node's copy. All handles on this node
@@ -332,11 +399,22 @@ impl<C: Collection> Writer<C> {
     }
 
     /// Returns the conditions of the underlying group.
-    pub(crate) fn group_when(&self) -> crate::groups::When {
+    pub(crate) fn group_when(&self) -> crate::groups::GroupConditions {
         self.opened().when()
     }
 
     /// Returns a reader that shares this writer's replica.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// // Pass a handle that cannot write to the reporting code.
+    /// let read_only = prices.reader();
+    /// println!("{} products", read_only.len());
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn reader(&self) -> Reader<C> {
         self.reader.clone()
@@ -351,6 +429,16 @@ impl<C: Collection> Writer<C> {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// prices.online().await?;
+    /// println!("caught up with {} prices", prices.len());
+    /// # Ok(()) }
+    /// ```
     pub async fn online(&self) -> Result<(), OpenError> {
         self.opened().online_to_write().await
     }
@@ -364,8 +452,8 @@ impl<C: Collection> Writer<C> {
     /// [conflict](GroupStatus::conflict) when they meet. Call this method only if the missing
     /// writers will not return.
     ///
-    /// The method returns once the request is accepted, and [`When::generation_changed`] completes
-    /// on every node after the recovery.
+    /// The method returns once the request is accepted, and
+    /// [`CollectionConditions::generation_changed`] completes on every node after the recovery.
     /// [`CollectionConfig::with_recover_after`](super::CollectionConfig::with_recover_after) forces
     /// a recovery after a timeout instead.
     ///
@@ -393,10 +481,22 @@ impl<C: Collection> Writer<C> {
     /// Changes how willing this node is to lead the collection's group.
     ///
     /// See [`Group::set_leadership_preference`](crate::Group::set_leadership_preference) for the
-    /// details and an example.
+    /// details.
     ///
     /// # Errors
     /// Fails without effect if the collection has stopped on this node.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::LeadershipPreference;
+    ///
+    /// // This node is overloaded.
+    /// prices.set_leadership_preference(LeadershipPreference::Reluctant { factor: 3 })?;
+    /// # Ok(()) }
+    /// ```
     pub fn set_leadership_preference(
         &self,
         preference: LeadershipPreference,
@@ -407,8 +507,7 @@ impl<C: Collection> Writer<C> {
     /// Transfers leadership of the collection's group to `target`, or to the most preferred voter,
     /// and returns the new leader.
     ///
-    /// See [`Group::transfer_leadership`](crate::Group::transfer_leadership) for the details and an
-    /// example.
+    /// See [`Group::transfer_leadership`](crate::Group::transfer_leadership) for the details.
     ///
     /// # Errors
     /// Fails if this node is not the leader, if the target cannot lead, or if the target is not
@@ -416,6 +515,18 @@ impl<C: Collection> Writer<C> {
     ///
     /// # Cancel safety
     /// The transfer continues if the future is dropped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// match prices.transfer_leadership(None).await {
+    ///     Ok(leader) => println!("the new leader is {leader}"),
+    ///     Err(error) => eprintln!("{error}"),
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn transfer_leadership(
         &self,
         target: Option<PeerId>,
@@ -475,6 +586,18 @@ impl<C: Collection> Writer<C> {
     }
 
     /// Creates an empty batch for [`commit`](Self::commit).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut batch = prices.batch();
+    /// batch.remove("rye".to_owned());
+    /// batch.insert("bread".to_owned(), 310);
+    /// prices.commit(batch).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn batch(&self) -> Batch<C> {
         Batch::new()

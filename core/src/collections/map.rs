@@ -14,22 +14,53 @@ pub type MapReader<K, V> = Reader<Map<K, V>>;
 /// A read-write handle to a [`Map`].
 pub type MapWriter<K, V> = Writer<Map<K, V>>;
 
-roles!([K: Key, V: Value] Map<K, V>);
+roles!([K: Key, V: Value] Map<K, V>, "Map", "String, u64", "prices");
 
 impl<K: Key, V: Value> Reader<Map<K, V>> {
     /// Returns the number of entries. O(1).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("{} products", prices.len());
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn len(&self) -> usize {
         self.view().len()
     }
 
     /// Returns whether the map has no entries. O(1).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// if prices.is_empty() {
+    ///     println!("no prices yet");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.view().is_empty()
     }
 
     /// Returns whether the map contains `key`. O(log n).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// if !prices.contains_key("bread") {
+    ///     println!("bread is not for sale");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
@@ -79,12 +110,32 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
     }
 
     /// Returns an iterator over the keys, in ascending order. See [`iter`](Self::iter).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// for name in prices.keys() {
+    ///     println!("{name} is for sale");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = K> + use<K, V> {
         self.iter().map(|(key, _)| key)
     }
 
     /// Returns an iterator over the values, in ascending order of key. See [`iter`](Self::iter).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let total: u64 = prices.values().sum();
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn values(&self) -> impl DoubleEndedIterator<Item = V> + use<K, V> {
         self.iter().map(|(_, value)| value)
@@ -93,30 +144,58 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
 
 writes!([K: Key, V: Value] Map<K, V> {
     /// Sets the value of `key` and returns the previous value. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let previous: Option<u64> = prices.insert("bread".to_owned(), 310).await?.output;
-    /// # Ok(()) }
-    /// ```
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let previous: Option<u64> = prices.insert("bread".to_owned(), 310).await?.output;
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = prices.batch();
+        /// batch.insert("bread".to_owned(), 310);
+        /// batch.remove("rye".to_owned());
+        /// prices.commit(batch).await?;
+        /// # Ok(()) }
+        /// ```
+    }
     fn insert(key: K, value: V) -> Option<V> =
         Operation::Insert(AnyKey::new(key), AnyValue::new(value));
 
     /// Inserts several entries atomically and returns the number of new keys.
     ///
     /// If a key appears more than once, the last value wins. O(log n) per entry.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// prices.extend([("bread".to_owned(), 310), ("milk".to_owned(), 120)]).await?;
-    /// # Ok(()) }
-    /// ```
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// prices.extend([("bread".to_owned(), 310), ("milk".to_owned(), 120)]).await?;
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = prices.batch();
+        /// batch.clear();
+        /// batch.extend([("bread".to_owned(), 310), ("milk".to_owned(), 120)]);
+        /// prices.commit(batch).await?;
+        /// # Ok(()) }
+        /// ```
+    }
     fn extend(entries: impl IntoIterator<Item = (K, V)>) -> u64 =
         Operation::Extend(
             entries
@@ -126,22 +205,86 @@ writes!([K: Key, V: Value] Map<K, V> {
         );
 
     /// Removes `key` and returns its value. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let was_present = prices.remove("bread".to_owned()).await?.output.is_some();
-    /// # Ok(()) }
-    /// ```
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let was_present = prices.remove("bread".to_owned()).await?.output.is_some();
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = prices.batch();
+        /// let removed = batch.remove("rye".to_owned());
+        /// batch.insert("bread".to_owned(), 310);
+        /// let results = prices.commit(batch).await?.output;
+        /// println!("rye cost {:?}", results.get(&removed)?);
+        /// # Ok(()) }
+        /// ```
+    }
     fn remove(key: K) -> Option<V> = Operation::Remove(AnyKey::new(key));
 
     /// Removes several keys atomically and returns the number that were present. O(log n) per key.
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let removed = prices.remove_many(["rye".to_owned(), "milk".to_owned()]).await?.output;
+        /// println!("discontinued {removed} products");
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = prices.batch();
+        /// batch.remove_many(["rye".to_owned(), "wheat".to_owned()]);
+        /// batch.insert("bread".to_owned(), 310);
+        /// prices.commit(batch).await?;
+        /// # Ok(()) }
+        /// ```
+    }
     fn remove_many(keys: impl IntoIterator<Item = K>) -> u64 =
         Operation::RemoveMany(keys.into_iter().map(AnyKey::new).collect());
 
     /// Removes all entries and returns their number. O(1) for the caller.
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let removed = prices.clear().await?.output;
+        /// println!("removed {removed} prices");
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = prices.batch();
+        /// // Readers never see the empty map.
+        /// batch.clear();
+        /// batch.insert("bread".to_owned(), 310);
+        /// prices.commit(batch).await?;
+        /// # Ok(()) }
+        /// ```
+    }
     fn clear() -> u64 = Operation::Clear;
 });
 
@@ -201,25 +344,41 @@ exchanges!([K: Key, V: Value] Map<K, V> {
     ///
     /// The result contains the previous value. The result is `Ok` if the value was replaced, and
     /// `Err` otherwise. Values are compared by their encodings, not with `PartialEq`. O(log n).
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::{Map, WriteError, Writer};
-    ///
-    /// type Visits = Map<String, u64>;
-    ///
-    /// /// Increments a counter despite concurrent writers.
-    /// async fn count(visits: &Writer<Visits>) -> Result<u64, WriteError<Visits>> {
-    ///     let mut current = visits.get("home");
-    ///     loop {
-    ///         let next = current.unwrap_or(0) + 1;
-    ///         match visits.compare_exchange("home".to_owned(), current, Some(next)).await? {
-    ///             Ok(_) => return Ok(next),
-    ///             Err(other) => current = *other,
-    ///         }
-    ///     }
-    /// }
-    /// ```
+    writer {
+        /// # Examples
+        /// ```
+        /// use smalti::collections::{Map, WriteError, Writer};
+        ///
+        /// type Visits = Map<String, u64>;
+        ///
+        /// /// Increments a counter despite concurrent writers.
+        /// async fn count(visits: &Writer<Visits>) -> Result<u64, WriteError<Visits>> {
+        ///     let mut current = visits.get("home");
+        ///     loop {
+        ///         let next = current.unwrap_or(0) + 1;
+        ///         match visits.compare_exchange("home".to_owned(), current, Some(next)).await? {
+        ///             Ok(_) => return Ok(next),
+        ///             Err(other) => current = *other,
+        ///         }
+        ///     }
+        /// }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = prices.batch();
+        /// let bread = batch.compare_exchange("bread".to_owned(), Some(310), Some(320));
+        /// // A mismatch does not cancel the other operations.
+        /// batch.insert("milk".to_owned(), 120);
+        /// let results = prices.commit(batch).await?.output;
+        /// println!("bread updated: {}", results.get(&bread)?.is_ok());
+        /// # Ok(()) }
+        /// ```
+    }
     fn compare_exchange(key: K, expected: Option<V>, new: Option<V>) -> Result<Option<V>, Option<V>> =
         Operation::CompareExchange {
             key: AnyKey::new(key),

@@ -34,7 +34,7 @@
 //!   completed writes. [`Reader::strong`] performs a linearizable read.
 //! - **Durability.** Collections are in memory unless [configured](CollectionConfig::with_storage)
 //!   otherwise. A forced recovery or a split brain can discard acknowledged writes, which is
-//!   reported as a [`GenerationChange`].
+//!   reported as a [`CollectionGenerationChange`].
 
 // | Module | Purpose |
 // | --- | --- |
@@ -83,7 +83,7 @@ pub use changes::{Changed, Changes, Lagged};
 pub use config::CollectionConfig;
 pub use error::{OpenError, WriteError};
 pub use export::CollectionKind;
-pub use generation_change::{GenerationChange, GenerationChangeCause};
+pub use generation_change::{CollectionGenerationChange, GenerationChangeCause};
 pub use handle::{Exchanged, Reader, Writer, Written};
 pub use map::{MapReader, MapWriter};
 pub use queue::{PriorityQueueReader, PriorityQueueWriter};
@@ -96,9 +96,9 @@ pub use smalti_collections::{
 };
 pub use smalti_consensus::Version;
 pub use vec::{VecReader, VecWriter};
+pub use view::CollectionView;
 pub(crate) use view::ErasedView;
-pub use view::View;
-pub use when::{Updated, When};
+pub use when::{CollectionConditions, Updated};
 
 pub use self::declare::{CollectionDef, CollectionReader, CollectionWriter};
 pub use self::kinds::{Batch, Cell, Map, Once, PriorityQueue, ResultIndex, Results, Set, Vec};

@@ -344,7 +344,7 @@ impl OpenCollection {
     }
 
     /// Returns a factory for conditions on the group.
-    pub(super) fn when(&self) -> groups::When {
+    pub(super) fn when(&self) -> groups::GroupConditions {
         self.group.when()
     }
 

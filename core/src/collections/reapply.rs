@@ -18,7 +18,7 @@ use smalti_collections::{
 
 use super::error::WriteError;
 use super::handle::Writer;
-use super::view::View;
+use super::view::CollectionView;
 use crate::collections::kinds::{Batch, Cell, Map, Once, PriorityQueue, ResultIndex, Set, Vec};
 use crate::groups::CommandError;
 
@@ -26,6 +26,17 @@ use crate::groups::CommandError;
 const BATCH_LEN: usize = 1 << 20;
 
 /// The outcome of reapplying discarded contents.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// # let discarded = prices.view().contents();
+/// let reapplied = prices.reapply(discarded).await?;
+/// println!("{} written, {} conflicts", reapplied.written, reapplied.conflicts.len());
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reapplied<K, V> {
     /// The number of missing entries that were written.
@@ -35,6 +46,19 @@ pub struct Reapplied<K, V> {
 }
 
 /// A discarded entry whose key has a different value in the current generation.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// # let discarded = prices.view().contents();
+/// // Resolve each conflict in favour of the higher price.
+/// for conflict in prices.reapply(discarded).await?.conflicts {
+///     prices.insert(conflict.key, conflict.discarded.max(conflict.present)).await?;
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict<K, V> {
     /// The key, or `()` for a collection that holds a single value.
@@ -71,7 +95,7 @@ impl<K, V: PartialEq + Serialize> Reapplied<K, V> {
 
 impl<C: Collection> Writer<C> {
     /// Returns contents that include every write that was acknowledged before the call.
-    async fn present(&self) -> Result<View<C>, WriteError<C>> {
+    async fn present(&self) -> Result<CollectionView<C>, WriteError<C>> {
         // Commit an empty batch. When it returns, this node has applied all earlier writes.
         self.commit(self.batch()).await?;
         Ok(self.view())
@@ -109,20 +133,33 @@ impl<C: Collection> Writer<C> {
 }
 
 impl<K: Key, V: Value> Writer<Map<K, V>> {
-    /// Inserts the [discarded](super::GenerationChange::discarded) entries whose keys are absent.
+    /// Inserts the [discarded](super::CollectionGenerationChange::discarded) entries whose keys are
+    /// absent.
     ///
     /// If a key has a different value, that value is retained and the conflict is reported. A key
     /// that was removed after the contents were discarded is inserted again.
     ///
     /// This method can be called on several nodes and retried after an error, because no entry is
-    /// inserted twice. O(n log n). See
-    /// [`take_generation_changes`](super::Reader::take_generation_changes) for an example.
+    /// inserted twice. O(n log n).
     ///
     /// # Errors
     /// Fails if a batch cannot be [committed](Self::commit). Some entries may have been written.
     ///
     /// # Cancel safety
     /// If the future is dropped, some entries may have been written.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// for change in prices.take_generation_changes() {
+    ///     if let Some(discarded) = change.discarded()? {
+    ///         println!("restored {} prices", prices.reapply(discarded).await?.written);
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn reapply(
         &self,
         discarded: Map<K, V>,
@@ -160,7 +197,8 @@ impl<K: Key, V: Value> Writer<Map<K, V>> {
 }
 
 impl<P: Key, K: Key, V: Value> Writer<PriorityQueue<P, K, V>> {
-    /// Inserts the [discarded](super::GenerationChange::discarded) entries whose keys are absent.
+    /// Inserts the [discarded](super::CollectionGenerationChange::discarded) entries whose keys are
+    /// absent.
     ///
     /// If a key has a different priority or value, the current entry is retained and the conflict
     /// is reported. An entry that was popped after the contents were discarded is inserted again.
@@ -174,6 +212,19 @@ impl<P: Key, K: Key, V: Value> Writer<PriorityQueue<P, K, V>> {
     ///
     /// # Cancel safety
     /// If the future is dropped, some entries may have been written.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::PriorityQueueWriter;
+    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// for change in jobs.take_generation_changes() {
+    ///     if let Some(discarded) = change.discarded()? {
+    ///         println!("requeued {} jobs", jobs.reapply(discarded).await?.written);
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn reapply(
         &self,
         discarded: PriorityQueue<P, K, V>,
@@ -212,8 +263,8 @@ impl<P: Key, K: Key, V: Value> Writer<PriorityQueue<P, K, V>> {
 }
 
 impl<T: Key> Writer<Set<T>> {
-    /// Inserts the [discarded](super::GenerationChange::discarded) items that are absent, and
-    /// returns their number.
+    /// Inserts the [discarded](super::CollectionGenerationChange::discarded) items that are absent,
+    /// and returns their number.
     ///
     /// An item that was removed after the contents were discarded is inserted again. This method
     /// can be called on several nodes and retried after an error. O(n log n).
@@ -223,6 +274,18 @@ impl<T: Key> Writer<Set<T>> {
     ///
     /// # Cancel safety
     /// If the future is dropped, some items may have been written.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::SetWriter;
+    /// # async fn example(users: SetWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// for change in users.take_generation_changes() {
+    ///     if let Some(discarded) = change.discarded()? {
+    ///         println!("restored {} users", users.reapply(discarded).await?);
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn reapply(&self, discarded: Set<T>) -> Result<u64, WriteError<Set<T>>> {
         let present = self.present().await?;
         let missing = discarded.into_iter().filter(|item| !present.contains(item));
@@ -241,8 +304,8 @@ impl<T: Key> Writer<Set<T>> {
 }
 
 impl<T: Value> Writer<Vec<T>> {
-    /// Appends the [discarded](super::GenerationChange::discarded) items that are missing, in
-    /// order, and returns their number.
+    /// Appends the [discarded](super::CollectionGenerationChange::discarded) items that are
+    /// missing, in order, and returns their number.
     ///
     /// Items are compared by count. If an item occurs three times in the discarded contents and
     /// once in the vec, it is appended twice. It does not matter which node inserted the existing
@@ -256,6 +319,18 @@ impl<T: Value> Writer<Vec<T>> {
     ///
     /// # Cancel safety
     /// If the future is dropped, some items may have been written.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::VecWriter;
+    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// for change in log.take_generation_changes() {
+    ///     if let Some(discarded) = change.discarded()? {
+    ///         println!("appended {} lines", log.reapply(discarded).await?);
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn reapply(&self, discarded: Vec<T>) -> Result<u64, WriteError<Vec<T>>> {
         let mut present = BTreeMap::<_, u64>::new();
         for item in self.present().await?.iter() {
@@ -288,7 +363,8 @@ fn encoded<T: Serialize>(item: &T) -> List<u8> {
 }
 
 impl<T: Value> Writer<Cell<T>> {
-    /// Writes the [discarded](super::GenerationChange::discarded) value if the cell is empty.
+    /// Writes the [discarded](super::CollectionGenerationChange::discarded) value if the cell is
+    /// empty.
     ///
     /// If the cell has a different value, that value is retained and the conflict is reported. This
     /// method can be called on several nodes and retried after an error. O(1).
@@ -298,6 +374,18 @@ impl<T: Value> Writer<Cell<T>> {
     ///
     /// # Cancel safety
     /// If the future is dropped, the value may still be written.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::CellWriter;
+    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// for change in limit.take_generation_changes() {
+    ///     if let Some(discarded) = change.discarded()? {
+    ///         println!("conflicts: {:?}", limit.reapply(discarded).await?.conflicts);
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn reapply(
         &self,
         discarded: Cell<T>,
@@ -321,8 +409,8 @@ impl<T: Value> Writer<Cell<T>> {
 }
 
 impl<T: Value> Writer<Once<T>> {
-    /// Writes the [discarded](super::GenerationChange::discarded) value unless a value is already
-    /// set.
+    /// Writes the [discarded](super::CollectionGenerationChange::discarded) value unless a value is
+    /// already set.
     ///
     /// If a different value is set, that value is retained and the conflict is reported. This
     /// method can be called on several nodes and retried after an error. O(1).
@@ -332,6 +420,18 @@ impl<T: Value> Writer<Once<T>> {
     ///
     /// # Cancel safety
     /// If the future is dropped, the value may still be written.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::OnceWriter;
+    /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// for change in seed.take_generation_changes() {
+    ///     if let Some(discarded) = change.discarded()? {
+    ///         println!("conflicts: {:?}", seed.reapply(discarded).await?.conflicts);
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn reapply(
         &self,
         discarded: Once<T>,

@@ -1,11 +1,26 @@
 //! Macros that generate the constructors and write methods of all kinds of collections.
 
 /// Adds the constructors to a kind of collection.
+///
+/// The literals are the type name, the type arguments and the collection id that the examples use.
 macro_rules! roles {
-    ([$($generics:tt)*] $collection:ty) => {
+    ([$($generics:tt)*] $collection:ty, $kind:literal, $types:literal, $id:literal) => {
         impl<$($generics)*> $collection {
             /// Returns a builder for the collection `id`. Use the builder to set a configuration,
             /// or to wait until this node has caught up.
+            ///
+            /// # Examples
+            /// ```no_run
+            /// # async fn example(network: smalti::Network)
+            /// # -> Result<(), Box<dyn std::error::Error>> {
+            #[doc = concat!("use smalti::collections::", $kind, ";")]
+            ///
+            #[doc = concat!(
+                "let builder = ", $kind, "::<", $types, ">::builder(&network, \"", $id, "\");"
+            )]
+            #[doc = concat!("let ", $id, " = builder.online_writer().await?;")]
+            /// # Ok(()) }
+            /// ```
             pub fn builder(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
@@ -16,13 +31,27 @@ macro_rules! roles {
             /// Opens the collection `id` for reading and writing, with the default configuration.
             ///
             /// The contents may be incomplete until the writer is
-            /// [online](crate::collections::When::online).
+            /// [online](crate::collections::CollectionConditions::online).
             ///
             /// # Errors
             /// Fails if this node already has the collection open, or has shut down.
             ///
             /// # Cancel safety
             /// If the future is dropped, the collection can be opened again immediately.
+            ///
+            /// # Examples
+            /// ```no_run
+            /// # async fn example(network: smalti::Network)
+            /// # -> Result<(), Box<dyn std::error::Error>> {
+            #[doc = concat!("use smalti::collections::", $kind, ";")]
+            ///
+            #[doc = concat!(
+                "let ", $id, " = ", $kind, "::<", $types, ">::writer(&network, \"", $id,
+                "\").await?;"
+            )]
+            #[doc = concat!($id, ".online().await?;")]
+            /// # Ok(()) }
+            /// ```
             pub async fn writer(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
@@ -33,13 +62,27 @@ macro_rules! roles {
             /// Opens the collection `id` for reading, with the default configuration.
             ///
             /// The contents may be incomplete until the reader is
-            /// [online](crate::collections::When::online). A reader never votes.
+            /// [online](crate::collections::CollectionConditions::online). A reader never votes.
             ///
             /// # Errors
             /// Fails if this node already has the collection open, or has shut down.
             ///
             /// # Cancel safety
             /// If the future is dropped, the collection can be opened again immediately.
+            ///
+            /// # Examples
+            /// ```no_run
+            /// # async fn example(network: smalti::Network)
+            /// # -> Result<(), Box<dyn std::error::Error>> {
+            #[doc = concat!("use smalti::collections::", $kind, ";")]
+            ///
+            #[doc = concat!(
+                "let ", $id, " = ", $kind, "::<", $types, ">::reader(&network, \"", $id,
+                "\").await?;"
+            )]
+            #[doc = concat!($id, ".online().await?;")]
+            /// # Ok(()) }
+            /// ```
             pub async fn reader(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
@@ -51,7 +94,8 @@ macro_rules! roles {
 }
 
 /// Defines two methods for each operation. The `Batch` method adds the operation to a batch, and
-/// the `Writer` method commits the operation on its own.
+/// the `Writer` method commits the operation on its own. Both methods share the doc comment, and
+/// the `writer` and `batch` blocks contain their examples.
 ///
 /// In each signature, `as` is followed by the return type of the `Writer` method, and then by the
 /// function in the `handle` module that extracts the returned value.
@@ -59,12 +103,16 @@ macro_rules! operations {
     ([$($generics:tt)*] $collection:ty {
         $(
             $(#[$doc:meta])*
+            writer { $(#[$writer_example:meta])* }
+            batch { $(#[$batch_example:meta])* }
             fn $name:ident($($argument:ident: $type:ty),*) -> $result:ty as $given:ty, $give:ident = $operation:expr;
         )*
     }) => {
         impl<$($generics)*> crate::collections::kinds::Batch<$collection> {
             $(
                 $(#[$doc])*
+                ///
+                $(#[$batch_example])*
                 pub fn $name(&mut self, $($argument: $type),*) -> crate::collections::kinds::ResultIndex<$result> {
                     self.push(&$operation)
                 }
@@ -82,6 +130,8 @@ macro_rules! operations {
                 ///
                 /// # Cancel safety
                 /// If the future is dropped, the write may still be applied, at most once.
+                ///
+                $(#[$writer_example])*
                 pub async fn $name(&self, $($argument: $type),*) -> $given {
                     let mut batch = crate::collections::kinds::Batch::<$collection>::new();
                     let result = batch.$name($($argument),*);
@@ -98,12 +148,16 @@ macro_rules! writes {
     ([$($generics:tt)*] $collection:ty {
         $(
             $(#[$doc:meta])*
+            writer { $(#[$writer_example:meta])* }
+            batch { $(#[$batch_example:meta])* }
             fn $name:ident($($argument:ident: $type:ty),*) -> $result:ty = $operation:expr;
         )*
     }) => {
         crate::collections::roles::operations!([$($generics)*] $collection {
             $(
                 $(#[$doc])*
+                writer { $(#[$writer_example])* }
+                batch { $(#[$batch_example])* }
                 fn $name($($argument: $type),*) -> $result
                     as crate::collections::handle::Written<$collection, $result>, only = $operation;
             )*
@@ -117,12 +171,16 @@ macro_rules! exchanges {
     ([$($generics:tt)*] $collection:ty {
         $(
             $(#[$doc:meta])*
+            writer { $(#[$writer_example:meta])* }
+            batch { $(#[$batch_example:meta])* }
             fn $name:ident($($argument:ident: $type:ty),*) -> Result<$won:ty, $lost:ty> = $operation:expr;
         )*
     }) => {
         crate::collections::roles::operations!([$($generics)*] $collection {
             $(
                 $(#[$doc])*
+                writer { $(#[$writer_example])* }
+                batch { $(#[$batch_example])* }
                 fn $name($($argument: $type),*) -> Result<$won, $lost>
                     as crate::collections::handle::Exchanged<$collection, $won, $lost>, exchanged = $operation;
             )*

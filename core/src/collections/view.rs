@@ -23,12 +23,12 @@ use smalti_consensus::Version;
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct View<C: Collection> {
+pub struct CollectionView<C: Collection> {
     contents: C,
     version: Option<Version>,
 }
 
-/// A type-erased [`View`].
+/// A type-erased [`CollectionView`].
 #[derive(Clone)]
 pub(crate) struct ErasedView {
     pub(crate) contents: FrozenContents,
@@ -45,7 +45,7 @@ impl ErasedView {
     }
 }
 
-impl<C: Collection> View<C> {
+impl<C: Collection> CollectionView<C> {
     /// Converts a type-erased view, which must belong to a collection of type `C`.
     pub(super) fn of(erased: ErasedView) -> Self {
         Self {
@@ -55,19 +55,41 @@ impl<C: Collection> View<C> {
     }
 
     /// Returns the version of the snapshot, or `None` if this node had not applied any write.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// // Follow the changes after the snapshot, without a gap.
+    /// let view = prices.view();
+    /// let changes = prices.changes(view.version());
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn version(&self) -> Option<Version> {
         self.version
     }
 
     /// Returns the contents as an owned value. O(1).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::collections::BTreeMap;
+    ///
+    /// let copy: BTreeMap<String, u64> = prices.view().contents().into_iter().collect();
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn contents(&self) -> C {
         self.contents.clone()
     }
 }
 
-impl<C: Collection> Deref for View<C> {
+impl<C: Collection> Deref for CollectionView<C> {
     type Target = C;
 
     fn deref(&self) -> &C {
@@ -75,9 +97,9 @@ impl<C: Collection> Deref for View<C> {
     }
 }
 
-impl<C: Collection + fmt::Debug> fmt::Debug for View<C> {
+impl<C: Collection + fmt::Debug> fmt::Debug for CollectionView<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("View")
+        f.debug_struct("CollectionView")
             .field("version", &self.version)
             .field("contents", &self.contents)
             .finish()

@@ -18,7 +18,7 @@ use crate::task::watched::{Edge, Watched, outcome};
 /// Creates conditions on a collection.
 ///
 /// Conditions are cancel-safe futures that can be cloned and polled again after they resolve, like
-/// those of [groups](crate::groups::When).
+/// those of [groups](crate::groups::GroupConditions).
 ///
 /// # Errors
 /// If the collection has stopped on this node, a condition that is not met resolves to [`Stopped`].
@@ -34,14 +34,14 @@ use crate::task::watched::{Edge, Watched, outcome};
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct When<C: Collection> {
-    group: groups::When,
+pub struct CollectionConditions<C: Collection> {
+    group: groups::GroupConditions,
     /// A counter that increases whenever new contents are published.
     published: Arc<Watched<u64>>,
     collection: PhantomData<fn() -> C>,
 }
 
-impl<C: Collection> When<C> {
+impl<C: Collection> CollectionConditions<C> {
     pub(super) fn new(opened: &OpenCollection) -> Self {
         Self {
             group: opened.when(),
@@ -55,17 +55,56 @@ impl<C: Collection> When<C> {
     /// Reads then see every write that was acknowledged before this node heard from that leader,
     /// and writes are accepted. The leader may have been deposed since. To see every write that was
     /// acknowledged before a call, use [`Reader::online`](super::Reader::online).
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the collection stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// prices.when().online().await?;
+    /// println!("ready to serve {} prices", prices.len());
+    /// # Ok(()) }
+    /// ```
     pub fn online(&self) -> Condition {
         self.group.online()
     }
 
     /// Waits until this node is not [online](Self::online).
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the collection stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// prices.when().offline().await?;
+    /// println!("prices may be stale");
+    /// # Ok(()) }
+    /// ```
     pub fn offline(&self) -> Condition {
         self.group.offline()
     }
 
     /// Waits until this node can be stopped without making the collection unavailable. See
-    /// [groups](crate::groups::When::safe_to_stop).
+    /// [groups](crate::groups::GroupConditions::safe_to_stop).
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the collection stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// // During a rolling upgrade, wait before stopping this node.
+    /// prices.when().safe_to_stop().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn safe_to_stop(&self) -> Condition {
         self.group.safe_to_stop()
     }
@@ -74,6 +113,19 @@ impl<C: Collection> When<C> {
     ///
     /// [`Reader::missing_writers`](super::Reader::missing_writers) lists the unreachable writers,
     /// and [`Writer::recover`](super::Writer::recover) forces a recovery without them.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the collection stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// prices.when().quorum_lost().await?;
+    /// println!("missing writers: {:?}", prices.missing_writers());
+    /// # Ok(()) }
+    /// ```
     pub fn quorum_lost(&self) -> Condition {
         self.group.quorum_lost()
     }
@@ -83,15 +135,45 @@ impl<C: Collection> When<C> {
     ///
     /// [`Reader::take_generation_changes`](super::Reader::take_generation_changes) returns the
     /// details.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the collection stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// prices.when().generation_changed().await?;
+    /// for change in prices.take_generation_changes() {
+    ///     println!("switched generation: {:?}", change.cause);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn generation_changed(&self) -> Condition {
         self.group.generation_changed()
     }
 
     /// Waits until local reads include `version`, which comes from a write or a
-    /// [view](super::View::version) on any node.
+    /// [view](super::CollectionView::version) on any node.
     ///
     /// The condition is never met if that version was
     /// [discarded](crate::groups::GroupEvent::Discarded).
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the collection stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// # let version = prices.insert("bread".to_owned(), 310).await?.version;
+    /// // `version` is the result of a write on another node.
+    /// prices.when().reaches(version).await?;
+    /// println!("bread costs {:?}", prices.get("bread"));
+    /// # Ok(()) }
+    /// ```
     pub fn reaches(&self, version: impl Into<Version>) -> Condition {
         self.group.reaches(version)
     }
@@ -99,6 +181,9 @@ impl<C: Collection> When<C> {
     /// Waits until this node applies a write after this call.
     ///
     /// The future can be awaited repeatedly, and completes each time there are further writes.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the collection stops on this node before the next write.
     ///
     /// # Examples
     /// ```no_run
@@ -121,13 +206,26 @@ impl<C: Collection> When<C> {
     }
 }
 
-impl<C: Collection> fmt::Debug for When<C> {
+impl<C: Collection> fmt::Debug for CollectionConditions<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("When")
+        f.write_str("CollectionConditions")
     }
 }
 
-/// A future that completes when a write is applied or the collection stops. See [`When::updated`].
+/// A future that completes when a write is applied or the collection stops. See
+/// [`CollectionConditions::updated`].
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// let mut updated = prices.when().updated();
+/// while (&mut updated).await.is_ok() {
+///     println!("{} prices", prices.len());
+/// }
+/// # Ok(()) }
+/// ```
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Updated<C: Collection> {
     seen: u64,

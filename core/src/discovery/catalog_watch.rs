@@ -42,6 +42,14 @@ impl CatalogWatch {
     }
 
     /// Returns the current catalog.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) {
+    /// let watch = network.discovery().catalog_watch();
+    /// println!("{} peers", watch.current().peers_count());
+    /// # }
+    /// ```
     #[must_use]
     pub fn current(&self) -> Catalog {
         self.receiver.borrow().clone()
@@ -54,6 +62,16 @@ impl CatalogWatch {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) {
+    /// let mut watch = network.discovery().catalog_watch();
+    /// while let Ok(catalog) = watch.changed().await {
+    ///     println!("the catalog now has {} peers", catalog.peers_count());
+    /// }
+    /// # }
+    /// ```
     pub async fn changed(&mut self) -> Result<Catalog, Stopped> {
         let changed = self.receiver.changed().await;
         changed.map_err(|_| Stopped::ShutDown)?;

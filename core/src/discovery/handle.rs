@@ -182,14 +182,22 @@ impl Discovery {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn events(&self) -> Events {
-        Events::new(&self.0.subscribers)
+    pub fn events(&self) -> DiscoveryEvents {
+        DiscoveryEvents::new(&self.0.subscribers)
     }
 
     /// Returns this node's own catalog entry.
     ///
     /// The entry includes a tag, ticket, stream, function or group as soon as the call that added
     /// it has returned. Other nodes learn of the change by gossip.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) {
+    /// let me = network.discovery().me();
+    /// println!("other nodes can join through {}", me.address());
+    /// # }
+    /// ```
     #[must_use]
     pub fn me(&self) -> Arc<PeerEntry> {
         let catalog = self.0.catalog.borrow();
@@ -236,7 +244,8 @@ impl Discovery {
     /// # Errors
     /// Returns [`Error::NoAddress`] if the peer has no known address. Returns [`Error::Refused`] if
     /// the peer is unreachable or the exchange is interrupted. Entries that were received before
-    /// the error remain in the catalog.
+    /// the error remain in the catalog. Returns [`Error::ShuttingDown`] if the node is shutting
+    /// down.
     ///
     /// # Cancel safety
     /// If the future is dropped, the exchange may continue in the background.
@@ -330,7 +339,8 @@ impl Discovery {
     /// Adds a ticket, which this node presents only to the peers that `is_shown_to` accepts.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`add_ticket`](Self::add_ticket).
+    /// Fails without effect with [`Error::TooManyTickets`] if the ticket exceeds a limit, and with
+    /// [`Error::ShuttingDown`] if the node has left the network.
     ///
     /// # Examples
     /// ```no_run
@@ -392,11 +402,32 @@ impl Discovery {
     ///
     /// The node stops presenting the ticket immediately. Peers revoke the access that depended on
     /// the ticket when they learn of the change by gossip.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{Ticket, TicketClass};
+    ///
+    /// # fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let ticket = Ticket::new(TicketClass::from("invitation"), "open sesame");
+    /// network.discovery().add_ticket(ticket.clone())?;
+    /// network.discovery().remove_ticket(&ticket);
+    /// # Ok(()) }
+    /// ```
     pub fn remove_ticket(&self, ticket: &Ticket) {
         self.remove_tickets(ticket.class, |held| held == ticket);
     }
 
     /// Removes all tickets of a class. See [`remove_ticket`](Self::remove_ticket).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::Jwt;
+    ///
+    /// # fn example(network: smalti::Network) {
+    /// // Stop presenting JSON Web Tokens.
+    /// network.discovery().remove_tickets_of(Jwt::CLASS);
+    /// # }
+    /// ```
     pub fn remove_tickets_of(&self, class: TicketClass) {
         self.remove_tickets(class, |_| true);
     }
@@ -410,6 +441,18 @@ impl Discovery {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{Jwt, Token};
+    ///
+    /// # async fn example(network: smalti::Network, peer: smalti::PeerId)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// for ticket in network.discovery().tickets_of(peer, Jwt::CLASS).await? {
+    ///     println!("unverified issuer: {:?}", Token::parse(&ticket)?.claims().iss);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn tickets_of(
         &self,
         peer: PeerId,
@@ -428,6 +471,18 @@ impl Discovery {
     ///
     /// # Cancel safety
     /// If the future is dropped, the entry may still be added.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::discovery::SignedPeerEntry;
+    ///
+    /// # async fn example(network: smalti::Network, json: &str)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// // The application received the entry as JSON, for example from a registry.
+    /// let entry: SignedPeerEntry = serde_json::from_str(json)?;
+    /// network.discovery().feed(entry).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn feed(&self, entry: SignedPeerEntry) -> Result<(), Error> {
         let entry: VerifiedEntry = entry.verify()?;
         self.request(Command::Feed(entry)).await
@@ -445,6 +500,17 @@ impl Discovery {
     ///
     /// # Cancel safety
     /// If the future is dropped, the entry may still be inserted.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::discovery::{PeerAddr, PeerEntry};
+    ///
+    /// # async fn example(network: smalti::Network, address: PeerAddr)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let entry = PeerEntry::new(network.network_id(), address);
+    /// network.discovery().insert(entry).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn insert(&self, entry: PeerEntry) -> Result<(), Error> {
         self.request(Command::Insert(entry)).await
     }
@@ -457,6 +523,15 @@ impl Discovery {
     ///
     /// # Cancel safety
     /// If the future is dropped, the peer may still be removed.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network, peer: smalti::PeerId)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// // Remove a crashed peer without waiting for its entry to expire.
+    /// network.discovery().remove(peer).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn remove(&self, peer: PeerId) -> Result<(), Error> {
         self.request(Command::Remove(peer)).await
     }
@@ -468,11 +543,27 @@ impl Discovery {
     ///
     /// # Cancel safety
     /// If the future is dropped, the entries may still be removed.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// // Discard the manually inserted peers before loading a new list.
+    /// network.discovery().clear_unsigned().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn clear_unsigned(&self) -> Result<(), Error> {
         self.request(Command::ClearUnsigned).await
     }
 
     /// Returns this node's id.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) {
+    /// let discovery = network.discovery();
+    /// assert_eq!(discovery.local_id(), *discovery.me().id());
+    /// # }
+    /// ```
     #[must_use]
     pub fn local_id(&self) -> PeerId {
         self.0.local
@@ -610,4 +701,4 @@ impl std::fmt::Debug for Discovery {
 }
 
 /// An ordered stream of discovery events.
-pub type Events = crate::task::events::Events<Event>;
+pub type DiscoveryEvents = crate::task::events::Events<Event>;

@@ -46,7 +46,7 @@ pub(crate) mod ticket_store;
 mod worker;
 
 pub use catalog_watch::CatalogWatch;
-pub use handle::{Discovery, Error, Events};
+pub use handle::{Discovery, DiscoveryEvents, Error};
 pub(crate) use isolation::warn_if_isolated;
 pub use peer_condition::PeerCondition;
 pub(crate) use predicate::{PeerPredicate, satisfies};

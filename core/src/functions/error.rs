@@ -10,6 +10,16 @@ use smalti_messaging::functions::call::Failure;
 use smalti_messaging::functions::{CallRefusal, FUNCTIONS_MAX, PAYLOAD_LEN_MAX};
 
 /// The error type of a function that cannot fail.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::functions::Never;
+///
+/// let builder = network.functions().handler::<String, String, Never>("echo");
+/// let _handler = builder.serve(|text, _call| async move { Ok(text) })?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Never {}
 
@@ -170,6 +180,18 @@ impl<E: fmt::Debug> fmt::Display for CallError<E> {
 impl<E> CallError<E> {
     /// Returns whether the function may have run. If not, the call is safe to retry even if the
     /// function is not idempotent.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// match caller.call(21).await {
+    ///     Ok(reply) => println!("{reply}"),
+    ///     Err(error) if error.may_have_run() => eprintln!("check before retrying: {error}"),
+    ///     Err(error) => eprintln!("safe to retry: {error}"),
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn may_have_run(&self) -> bool {
         match self {
@@ -192,6 +214,19 @@ impl<E> CallError<E> {
 }
 
 /// An error from starting to serve a function.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// # let builder = network.functions().handler::<u64, u64, ()>("double");
+/// use smalti::functions::HandlerError;
+///
+/// let handler = builder.serve(|n, _call| async move { Ok(n * 2) });
+/// if let Err(HandlerError::AlreadyServed(function)) = &handler {
+///     eprintln!("this node already serves {function}");
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HandlerError {

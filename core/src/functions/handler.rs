@@ -49,12 +49,29 @@ impl std::fmt::Debug for Handler {
 
 impl Handler {
     /// Returns the id of the served function.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(handler: smalti::functions::Handler)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("serving {}", handler.function());
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn function(&self) -> FunctionId {
         self.function
     }
 
     /// Returns a snapshot of this handler's call counters.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(handler: smalti::functions::Handler)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// let stats = handler.stats();
+    /// println!("{} calls served, {} running", stats.served(), stats.inflight());
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn stats(&self) -> HandlerStats {
         self.counters.read()
@@ -133,6 +150,18 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     /// If the caller's ticket expires during a call, the function's future is dropped and the call
     /// fails with [`CallerTicketExpired`](super::CallError::CallerTicketExpired). A function that
     /// runs [to completion](Self::run_to_completion) continues, but its replies are not sent.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network, keys: smalti::tickets::KeySet)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().handler::<u64, u64, ()>("double");
+    /// use smalti::tickets::Jwt;
+    ///
+    /// let validator = Jwt::with_keys(&keys).allow_issuer("ops");
+    /// let _handler = builder.require_ticket(validator).serve(|n, _| async move { Ok(n * 2) })?;
+    /// # Ok(()) }
+    /// ```
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.validators.push(validator);
         self
@@ -156,6 +185,15 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     ///
     /// A call queues only if every handler is full, or if a key routes it to this handler. The jobs
     /// of a dispatcher never queue.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().handler::<u64, u64, ()>("double");
+    /// // Limits the backlog to 16 calls.
+    /// let _handler = builder.with_max_waiting(16).serve(|n, _| async move { Ok(n * 2) })?;
+    /// # Ok(()) }
+    /// ```
     pub const fn with_max_waiting(mut self, calls: usize) -> Self {
         self.settings.max_waiting = calls;
         self
@@ -165,6 +203,20 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     ///
     /// By default, the function's future is then dropped at its next await point. Calls with an
     /// idempotency key always run to completion, so that a retry finds their outcome.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn debit(_: u64) {}
+    /// # async fn credit(_: u64) {}
+    /// let builder = network.functions().handler::<u64, (), ()>("transfer");
+    /// let _handler = builder.run_to_completion().serve(|cents, _| async move {
+    ///     debit(cents).await;
+    ///     credit(cents).await; // Runs even if the caller has cancelled the call.
+    ///     Ok(())
+    /// })?;
+    /// # Ok(()) }
+    /// ```
     pub const fn run_to_completion(mut self) -> Self {
         self.settings.runs_to_completion = true;
         self

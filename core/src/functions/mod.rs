@@ -38,7 +38,7 @@ mod serving;
 mod stats;
 
 pub(crate) use call::FunctionProtocol;
-pub use caller::{Caller, CallerBuilder, Condition, Replies, When};
+pub use caller::{Caller, CallerBuilder, CallerCondition, CallerConditions, Replies};
 pub use dispatcher::{DispatchError, Dispatcher, DispatcherBuilder};
 pub use error::{CallError, HandlerError, Never};
 pub use handle::Functions;

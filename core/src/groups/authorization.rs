@@ -44,6 +44,20 @@ pub struct GroupCredentials {
 impl GroupCredentials {
     /// Creates credentials without keys. They suffice if the calling node is a named operator, or
     /// if it has joined the group as a writer.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     peer: smalti::PeerId,
+    /// #     id: smalti::GroupId,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::GroupCredentials;
+    ///
+    /// // This node is a named operator of `peer`, so no key is required.
+    /// network.verify_member(peer, GroupCredentials::new(id)).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn new(group: GroupId) -> Self {
         Self::from_parts(group, OperatorKeys::default(), Validators::default())
@@ -64,6 +78,20 @@ impl GroupCredentials {
     /// Adds a group key. If there are several keys, one of them must be the key of the group.
     ///
     /// A [named](GroupKey::named) key is public. If all keys are named, the group may have any key.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     peer: smalti::PeerId,
+    /// #     key: smalti::GroupKey,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::GroupCredentials;
+    ///
+    /// let credentials = GroupCredentials::new(key.group_id(None)).with_key(key);
+    /// network.verify_member(peer, credentials).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn with_key(mut self, key: GroupKey) -> Self {
         self.keys.is_secret |= key.name().is_none();
@@ -72,6 +100,16 @@ impl GroupCredentials {
     }
 
     /// Sets the write key of the group.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(key: smalti::GroupKey, write_key: smalti::groups::WriteKey) {
+    /// use smalti::groups::GroupCredentials;
+    ///
+    /// let id = key.group_id(Some(&write_key.verifier()));
+    /// let credentials = GroupCredentials::new(id).with_key(key).with_write_key(write_key);
+    /// # }
+    /// ```
     #[must_use]
     pub fn with_write_key(mut self, key: WriteKey) -> Self {
         self.keys.write_key = Some(key);
@@ -82,6 +120,22 @@ impl GroupCredentials {
     ///
     /// Set this for a group that requires tickets. Otherwise, a peer that has the keys but no
     /// ticket can pose as a member.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     peer: smalti::PeerId,
+    /// #     id: smalti::GroupId,
+    /// #     key: smalti::GroupKey,
+    /// #     jwt: smalti::tickets::Jwt,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::GroupCredentials;
+    ///
+    /// let credentials = GroupCredentials::new(id).with_key(key).require_ticket(jwt);
+    /// network.verify_member(peer, credentials).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.validators.push(validator);
@@ -89,6 +143,14 @@ impl GroupCredentials {
     }
 
     /// Returns the id of the group.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::groups::{GroupCredentials, GroupKey};
+    ///
+    /// let id = GroupKey::named("prices").group_id(None);
+    /// assert_eq!(GroupCredentials::new(id).group(), id);
+    /// ```
     #[must_use]
     pub const fn group(&self) -> GroupId {
         self.group

@@ -97,24 +97,56 @@ impl Backup {
     }
 
     /// Returns the id of the group that was backed up.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     backup: smalti::groups::Backup,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// network.groups().restore(backup.group(), &backup).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn group(&self) -> GroupId {
         self.header.group
     }
 
     /// Returns the name of the group on the node that took the backup.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(backup: smalti::groups::Backup) {
+    /// println!("restoring group {}", backup.name());
+    /// # }
+    /// ```
     #[must_use]
     pub const fn name(&self) -> &str {
         &self.header.name
     }
 
     /// Returns the version of the last log entry that the backup includes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(backup: smalti::groups::Backup) {
+    /// println!("the backup includes all entries up to index {}", backup.version().index);
+    /// # }
+    /// ```
     #[must_use]
     pub const fn version(&self) -> Version {
         self.header.version
     }
 
     /// Returns the time at which the backup was taken, according to the node's clock.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network, backup: smalti::groups::Backup) {
+    /// let age = network.clock().wall().since(backup.created_at());
+    /// println!("the backup is {} s old", age.as_secs());
+    /// # }
+    /// ```
     #[must_use]
     pub const fn created_at(&self) -> WallTime {
         self.header.taken
@@ -124,6 +156,13 @@ impl Backup {
     ///
     /// # Panics
     /// This method does not panic, because names and byte strings can always be encoded.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(backup: smalti::groups::Backup) -> Result<(), Box<dyn std::error::Error>> {
+    /// std::fs::write("prices.backup", backup.to_bytes())?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         let encoded = wire::encode(&(&self.header, &self.state));
@@ -138,6 +177,16 @@ impl Backup {
     /// - [`InvalidBackup::NotABackup`] if the bytes are not a backup, or have the format of a later
     ///   version.
     /// - [`InvalidBackup::Corrupt`] if the backup is corrupt or truncated.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::Backup;
+    ///
+    /// let backup = Backup::from_bytes(&std::fs::read("prices.backup")?)?;
+    /// println!("group {} at {}", backup.name(), backup.version());
+    /// # Ok(()) }
+    /// ```
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, InvalidBackup> {
         let rest = bytes.strip_prefix(MAGIC).ok_or(InvalidBackup::NotABackup)?;
         let len = rest.len().checked_sub(DIGEST_LEN);

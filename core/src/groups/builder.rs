@@ -124,6 +124,17 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// This is a repair tool for operators, and its effect is permanent. **Start all members with
     /// this option**, including members that join later, until their snapshots include the entry. A
     /// member without the option still stops at the entry.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     key: smalti::GroupKey,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// // The position has the form `index@term`, and `Stopped::Poisoned` reports it.
+    /// let group = network.groups().with_key(key).skip_entry("1042@7".parse()?).join().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn skip_entry(mut self, entry: Position) -> Self {
         self.skipped.insert(entry);
         self
@@ -163,6 +174,19 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// entries and serves queries, but commands fail with
     /// [`ReadOnly`](super::CommandError::ReadOnly). By default, every node that has the group key
     /// may write.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     key: smalti::GroupKey,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::WriteVerifier;
+    ///
+    /// let verifier: WriteVerifier = std::env::var("WRITE_VERIFIER")?.parse()?;
+    /// let reader = network.groups().with_key(key).with_write_verifier(verifier).join().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_write_verifier(mut self, verifier: WriteVerifier) -> Self {
         self.options.write_verifier = Some(verifier);
         self
@@ -179,6 +203,20 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// The other members treat a member whose ticket has expired as unreachable until it presents a
     /// new ticket. If that member is a voter, it counts as an unavailable voter.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     key: smalti::GroupKey,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// let issuer = VerifyingKey::from_pem(&std::fs::read_to_string("issuer.pem")?)?;
+    /// let jwt = Jwt::with_key(issuer).allow_audience("shop");
+    /// let group = network.groups().with_key(key).require_ticket(jwt).join().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.options.validators.push(validator);
         self
@@ -207,6 +245,18 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// The node waits until the group is created by another node, or by [`Groups::create`] or
     /// [`Groups::restore`]. Set this option on all nodes before you restore a backup into a new
     /// cluster, so that the application never sees an empty group.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     key: smalti::GroupKey,
+    /// #     backup: smalti::groups::Backup,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let group = network.groups().with_key(key).join_only().join().await?;
+    /// network.groups().restore(group.id(), &backup).await?;
+    /// # Ok(()) }
+    /// ```
     pub const fn join_only(mut self) -> Self {
         self.options.join_only = true;
         self
@@ -217,6 +267,19 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// Members may use different settings, which can be changed by a rolling restart. Limits that
     /// must be equal on all members are taken from the leader.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     key: smalti::GroupKey,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::ConsensusConfig;
+    ///
+    /// let config = ConsensusConfig::default().with_max_voters(3);
+    /// let group = network.groups().with_key(key).with_consensus_config(config).join().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_consensus_config(mut self, config: Config) -> Self {
         self.options.config = config;
         self
@@ -227,6 +290,17 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// The default is the name of a [named key](GroupKey::named), and otherwise the first ten
     /// hexadecimal digits of the group id.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     secret: String,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let key = smalti::GroupKey::from_secret(&secret);
+    /// let group = network.groups().with_key(key).with_name("prices").join().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_name(mut self, name: impl Into<Arc<str>>) -> Self {
         self.options.name = Some(name.into());
         self
@@ -236,6 +310,18 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// If the outcome of a command is still undecided after twice the timeout, the command fails
     /// with [`Unknown`](super::CommandError::Unknown).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     key: smalti::GroupKey,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let timeout = Duration::from_secs(5);
+    /// let group = network.groups().with_key(key).with_command_timeout(timeout).join().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_command_timeout(mut self, timeout: Duration) -> Self {
         self.options.command_timeout = timeout;
         self
@@ -244,8 +330,8 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// Joins the group and returns a handle, without waiting for the other members.
     ///
     /// In the background, the node announces itself, bonds with the other members, and either
-    /// creates the group or becomes a member. Use [`When::online`](super::When::online) to wait for
-    /// that.
+    /// creates the group or becomes a member. Use
+    /// [`GroupConditions::online`](super::GroupConditions::online) to wait for that.
     ///
     /// The group may still be stopping on this node, because the last handle was dropped or
     /// [`leave`](Group::leave) was called. In that case, this method first waits until the group

@@ -94,6 +94,19 @@ pub enum DeleteError {
 }
 
 /// The reason why a node has not left a group. No data has been deleted.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::collections::LeaveError;
+///
+/// if let Err(LeaveError::LastCopy) = prices.leave().await {
+///     eprintln!("add another writer first, or delete the collection");
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaveError {
@@ -223,6 +236,18 @@ pub enum CommandError<C> {
 
 impl<C> CommandError<C> {
     /// Returns the command if it is certainly not part of the group's history and never will be.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     counter: smalti::Group<impl smalti::groups::StateMachine<Command = u64>>,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// // Retry once, but only if the command cannot be applied twice.
+    /// if let Some(command) = counter.execute(5).await.err().and_then(|e| e.into_command()) {
+    ///     counter.execute(command).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn into_command(self) -> Option<C> {
         match self {
@@ -248,6 +273,19 @@ impl<C> CommandError<C> {
     /// [recovery](super::GroupEvent::Recovered) while the unreachable voters are still alive, two
     /// generations exist. The recovered generation retains the undecided commands in its log, so it
     /// may apply a command that the original generation has rejected.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     counter: smalti::Group<impl smalti::groups::StateMachine<Command = u64>>,
+    /// # ) {
+    /// match counter.execute(5).await {
+    ///     Ok(_) => println!("applied"),
+    ///     Err(error) if error.is_rejected() => println!("not applied: {error}"),
+    ///     Err(error) => println!("may have been applied: {error}"),
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub const fn is_rejected(&self) -> bool {
         !matches!(

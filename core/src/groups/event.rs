@@ -146,6 +146,17 @@ impl From<consensus::Discarded> for Discarded {
 }
 
 /// The details of a recovery after too many voters failed permanently.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(group: smalti::Group) {
+/// use smalti::groups::GroupEvent;
+///
+/// if let Some(Ok(GroupEvent::Recovered(recovery))) = group.events().recv().await {
+///     eprintln!("generation {} continues from {}", recovery.generation, recovery.at);
+/// }
+/// # }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Recovery {
@@ -169,6 +180,18 @@ impl Recovery {
     /// # Errors
     /// Fails if `S` is not the [snapshot type](super::StateMachine::Snapshot) of the group's state
     /// machine.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(recovery: smalti::groups::Recovery) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::Serialized;
+    ///
+    /// // The state machine's snapshot type is `Serialized<u64>`.
+    /// if let Some(Serialized(total)) = recovery.state::<Serialized<u64>>()? {
+    ///     eprintln!("the total was {total} before the recovery");
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn state<S: Snapshot>(&self) -> Result<Option<S>, RestoreError> {
         let chunks = self.chunks.as_deref();
         chunks.map(|it| S::from_chunks(state_of(it))).transpose()

@@ -22,7 +22,7 @@ use super::membership::Membership;
 use super::operation::OperationRefused;
 use super::pending::{Executed, Pending, PendingMany};
 use super::query::{self, Consistency, Queried};
-use super::view::{Bonds, GroupStatus, When};
+use super::view::{Bonds, GroupConditions, GroupStatus};
 use crate::observer::{Activity, Outcome, Span};
 use crate::task::events::Events;
 use crate::task::watched::Watched;
@@ -75,12 +75,26 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Returns the group's id, which is derived from the group key and the write verifier.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network, group: smalti::Group) {
+    /// assert!(network.groups().joined().contains(&group.id()));
+    /// # }
+    /// ```
     #[must_use]
     pub fn id(&self) -> GroupId {
         self.membership.group
     }
 
     /// Returns this member's consensus configuration.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// println!("the group has at most {} voters", group.config().max_voters);
+    /// # }
+    /// ```
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.membership.config
@@ -101,24 +115,60 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Returns the leader that this node knows, if any. The result may be stale.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// match group.leader() {
+    ///     Some(leader) => println!("{} is the leader", leader.short()),
+    ///     None => println!("no leader is known"),
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn leader(&self) -> Option<PeerId> {
         self.status().leader
     }
 
     /// Returns whether this node considers itself the leader. The result may be stale.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// // Move the leadership to another member before maintenance.
+    /// if group.is_leader() {
+    ///     group.transfer_leadership(None).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.status().is_leader()
     }
 
     /// Returns the highest log index that this node knows to be committed.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// // Wait until this node has applied all entries that it knows to be committed.
+    /// group.when().committed().reaches(group.committed()).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn committed(&self) -> Index {
         self.status().committed
     }
 
     /// Returns the position of the last entry in this node's log.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// let last = group.log_position();
+    /// println!("the log ends at index {} in term {}", last.index, last.term);
+    /// # }
+    /// ```
     #[must_use]
     pub fn log_position(&self) -> Position {
         self.status().last
@@ -133,8 +183,8 @@ impl<M: StateMachine> Group<M> {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn when(&self) -> When {
-        When::new(
+    pub fn when(&self) -> GroupConditions {
+        GroupConditions::new(
             self.membership.status.clone(),
             self.membership.events.clone(),
         )
@@ -194,15 +244,32 @@ impl<M: StateMachine> Group<M> {
     /// [`GroupStatus::generation_changes`] is the latest number.
     ///
     /// Unlike [events](Self::events), changes are retained until they are taken. Use
-    /// [`When::generation_changed`] to wait for one. Only the latest four are retained, and a gap
-    /// in the numbers indicates evicted changes. All handles share one queue, which does not
-    /// survive a restart of the node.
+    /// [`GroupConditions::generation_changed`] to wait for one. Only the latest four are retained,
+    /// and a gap in the numbers indicates evicted changes. All handles share one queue, which does
+    /// not survive a restart of the node.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().generation_changed().await?;
+    /// for (number, change) in group.take_generation_changes() {
+    ///     eprintln!("generation change {number}: {change:?}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use = "the returned changes are removed from the queue"]
     pub fn take_generation_changes(&self) -> Vec<(u64, GenerationChange)> {
         self.membership.generation_changes.take()
     }
 
     /// Returns the current bonds with the other members.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// println!("connected to {} other members", group.bonds().len());
+    /// # }
+    /// ```
     #[must_use]
     pub fn bonds(&self) -> Bonds {
         let multiplexer = &self.membership.multiplexer;
@@ -303,7 +370,12 @@ impl<M: StateMachine> Group<M> {
     ///
     /// The commands share log entries, which is much cheaper than executing them one at a time. The
     /// batch is not atomic: other commands may be applied in between. Each command has the
-    /// guarantees and the errors of [`execute`](Self::execute).
+    /// guarantees of [`execute`](Self::execute).
+    ///
+    /// # Errors
+    /// Each command fails independently, under the same conditions as in
+    /// [`execute`](Self::execute). A failed command may have been applied unless its error
+    /// [is a rejection](CommandError::is_rejected).
     ///
     /// # Cancel safety
     /// If the future is dropped, any of the commands may still be applied, each at most once.
@@ -362,6 +434,10 @@ impl<M: StateMachine> Group<M> {
     ///
     /// Dropping the returned [`PendingMany`] does not cancel the commands. The method applies the
     /// same backpressure as [`feed`](Self::feed).
+    ///
+    /// # Errors
+    /// The returned future resolves to one result per command. Each command fails independently,
+    /// under the same conditions as in [`execute`](Self::execute).
     ///
     /// # Cancel safety
     /// If this method's future is dropped before completion, some of the commands may have been
@@ -517,6 +593,17 @@ impl<M: StateMachine> Group<M> {
     /// Fails without effect if the group has a leader, if this node is
     /// [read-only](super::GroupBuilder::with_write_verifier), or if the group is still forming or
     /// has stopped on this node.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// // An operator has confirmed that the unreachable voters have failed permanently.
+    /// if group.status().quorum_lost.is_some() {
+    ///     group.recover()?;
+    ///     group.when().online().await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn recover(&self) -> Result<(), OperationRefused> {
         let membership = &self.membership;
         self.status().check_recover(membership.creation.is_some())?;

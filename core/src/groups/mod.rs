@@ -130,7 +130,9 @@ pub use smalti_consensus::{
     LeadershipPreference, ParsePositionError, Position as Cursor, RestoreError, Role, StorageClass,
     StorageError, Term, TransferError, Version,
 };
-pub use view::{Bond, Bonds, Committed, Condition, GroupStatus, IndexRange, LeaderCondition, When};
+pub use view::{
+    Bond, Bonds, Committed, Condition, GroupConditions, GroupStatus, IndexRange, LeaderCondition,
+};
 
 pub use crate::admin::inspection::GroupReport;
 pub use crate::admin::operations::{OperationError, VerifiedMember};

@@ -33,6 +33,16 @@ const REQUEST_COST: usize = BUDGET / 4;
 /// once.
 ///
 /// This type dereferences to the output.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// let executed = prices.insert("bread".to_owned(), 310).await?;
+/// println!("replaced {:?} at {}", executed.output, executed.version);
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Executed<O> {
     /// The position of the command in the group's history.

@@ -154,6 +154,16 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
 
 impl Groups {
     /// Returns the ids of the groups that this node has joined, in ascending order.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// for id in network.groups().joined() {
+    ///     let backup = network.groups().backup(id).await?;
+    ///     std::fs::write(format!("{id}.backup"), backup.to_bytes())?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn joined(&self) -> Vec<GroupId> {
         let members = self.members();
@@ -163,6 +173,15 @@ impl Groups {
 
     /// Returns the bootstrap peers that this node cannot reach, each with its name, address or id
     /// and the duration of the outage. A node that uses no group may not monitor its list.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) {
+    /// for (peer, outage) in network.groups().unreachable_bootstrap_peers() {
+    ///     eprintln!("{peer} has been unreachable for {outage:?}");
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn unreachable_bootstrap_peers(&self) -> Vec<(String, Duration)> {
         let now = self.0.tasks.runtime().now();
@@ -177,7 +196,8 @@ impl Groups {
     /// Use this method if all disks of a durable group are lost, if a bootstrap peer is missing at
     /// the first start, or with [`join_only`](super::GroupBuilder::join_only). Call it on one node
     /// only. If the group still exists elsewhere, the two generations conflict when they meet. The
-    /// method returns once the creation has begun; wait for [`online`](super::When::online).
+    /// method returns once the creation has begun; wait for
+    /// [`online`](super::GroupConditions::online).
     ///
     /// # Errors
     /// [`OperationRefused::Exists`] if the node belongs to a generation, or if a member was alive

@@ -22,6 +22,14 @@ use crate::task::watched::{Edge, Watched, outcome};
 pub type IndexRange = RangeInclusive<Index>;
 
 /// A snapshot of a node's status in a group, returned by [`Group::status`](super::Group::status).
+///
+/// # Examples
+/// ```no_run
+/// # fn example(group: smalti::Group) {
+/// let status = group.status();
+/// println!("{:?} in term {}, applied index {}", status.role, status.term, status.applied);
+/// # }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupStatus {
@@ -69,7 +77,7 @@ pub struct GroupStatus {
     /// Members of the active generation report the conflict only while they are connected to a
     /// member of the sealed generation.
     pub conflict: Option<Conflict>,
-    /// Whether the leader has permitted this node to stop. See [`When::safe_to_stop`].
+    /// Whether the leader has permitted this node to stop. See [`GroupConditions::safe_to_stop`].
     pub may_stop: bool,
     /// The reason why the node can neither join nor create the group, or why its generation is not
     /// confirmed.
@@ -154,6 +162,14 @@ impl GroupStatus {
 
     /// Returns the indexes of the entries in the node's log. The range is empty if the log is
     /// empty.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// let log = group.status().log();
+    /// println!("the log holds entries {} to {}", log.start(), log.end());
+    /// # }
+    /// ```
     #[must_use]
     pub const fn log(&self) -> IndexRange {
         self.first_retained..=self.last.index
@@ -161,6 +177,15 @@ impl GroupStatus {
 
     /// Returns whether the node knows a leader and has not detected a loss of quorum. The result
     /// is `false` during an election, and if the group is forming or has stopped on this node.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// if !group.status().has_quorum() {
+    ///     eprintln!("writes are currently unavailable");
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub const fn has_quorum(&self) -> bool {
         self.leader.is_some() && self.quorum_lost.is_none()
@@ -168,6 +193,15 @@ impl GroupStatus {
 
     /// Returns whether this node belongs to the sealed generation of a
     /// [conflict](Self::conflict), and therefore rejects commands and strong queries.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// if group.status().is_sealed() {
+    ///     eprintln!("an operator must resolve the conflict between two generations");
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_sealed(&self) -> bool {
         self.conflict
@@ -205,6 +239,17 @@ impl GroupStatus {
     }
 
     /// Returns whether the node is the leader.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// // One snapshot provides a consistent role and term.
+    /// let status = group.status();
+    /// if status.is_leader() {
+    ///     println!("leading in term {}", status.term);
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.role == Role::Leader
@@ -212,6 +257,15 @@ impl GroupStatus {
 
     /// Returns the version of the node's state, or `None` if the node has not joined a generation
     /// yet.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// if let Some(version) = group.status().version() {
+    ///     println!("the local replica is at {version}");
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn version(&self) -> Option<Version> {
         self.generation.map(|generation| Version {
@@ -245,12 +299,12 @@ impl GroupStatus {
 /// }
 /// ```
 #[derive(Clone)]
-pub struct When {
+pub struct GroupConditions {
     status: Arc<Watched<GroupStatus>>,
     events: mpsc::UnboundedSender<Event>,
 }
 
-impl When {
+impl GroupConditions {
     pub(super) const fn new(
         status: Arc<Watched<GroupStatus>>,
         events: mpsc::UnboundedSender<Event>,
@@ -272,6 +326,17 @@ impl When {
     }
 
     /// Waits until this node knows a leader, and returns the leader.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// let leader = group.when().leader_elected().await?;
+    /// println!("{leader} is the leader");
+    /// # Ok(()) }
+    /// ```
     pub fn leader_elected(&self) -> LeaderCondition {
         LeaderCondition {
             edge: self.status(),
@@ -283,6 +348,19 @@ impl When {
     /// Waits until a node other than the current leader is the leader, and returns that node.
     ///
     /// If the condition is polled again, it waits for a leader other than the one it last returned.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) {
+    /// let mut changed = group.when().leader_changed();
+    /// while let Ok(leader) = (&mut changed).await {
+    ///     println!("{leader} is the new leader");
+    /// }
+    /// # }
+    /// ```
     pub fn leader_changed(&self) -> LeaderCondition {
         LeaderCondition {
             edge: self.status(),
@@ -292,11 +370,28 @@ impl When {
     }
 
     /// Waits until `peer` is the leader.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     group: smalti::Group,
+    /// #     peer: smalti::PeerId,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().leader_is(peer).await?;
+    /// println!("{peer} has taken over");
+    /// # Ok(()) }
+    /// ```
     pub fn leader_is(&self, peer: PeerId) -> Condition {
         self.condition(GroupPredicate::LedBy(peer))
     }
 
     /// Waits until this node is the leader.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
     ///
     /// # Examples
     /// ```no_run
@@ -312,6 +407,17 @@ impl When {
     }
 
     /// Waits until another node is the leader.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().is_follower().await?;
+    /// println!("another node is the leader, so this node is on standby");
+    /// # Ok(()) }
+    /// ```
     pub fn is_follower(&self) -> Condition {
         self.condition(GroupPredicate::Follows)
     }
@@ -325,6 +431,9 @@ impl When {
     /// the node may miss newer writes until it learns of the next leader. A
     /// [`Strong`](super::Consistency::Strong) query never misses them.
     ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
     /// # Examples
     /// ```no_run
     /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
@@ -337,11 +446,33 @@ impl When {
     }
 
     /// Waits until this node is online. This is an alias of [`online`](Self::online).
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().is_online().await?;
+    /// println!("ready to serve requests");
+    /// # Ok(()) }
+    /// ```
     pub fn is_online(&self) -> Condition {
         self.online()
     }
 
     /// Waits until this node is not [online](Self::online).
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().offline().await?;
+    /// eprintln!("local reads may be stale");
+    /// # Ok(()) }
+    /// ```
     pub fn offline(&self) -> Condition {
         self.online().unmet()
     }
@@ -354,6 +485,9 @@ impl When {
     /// The leader grants permission to one node at a time, once all other nodes have caught up. The
     /// node then has 15 s to stop. After that, call this method again. The condition is never met
     /// on the only node of an in-memory group, because the data would be lost.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
     ///
     /// # Examples
     /// ```no_run
@@ -375,6 +509,19 @@ impl When {
     ///
     /// [`GroupStatus::quorum_lost`] lists the unreachable peers. If they have failed permanently,
     /// use [`recover`](super::Group::recover).
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().quorum_lost().await?;
+    /// if let Some(unreachable) = group.status().quorum_lost {
+    ///     eprintln!("lost quorum, cannot reach {unreachable:?}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn quorum_lost(&self) -> Condition {
         self.condition(GroupPredicate::QuorumLost)
     }
@@ -382,6 +529,17 @@ impl When {
     /// Waits for the next generation change, which follows a recovery or a split brain.
     ///
     /// [`take_generation_changes`](super::Group::take_generation_changes) returns the details.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().generation_changed().await?;
+    /// eprintln!("writes may have been lost: {:?}", group.take_generation_changes());
+    /// # Ok(()) }
+    /// ```
     pub fn generation_changed(&self) -> Condition {
         let now = self.status.get().generation_changes;
         self.condition(GroupPredicate::GenerationChanged(now))
@@ -391,6 +549,9 @@ impl When {
     ///
     /// Use this condition to read a write that was executed on another node. The condition is not
     /// met while the node belongs to a generation other than that of `version`.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
     ///
     /// # Examples
     /// ```no_run
@@ -409,15 +570,26 @@ impl When {
 
     /// Waits until this node has applied another committed entry. Use [`Committed::reaches`] to
     /// wait for a specific index.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().committed().await?;
+    /// println!("applied index {}", group.status().applied);
+    /// # Ok(()) }
+    /// ```
     pub fn committed(&self) -> Committed {
         let next = self.status.get().applied.next();
         Committed(self.condition(GroupPredicate::Applied(next)))
     }
 }
 
-impl fmt::Debug for When {
+impl fmt::Debug for GroupConditions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("When")
+        f.write_str("GroupConditions")
     }
 }
 
@@ -455,7 +627,19 @@ impl GroupPredicate {
     }
 }
 
-/// A future that resolves when a condition on a group is met, or the group stops. See [`When`].
+/// A future that resolves when a condition on a group is met, or the group stops. See
+/// [`GroupConditions`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+/// let online = group.when().online();
+/// if !online.is_condition_met() {
+///     println!("catching up");
+///     online.await?;
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Condition {
@@ -466,12 +650,32 @@ pub struct Condition {
 
 impl Condition {
     /// Returns the negated condition.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().is_leader().unmet().await?;
+    /// println!("this node is not the leader");
+    /// # Ok(()) }
+    /// ```
     pub const fn unmet(mut self) -> Self {
         self.negated = !self.negated;
         self
     }
 
     /// Returns whether the condition is met now.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// if group.when().online().is_condition_met() {
+    ///     println!("ready to serve requests");
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_condition_met(&self) -> bool {
         self.kind.is_met(&self.edge.get()) != self.negated
@@ -493,7 +697,16 @@ impl Future for Condition {
 
 /// A condition that resolves to the leader of a group.
 ///
-/// See [`When::leader_elected`] and [`When::leader_changed`].
+/// See [`GroupConditions::leader_elected`] and [`GroupConditions::leader_changed`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+/// let leader = group.when().leader_elected().await?;
+/// let successor = group.when().leader_changed().await?;
+/// println!("{successor} has replaced {leader}");
+/// # Ok(()) }
+/// ```
 #[derive(Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct LeaderCondition {
@@ -506,6 +719,17 @@ pub struct LeaderCondition {
 
 impl LeaderCondition {
     /// Returns the negated condition.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().leader_elected().unmet().await?;
+    /// eprintln!("no leader is known");
+    /// # Ok(()) }
+    /// ```
     pub fn unmet(self) -> Condition {
         Condition {
             kind: self.kind(),
@@ -515,6 +739,17 @@ impl LeaderCondition {
     }
 
     /// Returns whether the condition is met now.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// let changed = group.when().leader_changed();
+    /// // Do some work here.
+    /// if changed.is_condition_met() {
+    ///     println!("another node has become the leader in the meantime");
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_condition_met(&self) -> bool {
         self.kind().is_met(&self.edge.get())
@@ -549,13 +784,36 @@ impl Future for LeaderCondition {
 }
 
 /// A future that resolves when this node applies another entry, or the group stops. See
-/// [`When::committed`].
+/// [`GroupConditions::committed`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(group: smalti::Group) {
+/// while group.when().committed().await.is_ok() {
+///     println!("applied index {}", group.status().applied);
+/// }
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Committed(Condition);
 
 impl Committed {
     /// Waits until all entries up to `index` are committed and applied on this node.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     group: smalti::Group,
+    /// #     index: smalti::groups::Index,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().committed().reaches(index).await?;
+    /// assert!(group.status().applied >= index);
+    /// # Ok(()) }
+    /// ```
     pub fn reaches(self, index: impl Into<Index>) -> Condition {
         Condition {
             kind: GroupPredicate::Applied(index.into()),
@@ -592,23 +850,57 @@ pub type Bond = BondInfo;
 
 impl Bonds {
     /// Returns all bonds, including those that are not established.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// for bond in group.bonds().iter() {
+    ///     println!("{}: {:?}, RTT {:?}", bond.peer.short(), bond.state, bond.rtt);
+    /// }
+    /// # }
+    /// ```
     pub fn iter(&self) -> impl Iterator<Item = &Bond> {
         self.0.iter()
     }
 
     /// Returns the peers with an established bond.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group, peer: smalti::PeerId) {
+    /// if group.bonds().bonded().any(|member| member == peer) {
+    ///     println!("{peer} is a connected member");
+    /// }
+    /// # }
+    /// ```
     pub fn bonded(&self) -> impl Iterator<Item = PeerId> + '_ {
         let up = self.iter().filter(|bond| is_established(bond));
         up.map(|bond| bond.peer)
     }
 
     /// Returns the number of established bonds.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// println!("connected to {} other members", group.bonds().len());
+    /// # }
+    /// ```
     #[must_use]
     pub fn len(&self) -> usize {
         self.bonded().count()
     }
 
     /// Returns whether no bond is established.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// if group.bonds().is_empty() {
+    ///     eprintln!("no other member is connected");
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -668,7 +960,7 @@ mod tests {
             generation_changes: 1,
             ..leads.after_stop(Stopped::Left)
         };
-        type Make = fn(&When) -> Condition;
+        type Make = fn(&GroupConditions) -> Condition;
         let reaches: [Make; 2] = [
             |when| when.reaches(version(1)),
             |when| when.reaches(version(2)),
@@ -686,10 +978,26 @@ mod tests {
                 |when| when.leader_is(peer(1)),
                 [false, true, false, false],
             ),
-            ("leads", When::is_leader, [false, true, false, false]),
-            ("follows", When::is_follower, [false, false, true, false]),
-            ("online", When::online, [false, true, true, false]),
-            ("offline", When::offline, [true, false, false, true]),
+            (
+                "leads",
+                GroupConditions::is_leader,
+                [false, true, false, false],
+            ),
+            (
+                "follows",
+                GroupConditions::is_follower,
+                [false, false, true, false],
+            ),
+            (
+                "online",
+                GroupConditions::online,
+                [false, true, true, false],
+            ),
+            (
+                "offline",
+                GroupConditions::offline,
+                [true, false, false, true],
+            ),
             (
                 "reaches",
                 |when| when.committed().reaches(Index(4)),
@@ -707,13 +1015,16 @@ mod tests {
             ),
             (
                 "generation_changed",
-                When::generation_changed,
+                GroupConditions::generation_changed,
                 [false, false, false, true],
             ),
         ];
         for (name, make, expected) in table {
             let watched = Arc::new(Watched::new(none.clone()));
-            let condition = make(&When::new(watched.clone(), mpsc::unbounded_channel().0));
+            let condition = make(&GroupConditions::new(
+                watched.clone(),
+                mpsc::unbounded_channel().0,
+            ));
             for (status, expected) in [&none, &leads, &follows, &stopped]
                 .into_iter()
                 .zip(expected)
@@ -727,7 +1038,7 @@ mod tests {
     #[test]
     fn a_condition_completes_each_time_it_becomes_true() {
         let watched = Arc::new(Watched::new(status(Role::Leader, Some(peer(1)), 3)));
-        let when = When::new(watched.clone(), mpsc::unbounded_channel().0);
+        let when = GroupConditions::new(watched.clone(), mpsc::unbounded_channel().0);
         let (mut led, mut changed, mut more) = (
             when.leader_elected(),
             when.leader_changed(),
@@ -744,7 +1055,7 @@ mod tests {
     #[test]
     fn leader_conditions_return_each_new_leader_and_then_the_stop_reason() {
         let watched = Arc::new(Watched::new(status(Role::Follower, None, 3)));
-        let when = When::new(watched.clone(), mpsc::unbounded_channel().0);
+        let when = GroupConditions::new(watched.clone(), mpsc::unbounded_channel().0);
         let (mut elected, mut changed) = (when.leader_elected(), when.leader_changed());
         for (leader, is_elected, is_changed) in [
             (Some(1), true, true),

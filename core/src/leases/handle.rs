@@ -16,7 +16,7 @@ use super::lease::Lease;
 use crate::Network;
 use crate::collections::kinds::TypedLeases;
 use crate::collections::{CollectionBuilder, CollectionConfig, OpenError, WriteError, Writer};
-use crate::groups::{CommandError, GroupStatus, LeaveError, Stopped, When};
+use crate::groups::{CommandError, GroupConditions, GroupStatus, LeaveError, Stopped};
 
 const TTL_MIN: Duration = Duration::from_millis(100);
 
@@ -75,8 +75,18 @@ impl LeaseConfig {
     /// Sets the time for which this node's leases remain valid without a renewal.
     ///
     /// A node renews its leases three times per TTL, so the TTL should exceed the duration of a
-    /// leader election. Nodes may use different values. The default is 10 s, and the minimum 100
-    /// ms.
+    /// leader election. Nodes may use different values. The default is 10 s, and the minimum is
+    /// 100 ms.
+    ///
+    /// # Examples
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use smalti::leases::LeaseConfig;
+    ///
+    /// // Fail over faster than with the default.
+    /// let config = LeaseConfig::default().with_time_to_live(Duration::from_secs(3));
+    /// ```
     #[must_use]
     pub fn with_time_to_live(mut self, time_to_live: Duration) -> Self {
         self.time_to_live = time_to_live.max(TTL_MIN);
@@ -89,6 +99,14 @@ impl LeaseConfig {
     /// New tokens can then be lower than earlier ones, if a clock was ahead or has been set back.
     /// In that case, pass a value above the highest token that your storage system has seen. The
     /// maximum is 2^63.
+    ///
+    /// # Examples
+    /// ```
+    /// # let highest_token_in_database = 1_800_000_000_000_000;
+    /// use smalti::leases::LeaseConfig;
+    ///
+    /// let config = LeaseConfig::default().with_min_token(highest_token_in_database + 1);
+    /// ```
     #[must_use]
     pub const fn with_min_token(mut self, token: u64) -> Self {
         self.min_token = token;
@@ -116,6 +134,18 @@ impl LeaseConfig {
 }
 
 /// An error from acquiring a key.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::leases::Leases;
+/// # async fn example(locks: Leases<String>) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::leases::LeaseError;
+///
+/// if let Err(LeaseError::Command(error)) = locks.try_lock("report".to_owned()).await {
+///     println!("the group is unavailable: {error}");
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaseError {
@@ -346,15 +376,34 @@ impl<K: Key, V: Value> Leases<K, V> {
     }
 
     /// Returns the status of the underlying group, such as its leader and whether it has a quorum.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Leases;
+    /// # async fn example(locks: Leases<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// if locks.status().quorum_lost.is_some() {
+    ///     println!("locks cannot be acquired or renewed");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn status(&self) -> GroupStatus {
         self.table.status()
     }
 
     /// Returns a factory for conditions on the underlying group, such as
-    /// [`online`](When::online) and [`quorum_lost`](When::quorum_lost).
+    /// [`online`](GroupConditions::online) and [`quorum_lost`](GroupConditions::quorum_lost).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Leases;
+    /// # async fn example(locks: Leases<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// locks.when().quorum_lost().await?;
+    /// println!("locks cannot be acquired or renewed");
+    /// # Ok(()) }
+    /// ```
     #[must_use]
-    pub fn when(&self) -> When {
+    pub fn when(&self) -> GroupConditions {
         self.table.group_when()
     }
 }

@@ -63,6 +63,16 @@ impl Histogram {
 
 impl HistogramSnapshot {
     /// Returns the number of recorded durations.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(metrics: smalti::monitoring::GroupMetrics) {
+    /// let latency = &metrics.commands;
+    /// if latency.count() > 0 {
+    ///     println!("mean latency: {:?}", latency.sum.div_f64(latency.count() as f64));
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
@@ -71,6 +81,18 @@ impl HistogramSnapshot {
     /// Returns the inclusive upper bound and the count of each bucket, in ascending order.
     ///
     /// The counts are not cumulative. The last bucket has no upper bound.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(metrics: smalti::monitoring::GroupMetrics) {
+    /// for (bound, count) in metrics.commands.buckets() {
+    ///     match bound {
+    ///         Some(bound) => println!("up to {bound:?}: {count}"),
+    ///         None => println!("slower: {count}"),
+    ///     }
+    /// }
+    /// # }
+    /// ```
     pub fn buckets(&self) -> impl Iterator<Item = (Option<Duration>, u64)> {
         let ends = UPPER_BOUNDS
             .iter()

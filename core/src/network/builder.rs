@@ -72,6 +72,15 @@ impl std::fmt::Debug for NetworkBuilder {
 
 impl NetworkBuilder {
     /// Creates a builder with the default settings for a node of `network`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(secret: String) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::NetworkBuilder;
+    ///
+    /// let network = NetworkBuilder::new("shop").with_network_secret(secret).build().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn new(network: impl Into<NetworkId>) -> Self {
         Self {
             network: network.into(),
@@ -120,6 +129,16 @@ impl NetworkBuilder {
     /// Starts the node without a [name](Self::with_name), even if it listens on a fixed port.
     ///
     /// Use this if several machines share a host name, or if peers must not learn the host name.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     builder: smalti::NetworkBuilder,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let network = builder.without_name().build().await?;
+    /// assert_eq!(network.local().name(), None);
+    /// # Ok(()) }
+    /// ```
     pub fn without_name(mut self) -> Self {
         self.naming = Naming::Unnamed;
         self
@@ -151,6 +170,19 @@ impl NetworkBuilder {
     ///
     /// A new key cannot be in the bootstrap list of any other node, so this node may skip the
     /// [bootstrap wait](Self::with_bootstrap_wait).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     builder: smalti::NetworkBuilder,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::{Random, SecretKey};
+    ///
+    /// let key = SecretKey::random();
+    /// println!("starting node {}", key.peer_id());
+    /// let network = builder.with_new_secret_key(key).build().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_new_secret_key(mut self, key: impl Into<SecretKey>) -> Self {
         self = self.with_secret_key(key);
         self.is_key_new = true;
@@ -187,6 +219,14 @@ impl NetworkBuilder {
     /// The rules for the [network secret](Self::with_network_secret) also apply to this secret.
     /// Without a network secret, [`build`](Self::build) returns
     /// [`Error::AcceptedSecretWithoutPrimary`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(builder: smalti::NetworkBuilder, old_secret: String, new_secret: String) {
+    /// // The first of the three rolling restarts.
+    /// let builder = builder.with_network_secret(old_secret).with_accepted_secret(new_secret);
+    /// # }
+    /// ```
     pub fn with_accepted_secret(mut self, secret: impl Into<String>) -> Self {
         self.accepted_secrets
             .push(secrets::without_line_ending(&secret.into()));
@@ -283,6 +323,19 @@ impl NetworkBuilder {
     /// By default there is no minimum, and a node whose only bootstrap peer has been unreachable
     /// for 60 s may create new in-memory groups without that peer. Setting a minimum also prevents
     /// this.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     builder: smalti::NetworkBuilder,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::discovery::BootstrapPeer;
+    ///
+    /// // The DNS name resolves to three nodes once all of them have started.
+    /// let peers: BootstrapPeer = "shop:4433".parse()?;
+    /// let network = builder.with_bootstrap(peers).with_bootstrap_expect(3).build().await?;
+    /// # Ok(()) }
+    /// ```
     pub const fn with_bootstrap_expect(mut self, nodes: u32) -> Self {
         self.bootstrap_expect = Some(nodes);
         self
@@ -296,6 +349,14 @@ impl NetworkBuilder {
     ///
     /// A node without bootstrap peers searches for 2 s before it creates a group, so that nodes
     /// that start together create the same group. Use this method to isolate tests from each other.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// // This node does not discover the nodes of tests that run in parallel.
+    /// let network = smalti::Network::builder("test").no_auto_bootstrap().build().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn no_auto_bootstrap(mut self) -> Self {
         self.discovery = self.discovery.no_auto_bootstrap();
         self
@@ -314,6 +375,17 @@ impl NetworkBuilder {
     /// for 16 s before it creates a group. The node participates in the DHT using a dedicated UDP
     /// socket, on port 6881 if that port is free. A record remains in the DHT for up to two hours
     /// after its node has stopped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     builder: smalti::NetworkBuilder,
+    /// #     secret: String,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// // Requires the `dht` feature.
+    /// let network = builder.with_network_secret(secret).with_dht().build().await?;
+    /// # Ok(()) }
+    /// ```
     pub const fn with_dht(mut self) -> Self {
         self.uses_dht = true;
         self
@@ -324,6 +396,18 @@ impl NetworkBuilder {
     ///
     /// The default is [`RelayMode::Auto`], which allows all nodes that [act as
     /// relays](Self::with_relaying).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     builder: smalti::NetworkBuilder,
+    /// #     relay: smalti::PeerId,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::network::RelayMode;
+    ///
+    /// let network = builder.with_relay_mode(RelayMode::Only([relay].into())).build().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_relay_mode(mut self, mode: RelayMode) -> Self {
         self.relay_mode = Some(mode);
         self
@@ -362,6 +446,20 @@ impl NetworkBuilder {
     }
 
     /// Sets the configuration of bonds, the connections between the members of groups.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(
+    /// #     builder: smalti::NetworkBuilder,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::BondsConfig;
+    ///
+    /// // Tolerate the delays of a high-latency network.
+    /// let config = BondsConfig::default().with_heartbeat_interval(Duration::from_secs(1));
+    /// let network = builder.with_groups(config).build().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_groups(mut self, config: bonds::Config) -> Self {
         self.bonds = Some(config);
         self
@@ -412,6 +510,16 @@ impl NetworkBuilder {
     /// empty list disables admin commands. By default, the node names no operators, and accepts a
     /// command from any peer that has the [credentials](crate::groups::GroupCredentials) of a
     /// writer of the group.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     builder: smalti::NetworkBuilder,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let operator: smalti::PeerId = std::env::var("OPERATOR_ID")?.parse()?;
+    /// let network = builder.with_operators([operator]).build().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_operators(mut self, operators: impl IntoIterator<Item = PeerId>) -> Self {
         self.operators = Some(operators.into_iter().collect());
         self
@@ -451,6 +559,19 @@ impl NetworkBuilder {
     /// # Cancel safety
     /// This method is not cancel safe. If the future is dropped, a partially started node is not
     /// shut down gracefully.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     builder: smalti::NetworkBuilder,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::sync::Arc;
+    ///
+    /// use smalti::backend::QuicRuntime;
+    ///
+    /// let network = builder.build_on(Arc::new(QuicRuntime::new())).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn build_on(mut self, runtime: Arc<dyn Backend>) -> Result<Network, Error> {
         self = self.apply_config();
         let prometheus_addr = self.prometheus_addr;

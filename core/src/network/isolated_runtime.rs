@@ -19,8 +19,8 @@ use smalti_consensus::raft::InMemoryStorage;
 use super::{Backend, NetworkBuilder};
 use crate::Network;
 use crate::runtime::{
-    BindError, BlockingWork, BoxFuture, Clock, Connection, DialError, Disk, DiskFile, Endpoint,
-    EndpointConfig, Entropy, OpenStore, Spawner, Stores, Transport,
+    BindError, BlockingWork, BoxFuture, Connection, DialError, Disk, DiskFile, Endpoint,
+    EndpointConfig, Entropy, OpenStore, Spawner, Stores, TimeSource, Transport,
 };
 
 /// The simulated time per step.
@@ -91,7 +91,7 @@ impl Spawner for IsolatedRuntime {
     }
 }
 
-impl Clock for IsolatedRuntime {
+impl TimeSource for IsolatedRuntime {
     fn now(&self) -> Instant {
         Instant::from_nanos(self.now.load(Ordering::Relaxed))
     }

@@ -26,6 +26,15 @@
 //! sender.apply(credit, written);
 //! assert_eq!(sender.limit(), written + u64::from(STREAM_WINDOW));
 //! ```
+//!
+//! # Guarantees
+//! - **Bounded memory:** the reservations of all windows never exceed their [`WindowBudget`].
+//!   A window releases its reservation when it is dropped.
+//! - **Progress:** a window is never smaller than [`STREAM_WINDOW`], even if the budget is
+//!   exhausted.
+//! - **No revocation:** the [limit](SendWindow::limit) of a sender never decreases.
+//! - **Untrusted peers:** a sender ignores outdated credits, and credits for bytes that it has not
+//!   written.
 
 use std::sync::{Arc, Mutex};
 

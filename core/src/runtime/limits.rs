@@ -10,6 +10,12 @@
 //! // The connection window covers 16 unread streams of 1 MiB twice.
 //! assert_eq!(connection_window_for(16, STREAM_WINDOW), 32 << 20);
 //! ```
+//!
+//! # Guarantees
+//! - **Same defaults:** a simulated transport and a QUIC transport start from these values.
+//!   The `Tuning` of a QUIC transport overrides them for that node only.
+//! - **No stalls from unread replies:** the [connection window](connection_window_for) covers every
+//!   stream that the node has opened, so unread streams do not block the other streams.
 
 use smalti_base::time::Duration;
 

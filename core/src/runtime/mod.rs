@@ -7,13 +7,22 @@
 //!
 //! # Examples
 //! ```
-//! use smalti::backend::runtime::Clock;
+//! use smalti::backend::runtime::TimeSource;
 //! use smalti::primitives::Duration;
 //!
-//! async fn pause(clock: &dyn Clock) {
+//! async fn pause(clock: &dyn TimeSource) {
 //!     clock.sleep_until(clock.now() + Duration::from_secs(1), "pause").await;
 //! }
 //! ```
+//!
+//! # Guarantees
+//! A node relies on the following properties, which every backend must provide.
+//!
+//! - **Authentication:** [`Connection::peer`] is the id whose key the peer has proved.
+//! - **Reliable streams:** a stream delivers its bytes in order and without gaps, or fails.
+//!   Datagrams may be lost or reordered.
+//! - **Monotonic time:** the monotonic clock never decreases. The wall clock may jump.
+//! - **Durability:** the writes to a [`DiskFile`] survive a crash once they have been synced.
 //!
 //! # Cancel safety
 //! All async methods must be cancel safe unless their documentation states otherwise. Dropping a
@@ -81,9 +90,9 @@ pub fn run_blocking<T: Send + 'static>(
 
 /// The complete environment of a node. It is implemented for every type that has all the
 /// supertraits.
-pub trait Runtime: Transport + Clock + Entropy + Spawner + Stores {}
+pub trait Runtime: Transport + TimeSource + Entropy + Spawner + Stores {}
 
-impl<T: Transport + Clock + Entropy + Spawner + Stores + ?Sized> Runtime for T {}
+impl<T: Transport + TimeSource + Entropy + Spawner + Stores + ?Sized> Runtime for T {}
 
 /// Binds the node's socket and resolves host names.
 pub trait Transport: Send + Sync + 'static {
@@ -141,7 +150,7 @@ pub trait Transport: Send + Sync + 'static {
 }
 
 /// The node's clocks.
-pub trait Clock: Send + Sync + 'static {
+pub trait TimeSource: Send + Sync + 'static {
     /// Returns the monotonic time, which never decreases and is close to [`Instant::ZERO`] when the
     /// node starts.
     fn now(&self) -> Instant;

@@ -14,8 +14,8 @@ use smalti_consensus::{HardState, Position, Runs, StagedChunk, Term};
 
 use super::*;
 use crate::runtime::{
-    BindError, BlockingWork, BoxFuture, Clock, Endpoint, EndpointConfig, Entropy, OpenStore,
-    Spawner, Stores, Transport,
+    BindError, BlockingWork, BoxFuture, Endpoint, EndpointConfig, Entropy, OpenStore, Spawner,
+    Stores, TimeSource, Transport,
 };
 
 /// A runtime without a network or disk latency, whose tasks run only when the test polls them.
@@ -46,7 +46,7 @@ impl Spawner for ManualRuntime {
     }
 }
 
-impl Clock for ManualRuntime {
+impl TimeSource for ManualRuntime {
     fn now(&self) -> Instant {
         Instant::ZERO
     }

@@ -90,15 +90,19 @@ impl fmt::Debug for MatchCache {
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct When(Arc<Watched<SubscriptionTable>>);
+pub struct StreamConditions(Arc<Watched<SubscriptionTable>>);
 
-impl When {
+impl StreamConditions {
     pub(super) const fn new(subscriptions: Arc<Watched<SubscriptionTable>>) -> Self {
         Self(subscriptions)
     }
 
     /// Returns a condition that is met while the stream is online, as defined by the builder's
     /// `online_when`.
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
+    /// stopped.
     ///
     /// # Examples
     /// ```no_run
@@ -113,6 +117,19 @@ impl When {
     }
 
     /// Returns a condition that is met while the stream is not online.
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
+    /// stopped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// producer.when().offline().await?;
+    /// eprintln!("too few consumers, pausing the feed");
+    /// # Ok(()) }
+    /// ```
     pub fn offline(&self) -> Online {
         Online(Edge::new(self.0.clone()), false)
     }
@@ -120,6 +137,19 @@ impl When {
     /// Returns a condition that is met while there is at least one subscription.
     ///
     /// The methods of [`Subscribed`] restrict which peers count and how many are required.
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
+    /// stopped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// producer.when().subscribed().await?;
+    /// println!("subscribed consumers: {:?}", producer.consumers());
+    /// # Ok(()) }
+    /// ```
     pub fn subscribed(&self) -> Subscribed {
         Subscribed {
             edge: Edge::new(self.0.clone()),
@@ -129,6 +159,20 @@ impl When {
     }
 
     /// Returns a condition that is met while there are no subscriptions.
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
+    /// stopped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// // Stops producing after the last consumer has left.
+    /// producer.when().unsubscribed().await?;
+    /// drop(producer);
+    /// # Ok(()) }
+    /// ```
     pub fn unsubscribed(&self) -> Subscribed {
         self.subscribed().unmet()
     }
@@ -137,30 +181,80 @@ impl When {
     /// an incompatible message type.
     ///
     /// The [stats](super::Producer::stats) describe the schema difference.
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
+    /// stopped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// producer.when().incompatible().await?;
+    /// eprintln!("no consumer can decode the messages: {}", producer.stats());
+    /// # Ok(()) }
+    /// ```
     pub fn incompatible(&self) -> Incompatible {
         Incompatible(Edge::new(self.0.clone()), true)
     }
 }
 
-impl fmt::Debug for When {
+impl fmt::Debug for StreamConditions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("When")
+        f.write_str("StreamConditions")
     }
 }
 
-/// A future that resolves when a stream goes online or offline. See [`When`].
+/// A future that resolves when a stream goes online or offline. See [`StreamConditions`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(producer: smalti::Producer<String>)
+/// #     -> Result<(), Box<dyn std::error::Error>> {
+/// let mut online = producer.when().online();
+/// while (&mut online).await.is_ok() {
+///     println!("the producer has come online");
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Online(Edge<SubscriptionTable>, bool);
 
 impl Online {
     /// Negates the condition.
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
+    /// stopped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// let online = producer.when().online();
+    /// online.clone().await?;
+    /// online.unmet().await?;
+    /// eprintln!("the producer has gone offline");
+    /// # Ok(()) }
+    /// ```
     pub const fn unmet(mut self) -> Self {
         self.1 = !self.1;
         self
     }
 
     /// Returns whether the condition is currently met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// let offline = producer.when().offline();
+    /// if offline.is_condition_met() {
+    ///     eprintln!("messages cannot be sent yet");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_condition_met(&self) -> bool {
         self.0.get().is_online() == self.1
@@ -177,19 +271,51 @@ impl Future for Online {
 }
 
 /// A future that resolves when a stream has no subscriptions and a peer has an incompatible message
-/// type. See [`When`].
+/// type. See [`StreamConditions`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(producer: smalti::Producer<String>)
+/// #     -> Result<(), Box<dyn std::error::Error>> {
+/// producer.when().incompatible().await?;
+/// eprintln!("no consumer can decode the messages: {}", producer.stats());
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Incompatible(Edge<SubscriptionTable>, bool);
 
 impl Incompatible {
     /// Negates the condition.
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
+    /// stopped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// // Waits until a compatible consumer subscribes, or the incompatible ones leave.
+    /// producer.when().incompatible().unmet().await?;
+    /// # Ok(()) }
+    /// ```
     pub const fn unmet(mut self) -> Self {
         self.1 = !self.1;
         self
     }
 
     /// Returns whether the condition is currently met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// if producer.when().incompatible().is_condition_met() {
+    ///     eprintln!("no consumer can decode the messages: {}", producer.stats());
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_condition_met(&self) -> bool {
         self.0.get().incompatible().is_some() == self.1
@@ -207,7 +333,7 @@ impl Future for Incompatible {
     }
 }
 
-/// A future that resolves when enough matching peers are subscribed. See [`When`].
+/// A future that resolves when enough matching peers are subscribed. See [`StreamConditions`].
 ///
 /// # Examples
 /// ```no_run
@@ -233,16 +359,54 @@ impl Subscribed {
     }
 
     /// Requires at least `minimum` matching subscriptions. See [`PeerCondition::minimum_of`].
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
+    /// stopped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// // Waits for three replicas before sending the first message.
+    /// producer.when().subscribed().minimum_of(3).await?;
+    /// # Ok(()) }
+    /// ```
     pub fn minimum_of(self, minimum: usize) -> Self {
         self.map(|subscribers| subscribers.minimum_of(minimum))
     }
 
     /// Counts only peers that have all of `tags`. See [`PeerCondition::with_tags`].
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
+    /// stopped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// producer.when().subscribed().with_tags(["archiver", "eu"]).await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_tags<M>(self, tags: impl OneOrMany<Tag, M>) -> Self {
         self.map(|subscribers| subscribers.with_tags(tags))
     }
 
     /// Counts only peers that satisfy `predicate`. See [`PeerCondition::with_predicate`].
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
+    /// stopped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// let subscribed = producer.when().subscribed();
+    /// subscribed.with_predicate(|peer| peer.name() == Some("archiver-1")).await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_predicate(
         self,
         predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
@@ -251,11 +415,35 @@ impl Subscribed {
     }
 
     /// Negates the condition.
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
+    /// stopped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// producer.when().subscribed().minimum_of(2).unmet().await?;
+    /// eprintln!("fewer than two consumers are subscribed");
+    /// # Ok(()) }
+    /// ```
     pub fn unmet(self) -> Self {
         self.map(Subscribers::unmet)
     }
 
     /// Returns whether the condition is currently met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// let redundant = producer.when().subscribed().minimum_of(2);
+    /// if !redundant.is_condition_met() {
+    ///     eprintln!("fewer than two consumers are subscribed");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_condition_met(&self) -> bool {
         self.subscribers.is_met(&self.edge.get())
@@ -313,7 +501,9 @@ mod tests {
     #[test]
     fn a_condition_resolves_once_per_transition_to_met() {
         let state = Arc::new(Watched::new(subscriptions(&[])));
-        let mut two = When::new(state.clone()).subscribed().minimum_of(2);
+        let mut two = StreamConditions::new(state.clone())
+            .subscribed()
+            .minimum_of(2);
         assert!(!is_ready(&mut two));
         state.set(subscriptions(&[&[], &[]]));
         assert!(two.is_condition_met());
@@ -389,7 +579,7 @@ mod tests {
         let counted = evaluations.clone();
         let mut subscriptions = SubscriptionTable::default();
         let state = Arc::new(Watched::new(subscriptions.clone()));
-        let mut all = When::new(state.clone())
+        let mut all = StreamConditions::new(state.clone())
             .subscribed()
             .minimum_of(usize::from(PEERS))
             .with_predicate(move |_| {
@@ -416,7 +606,7 @@ mod tests {
     #[test]
     fn online_and_unsubscribed_follow_the_subscription_table() {
         let state = Arc::new(Watched::new(subscriptions(&[])));
-        let when = When::new(state.clone());
+        let when = StreamConditions::new(state.clone());
         let (mut online, mut offline) = (when.online(), when.offline());
         let mut unsubscribed = when.unsubscribed();
         assert!(!is_ready(&mut online) && is_ready(&mut offline) && is_ready(&mut unsubscribed));

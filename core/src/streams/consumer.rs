@@ -22,7 +22,7 @@ use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use super::capacity::Capacity;
-use super::condition::{Subscribers, When};
+use super::condition::{StreamConditions, Subscribers};
 use super::consumer_worker;
 use super::error::{ConsumerError, TryRecvError};
 use super::handle::{Streams, name};
@@ -283,12 +283,30 @@ impl<D> Consumer<D> {
     }
 
     /// Returns the id of the stream.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(consumer: smalti::Consumer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("consuming stream {}", consumer.stream_id());
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn stream_id(&self) -> StreamId {
         self.stream
     }
 
     /// Returns the reason why the consumer has stopped, or `None` if it is running.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(consumer: smalti::Consumer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(reason) = consumer.stopped() {
+    ///     eprintln!("the consumer has stopped: {reason}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn stopped(&self) -> Option<Stopped> {
         self.table.stopped()
@@ -303,11 +321,21 @@ impl<D> Consumer<D> {
     /// consumer.when().subscribed().await?;
     /// # Ok(()) }
     /// ```
-    pub fn when(&self) -> When {
-        When::new(self.table.clone())
+    pub fn when(&self) -> StreamConditions {
+        StreamConditions::new(self.table.clone())
     }
 
     /// Returns whether the [`online_when`](ConsumerBuilder::online_when) condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(consumer: smalti::Consumer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// if !consumer.is_online() {
+    ///     eprintln!("too few producers, so prices may be stale");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_online(&self) -> bool {
         self.table.get().is_online()
@@ -315,12 +343,32 @@ impl<D> Consumer<D> {
 
     /// Returns the state and counters for each producer, including those that are not currently
     /// subscribed to.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(consumer: smalti::Consumer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// for producer in consumer.stats().iter() {
+    ///     println!("{}: {} messages missed", producer.peer, producer.lagged);
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.table.get().stats(self.runtime.now())
     }
 
     /// Returns the producers that the consumer is currently subscribed to.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(consumer: smalti::Consumer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// for producer in consumer.producers() {
+    ///     println!("subscribed to {producer}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn producers(&self) -> Vec<PeerId> {
         self.table.get().peers().collect()
@@ -462,6 +510,14 @@ impl<D: Datum> ConsumerBuilder<D> {
     }
 
     /// Sets the stream id. By default, the id is derived from the message type.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().consumer::<String>();
+    /// let consumer = builder.with_stream_id("logs.eu").build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_stream_id(mut self, stream: impl Into<StreamId>) -> Self {
         self.settings.stream = Some(stream.into());
         self
@@ -489,12 +545,29 @@ impl<D: Datum> ConsumerBuilder<D> {
 
     /// Ignores the producer on this node. By default, a consumer also receives its own node's
     /// messages, with the same ordering and backpressure as those of other nodes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().consumer::<String>();
+    /// // A chat client does not display its own messages twice.
+    /// let consumer = builder.exclude_local().build()?;
+    /// # Ok(()) }
+    /// ```
     pub const fn exclude_local(mut self) -> Self {
         self.settings.excludes_local = true;
         self
     }
 
     /// Adds a predicate on producers. This is an alias of [`require`](Self::require).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().consumer::<String>();
+    /// let consumer = builder.subscribe_if(|peer| peer.has_tag(&"eu".into())).build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn subscribe_if(
         self,
         predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
@@ -507,6 +580,18 @@ impl<D: Datum> ConsumerBuilder<D> {
     ///
     /// If this method is called several times, the node needs a valid ticket for each validator.
     /// The consumer unsubscribes when a ticket expires, unless the node has obtained another one.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network, keys: smalti::tickets::KeySet)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().consumer::<String>();
+    /// use smalti::tickets::Jwt;
+    ///
+    /// let validator = Jwt::with_keys(&keys).allow_issuer("ops");
+    /// let consumer = builder.require_ticket(validator).build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.settings.validators.push(validator);
         self
@@ -517,6 +602,15 @@ impl<D: Datum> ConsumerBuilder<D> {
     ///
     /// The default is 1,024 messages or 1 MiB, whichever is larger. Regardless of this setting, the
     /// buffer is full at 64 MiB.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().consumer::<String>();
+    /// // Absorbs bursts while the application writes to its database.
+    /// let consumer = builder.with_buffer_size(100_000).build()?;
+    /// # Ok(()) }
+    /// ```
     pub const fn with_buffer_size(mut self, messages: usize) -> Self {
         self.settings.capacity = Capacity::of(messages);
         self
@@ -526,6 +620,18 @@ impl<D: Datum> ConsumerBuilder<D> {
     ///
     /// By default, the delay starts at 100 ms and doubles up to 5 s. Random jitter reduces each
     /// delay by up to half.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().consumer::<String>();
+    /// use std::time::Duration;
+    /// use smalti::streams::Backoff;
+    ///
+    /// let backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30), 0.5)?;
+    /// let consumer = builder.with_backoff(backoff).build()?;
+    /// # Ok(()) }
+    /// ```
     pub const fn with_backoff(mut self, backoff: Backoff) -> Self {
         self.settings.config.backoff = backoff;
         self
@@ -583,12 +689,30 @@ impl<D: Datum> ConsumerBuilder<D> {
     ///
     /// Preferences apply in the order in which they are added, so later ones only break ties. They
     /// have no effect without [`with_max_producers`](Self::with_max_producers).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().consumer::<String>();
+    /// // Subscribes only to the nearest producer.
+    /// let consumer = builder.with_max_producers(1).prefer_near().build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn prefer_near(self) -> Self {
         self.prefer(Preference::Near)
     }
 
     /// Prefers producers that have more of `tags`. See [`prefer_near`](Self::prefer_near) for how
     /// preferences are combined.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().consumer::<String>();
+    /// // Falls back to another producer if none has the tag.
+    /// let consumer = builder.with_max_producers(1).prefer_tags("primary").build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn prefer_tags<M>(self, tags: impl OneOrMany<Tag, M>) -> Self {
         let mut list = Vec::new();
         tags.append_to(&mut list);
@@ -599,6 +723,16 @@ impl<D: Datum> ConsumerBuilder<D> {
     ///
     /// The function is called when a catalog entry changes, and every 5 s while there are standby
     /// producers. See [`prefer_near`](Self::prefer_near) for how preferences are combined.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().consumer::<String>();
+    /// // Prefers the node that produces the fewest streams.
+    /// let builder = builder.prefer_by(|peer| peer.streams().len() as u64);
+    /// let consumer = builder.with_max_producers(1).build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn prefer_by(self, cost: impl Fn(&PeerEntry) -> u64 + Send + Sync + 'static) -> Self {
         self.prefer(Preference::By(Arc::new(cost)))
     }
@@ -640,6 +774,15 @@ impl<D: Datum> ConsumerBuilder<D> {
 
     /// Sets the condition under which the consumer is online. By default, it is online while it is
     /// subscribed to at least one producer.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().consumer::<String>();
+    /// let consumer = builder.online_when(|producers| producers.minimum_of(2)).build()?;
+    /// consumer.when().online().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn online_when(mut self, condition: impl FnOnce(Subscribers) -> Subscribers) -> Self {
         self.settings.online_when = condition(Subscribers::default());
         self
@@ -650,6 +793,16 @@ impl<D: Datum> ConsumerBuilder<D> {
     /// # Errors
     /// - [`ConsumerError::Criteria`] if the criteria exceed the limits.
     /// - [`ConsumerError::ShuttingDown`] if the node is shutting down.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut consumer = network.streams().consumer::<String>().build()?;
+    /// while let Some(line) = consumer.recv().await {
+    ///     println!("{line}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn build(self) -> Result<Consumer<D>, ConsumerError> {
         self.streams.build_consumer(self.settings)
     }
@@ -685,7 +838,15 @@ impl Streams {
         }
     }
 
-    /// Returns a builder for a consumer of `D`. See [`ConsumerBuilder`] for an example.
+    /// Returns a builder for a consumer of `D`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = network.streams().consumer::<String>();
+    /// let consumer = builder.with_stream_id("logs").exclude_local().build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn consumer<D: Datum>(&self) -> ConsumerBuilder<D> {
         ConsumerBuilder::new(self.clone())
     }

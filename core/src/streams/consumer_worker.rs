@@ -31,7 +31,7 @@ use crate::connections::{Connections, PeerWatch};
 use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
 use crate::observer;
-use crate::runtime::Clock;
+use crate::runtime::TimeSource;
 use crate::task::Tasks;
 use crate::task::driver::{MachineHost, drive};
 use crate::task::watched::Watched;
@@ -294,7 +294,7 @@ impl MachineHost for ConsumerWorker {
                     machine::Event::Subscribed { peer } => {
                         observer::report(observer::Event::Subscribed(stream, *peer));
                         self.since
-                            .insert(*peer, Clock::now(&**self.tasks.runtime()));
+                            .insert(*peer, TimeSource::now(&**self.tasks.runtime()));
                     }
                     machine::Event::Unsubscribed { peer, .. } => {
                         self.since.remove(peer);

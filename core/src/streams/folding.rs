@@ -37,8 +37,9 @@ const BATCH_LEN: usize = 1 << 20;
 
 /// A state that is computed from a producer's messages, such as an order book from orders.
 ///
-/// A producer [maintains](super::ProducerBuilder::with_fold) the state. A [`View`](super::View)
-/// receives one snapshot of it, and then folds the later messages locally.
+/// A producer [maintains](super::ProducerBuilder::with_fold) the state. A
+/// [`StreamView`](super::StreamView) receives one snapshot of it, and then folds the later messages
+/// locally.
 ///
 /// The fold must be deterministic. The state may depend only on the messages and their order, and
 /// not on clocks, randomness or the iteration order of a hash map. Both nodes must use the same
@@ -333,6 +334,22 @@ impl<T: Keyed> Default for Latest<T> {
 
 impl<T: Keyed + Clone> Latest<T> {
     /// Returns the latest message with `key`.
+    ///
+    /// # Examples
+    /// ```
+    /// # #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    /// # struct Price { product: u32, cents: u64 }
+    /// # impl smalti::streams::Keyed for Price {
+    /// #     type Key = u32;
+    /// #     fn key(&self) -> u32 { self.product }
+    /// # }
+    /// use smalti::streams::{Fold, Latest};
+    ///
+    /// let mut prices = Latest::<Price>::default();
+    /// prices.fold(Price { product: 7, cents: 900 });
+    /// prices.fold(Price { product: 7, cents: 950 });
+    /// assert_eq!(prices.get(&7).map(|price| price.cents), Some(950));
+    /// ```
     #[must_use]
     pub fn get<Q>(&self, key: &Q) -> Option<&T>
     where
@@ -343,6 +360,22 @@ impl<T: Keyed + Clone> Latest<T> {
     }
 
     /// Returns an iterator over the keys and their latest messages, in key order.
+    ///
+    /// # Examples
+    /// ```
+    /// # #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    /// # struct Price { product: u32, cents: u64 }
+    /// # impl smalti::streams::Keyed for Price {
+    /// #     type Key = u32;
+    /// #     fn key(&self) -> u32 { self.product }
+    /// # }
+    /// use smalti::streams::{Fold, Latest};
+    ///
+    /// let mut prices = Latest::<Price>::default();
+    /// prices.fold(Price { product: 7, cents: 950 });
+    /// prices.fold(Price { product: 3, cents: 120 });
+    /// assert!(prices.iter().map(|(product, _)| *product).eq([3, 7]));
+    /// ```
     pub fn iter(&self) -> impl Iterator<Item = (&T::Key, &T)> {
         self.0.iter()
     }

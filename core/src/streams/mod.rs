@@ -7,7 +7,8 @@
 //!
 //! - [`Criteria`] filter messages at the producer.
 //! - A [`History`] retains messages in memory or on disk, for late and slow consumers.
-//! - A [`View`] replicates a state that a producer computes from its messages with a [`Fold`].
+//! - A [`StreamView`] replicates a state that a producer computes from its messages with a
+//!   [`Fold`].
 //!
 //! # Examples
 //! ```no_run
@@ -72,7 +73,7 @@ mod view;
 mod wakes;
 mod writer;
 
-pub use condition::{Incompatible, Online, Subscribed, Subscribers, When};
+pub use condition::{Incompatible, Online, StreamConditions, Subscribed, Subscribers};
 pub use consumer::{Consumer, ConsumerBuilder, Meta};
 pub use error::{ConsumerError, NotSynced, SendError, TryRecvError, TrySendError};
 pub use folding::{Fold, Keyed, Latest};
@@ -91,7 +92,7 @@ pub use smalti_messaging::streams::{
     Backoff, BackoffError, Criteria, CriteriaError, SubscriptionRefusal,
 };
 pub use subscription_table::{Stats, SubscriptionState, SubscriptionStats};
-pub use view::{View, ViewBuilder};
+pub use view::{StreamView, ViewBuilder};
 
 pub use crate::admin::inspection::{HistoryReport, IncompatibleConsumer, StreamReport};
 pub use crate::discovery::EventsLagged;

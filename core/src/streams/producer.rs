@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::archive::{ArchiveWriterParams, DataDir};
 use super::capacity::Capacity;
-use super::condition::{Subscribers, When};
+use super::condition::{StreamConditions, Subscribers};
 use super::error::{NotSynced, SendError, TrySendError};
 use super::fanout::PushError;
 use super::folding::{Fold, Folding};
@@ -34,7 +34,7 @@ use super::{producer_worker, undelivered};
 use crate::discovery::{Error as DiscoveryError, PeerPredicate};
 use crate::meters::Direction;
 use crate::observer;
-use crate::runtime::Clock;
+use crate::runtime::TimeSource;
 use crate::task::events::{BACKLOG, Events};
 use crate::task::stopped::Stopped;
 use crate::tickets::{TicketValidator, Validators};
@@ -184,7 +184,7 @@ impl<D: Datum> Producer<D> {
     ) -> Poll<Result<(), SendError>> {
         ready!(self.poll_turn(cx))?;
         let core = &self.core;
-        let wall = || Clock::wall(&*core.runtime);
+        let wall = || TimeSource::wall(&*core.runtime);
         let sent = core.fanout.poll_push_many(cx, self.sender, messages, wall);
         self.ready = if sent.is_ready() {
             self.ready + SEND_BATCH_LEN as u32
@@ -201,7 +201,7 @@ impl<D: Datum> Producer<D> {
         let runtime = &self.core.runtime;
         self.core
             .fanout
-            .push(message, force, || Clock::wall(&**runtime))?;
+            .push(message, force, || TimeSource::wall(&**runtime))?;
         observer::report(observer::Event::Sent(self.core.stream));
         Ok(())
     }
@@ -228,6 +228,14 @@ impl<D> Producer<D> {
     }
 
     /// Returns the id of the stream.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("producing stream {}", producer.stream_id());
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn stream_id(&self) -> StreamId {
         self.core.stream
@@ -242,18 +250,39 @@ impl<D> Producer<D> {
     /// producer.when().subscribed().minimum_of(3).await?;
     /// # Ok(()) }
     /// ```
-    pub fn when(&self) -> When {
-        When::new(self.core.table.clone())
+    pub fn when(&self) -> StreamConditions {
+        StreamConditions::new(self.core.table.clone())
     }
 
     /// Returns whether the [`online_when`](ProducerBuilder::online_when) condition is met, so that
     /// messages can be sent.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// // Skips formatting the report if it cannot be sent.
+    /// if producer.is_online() {
+    ///     producer.try_send(format!("process {} is healthy", std::process::id()))?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_online(&self) -> bool {
         self.core.table.get().is_online()
     }
 
     /// Returns the state and counters of each subscription.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// for consumer in producer.stats().iter() {
+    ///     println!("{}: {} bytes sent", consumer.peer, consumer.bytes);
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.core.table.get().stats(self.core.runtime.now())
@@ -261,6 +290,14 @@ impl<D> Producer<D> {
 
     /// Returns the nodes of the subscribed consumers. A node appears once for each of its
     /// consumers.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("{} consumers are subscribed", producer.consumers().len());
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn consumers(&self) -> Vec<PeerId> {
         self.core.table.get().peers().collect()
@@ -438,6 +475,14 @@ impl<D: Datum> ProducerBuilder<D> {
     }
 
     /// Sets the stream id. By default, the id is derived from the message type.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().producer::<String>();
+    /// let producer = builder.with_stream_id("logs.eu").build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_stream_id(mut self, stream: impl Into<StreamId>) -> Self {
         self.settings.stream = Some(stream.into());
         self
@@ -463,6 +508,14 @@ impl<D: Datum> ProducerBuilder<D> {
     }
 
     /// Adds a predicate on consumers. This is an alias of [`require`](Self::require).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().producer::<String>();
+    /// let producer = builder.accept_if(|peer| peer.has_tag(&"eu".into())).build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn accept_if(
         self,
         predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
@@ -475,6 +528,18 @@ impl<D: Datum> ProducerBuilder<D> {
     /// If this method is called several times, the node needs a valid ticket for each validator. A
     /// node that does not present its tickets within 5 s is refused. A node is disconnected when
     /// its ticket expires, unless it has obtained another one.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network, keys: smalti::tickets::KeySet)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().producer::<String>();
+    /// use smalti::tickets::Jwt;
+    ///
+    /// let validator = Jwt::with_keys(&keys).allow_issuer("ops");
+    /// let producer = builder.require_ticket(validator).build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.settings.validators.push(validator);
         self
@@ -483,6 +548,15 @@ impl<D: Datum> ProducerBuilder<D> {
     /// Sets the maximum number of consumers. The default and upper bound is 16,384.
     ///
     /// Further consumers wait for a free slot in FIFO order.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().producer::<String>();
+    /// // One consumer is active, and the others wait as standbys.
+    /// let producer = builder.with_max_consumers(1).build()?;
+    /// # Ok(()) }
+    /// ```
     pub const fn with_max_consumers(mut self, max: usize) -> Self {
         self.settings.config.max_consumers = max;
         self
@@ -492,6 +566,15 @@ impl<D: Datum> ProducerBuilder<D> {
     /// 1,024.
     ///
     /// Further consumers are refused and retry later.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().producer::<String>();
+    /// // Serves 100 consumers, queues 10 more, and refuses the rest.
+    /// let producer = builder.with_max_consumers(100).with_max_waiting(10).build()?;
+    /// # Ok(()) }
+    /// ```
     pub const fn with_max_waiting(mut self, max: usize) -> Self {
         self.settings.config.max_waiting = max;
         self
@@ -502,6 +585,15 @@ impl<D: Datum> ProducerBuilder<D> {
     /// Bursts of up to 50 ms at the full rate are allowed. Once the queue is full, the limit also
     /// applies backpressure to senders. A consumer that is delayed only by this limit is not
     /// considered to be lagging.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().producer::<String>();
+    /// // Sends at most 1 MiB per second to each consumer.
+    /// let producer = builder.with_max_egress(1 << 20).build()?;
+    /// # Ok(()) }
+    /// ```
     pub const fn with_max_egress(mut self, bytes_per_second: u64) -> Self {
         self.settings.max_egress = Some(bytes_per_second);
         self
@@ -520,6 +612,18 @@ impl<D: Datum> ProducerBuilder<D> {
     ///
     /// Messages can be sent without consumers only if [`online_when`](Self::online_when) allows it.
     /// This option adds bookkeeping for each message and disables zero-copy sending.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().producer::<String>();
+    /// let dead_letters = futures_util::sink::unfold((), |(), line: String| async move {
+    ///     eprintln!("undelivered: {line}");
+    ///     Ok::<(), std::io::Error>(())
+    /// });
+    /// let producer = builder.with_undelivered_sink(dead_letters).build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_undelivered_sink(mut self, sink: impl Sink<D> + Send + 'static) -> Self {
         self.settings.undelivered = Some(undelivered::sink(sink));
         self
@@ -529,6 +633,15 @@ impl<D: Datum> ProducerBuilder<D> {
     ///
     /// The default is 1,024 messages or 1 MiB, whichever is larger. Regardless of this setting, the
     /// queue is full at 64 MiB.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().producer::<String>();
+    /// // Queues a large burst without blocking the sender.
+    /// let producer = builder.with_buffer_size(100_000).build()?;
+    /// # Ok(()) }
+    /// ```
     pub const fn with_buffer_size(mut self, messages: usize) -> Self {
         self.settings.capacity = Capacity::of(messages);
         self
@@ -541,6 +654,15 @@ impl<D: Datum> ProducerBuilder<D> {
     /// producer has a [history](Self::with_history), the consumer catches up from the history
     /// instead of being disconnected. With `false`, a slow consumer can block the producer
     /// indefinitely.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.streams().producer::<String>();
+    /// // Waits for slow consumers, so that they miss no messages.
+    /// let producer = builder.disconnect_lagging(false).build()?;
+    /// # Ok(()) }
+    /// ```
     pub const fn disconnect_lagging(mut self, disconnect: bool) -> Self {
         self.settings.config.disconnect_lagging = disconnect;
         self
@@ -587,7 +709,18 @@ impl<D: Datum> ProducerBuilder<D> {
     /// This option cannot be combined with a durable history or with
     /// [`with_undelivered_sink`](Self::with_undelivered_sink).
     ///
-    /// See [`View`](super::View) for an example.
+    /// See [`StreamView`](super::StreamView) for a complete example.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Total(u64);
+    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
+    /// // `Total` implements `Fold<u64>` by adding up the messages.
+    /// let producer = network.streams().producer::<u64>().with_fold::<Total>().build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_fold<S: Fold<D>>(mut self) -> Self {
         self.settings.folding = Some(Folding::new::<D, S>());
         self.settings.config.has_history = true;
@@ -623,6 +756,18 @@ impl<D: Datum> ProducerBuilder<D> {
     ///   [`ProducerError::HistoryInUse`] if the durable history cannot be used.
     /// - [`ProducerError::TooMany`] if the node cannot announce another stream.
     /// - [`ProducerError::ShuttingDown`] if the node is shutting down.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::streams::ProducerError;
+    ///
+    /// let producer = match network.streams().producer::<String>().build() {
+    ///     Ok(producer) | Err(ProducerError::AlreadyExists(producer)) => producer,
+    ///     Err(error) => return Err(error.into()),
+    /// };
+    /// # Ok(()) }
+    /// ```
     pub fn build(self) -> Result<Producer<D>, ProducerError<D>> {
         self.streams.build_producer(self.settings)
     }
@@ -714,7 +859,15 @@ impl Streams {
         }
     }
 
-    /// Returns a builder for a producer of `D`. See [`ProducerBuilder`] for an example.
+    /// Returns a builder for a producer of `D`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = network.streams().producer::<String>();
+    /// let producer = builder.with_stream_id("logs").with_max_consumers(10).build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn producer<D: Datum>(&self) -> ProducerBuilder<D> {
         ProducerBuilder::new(self.clone())
     }

@@ -28,7 +28,7 @@ use super::subscription_table::{
 use super::writer::{AcceptedSubscription, WaitlistDecision, WriterControl, serve, wait};
 use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
-use crate::runtime::Clock;
+use crate::runtime::TimeSource;
 use crate::task::driver::{MachineHost, drive};
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
@@ -442,7 +442,7 @@ impl ProducerWorker {
             entry: entry(&self.catalog, &peer),
             state: SubscriptionState::Subscribed,
             difference: None,
-            since: Some(Clock::now(&*self.core.runtime)),
+            since: Some(TimeSource::now(&*self.core.runtime)),
             counters: counters.clone(),
         };
         self.table.set(key(peer, id), row);
@@ -502,7 +502,7 @@ impl ProducerWorker {
             let Some(index) = archive.index() else {
                 return HistoryStart::Unavailable;
             };
-            let now = Clock::wall(&*core.runtime);
+            let now = TimeSource::wall(&*core.runtime);
             let offset = core.fanout.subscribe_stored(id, criteria, |next_offset| {
                 index.start_at(&start_at, archive.limits(), next_offset, now)
             });
@@ -513,7 +513,7 @@ impl ProducerWorker {
             return HistoryStart::From(origin);
         }
         let start_at = start_at.within_run(instance);
-        let now = Clock::wall(&*core.runtime);
+        let now = TimeSource::wall(&*core.runtime);
         let first = core.fanout.subscribe_from(id, criteria, &start_at, now);
         first.map_or(HistoryStart::Unavailable, |next| {
             HistoryStart::From(ProducerPosition { instance, next }.into())

@@ -14,7 +14,7 @@ use smalti_messaging::streams::consumer::Event;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
-use super::condition::When;
+use super::condition::StreamConditions;
 use super::consumer::{Consumer, ConsumerBuilder};
 use super::error::ConsumerError;
 use super::folding::Fold;
@@ -63,7 +63,7 @@ use crate::watch;
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct View<S> {
+pub struct StreamView<S> {
     states: Arc<ViewStates<S>>,
     changes: watch::Receiver<u64>,
     table: Arc<Watched<SubscriptionTable>>,
@@ -90,17 +90,43 @@ impl Drop for ViewCloseGuard {
     }
 }
 
-impl<S> View<S> {
+impl<S> StreamView<S> {
     /// Returns a snapshot of the state of `producer`, or `None` if no state has been received.
     ///
     /// Later messages do not modify the snapshot. For a departed producer, this is the last known
     /// state.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network, producer: smalti::PeerId)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Total(u64);
+    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
+    /// # let view = network.streams().view::<u64, Total>().build()?;
+    /// if let Some(total) = view.get(&producer) {
+    ///     println!("{producer} has sold {} items", total.0);
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn get(&self, producer: &PeerId) -> Option<Arc<S>> {
         self.states.lock().get(producer).cloned()
     }
 
     /// Returns a snapshot of the state of each producer, including departed producers.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Total(u64);
+    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
+    /// # let view = network.streams().view::<u64, Total>().build()?;
+    /// let sum: u64 = view.all().values().map(|total| total.0).sum();
+    /// println!("all producers have sold {sum} items");
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn all(&self) -> BTreeMap<PeerId, Arc<S>> {
         self.states.lock().clone()
@@ -116,7 +142,7 @@ impl<S> View<S> {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example<S: std::fmt::Debug>(mut view: smalti::streams::View<S>) {
+    /// # async fn example<S: std::fmt::Debug>(mut view: smalti::streams::StreamView<S>) {
     /// while view.changed().await.is_ok() {
     ///     println!("{:?}", view.all());
     /// }
@@ -138,6 +164,20 @@ impl<S> View<S> {
 
     /// Removes the state of a departed producer. This has no effect while the view is subscribed to
     /// the producer.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Total(u64);
+    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
+    /// # let view = network.streams().view::<u64, Total>().build()?;
+    /// // Retains only the states of the current producers.
+    /// for producer in view.all().keys() {
+    ///     view.forget(producer);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn forget(&self, producer: &PeerId) {
         if !self.producers().contains(producer) {
             self.states.lock().remove(producer);
@@ -145,11 +185,36 @@ impl<S> View<S> {
     }
 
     /// Returns a factory for conditions on this view's subscriptions.
-    pub fn when(&self) -> When {
-        When::new(self.table.clone())
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Total(u64);
+    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
+    /// # let view = network.streams().view::<u64, Total>().build()?;
+    /// view.when().subscribed().minimum_of(3).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn when(&self) -> StreamConditions {
+        StreamConditions::new(self.table.clone())
     }
 
     /// Returns the producers that the view is currently subscribed to.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Total(u64);
+    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
+    /// # let view = network.streams().view::<u64, Total>().build()?;
+    /// let current = view.producers();
+    /// for producer in view.all().keys().filter(|producer| !current.contains(producer)) {
+    ///     println!("the state of {producer} may be stale");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn producers(&self) -> Vec<PeerId> {
         self.table.get().peers().collect()
@@ -157,16 +222,34 @@ impl<S> View<S> {
 
     /// Returns a receiver of future subscription events. For example, a producer without a state of
     /// this type refuses the subscription.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Total(u64);
+    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
+    /// # let view = network.streams().view::<u64, Total>().build()?;
+    /// use smalti::streams::ConsumerEvent;
+    ///
+    /// let mut events = view.events();
+    /// while let Some(event) = events.recv().await {
+    ///     if let Ok(ConsumerEvent::Refused { peer, refusal }) = event {
+    ///         eprintln!("{peer} refused the subscription: {refusal:?}");
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn events(&self) -> Events<Event> {
         Events::new(&self.events)
     }
 }
 
-impl<S> fmt::Debug for View<S> {
+impl<S> fmt::Debug for StreamView<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let states = self.states.lock();
-        f.debug_struct("View")
+        f.debug_struct("StreamView")
             .field("producers", &states.len())
             .finish_non_exhaustive()
     }
@@ -176,15 +259,34 @@ impl Streams {
     /// Returns a builder for a view of the state `S` into which producers of `D`
     /// [fold](super::ProducerBuilder::with_fold) their messages.
     ///
-    /// See [`View`] for an example.
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Total(u64);
+    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
+    /// // `Total` implements `Fold<u64>` by adding up the messages.
+    /// let view = network.streams().view::<u64, Total>().build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn view<D: Datum, S: Fold<D>>(&self) -> ViewBuilder<D, S> {
         ViewBuilder::new(self.consumer())
     }
 }
 
-/// A builder for a [`View`], created by [`Streams::view`].
+/// A builder for a [`StreamView`], created by [`Streams::view`].
 ///
-/// See [`View`] for an example.
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Total(u64);
+/// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
+/// // `Total` implements `Fold<u64>` by adding up the messages.
+/// let builder = network.streams().view::<u64, Total>();
+/// let view = builder.with_stream_id("sales").build()?;
+/// # Ok(()) }
+/// ```
 #[must_use]
 pub struct ViewBuilder<D, S> {
     consumer: ConsumerBuilder<D>,
@@ -200,6 +302,17 @@ impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
     }
 
     /// Sets the stream id. By default, the id is derived from the message type.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Total(u64);
+    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
+    /// # let builder = network.streams().view::<u64, Total>();
+    /// let view = builder.with_stream_id("sales").build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_stream_id(mut self, stream: impl Into<StreamId>) -> Self {
         self.consumer = self.consumer.with_stream_id(stream);
         self
@@ -207,6 +320,17 @@ impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
 
     /// Subscribes only to producers whose node satisfies `predicate`. See
     /// [`ConsumerBuilder::require`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Total(u64);
+    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
+    /// # let builder = network.streams().view::<u64, Total>();
+    /// let view = builder.require(|peer| peer.has_tag(&"eu".into())).build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn require(
         mut self,
         predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
@@ -217,6 +341,21 @@ impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
 
     /// Subscribes only to producers whose node has a [ticket](crate::tickets) that `validator`
     /// accepts. See [`ConsumerBuilder::require_ticket`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network, keys: smalti::tickets::KeySet)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Total(u64);
+    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
+    /// # let builder = network.streams().view::<u64, Total>();
+    /// use smalti::tickets::Jwt;
+    ///
+    /// let validator = Jwt::with_keys(&keys).allow_issuer("ops");
+    /// let view = builder.require_ticket(validator).build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.consumer = self.consumer.require_ticket(validator);
         self
@@ -226,11 +365,23 @@ impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
     ///
     /// # Errors
     /// Returns [`ConsumerError::ShuttingDown`] if the node is shutting down.
-    pub fn build(self) -> Result<View<S>, ConsumerError> {
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Total(u64);
+    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
+    /// let mut view = network.streams().view::<u64, Total>().build()?;
+    /// view.changed().await?;
+    /// println!("received the state of {} producers", view.all().len());
+    /// # Ok(()) }
+    /// ```
+    pub fn build(self) -> Result<StreamView<S>, ConsumerError> {
         let (consumer, tasks) = self.consumer.build_with_tasks()?;
         let (changed, changes) = watch::channel(0);
         let states = Arc::new(ViewStates(Mutex::new(BTreeMap::new())));
-        let view = View {
+        let view = StreamView {
             states: states.clone(),
             changes,
             table: consumer.table.clone(),

@@ -25,7 +25,7 @@ use super::shared::ProducerCore;
 use super::subscription_table::SubscriptionCounters;
 use crate::connections::framed::{FrameReader, write_chunks};
 use crate::connections::{ConnectionGuard, LinkError};
-use crate::runtime::{Clock, Connection, SendStream, StreamError};
+use crate::runtime::{Connection, SendStream, StreamError, TimeSource};
 use crate::task::Tasks;
 
 /// The time that a consumer has to receive the data in the transport's buffers after the producer
@@ -348,7 +348,7 @@ impl SubscriptionSender<'_> {
         let Some(egress) = &mut self.egress else {
             return Ok(());
         };
-        egress.spend(Clock::now(&**runtime), len);
+        egress.spend(TimeSource::now(&**runtime), len);
         end.throttled.store(true, Ordering::Relaxed);
         crate::select! {
             stopped = poll_fn(|cx| self.send.poll_stopped(cx)) => return Err(left(stopped)),

@@ -34,12 +34,33 @@ impl Clock {
 
     /// Returns the monotonic time, which starts at approximately zero when the node starts and
     /// never decreases.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     group: smalti::Group,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let start = network.clock().now();
+    /// group.when().online().await?;
+    /// println!("online after {:?}", network.clock().now().since(start));
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn now(&self) -> Instant {
         self.0.runtime().now()
     }
 
     /// Returns the wall-clock time, which may jump if the system clock is adjusted.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # fn example(network: smalti::Network) {
+    /// // Unlike an instant, a wall-clock time can be sent to other nodes.
+    /// let expires_at = network.clock().wall() + Duration::from_secs(60);
+    /// # }
+    /// ```
     #[must_use]
     pub fn wall(&self) -> WallTime {
         self.0.runtime().wall()
@@ -64,6 +85,17 @@ impl Clock {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(network: smalti::Network) {
+    /// let clock = network.clock();
+    /// let deadline = clock.now() + Duration::from_secs(1);
+    /// // Work that is done here does not postpone the deadline.
+    /// clock.sleep_until(deadline).await;
+    /// # }
+    /// ```
     pub async fn sleep_until(&self, deadline: Instant) {
         self.0.runtime().sleep_until(deadline, "application").await;
     }
@@ -127,6 +159,18 @@ impl fmt::Debug for Clock {
 /// A periodic timer, created by [`Clock::interval`].
 ///
 /// Ticks do not drift. If the caller is late by more than one period, the missed ticks are skipped.
+///
+/// # Examples
+/// ```no_run
+/// # use std::time::Duration;
+/// # async fn example(network: smalti::Network) {
+/// let mut interval = network.clock().interval(Duration::from_secs(10));
+/// for _ in 0..6 {
+///     interval.tick().await;
+///     println!("{} peers", network.metrics().read().peers);
+/// }
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct Interval {
     clock: Clock,
@@ -139,6 +183,16 @@ impl Interval {
     ///
     /// # Cancel safety
     /// This method is cancel safe. If the future is dropped, no tick is consumed.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(network: smalti::Network) {
+    /// let mut interval = network.clock().interval(Duration::from_secs(1));
+    /// let due = interval.tick().await;
+    /// println!("the tick was {:?} late", network.clock().now().since(due));
+    /// # }
+    /// ```
     pub async fn tick(&mut self) -> Instant {
         self.clock.sleep_until(self.next).await;
         let (due, now) = (self.next, self.clock.now());

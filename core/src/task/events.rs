@@ -66,6 +66,16 @@ impl<E: Clone + Send + 'static> Events<E> {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut events = group.events();
+    /// while let Some(event) = events.recv().await {
+    ///     println!("{:?}", event?);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn recv(&mut self) -> Option<Result<E, EventsLagged>> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use smalti_base::time::Instant;
 
-use crate::runtime::{BoxFuture, Clock};
+use crate::runtime::{BoxFuture, TimeSource};
 
 /// A timer whose deadline is cheap to postpone. It re-arms the runtime's timer only if the deadline
 /// moves to an earlier time, or if the runtime's timer fires before the current deadline.
@@ -12,12 +12,12 @@ use crate::runtime::{BoxFuture, Clock};
 /// Most messages postpone a deadline. Re-arming for each message would cost an allocation and a
 /// lock, and could wake the timer thread.
 pub(crate) struct Timer {
-    clock: Arc<dyn Clock>,
+    clock: Arc<dyn TimeSource>,
     set: Option<(Instant, BoxFuture<'static, ()>)>,
 }
 
 impl Timer {
-    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
+    pub(crate) fn new(clock: Arc<dyn TimeSource>) -> Self {
         Self { clock, set: None }
     }
 
@@ -64,7 +64,7 @@ mod tests {
         timers: AtomicU64,
     }
 
-    impl Clock for ManualClock {
+    impl TimeSource for ManualClock {
         fn now(&self) -> Instant {
             Instant::from_nanos(self.now.load(Relaxed))
         }

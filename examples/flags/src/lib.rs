@@ -23,7 +23,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use futures_util::{Stream, StreamExt};
 use serde::{Deserialize, Serialize};
-use smalti::collections::{Map, MapChange, MapWriter, OpenError, View};
+use smalti::collections::{CollectionView, Map, MapChange, MapWriter, OpenError};
 use smalti::{CollectionWriter, Network, collection};
 
 collection! {
@@ -80,7 +80,7 @@ type Writer = MapWriter<String, Flag>;
 async fn view(
     flags: &Writer,
     params: &ReadParams,
-) -> Result<View<Map<String, Flag>>, ErrorResponse> {
+) -> Result<CollectionView<Map<String, Flag>>, ErrorResponse> {
     if !params.strong {
         return Ok(flags.view());
     }

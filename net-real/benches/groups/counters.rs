@@ -12,8 +12,8 @@ use smalti_consensus::{Position, Recovered, Storage, StorageError, Write};
 use smalti_core::Bytes;
 use smalti_core::network::Backend;
 use smalti_core::runtime::{
-    BindError, BlockingWork, BoxFuture, Clock, Endpoint, EndpointConfig, Entropy, OpenStore,
-    Spawner, Stores, Transport,
+    BindError, BlockingWork, BoxFuture, Endpoint, EndpointConfig, Entropy, OpenStore, Spawner,
+    Stores, TimeSource, Transport,
 };
 
 use super::common::cpu_time;
@@ -55,7 +55,7 @@ impl Transport for CountingBackend {
     }
 }
 
-impl Clock for CountingBackend {
+impl TimeSource for CountingBackend {
     fn now(&self) -> NodeInstant {
         self.quic.now()
     }

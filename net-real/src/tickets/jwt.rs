@@ -56,6 +56,21 @@ impl Jwt {
     /// Creates a validator that trusts the keys in `keys`, including later changes to the set.
     ///
     /// See [`KeySet`] for an example of key rotation.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Jwt, JwtTicketBuilder, KeySet, TicketValidator};
+    ///
+    /// # let peer = smalti::SecretKey::from("node").peer_id();
+    /// # let entry = smalti::discovery::PeerEntry::new("shop".into(), peer.into());
+    /// # let holder = smalti::tickets::Holder::new(&entry, std::time::SystemTime::now().into());
+    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
+    /// let keys = KeySet::new([]);
+    /// let jwt = Jwt::with_keys(&keys);
+    /// keys.add(key.verifying_key());
+    /// let ticket = JwtTicketBuilder::new(key).build(&peer);
+    /// assert!(jwt.validate(&ticket.data, &holder).is_ok());
+    /// ```
     pub fn with_keys(keys: &KeySet) -> Self {
         Self {
             keys: keys.clone(),
@@ -72,12 +87,35 @@ impl Jwt {
     }
 
     /// Creates a validator that trusts one key.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Jwt, JwtTicketBuilder, TicketValidator};
+    ///
+    /// # let peer = smalti::SecretKey::from("node").peer_id();
+    /// # let entry = smalti::discovery::PeerEntry::new("shop".into(), peer.into());
+    /// # let holder = smalti::tickets::Holder::new(&entry, std::time::SystemTime::now().into());
+    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
+    /// let jwt = Jwt::with_key(key.verifying_key());
+    /// let ticket = JwtTicketBuilder::new(key).build(&peer);
+    /// assert!(jwt.validate(&ticket.data, &holder).is_ok());
+    /// ```
     pub fn with_key(key: VerifyingKey) -> Self {
         Self::with_keys(&KeySet::from(key))
     }
 
     /// Adds a trusted key. Other validators that share the same [key set](Self::with_keys) are not
     /// affected.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// # fn example(ops: VerifyingKey, partner: VerifyingKey) {
+    /// // Accept tokens from either issuer.
+    /// let jwt = Jwt::with_key(ops).add_key(partner);
+    /// # }
+    /// ```
     pub fn add_key(mut self, key: VerifyingKey) -> Self {
         self.extra_keys.push(key);
         self
@@ -87,6 +125,19 @@ impl Jwt {
     ///
     /// By default, any issuer is accepted. After this call, a token must have one of the added
     /// issuers.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Jwt, JwtTicketBuilder, TicketValidator};
+    ///
+    /// # let peer = smalti::SecretKey::from("node").peer_id();
+    /// # let entry = smalti::discovery::PeerEntry::new("shop".into(), peer.into());
+    /// # let holder = smalti::tickets::Holder::new(&entry, std::time::SystemTime::now().into());
+    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
+    /// let jwt = Jwt::with_key(key.verifying_key()).allow_issuer("ops");
+    /// let issuer = JwtTicketBuilder::new(key).issuer("staging");
+    /// assert!(jwt.validate(&issuer.build(&peer).data, &holder).is_err());
+    /// ```
     pub fn allow_issuer(mut self, issuer: impl Into<String>) -> Self {
         self.issuers.insert(issuer.into());
         self
@@ -96,6 +147,19 @@ impl Jwt {
     ///
     /// By default, only tokens without an audience are accepted. After this call, a token must have
     /// at least one of the added audiences.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Jwt, JwtTicketBuilder, TicketValidator};
+    ///
+    /// # let peer = smalti::SecretKey::from("node").peer_id();
+    /// # let entry = smalti::discovery::PeerEntry::new("shop".into(), peer.into());
+    /// # let holder = smalti::tickets::Holder::new(&entry, std::time::SystemTime::now().into());
+    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
+    /// let jwt = Jwt::with_key(key.verifying_key()).allow_audience("shop");
+    /// let issuer = JwtTicketBuilder::new(key).audience("shop");
+    /// assert!(jwt.validate(&issuer.build(&peer).data, &holder).is_ok());
+    /// ```
     pub fn allow_audience(mut self, audience: impl Into<String>) -> Self {
         self.audiences.insert(audience.into());
         self
@@ -104,6 +168,19 @@ impl Jwt {
     /// Requires this subject (`sub`). By default, any subject is accepted.
     ///
     /// The token must then be bound to its holder by the `cnf` claim.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Jwt, JwtTicketBuilder, TicketValidator};
+    ///
+    /// # let peer = smalti::SecretKey::from("node").peer_id();
+    /// # let entry = smalti::discovery::PeerEntry::new("shop".into(), peer.into());
+    /// # let holder = smalti::tickets::Holder::new(&entry, std::time::SystemTime::now().into());
+    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
+    /// let jwt = Jwt::with_key(key.verifying_key()).require_subject("billing");
+    /// let issuer = JwtTicketBuilder::new(key).subject("billing");
+    /// assert!(jwt.validate(&issuer.build(&peer).data, &holder).is_ok());
+    /// ```
     pub fn require_subject(mut self, subject: impl Into<String>) -> Self {
         self.subject = Some(subject.into());
         self
@@ -127,6 +204,17 @@ impl Jwt {
     /// Sets the tolerance for clock skew. The default is zero.
     ///
     /// A token is accepted for this long after its `exp` time and before its `nbf` time.
+    ///
+    /// # Examples
+    /// ```
+    /// # use std::time::Duration;
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// # fn example(key: VerifyingKey) {
+    /// // Tolerate 30 s of clock skew between the issuer and this node.
+    /// let jwt = Jwt::with_key(key).with_leeway(Duration::from_secs(30));
+    /// # }
+    /// ```
     pub const fn with_leeway(mut self, leeway: Duration) -> Self {
         self.leeway = leeway;
         self
@@ -136,6 +224,20 @@ impl Jwt {
     /// no limit.
     ///
     /// With a limit, tokens that lack either claim or were issued in the future are also rejected.
+    ///
+    /// # Examples
+    /// ```
+    /// # use std::time::Duration;
+    /// use smalti::tickets::{Jwt, JwtTicketBuilder, TicketValidator};
+    ///
+    /// # let peer = smalti::SecretKey::from("node").peer_id();
+    /// # let entry = smalti::discovery::PeerEntry::new("shop".into(), peer.into());
+    /// # let holder = smalti::tickets::Holder::new(&entry, std::time::SystemTime::now().into());
+    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
+    /// let jwt = Jwt::with_key(key.verifying_key()).with_max_lifetime(Duration::from_secs(600));
+    /// let issuer = JwtTicketBuilder::new(key).expires_in(Duration::from_secs(3_600));
+    /// assert!(jwt.validate(&issuer.build(&peer).data, &holder).is_err());
+    /// ```
     pub const fn with_max_lifetime(mut self, lifetime: Duration) -> Self {
         self.max_lifetime = Some(lifetime);
         self
@@ -144,6 +246,19 @@ impl Jwt {
     /// Also accepts tokens without an expiration time.
     ///
     /// **Such tokens can be revoked only by replacing the key.**
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Jwt, JwtTicketBuilder, TicketValidator};
+    ///
+    /// # let peer = smalti::SecretKey::from("node").peer_id();
+    /// # let entry = smalti::discovery::PeerEntry::new("shop".into(), peer.into());
+    /// # let holder = smalti::tickets::Holder::new(&entry, std::time::SystemTime::now().into());
+    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
+    /// let jwt = Jwt::with_key(key.verifying_key()).allow_non_expiring();
+    /// let issuer = JwtTicketBuilder::new(key).never_expires();
+    /// assert!(jwt.validate(&issuer.build(&peer).data, &holder).is_ok());
+    /// ```
     pub const fn allow_non_expiring(mut self) -> Self {
         self.must_expire = false;
         self
@@ -154,6 +269,16 @@ impl Jwt {
     /// **Any node that obtains a copy of such a token can use it.** The holder must add it with
     /// [`add_ticket_for`](smalti_core::discovery::Discovery::add_ticket_for) and must not disclose
     /// it to other peers.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// # fn example(key: VerifyingKey) {
+    /// // Accept the tokens of an identity provider that does not know peer ids.
+    /// let jwt = Jwt::with_key(key).allow_issuer("https://id.example.com").allow_unbound();
+    /// # }
+    /// ```
     pub const fn allow_unbound(mut self) -> Self {
         self.must_be_bound = false;
         self

@@ -175,6 +175,16 @@ impl VerifyingKey {
     ///
     /// `checks` receives a message and a signature, and returns whether the signature is valid.
     /// Tokens with the algorithm `none` are always rejected.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// # fn verify_ps256(_message: &[u8], _signature: &[u8]) -> bool { false }
+    /// // `verify_ps256` checks the signature using another cryptography library.
+    /// let key = VerifyingKey::custom("PS256", verify_ps256);
+    /// let jwt = Jwt::with_key(key);
+    /// ```
     pub fn custom(
         algorithm: impl Into<String>,
         checks: impl Fn(&[u8], &[u8]) -> bool + Send + Sync + 'static,
@@ -191,6 +201,15 @@ impl VerifyingKey {
     ///
     /// # Errors
     /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 32 bytes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// let secret = std::fs::read("jwt.secret")?;
+    /// let jwt = Jwt::with_key(VerifyingKey::hs256(&secret)?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn hs256(secret: &[u8]) -> Result<Self, KeyError> {
         Ok(SigningKey::hs256(secret)?.verifying_key())
     }
@@ -199,6 +218,15 @@ impl VerifyingKey {
     ///
     /// # Errors
     /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 48 bytes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// let secret = std::fs::read("jwt.secret")?;
+    /// let jwt = Jwt::with_key(VerifyingKey::hs384(&secret)?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn hs384(secret: &[u8]) -> Result<Self, KeyError> {
         Ok(SigningKey::hs384(secret)?.verifying_key())
     }
@@ -207,6 +235,15 @@ impl VerifyingKey {
     ///
     /// # Errors
     /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 64 bytes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// let secret = std::fs::read("jwt.secret")?;
+    /// let jwt = Jwt::with_key(VerifyingKey::hs512(&secret)?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn hs512(secret: &[u8]) -> Result<Self, KeyError> {
         Ok(SigningKey::hs512(secret)?.verifying_key())
     }
@@ -215,6 +252,16 @@ impl VerifyingKey {
     ///
     /// # Errors
     /// Returns [`KeyError::Malformed`] if `point` does not have 65 bytes or does not start with 4.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{KeyError, VerifyingKey};
+    ///
+    /// // `x` and `y` are the decoded coordinates of a JSON Web Key.
+    /// fn import(x: [u8; 32], y: [u8; 32]) -> Result<VerifyingKey, KeyError> {
+    ///     VerifyingKey::es256(&[&[4][..], &x[..], &y[..]].concat())
+    /// }
+    /// ```
     pub fn es256(point: &[u8]) -> Result<Self, KeyError> {
         Self::ecdsa(&P256, point)
     }
@@ -223,6 +270,16 @@ impl VerifyingKey {
     ///
     /// # Errors
     /// Returns [`KeyError::Malformed`] if `point` does not have 97 bytes or does not start with 4.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{KeyError, VerifyingKey};
+    ///
+    /// // `x` and `y` are the decoded coordinates of a JSON Web Key.
+    /// fn import(x: [u8; 48], y: [u8; 48]) -> Result<VerifyingKey, KeyError> {
+    ///     VerifyingKey::es384(&[&[4][..], &x[..], &y[..]].concat())
+    /// }
+    /// ```
     pub fn es384(point: &[u8]) -> Result<Self, KeyError> {
         Self::ecdsa(&P384, point)
     }
@@ -245,6 +302,16 @@ impl VerifyingKey {
     /// # Errors
     /// Returns [`KeyError::Malformed`] unless the modulus is odd and has 2,048 to 8,192 bits, and
     /// the exponent is odd, at least 3 and below 2³³.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{KeyError, VerifyingKey};
+    ///
+    /// // Most RSA keys have the public exponent 65,537.
+    /// fn import(modulus: &[u8]) -> Result<VerifyingKey, KeyError> {
+    ///     VerifyingKey::rs256(modulus, &[1, 0, 1])
+    /// }
+    /// ```
     pub fn rs256(modulus: &[u8], exponent: &[u8]) -> Result<Self, KeyError> {
         let key = rsa::PublicKey::new(modulus, exponent)?;
         let der = key.to_der();
@@ -253,6 +320,16 @@ impl VerifyingKey {
     }
 
     /// Creates an `EdDSA` key from an Ed25519 public key, which has the same format as a peer id.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// # fn example(admin: smalti::PeerId) {
+    /// // Trust the tokens that are signed with the secret key of the node `admin`.
+    /// let jwt = Jwt::with_key(VerifyingKey::ed_dsa(admin));
+    /// # }
+    /// ```
     #[must_use]
     pub fn ed_dsa(public: PeerId) -> Self {
         let checks = move |message: &[u8], signature: &[u8]| {
@@ -270,6 +347,15 @@ impl VerifyingKey {
     ///
     /// # Errors
     /// Returns [`KeyError::Malformed`] if `text` is not a valid public key of one of these types.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// let pem = std::fs::read_to_string("issuer.pub")?;
+    /// let jwt = Jwt::with_key(VerifyingKey::from_pem(&pem)?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn from_pem(text: &str) -> Result<Self, KeyError> {
         let der = SubjectPublicKeyInfoDer::from_pem_slice(text.as_bytes());
         let der = der.map_err(|error| KeyError::Malformed(error.to_string()))?;
@@ -293,6 +379,15 @@ impl VerifyingKey {
     /// Sets the key id. By default, the key has no id.
     ///
     /// A token with a `kid` header is verified only with keys that have this id or no id.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// let pem = std::fs::read_to_string("key-2.pub")?;
+    /// let jwt = Jwt::with_key(VerifyingKey::from_pem(&pem)?.with_id("key-2"));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn with_id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());
@@ -301,6 +396,14 @@ impl VerifyingKey {
 
     /// Returns the public key in the format that [`from_pem`](Self::from_pem) parses, or `None` for
     /// HMAC and custom keys.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Algorithm, SigningKey};
+    ///
+    /// let key = SigningKey::generate(Algorithm::EdDsa).verifying_key();
+    /// assert!(key.to_pem().unwrap().starts_with("-----BEGIN PUBLIC KEY-----"));
+    /// ```
     #[must_use]
     pub fn to_pem(&self) -> Option<String> {
         self.der.as_ref().map(|der| pem("PUBLIC KEY", der))
@@ -368,6 +471,15 @@ impl SigningKey {
     ///
     /// # Errors
     /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 32 bytes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{JwtTicketBuilder, SigningKey};
+    ///
+    /// let secret = std::fs::read("jwt.secret")?;
+    /// let issuer = JwtTicketBuilder::new(SigningKey::hs256(&secret)?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn hs256(secret: &[u8]) -> Result<Self, KeyError> {
         Self::hmac(Algorithm::Hs256, hmac::HMAC_SHA256, secret)
     }
@@ -376,6 +488,15 @@ impl SigningKey {
     ///
     /// # Errors
     /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 48 bytes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{JwtTicketBuilder, SigningKey};
+    ///
+    /// let secret = std::fs::read("jwt.secret")?;
+    /// let issuer = JwtTicketBuilder::new(SigningKey::hs384(&secret)?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn hs384(secret: &[u8]) -> Result<Self, KeyError> {
         Self::hmac(Algorithm::Hs384, hmac::HMAC_SHA384, secret)
     }
@@ -384,6 +505,15 @@ impl SigningKey {
     ///
     /// # Errors
     /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 64 bytes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{JwtTicketBuilder, SigningKey};
+    ///
+    /// let secret = std::fs::read("jwt.secret")?;
+    /// let issuer = JwtTicketBuilder::new(SigningKey::hs512(&secret)?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn hs512(secret: &[u8]) -> Result<Self, KeyError> {
         Self::hmac(Algorithm::Hs512, hmac::HMAC_SHA512, secret)
     }
@@ -398,6 +528,16 @@ impl SigningKey {
     }
 
     /// Creates an `EdDSA` key from an Ed25519 secret key.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Algorithm, SigningKey};
+    ///
+    /// # let secret = smalti::SecretKey::from("admin");
+    /// // Sign tokens with the secret key of a node.
+    /// let key = SigningKey::ed_dsa(secret);
+    /// assert_eq!(key.algorithm(), Algorithm::EdDsa);
+    /// ```
     #[must_use]
     pub fn ed_dsa(key: SecretKey) -> Self {
         Self::new(Secret::EdDsa(Arc::new(key)))
@@ -408,6 +548,16 @@ impl SigningKey {
     /// # Errors
     /// Returns [`KeyError::Malformed`] if `text` is not a P-256, P-384 or Ed25519 key in PKCS #8
     /// format. Signing with RSA keys is not supported.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{JwtTicketBuilder, SigningKey};
+    ///
+    /// // openssl genpkey -algorithm ed25519 -out issuer.key
+    /// let pem = std::fs::read_to_string("issuer.key")?;
+    /// let issuer = JwtTicketBuilder::new(SigningKey::from_pem(&pem)?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn from_pem(text: &str) -> Result<Self, KeyError> {
         let der = PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes());
         let der = der.map_err(|error| KeyError::Malformed(error.to_string()))?;
@@ -432,6 +582,14 @@ impl SigningKey {
     ///
     /// # Panics
     /// Panics if the operating system's random number generator fails.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Algorithm, SigningKey};
+    ///
+    /// let key = SigningKey::generate(Algorithm::Es256);
+    /// println!("{}", key.verifying_key().to_pem().expect("ES256 has a public key"));
+    /// ```
     #[must_use]
     pub fn generate(algorithm: Algorithm) -> Self {
         let secret = || [random_bytes(), random_bytes()].concat();
@@ -453,6 +611,17 @@ impl SigningKey {
 
     /// Sets the key id, which is written to the `kid` header of signed tokens. By default, the key
     /// has no id.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Algorithm, JwtTicketBuilder, SigningKey, Token};
+    ///
+    /// # let peer = smalti::SecretKey::from("node").peer_id();
+    /// let key = SigningKey::generate(Algorithm::EdDsa).with_id("key-2");
+    /// let ticket = JwtTicketBuilder::new(key).build(&peer);
+    /// assert_eq!(Token::parse(&ticket.data)?.key_id(), Some("key-2"));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn with_id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());
@@ -461,6 +630,15 @@ impl SigningKey {
 
     /// Returns the private key in the format that [`from_pem`](Self::from_pem) parses, or `None`
     /// for an HMAC key. The result must remain secret.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Algorithm, SigningKey};
+    ///
+    /// let pem = SigningKey::generate(Algorithm::EdDsa).to_pem().expect("not an HMAC key");
+    /// assert_eq!(SigningKey::from_pem(&pem)?.algorithm(), Algorithm::EdDsa);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn to_pem(&self) -> Option<String> {
         let der = match &self.secret {
@@ -476,6 +654,14 @@ impl SigningKey {
     }
 
     /// Returns the signature algorithm.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Algorithm, SigningKey};
+    ///
+    /// let key = SigningKey::generate(Algorithm::Es256);
+    /// assert_eq!(key.algorithm().name(), "ES256");
+    /// ```
     #[must_use]
     pub const fn algorithm(&self) -> Algorithm {
         match self.secret {
@@ -488,7 +674,18 @@ impl SigningKey {
     /// Returns the key that verifies this key's signatures. It has the same key id.
     ///
     /// # Panics
-    /// Never panics, because the public half of a valid key is always valid.
+    /// Never panics, because a valid private key always has a valid public key.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Algorithm, JwtTicketBuilder, SigningKey, Token};
+    ///
+    /// # let peer = smalti::SecretKey::from("node").peer_id();
+    /// let key = SigningKey::generate(Algorithm::EdDsa);
+    /// let ticket = JwtTicketBuilder::new(key.clone()).build(&peer);
+    /// assert!(Token::parse(&ticket.data)?.is_signed_by(&key.verifying_key()));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn verifying_key(&self) -> VerifyingKey {
         let key = match &self.secret {
@@ -561,6 +758,16 @@ struct KeySetInner {
 
 impl KeySet {
     /// Creates a set that contains `keys`.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Jwt, KeySet, VerifyingKey};
+    ///
+    /// # fn example(current: VerifyingKey, previous: VerifyingKey) {
+    /// let keys = KeySet::new([current, previous]);
+    /// let jwt = Jwt::with_keys(&keys);
+    /// # }
+    /// ```
     #[must_use]
     pub fn new(keys: impl IntoIterator<Item = VerifyingKey>) -> Self {
         Self(Arc::new(KeySetInner {
@@ -570,12 +777,32 @@ impl KeySet {
     }
 
     /// Replaces all keys in the set. Tickets are then validated again.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{KeySet, VerifyingKey};
+    ///
+    /// # fn example(keys: KeySet, new: VerifyingKey) {
+    /// // Revoke all tokens that were signed with the previous keys.
+    /// keys.replace([new]);
+    /// # }
+    /// ```
     pub fn replace(&self, keys: impl IntoIterator<Item = VerifyingKey>) {
         let keys = keys.into_iter().collect();
         self.change(|present| *present = keys);
     }
 
     /// Adds a key. Tickets are then validated again.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{KeySet, VerifyingKey};
+    ///
+    /// # fn example(keys: KeySet) -> Result<(), Box<dyn std::error::Error>> {
+    /// // Trust the new key before the issuer starts to use it.
+    /// keys.add(VerifyingKey::from_pem(&std::fs::read_to_string("key-2.pub")?)?);
+    /// # Ok(()) }
+    /// ```
     pub fn add(&self, key: VerifyingKey) {
         self.change(|keys| keys.push(key));
     }

@@ -178,6 +178,15 @@ impl Token {
     /// # Errors
     /// Fails if the token exceeds 8 KiB, does not consist of three base64url parts, or has invalid
     /// JSON, a duplicate key or a claim of the wrong type.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::Token;
+    ///
+    /// let token = Token::parse(&std::fs::read("node.jwt")?)?;
+    /// println!("unverified issuer: {:?}", token.claims().iss);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn parse(text: &[u8]) -> Result<Self, InvalidTicket> {
         if text.len() > TOKEN_LEN_MAX {
             let reason = format!(
@@ -205,30 +214,84 @@ impl Token {
     }
 
     /// Returns the unverified claims.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{JwtTicketBuilder, Token};
+    ///
+    /// # let peer = smalti::SecretKey::from("node").peer_id();
+    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
+    /// let ticket = JwtTicketBuilder::new(key).claim("role", "trader").build(&peer);
+    /// assert_eq!(Token::parse(&ticket.data)?.claims().other["role"], "trader");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub const fn claims(&self) -> &Claims {
         &self.claims
     }
 
     /// Returns the algorithm specified in the header (`alg`).
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Algorithm, JwtTicketBuilder, SigningKey, Token};
+    ///
+    /// # let peer = smalti::SecretKey::from("node").peer_id();
+    /// let ticket = JwtTicketBuilder::new(SigningKey::generate(Algorithm::Es256)).build(&peer);
+    /// assert_eq!(Token::parse(&ticket.data)?.algorithm(), "ES256");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn algorithm(&self) -> &str {
         &self.header.alg
     }
 
     /// Returns the key id specified in the header (`kid`).
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{JwtTicketBuilder, Token};
+    ///
+    /// # let peer = smalti::SecretKey::from("node").peer_id();
+    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
+    /// let ticket = JwtTicketBuilder::new(key.with_id("key-2")).build(&peer);
+    /// assert_eq!(Token::parse(&ticket.data)?.key_id(), Some("key-2"));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn key_id(&self) -> Option<&str> {
         self.header.kid.as_deref()
     }
 
     /// Returns whether the token has a valid signature from `key`.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{JwtTicketBuilder, Token};
+    ///
+    /// # let peer = smalti::SecretKey::from("node").peer_id();
+    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
+    /// let ticket = JwtTicketBuilder::new(key.clone()).build(&peer);
+    /// let token = Token::parse(&ticket.data)?;
+    /// assert!(token.is_signed_by(&key.verifying_key()));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn is_signed_by(&self, key: &VerifyingKey) -> bool {
         key.has_signed(self.algorithm(), self.signed.as_bytes(), &self.signature)
     }
 
     /// Returns whether the token has expired according to the system clock.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::Token;
+    ///
+    /// if Token::parse(&std::fs::read("node.jwt")?)?.has_expired() {
+    ///     eprintln!("node.jwt has expired; request a new token");
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn has_expired(&self) -> bool {
         self.claims
@@ -245,7 +308,8 @@ impl Token {
     /// verified.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`parse`](Self::parse).
+    /// Fails if the token exceeds 8 KiB, does not consist of three base64url parts, or has invalid
+    /// JSON, a duplicate key or a claim of the wrong type.
     ///
     /// # Examples
     /// ```no_run

@@ -68,6 +68,20 @@ impl fmt::Debug for EndpointParts {
 }
 
 /// A QUIC endpoint, which listens and dials on one socket for all protocols.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(config: smalti::backend::runtime::EndpointConfig)
+/// #     -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::backend::QuicRuntime;
+/// use smalti::backend::runtime::Endpoint;
+///
+/// let endpoint = QuicRuntime::new().bind_quic(config)?;
+/// while let Some(connection) = endpoint.accept().await {
+///     println!("{} has connected", connection.peer());
+/// }
+/// # Ok(()) }
+/// ```
 pub struct QuicEndpoint {
     /// `None` once the endpoint is closed. The socket is freed when its last reference is dropped.
     quinn: Mutex<Option<quinn::Endpoint>>,
@@ -116,6 +130,18 @@ impl QuicEndpoint {
     /// # Errors
     /// Returns [`BindError::Configuration`] if the parts are unusable, for example because the
     /// crypto provider lacks a required algorithm or a [`Tuning`] value is out of range.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(parts: smalti::backend::EndpointParts, key: smalti::SecretKey)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::backend::QuicEndpoint;
+    /// use smalti::network::Alpn;
+    ///
+    /// // `parts` contains a socket that the application has created.
+    /// let endpoint = QuicEndpoint::new(parts, &key, vec![Alpn::new("/echo/1")])?;
+    /// # Ok(()) }
+    /// ```
     pub fn new(
         parts: EndpointParts,
         secret_key: &SecretKey,
@@ -209,6 +235,16 @@ impl QuicEndpoint {
     ///
     /// This is intended for benchmarks against raw quinn. The socket stays open while the returned
     /// value is held.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(endpoint: smalti::backend::QuicEndpoint)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(quinn) = endpoint.quinn() {
+    ///     println!("{} open connections", quinn.open_connections());
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn quinn(&self) -> Option<quinn::Endpoint> {
         lock(&self.quinn).clone()
@@ -218,6 +254,18 @@ impl QuicEndpoint {
     ///
     /// # Errors
     /// Fails if quinn cannot start the attempt, or if this endpoint is closed.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(endpoint: smalti::backend::QuicEndpoint, peer: smalti::PeerId)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::network::Alpn;
+    ///
+    /// let address = "10.0.0.2:4433".parse()?;
+    /// let connection = endpoint.connect_quinn(peer, address, Alpn::new("/echo/1"))?.await?;
+    /// println!("RTT: {:?}", connection.rtt());
+    /// # Ok(()) }
+    /// ```
     pub fn connect_quinn(
         &self,
         peer: PeerId,

@@ -10,8 +10,8 @@ use rustls::sign::CertifiedKey;
 use smalti_base::id::SecretKey;
 use smalti_base::wire::{Alpn, CloseCode};
 use smalti_core::runtime::{
-    BiStream, BindError, Clock, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
-    StreamError, Transport,
+    BiStream, BindError, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
+    StreamError, TimeSource, Transport,
 };
 
 use super::identity::certified_key;

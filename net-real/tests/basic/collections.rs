@@ -85,9 +85,9 @@ async fn reader_sees_the_writes_of_three_writers() {
     }
 }
 
-struct Scratch(PathBuf);
+struct CollectionScratchDir(PathBuf);
 
-impl Drop for Scratch {
+impl Drop for CollectionScratchDir {
     fn drop(&mut self) {
         std::fs::remove_dir_all(&self.0).expect("the directory exists");
     }
@@ -96,7 +96,7 @@ impl Drop for Scratch {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn durable_map_survives_a_restart_and_rejects_other_types() {
     let name = format!("collections-{}", std::process::id());
-    let scratch = Scratch(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name));
+    let scratch = CollectionScratchDir(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name));
     let start = || builder(None).with_data_dir(scratch.0.clone()).build();
     let durable = || quick().with_storage(Storage::Durable);
     let network = start().await.unwrap();

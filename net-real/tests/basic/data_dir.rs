@@ -10,9 +10,9 @@ use smalti::{Network, NetworkBuilder, SecretKey};
 use smalti_consensus::StorageError;
 
 /// A directory that is removed when the test ends.
-struct Scratch(PathBuf);
+struct NodeScratchDir(PathBuf);
 
-impl Scratch {
+impl NodeScratchDir {
     fn new(name: &str) -> Self {
         let name = format!("smalti-data-dir-{name}-{}", std::process::id());
         Self(std::env::temp_dir().join(name))
@@ -27,7 +27,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for NodeScratchDir {
     fn drop(&mut self) {
         std::fs::remove_dir_all(&self.0).expect("the directory exists");
     }
@@ -40,7 +40,7 @@ async fn bounded<T>(future: impl Future<Output = T>) -> T {
 
 #[tokio::test]
 async fn data_directory_preserves_the_node_key() {
-    let scratch = Scratch::new("key");
+    let scratch = NodeScratchDir::new("key");
     let first = bounded(scratch.node().build()).await.unwrap();
     let (id, key) = (first.local().id(), first.local().secret_key().clone());
     bounded(first.shutdown()).await;
@@ -53,7 +53,7 @@ async fn data_directory_preserves_the_node_key() {
 
 #[tokio::test]
 async fn key_that_differs_from_the_stored_key_is_rejected() {
-    let scratch = Scratch::new("foreign");
+    let scratch = NodeScratchDir::new("foreign");
     let ours = SecretKey::from("ours");
     let first = scratch.node().with_secret_key(ours.clone());
     let first = bounded(first.build()).await.unwrap();
@@ -70,7 +70,7 @@ async fn key_that_differs_from_the_stored_key_is_rejected() {
 
 #[tokio::test]
 async fn data_directory_is_used_by_one_node_at_a_time() {
-    let scratch = Scratch::new("in-use");
+    let scratch = NodeScratchDir::new("in-use");
     let first = bounded(scratch.node().build()).await.unwrap();
     let refused = bounded(scratch.node().build()).await.map(drop).unwrap_err();
     let is_in_use = matches!(refused, Error::Storage(StorageError::InUse { .. }));
@@ -82,7 +82,7 @@ async fn data_directory_is_used_by_one_node_at_a_time() {
 
 #[tokio::test]
 async fn a_data_directory_belongs_to_one_network() {
-    let scratch = Scratch::new("network");
+    let scratch = NodeScratchDir::new("network");
     let first = bounded(scratch.node().build()).await.unwrap();
     let id = first.local().id();
     bounded(first.shutdown()).await;
@@ -107,7 +107,7 @@ async fn a_data_directory_belongs_to_one_network() {
 
 #[tokio::test]
 async fn a_directory_that_has_lost_its_store_is_refused() {
-    let scratch = Scratch::new("missing");
+    let scratch = NodeScratchDir::new("missing");
     let first = bounded(scratch.node().build()).await.unwrap();
     let id = first.local().id();
     bounded(first.shutdown()).await;
@@ -133,7 +133,7 @@ async fn a_directory_that_has_lost_its_store_is_refused() {
 
 #[tokio::test]
 async fn failed_start_releases_the_data_directory() {
-    let scratch = Scratch::new("bind");
+    let scratch = NodeScratchDir::new("bind");
     let taken = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let fails = scratch.node().with_addresses([taken.local_addr().unwrap()]);
     let refused = bounded(fails.build()).await.map(drop).unwrap_err();
@@ -144,7 +144,7 @@ async fn failed_start_releases_the_data_directory() {
 
 #[tokio::test]
 async fn nodes_rediscover_each_other_after_a_restart_without_their_bootstrap_peer() {
-    let scratches = ["peers-a", "peers-b"].map(Scratch::new);
+    let scratches = ["peers-a", "peers-b"].map(NodeScratchDir::new);
     let departed = Network::builder("data")
         .no_auto_bootstrap()
         .with_addresses([SocketAddr::from((Ipv4Addr::LOCALHOST, 0))])
@@ -187,7 +187,7 @@ async fn nodes_rediscover_each_other_after_a_restart_without_their_bootstrap_pee
 async fn a_consumer_is_notified_of_a_message_in_a_corrupt_history() {
     let message = |number: u64| format!("message {number}");
     for (name, corrupt) in [("first", 0), ("middle", 2), ("last", 4)] {
-        let scratch = Scratch::new(&format!("history-{name}"));
+        let scratch = NodeScratchDir::new(&format!("history-{name}"));
         let start = async |numbers: std::ops::Range<u64>| {
             let network = bounded(scratch.node().build()).await.unwrap();
             let producer = network.streams().producer::<String>();

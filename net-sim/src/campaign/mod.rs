@@ -26,6 +26,13 @@
 //!     campaign::main(&[&Simulated::new("discovery", "two nodes find each other", discovery)])
 //! }
 //! ```
+//!
+//! # Guarantees
+//!
+//! - If a scenario is deterministic, the outcome of a seed does not depend on the number of threads
+//!   or on the other seeds.
+//! - A panic in a scenario fails only the seed that caused it.
+//! - The exit code is 0 if no seed failed, 1 if a seed failed, and 2 if the arguments are invalid.
 
 mod arguments;
 mod determinism;

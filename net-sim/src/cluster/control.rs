@@ -82,6 +82,16 @@ impl<T: Into<String>> HostNames for Vec<T> {
 
 impl Control {
     /// Returns the simulated time since the start of the run.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// let start = control.elapsed();
+    /// control.wait_until(|| control.has_finished("writer")).await;
+    /// assert!(control.elapsed() - start < Duration::from_secs(10));
+    /// # }
+    /// ```
     #[must_use]
     pub fn elapsed(&self) -> Duration {
         self.0.lock().now.since(SimTime::ZERO)
@@ -90,7 +100,16 @@ impl Control {
     /// Waits until `duration` of simulated time has passed since this call.
     ///
     /// The future completes at the start of the next step after the deadline, and is cancel safe.
-    /// See [`Control`] for an example.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// // Let the cluster form before the first fault.
+    /// control.sleep(Duration::from_secs(5)).await;
+    /// control.crash("a");
+    /// # }
+    /// ```
     pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + use<> {
         let (run, until) = (self.0.clone(), self.0.lock().now + duration);
         // No waker is required, because the script is polled in every step.
@@ -180,21 +199,62 @@ impl Control {
 
     /// Drops all packets from the hosts in `from` to the hosts in `to`. The opposite direction is
     /// unaffected.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(control: smalti_sim::Control) {
+    /// // Host a can still send, but receives nothing.
+    /// control.partition_oneway(["b", "c"], "a");
+    /// # }
+    /// ```
     pub fn partition_oneway(&self, from: impl HostNames, to: impl HostNames) {
         self.enqueue(Fault::PartitionOneWay(self.nodes(from), self.nodes(to)));
     }
 
     /// Repairs all partitions between the hosts in `left` and the hosts in `right`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.partition("a", ["b", "c"]);
+    /// control.sleep(Duration::from_secs(30)).await;
+    /// // Host a reaches b again, but not c.
+    /// control.repair("a", "b");
+    /// # }
+    /// ```
     pub fn repair(&self, left: impl HostNames, right: impl HostNames) {
         self.enqueue(Fault::Repair(self.nodes(left), self.nodes(right)));
     }
 
     /// Repairs all partitions in the direction from the hosts in `from` to the hosts in `to`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.partition("a", "b");
+    /// control.sleep(Duration::from_secs(30)).await;
+    /// // Packets from b to a are still dropped.
+    /// control.repair_oneway("a", "b");
+    /// # }
+    /// ```
     pub fn repair_oneway(&self, from: impl HostNames, to: impl HostNames) {
         self.enqueue(Fault::RepairOneWay(self.nodes(from), self.nodes(to)));
     }
 
     /// Repairs all partitions.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.partition("a", ["b", "c"]);
+    /// control.partition("b", "c");
+    /// control.sleep(Duration::from_secs(30)).await;
+    /// control.repair_all();
+    /// # }
+    /// ```
     pub fn repair_all(&self) {
         self.enqueue(Fault::RepairAll);
     }
@@ -221,6 +281,16 @@ impl Control {
 
     /// Restarts crashed hosts and runs their applications from the beginning. Hosts that are up are
     /// unaffected.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.crash(["a", "b"]);
+    /// control.sleep(Duration::from_secs(5)).await;
+    /// control.restart(["a", "b"]);
+    /// # }
+    /// ```
     pub fn restart(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
@@ -249,6 +319,17 @@ impl Control {
     }
 
     /// Resumes paused hosts.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// // Pause the holder of a lease until the lease has expired.
+    /// control.pause("holder");
+    /// control.sleep(Duration::from_secs(60)).await;
+    /// control.resume("holder");
+    /// # }
+    /// ```
     pub fn resume(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
@@ -261,6 +342,16 @@ impl Control {
     /// Each poll of a task takes `cost`, and the other tasks of the host wait for their turn. This
     /// applies to the tasks of the node and to the main task of the application. A message between
     /// two nodes passes through several tasks at each end. A host remains slow after a restart.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.slow_node("a", Duration::from_millis(5));
+    /// control.sleep(Duration::from_secs(30)).await;
+    /// control.slow_node("a", Duration::ZERO);
+    /// # }
+    /// ```
     pub fn slow_node(&self, hosts: impl HostNames, cost: Duration) {
         self.nodes(hosts)
             .into_iter()
@@ -269,6 +360,14 @@ impl Control {
 
     /// Makes the clocks of the hosts run fast by `ppm` parts per million, or slow if `ppm` is
     /// negative.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(control: smalti_sim::Control) {
+    /// // The clocks of host a run 1% slow.
+    /// control.drift("a", -10_000);
+    /// # }
+    /// ```
     pub fn drift(&self, hosts: impl HostNames, ppm: i32) {
         self.nodes(hosts)
             .into_iter()
@@ -277,6 +376,14 @@ impl Control {
 
     /// Moves the wall clocks of the hosts forward by `micros` microseconds, or backward if `micros`
     /// is negative.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(control: smalti_sim::Control) {
+    /// // Set the wall clock of host a back by one minute.
+    /// control.jump("a", -60_000_000);
+    /// # }
+    /// ```
     pub fn jump(&self, hosts: impl HostNames, micros: i64) {
         self.nodes(hosts)
             .into_iter()
@@ -301,6 +408,17 @@ impl Control {
 
     /// Sets the latency and packet faults of the paths from the hosts in `from` to the hosts in
     /// `to`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use smalti_sim::faults::LinkFaults;
+    /// # fn example(control: smalti_sim::Control) {
+    /// // Packets from Tokyo take 120 ms. The opposite direction is unaffected.
+    /// let far = LinkFaults::constant(Duration::from_millis(120));
+    /// control.path("tokyo", ["paris", "london"], far);
+    /// # }
+    /// ```
     pub fn path(&self, from: impl HostNames, to: impl HostNames, links: LinkFaults) {
         let to = self.nodes(to);
         for from in self.nodes(from) {
@@ -310,6 +428,14 @@ impl Control {
     }
 
     /// Makes the next disk sync of each host fail.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.fail_sync("a");
+    /// control.wait_until(|| control.disk_failures("a") > 0).await;
+    /// # }
+    /// ```
     pub fn fail_sync(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
@@ -317,6 +443,14 @@ impl Control {
     }
 
     /// Makes the next disk write of each host fail.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.fail_write("a");
+    /// control.wait_until(|| control.disk_failures("a") > 0).await;
+    /// # }
+    /// ```
     pub fn fail_write(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
@@ -324,6 +458,16 @@ impl Control {
     }
 
     /// Makes the next disk read of each host fail.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(control: smalti_sim::Control) {
+    /// // Test a read error during recovery.
+    /// control.crash("a");
+    /// control.fail_read("a");
+    /// control.restart("a");
+    /// # }
+    /// ```
     pub fn fail_read(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
@@ -334,6 +478,15 @@ impl Control {
     ///
     /// If the bits belong to data that a node has written, the node detects the corruption on its
     /// next start.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(control: smalti_sim::Control) {
+    /// control.crash("a");
+    /// control.corrupt("a", 1);
+    /// control.restart("a");
+    /// # }
+    /// ```
     pub fn corrupt(&self, hosts: impl HostNames, bits: u32) {
         self.nodes(hosts)
             .into_iter()
@@ -342,6 +495,16 @@ impl Control {
 
     /// Multiplies the disk latency of the hosts by `times`. A factor of 1 restores the normal
     /// speed.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.slow_disk("a", 100);
+    /// control.sleep(Duration::from_secs(30)).await;
+    /// control.slow_disk("a", 1);
+    /// # }
+    /// ```
     pub fn slow_disk(&self, hosts: impl HostNames, times: u32) {
         self.nodes(hosts)
             .into_iter()
@@ -349,6 +512,14 @@ impl Control {
     }
 
     /// Makes the disks of the hosts full, so that no file can grow.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.fill_disk("a");
+    /// control.wait_until(|| control.disk_failures("a") > 0).await;
+    /// # }
+    /// ```
     pub fn fill_disk(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
@@ -356,6 +527,16 @@ impl Control {
     }
 
     /// Frees the space on disks that were filled with [`fill_disk`](Self::fill_disk).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.fill_disk("a");
+    /// control.sleep(Duration::from_secs(30)).await;
+    /// control.free_disk("a");
+    /// # }
+    /// ```
     pub fn free_disk(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
@@ -364,6 +545,16 @@ impl Control {
 
     /// Clears the port mappings in the NATs of the hosts, as after a router restart. New mappings
     /// use different ports.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// // Test that an established connection recovers from a router restart.
+    /// control.sleep(Duration::from_secs(10)).await;
+    /// control.reset_nat("laptop");
+    /// # }
+    /// ```
     pub fn reset_nat(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
@@ -374,6 +565,16 @@ impl Control {
     ///
     /// Each host gets a new address, and packets to the old address are lost. Connections that were
     /// dialled by the moved host survive. Other nodes dial the new address.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.relocate("laptop");
+    /// let synced = || control.has_finished("laptop");
+    /// control.eventually(Duration::from_secs(60), "the laptop syncs", synced).await;
+    /// # }
+    /// ```
     pub fn relocate(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
@@ -382,17 +583,44 @@ impl Control {
 
     /// Makes the DNS name `name` resolve to `host`. By default, a name resolves to the host with
     /// that name.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(control: smalti_sim::Control) {
+    /// control.crash("primary");
+    /// control.point_dns("database", "standby");
+    /// # }
+    /// ```
     pub fn point_dns(&self, name: &str, host: &str) {
         let node = self.node(host);
         self.0.lock().names.insert(name.to_owned(), node);
     }
 
     /// Injects an arbitrary fault.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::NodeIndex;
+    /// # fn example(control: smalti_sim::Control) {
+    /// use smalti_sim::faults::Fault;
+    ///
+    /// // Crash the host that was added first.
+    /// control.inject(Fault::Crash(NodeIndex(0)));
+    /// # }
+    /// ```
     pub fn inject(&self, fault: Fault) {
         self.enqueue(fault);
     }
 
     /// Returns whether the host has started and has not crashed since.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.crash("a");
+    /// control.wait_until(|| !control.is_up("a")).await;
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_up(&self, host: &str) -> bool {
         let node = self.node(host);
@@ -400,6 +628,14 @@ impl Control {
     }
 
     /// Returns whether the application of the host has returned in the current boot.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.wait_until(|| control.has_finished("writer")).await;
+    /// control.crash("writer");
+    /// # }
+    /// ```
     #[must_use]
     pub fn has_finished(&self, host: &str) -> bool {
         let node = self.node(host);
@@ -408,6 +644,15 @@ impl Control {
 
     /// Returns the number of disk operations of the host that failed in the current boot, including
     /// failures caused by a full disk.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(control: smalti_sim::Control) {
+    /// // Wait until the fault has affected a disk operation.
+    /// control.fail_write("a");
+    /// control.wait_until(|| control.disk_failures("a") > 0).await;
+    /// # }
+    /// ```
     #[must_use]
     pub fn disk_failures(&self, host: &str) -> u64 {
         let node = self.node(host);
@@ -419,6 +664,17 @@ impl Control {
     ///
     /// This excludes failures in files that do not belong to a group, because losing those files is
     /// harmless.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(control: smalti_sim::Control) {
+    /// // A node requires a restart after its store has failed.
+    /// if control.store_failures("a") > 0 {
+    ///     control.crash("a");
+    ///     control.restart("a");
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn store_failures(&self, host: &str) -> u64 {
         let node = self.node(host);
@@ -429,6 +685,16 @@ impl Control {
 
     /// Returns the number of writes that the host has lost in all of its crashes. A write that was
     /// acknowledged as durable is never lost.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.crash("a");
+    /// control.sleep(Duration::from_secs(1)).await;
+    /// println!("the crash lost {} unsynced writes", control.lost_writes("a"));
+    /// # }
+    /// ```
     #[must_use]
     pub fn lost_writes(&self, host: &str) -> u64 {
         let node = self.node(host);
@@ -438,6 +704,16 @@ impl Control {
     /// Returns the number of bytes that the host has sent in all of its boots.
     ///
     /// The count includes lost packets and excludes UDP and IP headers.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// let before = control.bytes_sent("a");
+    /// control.sleep(Duration::from_secs(60)).await;
+    /// assert!(control.bytes_sent("a") - before < 100_000, "an idle node sends too much");
+    /// # }
+    /// ```
     #[must_use]
     pub fn bytes_sent(&self, host: &str) -> u64 {
         let node = self.node(host);
@@ -445,6 +721,14 @@ impl Control {
     }
 
     /// Writes `text` to the trace.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(control: smalti_sim::Control) {
+    /// control.note("isolating the leader");
+    /// control.partition("a", ["b", "c"]);
+    /// # }
+    /// ```
     pub fn note(&self, text: &str) {
         let mut state = self.0.lock();
         let now = state.now;

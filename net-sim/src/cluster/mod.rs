@@ -87,7 +87,7 @@ pub use log::SimulatedTime;
 pub(crate) use log::{TabSeparatedTime, log_filter, log_to_stderr};
 pub use nat::Nat;
 pub(crate) use operations::SCRIPT;
-pub use operations::{Operation, OperationId, operation_enabled};
+pub use operations::{EnabledOperation, OperationId, operation_enabled};
 pub(crate) use panics::quietly;
 pub(crate) use progress_probe::ProgressProbe;
 pub use report::Report;

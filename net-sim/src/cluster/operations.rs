@@ -26,7 +26,7 @@ pub struct OperationId {
 
 /// An operation for which [`operation_enabled`] returned `true`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Operation {
+pub struct EnabledOperation {
     /// The identifier of the operation.
     pub id: OperationId,
     /// The time at which the operation started.
@@ -41,7 +41,7 @@ pub(super) struct Operations {
     requested: BTreeMap<(NodeIndex, u32), u32>,
     /// The enabled operations, or `None` if all operations are enabled.
     allowed: Option<BTreeSet<OperationId>>,
-    pub(super) done: Vec<Operation>,
+    pub(super) done: Vec<EnabledOperation>,
 }
 
 impl Operations {
@@ -98,7 +98,10 @@ pub fn operation_enabled(operation: impl fmt::Display) -> bool {
             .trace
             .record(at, host, EventKind::Note, digest(&*text), || text.clone());
         let text = text.clone();
-        state.operations.done.push(Operation { id, at, text });
+        state
+            .operations
+            .done
+            .push(EnabledOperation { id, at, text });
     }
     // The lock on the run state must not be held here, because the logger reads the time and the
     // host from that state.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Operation;
+use super::EnabledOperation;
 use crate::Coverage;
 use crate::check::Milestone;
 use crate::faults::{FaultEvent, FaultSchedule};
@@ -41,7 +41,7 @@ pub struct Report {
     /// which no packets were sent.
     pub effects: Vec<u64>,
     /// The operations for which [`operation_enabled`](crate::operation_enabled) returned `true`.
-    pub operations: Vec<Operation>,
+    pub operations: Vec<EnabledOperation>,
     /// The counts of the [coverage points](crate::reached()).
     pub coverage: Coverage,
     /// The trace, with its checkpoints and any [recorded lines](super::Simulation::record_lines).
@@ -55,6 +55,15 @@ pub struct Report {
 impl Report {
     /// Returns the faults that had no effect, because they were injected too late or hit an idle
     /// component. Repairs are not included.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(report: smalti_sim::Report) {
+    /// for event in report.idle_faults() {
+    ///     println!("no effect: {}", event.fault.describe(&report.hosts));
+    /// }
+    /// # }
+    /// ```
     pub fn idle_faults(&self) -> impl Iterator<Item = &FaultEvent> {
         let all = self.faults.iter().zip(&self.effects);
         let idle = all.filter(|(event, effect)| **effect == 0 && event.is_disruptive());
@@ -68,6 +77,16 @@ impl Report {
     /// twice, either pass the schedule to
     /// [`Simulation::with_fault_schedule`](super::Simulation::with_fault_schedule), or omit the
     /// script and use [`Simulation::fault_schedule`](super::Simulation::fault_schedule).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Simulation;
+    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
+    /// let report = simulation.run()?;
+    /// let replayed = simulation.with_fault_schedule(report.fault_schedule()).run()?;
+    /// assert_eq!(replayed.trace_hash, report.trace_hash);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn fault_schedule(&self) -> FaultSchedule {
         FaultSchedule::from_recorded(&self.faults)

@@ -14,8 +14,8 @@ use smalti_consensus::StorageError;
 use smalti_core::discovery::HostAddr;
 use smalti_core::network::Backend;
 use smalti_core::runtime::{
-    BindError, BlockingWork, BoxFuture, Clock, DhtKeys, Endpoint, EndpointConfig, Entropy,
-    LocalDiscovery, OpenStore, Presence, Spawner, Stores, Transport, Variation, run_blocking,
+    BindError, BlockingWork, BoxFuture, DhtKeys, Endpoint, EndpointConfig, Entropy, LocalDiscovery,
+    OpenStore, Presence, Spawner, Stores, TimeSource, Transport, Variation, run_blocking,
 };
 
 use super::alarm::Alarm;
@@ -51,7 +51,7 @@ impl SimRuntime {
     }
 }
 
-impl Clock for SimRuntime {
+impl TimeSource for SimRuntime {
     fn now(&self) -> Instant {
         self.run.lock().monotonic(self.boot)
     }

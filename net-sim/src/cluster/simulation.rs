@@ -74,7 +74,7 @@ pub(super) struct HostSpec {
 
 /// A simulated cluster, which consists of hosts, faults and an optional script.
 ///
-/// A run is determined by the seed, the hosts and the faults. It ends when the application of every
+/// The seed, the hosts and the faults determine a run. The run ends when the application of every
 /// [host](Self::host) has returned `Ok` and the script has finished, or at the first failure. Use
 /// [`check`](crate::check()) to run a simulation for many seeds.
 ///
@@ -136,6 +136,15 @@ impl Simulation {
     /// Creates a simulation without hosts or faults.
     ///
     /// The default packet latency is at least 5 ms and 10 ms on average.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Simulation;
+    /// # fn example() -> Result<(), smalti_sim::SimulationError> {
+    /// let report = Simulation::new(7).host("a", |_network| async { Ok(()) }).run()?;
+    /// assert_eq!(report.seed, 7);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
@@ -174,7 +183,19 @@ impl Simulation {
     ///
     /// Add hosts as usual. A host restarts with its saved state if its name occurs in the warm
     /// start, and is new otherwise. The run is determined by `seed`, and its simulated time starts
-    /// at zero. See [`WarmStart`] for an example.
+    /// at zero. See [`WarmStart`] for a complete example.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Simulation;
+    /// # fn example(filled: smalti_sim::WarmStart) {
+    /// smalti_sim::check(100, |seed| {
+    ///     Simulation::from_warm_start(&filled, seed)
+    ///         .swarm_faults()
+    ///         .service_with("bank", |node| node.with_data_dir("data"), |_| std::future::pending())
+    /// });
+    /// # }
+    /// ```
     #[must_use]
     pub fn from_warm_start(warm_start: &WarmStart, seed: u64) -> Self {
         Self {
@@ -195,6 +216,18 @@ impl Simulation {
     /// `tokio::time::Instant` still work.
     ///
     /// This setting has no effect if the hosts use the real QUIC stack.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use smalti_sim::Simulation;
+    /// # fn example(simulation: Simulation) {
+    /// let simulation = simulation.without_tokio_timers().host("a", |_network| async {
+    ///     smalti_sim::sleep(Duration::from_secs(60)).await;
+    ///     Ok(())
+    /// });
+    /// # }
+    /// ```
     #[must_use]
     pub const fn without_tokio_timers(mut self) -> Self {
         self.has_tokio_timers = false;
@@ -204,7 +237,16 @@ impl Simulation {
     /// Runs the production QUIC stack, including TLS, over the simulated network.
     ///
     /// This is several times slower, and adds coverage only for behaviour that is specific to the
-    /// real transport. It implies [`with_real_stores`](Self::with_real_stores).
+    /// real transport. This setting implies [`with_real_stores`](Self::with_real_stores).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Simulation;
+    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
+    /// // Repeat a test on the production transport.
+    /// simulation.over_quic().run()?;
+    /// # Ok(()) }
+    /// ```
     #[cfg(feature = "full")]
     #[must_use]
     pub const fn over_quic(mut self) -> Self {
@@ -216,6 +258,15 @@ impl Simulation {
     ///
     /// A crash can tear or lose the sectors that were not synced. This is cheaper than
     /// [`over_quic`](Self::over_quic), which also enables the production store.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Simulation;
+    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
+    /// // Test that the production store recovers from crashes.
+    /// simulation.with_real_stores().swarm_faults().run()?;
+    /// # Ok(()) }
+    /// ```
     #[cfg(feature = "full")]
     #[must_use]
     pub const fn with_real_stores(mut self) -> Self {
@@ -226,6 +277,15 @@ impl Simulation {
     /// Omits the bootstrap peer for hosts that are added after this call.
     ///
     /// These hosts find each other within one second through simulated mDNS.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Simulation;
+    /// let simulation = Simulation::new(7)
+    ///     .without_bootstrap()
+    ///     .service("printer", |_network| std::future::pending())
+    ///     .service("laptop", |_network| std::future::pending());
+    /// ```
     #[must_use]
     pub const fn without_bootstrap(mut self) -> Self {
         self.uses_local_discovery = true;
@@ -237,6 +297,15 @@ impl Simulation {
     /// By default, a host without a data directory restarts with a new key, as in production. The
     /// first host always retains its key, because the other hosts bootstrap from its node id. This
     /// setting does not apply to [deployments](Self::deployment).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Simulation;
+    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
+    /// // The nodes keep their ids when the fault plan restarts them.
+    /// simulation.with_stable_keys().swarm_faults().run()?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn with_stable_keys(mut self) -> Self {
         self.has_stable_keys = true;
@@ -248,6 +317,15 @@ impl Simulation {
     /// By default, the seed selects a [`Variation`] with frequent snapshots, a short log, small
     /// chunks and queues, and delayed writes, so that a short test reaches rarely executed code.
     /// Use this method if a test measures performance or depends on the value of a default.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Simulation;
+    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
+    /// let report = simulation.with_production_settings().run()?;
+    /// println!("the workload took {} s", report.time);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn with_production_settings(mut self) -> Self {
         self.has_production_settings = true;
@@ -296,6 +374,16 @@ impl Simulation {
 
     /// Sets the network id of the hosts that are added after this call. The default is
     /// `simulation`.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Simulation;
+    /// let simulation = Simulation::new(7)
+    ///     .network("production")
+    ///     .service("a", |_network| std::future::pending())
+    ///     .network("staging")
+    ///     .service("b", |_network| std::future::pending());
+    /// ```
     #[must_use]
     pub fn network(mut self, network: impl Into<NetworkId>) -> Self {
         self.network = network.into();
@@ -375,6 +463,16 @@ impl Simulation {
     }
 
     /// Adds a [service](Self::service) whose node is configured by `configure`.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Simulation;
+    /// let simulation = Simulation::new(7).service_with(
+    ///     "relay",
+    ///     |builder| builder.with_relaying(),
+    ///     |_network| std::future::pending(),
+    /// );
+    /// ```
     #[must_use]
     pub fn service_with<F>(
         self,
@@ -393,6 +491,18 @@ impl Simulation {
     /// start, for example because of a disk fault, the application receives the error.
     ///
     /// On all other hosts, such an error fails the run.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Simulation;
+    /// let on_disk = |builder: smalti::NetworkBuilder| builder.with_data_dir("data");
+    /// let simulation = Simulation::new(7);
+    /// let simulation = simulation.service_with_start_errors("a", on_disk, |started| async move {
+    ///     // Only a disk fault may prevent the node from starting.
+    ///     assert!(matches!(started, Ok(_) | Err(smalti::network::Error::Storage(_))));
+    ///     Ok(())
+    /// });
+    /// ```
     #[must_use]
     pub fn service_with_start_errors<F>(
         self,
@@ -409,8 +519,18 @@ impl Simulation {
     /// Adds a host without a Smalti node, which reaches services through [sockets](crate::net).
     ///
     /// The run waits for `app` to return `Ok`. A [fault plan](Self::faults) can partition and pause
-    /// a client. It never crashes one, because a client usually holds the state that the test
+    /// a client, but never crashes one, because a client usually holds the state that the test
     /// checks. A [script](Control::crash) can crash a client.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Simulation;
+    /// let simulation = Simulation::new(7).client("user", || async {
+    ///     let stream = smalti_sim::net::TcpStream::connect("server:80").await?;
+    ///     println!("connected to {}", stream.peer_addr()?);
+    ///     Ok(())
+    /// });
+    /// ```
     #[must_use]
     pub fn client<F>(mut self, name: &str, app: impl Fn() -> F + 'static) -> Self
     where
@@ -438,6 +558,16 @@ impl Simulation {
 
     /// Adds a host without a node. `app` receives the raw runtime, which allows testing code that
     /// is built directly on it.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Simulation;
+    /// let simulation = Simulation::new(7).host_on_runtime("a", |runtime| async move {
+    ///     let network = smalti::Network::builder("shop").build_on(runtime).await?;
+    ///     network.shutdown().await;
+    ///     Ok(())
+    /// });
+    /// ```
     #[must_use]
     pub fn host_on_runtime<F>(
         mut self,
@@ -501,6 +631,16 @@ impl Simulation {
     ///
     /// By that time, all faults of the plan have been repaired, except for link faults such as
     /// packet loss and latency.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use smalti_sim::Simulation;
+    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
+    /// // Inject faults for one minute, and allow the rest of the run for recovery.
+    /// simulation.swarm_faults().faults_until(Duration::from_secs(60)).run()?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn faults_until(mut self, until: Duration) -> Self {
         self.faults_until = Some(until);
@@ -509,6 +649,20 @@ impl Simulation {
 
     /// Injects exactly the faults of `schedule` instead of those of the plan. The script can still
     /// inject additional faults.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use smalti_sim::Simulation;
+    /// # use smalti_sim::NodeIndex;
+    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
+    /// use smalti_sim::faults::{Fault, FaultEvent, FaultSchedule};
+    ///
+    /// let at = Duration::from_secs(3).into();
+    /// let events = vec![FaultEvent { at, fault: Fault::Crash(NodeIndex(0)) }];
+    /// simulation.fault_schedule(FaultSchedule { events, ..FaultSchedule::default() }).run()?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn fault_schedule(mut self, schedule: FaultSchedule) -> Self {
         self.schedule = Some(schedule);
@@ -519,6 +673,17 @@ impl Simulation {
     ///
     /// Use this method to replay all or some of the [faults of an earlier
     /// run](Report::fault_schedule).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Simulation;
+    /// # fn example(simulation: Simulation) {
+    /// // Check whether a failure also occurs with only the first three faults.
+    /// let mut schedule = simulation.run().unwrap_err().report.fault_schedule();
+    /// schedule.events.truncate(3);
+    /// let still_fails = simulation.with_fault_schedule(schedule).run().is_err();
+    /// # }
+    /// ```
     #[must_use]
     pub fn with_fault_schedule(mut self, schedule: FaultSchedule) -> Self {
         self.applies_script_faults = false;
@@ -545,6 +710,16 @@ impl Simulation {
     ///
     /// The run fails with [`Cause::Timeout`] if a host or the script has not finished by then. A
     /// run that has only services and no script ends successfully at the limit.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use smalti_sim::Simulation;
+    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
+    /// // Fail unless all hosts finish within 30 s.
+    /// simulation.duration(Duration::from_secs(30)).run()?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn duration(mut self, limit: Duration) -> Self {
         self.duration = limit;
@@ -554,7 +729,7 @@ impl Simulation {
     /// Sets a script that runs alongside the hosts and injects faults. The run waits for the script
     /// to finish.
     ///
-    /// The script does not run on a host and has no executor. It must therefore use [`Control`] to
+    /// The script does not run on a host and has no executor, so it must use [`Control`] to
     /// wait, for example with [`Control::sleep`] or [`Control::wait_until`].
     ///
     /// # Examples
@@ -602,6 +777,15 @@ impl Simulation {
     /// entries. Disable the check if equal states can have different snapshots, for example because
     /// a snapshot depends on the order of a hash map, or because two versions of the application
     /// are running.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Simulation;
+    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
+    /// // The state machine serializes a `HashMap` in its snapshots.
+    /// simulation.states_may_differ().run()?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn states_may_differ(mut self) -> Self {
         self.states_may_differ = true;
@@ -610,6 +794,17 @@ impl Simulation {
 
     /// Enables only these [operations](crate::operation_enabled), for example a subset of the
     /// operations of an [earlier run](Report::operations).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Simulation;
+    /// # fn example(simulation: Simulation) {
+    /// // Check whether a failure also occurs with only the first ten operations.
+    /// let report = simulation.run().unwrap_err().report;
+    /// let first = report.operations.iter().take(10).map(|operation| operation.id).collect();
+    /// let still_fails = simulation.only_operations(first).run().is_err();
+    /// # }
+    /// ```
     #[must_use]
     pub fn only_operations(mut self, operations: BTreeSet<OperationId>) -> Self {
         self.operations = Some(operations);
@@ -623,6 +818,15 @@ impl Simulation {
     }
 
     /// Records the events whose numbers are in `events` as text in [`Report::trace`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Simulation;
+    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
+    /// let report = simulation.record_lines(0..100).run()?;
+    /// println!("{}", report.trace.lines().join("\n"));
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn record_lines(mut self, events: Range<u64>) -> Self {
         self.recorded = events;
@@ -648,6 +852,14 @@ impl Simulation {
     }
 
     /// Returns the key with which the node of the host first starts.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Simulation;
+    /// // The key is known before the run, so a test can sign data with it in advance.
+    /// let simulation = Simulation::new(7);
+    /// assert_eq!(simulation.secret_key("a").peer_id(), simulation.peer_id("a"));
+    /// ```
     #[must_use]
     pub fn secret_key(&self, name: &str) -> SecretKey {
         let new = || SecretKey::from_bytes(Streams::new(self.seed).seed(&format!("key of {name}")));
@@ -658,6 +870,17 @@ impl Simulation {
     /// Returns the id with which the node of the host first starts.
     ///
     /// A restart [may change the id](Self::with_stable_keys).
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Simulation;
+    /// let simulation = Simulation::new(7);
+    /// let id = simulation.peer_id("a");
+    /// let simulation = simulation.host("a", move |network| async move {
+    ///     assert_eq!(network.local().id(), id);
+    ///     Ok(())
+    /// });
+    /// ```
     #[must_use]
     pub fn peer_id(&self, name: &str) -> PeerId {
         self.secret_key(name).peer_id()
@@ -665,6 +888,14 @@ impl Simulation {
 
     /// Returns the initial address on which the node of the host listens, or `None` if no host has
     /// this name.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Simulation;
+    /// let simulation = Simulation::new(7).service("a", |_network| std::future::pending());
+    /// assert_eq!(simulation.address("a").unwrap().port(), smalti_sim::cluster::PORT);
+    /// assert_eq!(simulation.address("b"), None);
+    /// ```
     #[must_use]
     pub fn address(&self, name: &str) -> Option<SocketAddr> {
         let index = self.hosts.iter().position(|host| &*host.name == name)?;
@@ -696,7 +927,19 @@ impl Simulation {
     /// can [resume](Self::from_warm_start).
     ///
     /// # Errors
-    /// Fails under the same conditions as [`run`](Self::run).
+    /// Returns a [`SimulationError`] if an application fails, a task or the script panics, the time
+    /// limit expires, a host is in a busy loop, the states of a group diverge, or the setup is
+    /// invalid.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Simulation;
+    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
+    /// // Run the expensive setup once, and resume from its result with another seed.
+    /// let filled = simulation.run_to_warm_start()?;
+    /// let resumed = Simulation::from_warm_start(&filled, 1);
+    /// # Ok(()) }
+    /// ```
     pub fn run_to_warm_start(&self) -> Result<WarmStart, SimulationError> {
         ActiveRun::start(self, self.recorded.clone())?.run_to_warm_start()
     }

@@ -87,6 +87,16 @@ where
     ///
     /// `apply` executes one operation on the state and returns the expected output. It must be
     /// deterministic.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::linearizability::Calls;
+    /// // The object is a counter. Each operation adds an amount and returns the sum.
+    /// let calls = Calls::new(0, |sum: &mut u64, amount: &u64| {
+    ///     *sum += amount;
+    ///     *sum
+    /// });
+    /// ```
     #[must_use]
     pub fn new(initial: State, apply: fn(&mut State, &Op) -> Output) -> Self {
         let model = FnModel { initial, apply };
@@ -144,6 +154,17 @@ where
     ///
     /// Panics with the conflicting calls if there is no such order. Also panics if the check does
     /// not finish within [`STEPS_MAX`](super::STEPS_MAX) steps.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Simulation;
+    /// # use smalti_sim::linearizability::Calls;
+    /// # fn example(simulation: Simulation, calls: Calls<u64, u64, u64>) {
+    /// // The hosts record their requests in clones of `calls`.
+    /// simulation.run().unwrap();
+    /// calls.assert_linearizable();
+    /// # }
+    /// ```
     #[track_caller]
     pub fn assert_linearizable(&self) {
         let checker = Checker::new(self.0.model.clone());

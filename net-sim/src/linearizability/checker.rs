@@ -41,6 +41,15 @@ pub struct Checker<M> {
 
 impl<M: Model> Checker<M> {
     /// Creates a checker with a budget of [`STEPS_MAX`] steps per key.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::linearizability::Checker;
+    /// use smalti_sim::linearizability::Register;
+    ///
+    /// // Checks the histories of a register whose initial value is 0.
+    /// let checker = Checker::new(Register::new(0));
+    /// ```
     #[must_use]
     pub const fn new(model: M) -> Self {
         Self {
@@ -53,6 +62,15 @@ impl<M: Model> Checker<M> {
     ///
     /// If the search exhausts the budget, the checker retries with a simplified history and a new
     /// budget of the same size. Shrinking a counterexample also has a separate budget of this size.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::linearizability::Checker;
+    /// use smalti_sim::linearizability::{Counter, STEPS_MAX};
+    ///
+    /// // Allow a longer search for histories with many concurrent operations.
+    /// let checker = Checker::new(Counter).steps_max(10 * STEPS_MAX);
+    /// ```
     #[must_use]
     pub const fn steps_max(mut self, steps: u64) -> Self {
         self.steps_max = steps;
@@ -62,8 +80,21 @@ impl<M: Model> Checker<M> {
     /// Checks whether `history` is linearizable.
     ///
     /// Keys are checked in ascending order. The result describes the first key that is not
-    /// linearizable or, if there is none, the first key that was undecided. See [`Checker`] for an
-    /// example.
+    /// linearizable or, if there is none, the first key that was undecided.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::history::ClientId;
+    /// # use smalti_sim::history::History;
+    /// # use smalti_sim::time::SimTime;
+    /// # use smalti_sim::linearizability::Checker;
+    /// # use smalti_sim::linearizability::{Counter, CounterOp};
+    /// // The counter returns 3, although no client has added anything.
+    /// let mut history = History::new();
+    /// let get = history.call(ClientId(1), CounterOp::Get, SimTime::from_nanos(10));
+    /// history.returned(get, Some(3), SimTime::from_nanos(20));
+    /// assert!(!Checker::new(Counter).check(&history).is_linearizable());
+    /// ```
     pub fn check(&self, history: &HistoryOf<M>) -> CheckResult<M> {
         let mut keys: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for operation in history.operations() {

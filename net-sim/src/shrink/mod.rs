@@ -15,6 +15,14 @@
 //! let minimal = minimize(keys, |keys| run(keys).is_some_and(|cause| kind_of(&cause) == kind));
 //! assert_eq!(minimal, [7]);
 //! ```
+//!
+//! # Guarantees
+//!
+//! - [`minimize`] preserves the order of the items. If the input fails and the test is
+//!   deterministic, the result also fails.
+//! - The result is 1-minimal, which means that the failure disappears if any single item is
+//!   removed. A smaller failing subsequence may still exist.
+//! - [`kind_of`] is a heuristic, so two different failures can have the same kind.
 
 mod episodes;
 mod search;

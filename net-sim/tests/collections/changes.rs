@@ -7,11 +7,9 @@ use smalti_base::unique_id;
 use smalti_core::collections::{Map, MapChange};
 use smalti_sim::Simulation;
 
-use crate::keep_open;
+use crate::{Numbers, keep_open};
 
 const ID: StoreId = unique_id!("followed map of the tests");
-
-type Numbers = Map<u32, u32>;
 
 fn follow(map: &mut BTreeMap<u32, u32>, change: &MapChange<u32, u32>) {
     match change {

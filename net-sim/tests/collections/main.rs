@@ -21,8 +21,11 @@ mod warm_start;
 
 use std::future::pending;
 
-use smalti_core::collections::{Collection, Writer};
+use smalti_core::collections::{Collection, Map, Writer};
 use smalti_sim::AppResult;
+
+/// The map that most tests replicate.
+type Numbers = Map<u32, u32>;
 
 /// Keeps `writer` open until the run ends.
 async fn keep_open<C: Collection>(writer: Writer<C>) -> AppResult {

@@ -18,7 +18,7 @@ const ID: StoreId = unique_id!("map of the tests");
 const WRITERS: [&str; 3] = ["a", "b", "c"];
 const KEYS: u64 = 20;
 
-type Numbers = Map<String, u64>;
+type NumbersByName = Map<String, u64>;
 
 /// The contents that readers observed at each log index.
 type Seen = Rc<RefCell<BTreeMap<Index, Vec<(String, u64)>>>>;
@@ -46,7 +46,7 @@ fn readers_observe_all_writes_in_same_order() {
     let seen: Seen = Rc::default();
     for name in WRITERS {
         simulation = simulation.service(name, move |network| async move {
-            let map = Numbers::builder(&network, ID).online_writer().await?;
+            let map = NumbersByName::builder(&network, ID).online_writer().await?;
             for number in 0..KEYS {
                 let written = map.insert(key(name, number), number).await?;
                 assert_eq!(written.output, None);
@@ -62,7 +62,7 @@ fn readers_observe_all_writes_in_same_order() {
         simulation = simulation.host(name, move |network| {
             let seen = seen.clone();
             async move {
-                let map = Numbers::builder(&network, ID).online_reader().await?;
+                let map = NumbersByName::builder(&network, ID).online_reader().await?;
                 let mut updated = map.when().updated();
                 loop {
                     let view = map.view();
@@ -131,7 +131,7 @@ fn map_survives_leader_crash_without_losing_writes() {
         simulation = simulation.service(name, move |network| {
             let (acknowledged, leaders) = (acknowledged.clone(), leaders.clone());
             async move {
-                let map = Numbers::builder(&network, ID).online_writer().await?;
+                let map = NumbersByName::builder(&network, ID).online_writer().await?;
                 for number in 0.. {
                     map.insert(key(name, number), number).await?;
                     acknowledged.borrow_mut().insert(key(name, number), number);
@@ -146,7 +146,7 @@ fn map_survives_leader_crash_without_losing_writes() {
     simulation = simulation.host("reader", move |network| {
         let seen = seen.clone();
         async move {
-            let map = Numbers::builder(&network, ID).online_reader().await?;
+            let map = NumbersByName::builder(&network, ID).online_reader().await?;
             while seen.borrow().len() < 600 {
                 sleep(Duration::from_millis(100)).await;
             }
@@ -248,11 +248,11 @@ fn late_joiner_receives_snapshot_while_writes_continue() {
 #[test]
 fn collection_opens_once_per_node_and_stops_on_leave() {
     let simulation = Simulation::new(104).host("a", |network| async move {
-        let map = Numbers::builder(&network, ID).online_writer().await?;
-        let again = Numbers::reader(&network, ID).await;
+        let map = NumbersByName::builder(&network, ID).online_writer().await?;
+        let again = NumbersByName::reader(&network, ID).await;
         assert!(matches!(again, Err(OpenError::Join(_))), "{again:?}");
         // A different ID or collection type identifies a different collection.
-        let other = Numbers::builder(&network, "another")
+        let other = NumbersByName::builder(&network, "another")
             .online_writer()
             .await?;
         other.insert("x".to_owned(), 1).await?;

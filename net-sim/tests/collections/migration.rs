@@ -235,7 +235,7 @@ const HOSTS: [&str; 3] = ["a", "b", "c"];
 
 /// The state that the script shares with the three nodes.
 #[derive(Default)]
-struct SharedState {
+struct MigrationState {
     releases: [Flag<u32>; 3],
     /// The number of writes of each node since the last restart of any node.
     writes: [Flag<u32>; 3],
@@ -247,7 +247,7 @@ struct SharedState {
 async fn write<V: Value>(
     network: &Network,
     host: usize,
-    shared: &SharedState,
+    shared: &MigrationState,
     stored: Stored,
     value: fn(u32) -> V,
 ) -> AppResult {
@@ -271,7 +271,7 @@ async fn write<V: Value>(
     Ok(())
 }
 
-fn three_nodes(shared: &Rc<SharedState>, stored: Stored) -> Simulation {
+fn three_nodes(shared: &Rc<MigrationState>, stored: Stored) -> Simulation {
     let mut simulation = Simulation::new(1).duration(Duration::from_secs(300));
     for (host, name) in HOSTS.into_iter().enumerate() {
         let shared = shared.clone();
@@ -296,7 +296,7 @@ fn three_nodes(shared: &Rc<SharedState>, stored: Stored) -> Simulation {
 #[test]
 fn three_nodes_migrate_in_two_rolling_upgrades() {
     for stored in [Stored::Log, Stored::Snapshot] {
-        let shared = Rc::new(SharedState::default());
+        let shared = Rc::new(MigrationState::default());
         let simulation = three_nodes(&shared, stored).script(move |control| {
             let shared = shared.clone();
             async move {
@@ -322,7 +322,7 @@ fn three_nodes_migrate_in_two_rolling_upgrades() {
 
 #[test]
 fn a_premature_upgrade_of_one_node_does_not_block_the_others() {
-    let shared = Rc::new(SharedState::default());
+    let shared = Rc::new(MigrationState::default());
     let simulation = three_nodes(&shared, Stored::Snapshot).script(move |control| {
         let shared = shared.clone();
         async move {

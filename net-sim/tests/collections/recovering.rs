@@ -7,17 +7,15 @@ use std::time::Duration;
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
 use smalti_core::Network;
-use smalti_core::collections::{CollectionConfig, GenerationChangeCause, Map};
+use smalti_core::collections::{CollectionConfig, GenerationChangeCause};
 use smalti_core::groups::Storage;
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::keep_open;
+use crate::{Numbers, keep_open};
 
 const ID: StoreId = unique_id!("map that loses its quorum");
 const HOSTS: [&str; 3] = ["a", "b", "c"];
-
-type Numbers = Map<u32, u32>;
 
 /// The progress of the hosts.
 #[derive(Clone, Default)]

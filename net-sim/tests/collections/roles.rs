@@ -7,16 +7,14 @@ use std::time::Duration;
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
 use smalti_core::Network;
-use smalti_core::collections::{CollectionConfig, Map, MapReader, OpenError};
+use smalti_core::collections::{CollectionConfig, MapReader, OpenError};
 use smalti_core::groups::WriteKey;
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::{sleep, timeout};
 
-use crate::keep_open;
+use crate::{Numbers, keep_open};
 
 const ID: StoreId = unique_id!("map of few writers");
-
-type Numbers = Map<u32, u32>;
 
 fn secret() -> WriteKey {
     WriteKey::from_bytes([7; 32])

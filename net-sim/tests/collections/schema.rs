@@ -241,7 +241,7 @@ const HOSTS: [&str; 3] = ["a", "b", "c"];
 
 /// The state that the script shares with the hosts.
 #[derive(Default)]
-struct SharedState {
+struct TradingState {
     /// Whether each host runs the new version.
     are_new: [Cell<bool>; 3],
     /// The number of times that each host has raised the price since the last restart.
@@ -255,7 +255,7 @@ struct SharedState {
 }
 
 /// Raises a shared price and updates a per-host entry until the script ends the test.
-async fn trade<P: Price>(network: Network, host: usize, board: Rc<SharedState>) -> AppResult {
+async fn trade<P: Price>(network: Network, host: usize, board: Rc<TradingState>) -> AppResult {
     let config = CollectionConfig::default().with_storage(Storage::Durable);
     let prices = Map::<String, P>::builder(&network, ID)
         .with_config(config)
@@ -292,7 +292,7 @@ async fn trade<P: Price>(network: Network, host: usize, board: Rc<SharedState>) 
 
 #[test]
 fn two_versions_share_map_during_rolling_upgrade() {
-    let board = Rc::new(SharedState::default());
+    let board = Rc::new(TradingState::default());
     let mut simulation = Simulation::new(134).duration(Duration::from_secs(180));
     for (host, name) in HOSTS.into_iter().enumerate() {
         let board = board.clone();

@@ -8,18 +8,16 @@ use std::time::Duration;
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
 use smalti_core::Network;
-use smalti_core::collections::{Conflict, GenerationChangeCause, Map, MapChange, Version};
+use smalti_core::collections::{Conflict, GenerationChangeCause, MapChange, Version};
 use smalti_core::groups::GroupEvent;
 use smalti_sim::{AppResult, Control, Simulation};
 use tokio::time::{sleep, timeout};
 
-use crate::keep_open;
+use crate::{Numbers, keep_open};
 
 const ID: StoreId = unique_id!("map that is founded twice");
 /// The start of the key range for the writes that follow the initial keys.
 const AFTER: u32 = 100;
-
-type Numbers = Map<u32, u32>;
 
 /// Partitions "a" from the other hosts, and lets "a" create the older generation. `done` counts
 /// the writers that have finished.

@@ -5,21 +5,19 @@ use std::time::Duration;
 
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
-use smalti_core::collections::{CollectionConfig, Map, Writer};
+use smalti_core::collections::{CollectionConfig, Writer};
 use smalti_core::groups::Storage;
 use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::time::EPOCH;
 use smalti_sim::{AppResult, Simulation, WarmStart, sleep};
 
-use crate::keep_open;
+use crate::{Numbers, keep_open};
 
 const ID: StoreId = unique_id!("map that is filled once");
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 const FILLED: u32 = 100;
 /// The time that a run waits after writing, so that all writers become voters.
 const SETTLE_TIME: Duration = Duration::from_secs(20);
-
-type Numbers = Map<u32, u32>;
 
 fn on_disk(builder: NetworkBuilder) -> NetworkBuilder {
     builder.with_data_dir("data")

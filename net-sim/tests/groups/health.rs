@@ -16,7 +16,7 @@ const HOSTS: [&str; 3] = ["a", "b", "c"];
 const TICK: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, Default)]
-struct Observed {
+struct ObservedHealth {
     is_leader: bool,
     writes: u32,
     holds_lease: bool,
@@ -25,10 +25,10 @@ struct Observed {
     readyz: Option<String>,
 }
 
-type Nodes = Rc<RefCell<[Observed; 3]>>;
+type ClusterHealth = Rc<RefCell<[ObservedHealth; 3]>>;
 
 /// Holds a lease and writes to a map ten times per second. Both are durable.
-async fn node(network: Network, me: usize, nodes: Nodes) -> AppResult {
+async fn node(network: Network, me: usize, nodes: ClusterHealth) -> AppResult {
     let durable = || CollectionConfig::default().with_storage(Storage::Durable);
     let map = Map::<usize, u32>::builder(&network, "map")
         .with_config(durable())
@@ -61,8 +61,8 @@ async fn node(network: Network, me: usize, nodes: Nodes) -> AppResult {
 }
 
 /// Starts three nodes, and runs `script` once all are ready. Returns the logged warnings.
-fn run(script: impl AsyncFn(&Control, &Nodes) + 'static) -> String {
-    let (nodes, script) = (Nodes::default(), Rc::new(script));
+fn run(script: impl AsyncFn(&Control, &ClusterHealth) + 'static) -> String {
+    let (nodes, script) = (ClusterHealth::default(), Rc::new(script));
     let mut simulation = Simulation::new(1).without_tokio_timers();
     for (me, host) in HOSTS.into_iter().enumerate() {
         let nodes = nodes.clone();
@@ -75,7 +75,7 @@ fn run(script: impl AsyncFn(&Control, &Nodes) + 'static) -> String {
     let simulation = simulation.script(move |control| {
         let (nodes, script) = (nodes.clone(), script.clone());
         async move {
-            let is_ready = |it: &Observed| it.holds_lease && it.readyz.is_none();
+            let is_ready = |it: &ObservedHealth| it.holds_lease && it.readyz.is_none();
             let all_ready = || nodes.borrow().iter().all(is_ready);
             control.wait_until(all_ready).await;
             control.sleep(Duration::from_secs(10)).await;
@@ -89,7 +89,7 @@ fn run(script: impl AsyncFn(&Control, &Nodes) + 'static) -> String {
 fn a_node_with_a_hung_disk_is_not_ready_and_the_others_continue() {
     for is_leader in [true, false] {
         let log = run(async move |control, nodes| {
-            let has_role = |it: &Observed| it.is_leader == is_leader;
+            let has_role = |it: &ObservedHealth| it.is_leader == is_leader;
             let stalled_host = nodes.borrow().iter().position(has_role);
             let stalled_host = stalled_host.expect("there are a leader and followers");
             control.slow_disk(HOSTS[stalled_host], 100_000_000);

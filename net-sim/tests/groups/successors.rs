@@ -13,10 +13,10 @@ use smalti_sim::{AppResult, Simulation, sleep};
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 
 /// For each online node, the number of voters and the number of map entries that it sees.
-type Observed = Rc<RefCell<BTreeMap<&'static str, (usize, usize)>>>;
+type ObservedCounts = Rc<RefCell<BTreeMap<&'static str, (usize, usize)>>>;
 
 /// Inserts one map entry that is unique to this boot of the node.
-async fn node(network: Network, host: &'static str, observed: Observed) -> AppResult {
+async fn node(network: Network, host: &'static str, observed: ObservedCounts) -> AppResult {
     let map: MapWriter<String, ()> = Map::builder(&network, "map").online_writer().await?;
     let key = network.local().id().to_string();
     while map.insert(key.clone(), ()).await.is_err() {}
@@ -31,7 +31,7 @@ async fn node(network: Network, host: &'static str, observed: Observed) -> AppRe
 /// with five. Returns the time until all nodes have all five entries, or `None` if that takes more
 /// than a minute.
 fn outage(seed: u64, name: fn(NetworkBuilder, &str) -> NetworkBuilder) -> Option<Duration> {
-    let (observed, outage) = (Observed::default(), Rc::new(Cell::new(None)));
+    let (observed, outage) = (ObservedCounts::default(), Rc::new(Cell::new(None)));
     let simulation = Simulation::new(seed).without_tokio_timers();
     let simulation = simulation.duration(Duration::from_secs(200));
     let mut simulation = simulation.service("bootstrap", |_| std::future::pending());

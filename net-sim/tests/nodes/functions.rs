@@ -183,10 +183,10 @@ fn builds_with_compatible_types_interoperate() {
 }
 
 /// The number of executions of each call, across all hosts and boots.
-type Runs = Arc<Mutex<BTreeMap<u64, u32>>>;
+type ExecutionCounts = Arc<Mutex<BTreeMap<u64, u32>>>;
 
 /// Serves functions that count their executions.
-async fn work(network: Network, runs: Runs) -> AppResult {
+async fn work(network: Network, runs: ExecutionCounts) -> AppResult {
     let clock = network.clock();
     let run = move |number: u64| {
         let (clock, runs) = (clock.clone(), runs.clone());
@@ -208,7 +208,7 @@ async fn work(network: Network, runs: Runs) -> AppResult {
 
 /// Creates workers that crash and are partitioned. A caller that is added later is partitioned but
 /// never crashes.
-fn simulation(seed: u64, runs: &Runs) -> Simulation {
+fn simulation(seed: u64, runs: &ExecutionCounts) -> Simulation {
     let mut plan = FaultPlan::for_seed(seed);
     plan.crashes = None;
     plan.blackouts = None;
@@ -239,7 +239,7 @@ fn simulation(seed: u64, runs: &Runs) -> Simulation {
 #[test]
 fn non_idempotent_call_runs_at_most_once() {
     check(20, |seed| {
-        let runs = Runs::default();
+        let runs = ExecutionCounts::default();
         let seen = runs.clone();
         simulation(seed, &runs).host("caller", move |network| {
             let runs = seen.clone();
@@ -282,13 +282,13 @@ fn non_idempotent_call_runs_at_most_once() {
 fn no_job_is_lost_while_a_worker_is_alive() {
     const JOBS: u64 = 500;
     check(20, |seed| {
-        let runs = Runs::default();
+        let runs = ExecutionCounts::default();
         let seen = runs.clone();
         simulation(seed, &runs).host("boss", move |network| {
             let runs = seen.clone();
             async move {
                 runs.lock().unwrap().clear();
-                let done = Runs::default();
+                let done = ExecutionCounts::default();
                 let note = done.clone();
                 let jobs = Draw::caller(&network).dispatcher().with_in_flight(16);
                 let jobs =
@@ -312,7 +312,7 @@ fn no_job_is_lost_while_a_worker_is_alive() {
 #[test]
 fn keyed_call_is_retried_after_refusal_by_another_handler() {
     check(8, |seed| {
-        let runs = Runs::default();
+        let runs = ExecutionCounts::default();
         let (counted, seen, cut) = (runs.clone(), runs.clone(), runs);
         let refuses = |network: Network| async move {
             let ask = AskWords::handler(&network);

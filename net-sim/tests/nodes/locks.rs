@@ -14,12 +14,12 @@ use smalti_sim::{AppResult, Simulation, sleep, timeout};
 const SECOND: Duration = Duration::from_secs(1);
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 
-type Shared<T> = Arc<Mutex<T>>;
+type SharedValue<T> = Arc<Mutex<T>>;
 
 /// Runs `app` on three durable hosts, with their index, their locks and a shared value.
 fn cluster<T: Default + 'static, F: Future<Output = AppResult> + 'static>(
-    app: fn(Network, usize, Leases<u32, String>, Shared<T>) -> F,
-) -> (Simulation, Shared<T>) {
+    app: fn(Network, usize, Leases<u32, String>, SharedValue<T>) -> F,
+) -> (Simulation, SharedValue<T>) {
     let (mut simulation, shared) = (
         Simulation::new(0).without_tokio_timers(),
         Arc::<Mutex<T>>::default(),

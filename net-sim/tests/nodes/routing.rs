@@ -12,10 +12,10 @@ use smalti_sim::{AppResult, Simulation, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-type Runs = Arc<Mutex<Vec<&'static str>>>;
+type HandlerLog = Arc<Mutex<Vec<&'static str>>>;
 
 /// Replies with `name` after the number of milliseconds in the request. Host `sick` always fails.
-async fn serve(network: Network, name: &'static str, slots: usize, runs: Runs) -> AppResult {
+async fn serve(network: Network, name: &'static str, slots: usize, runs: HandlerLog) -> AppResult {
     let handler = network.functions().handler::<u64, String, String>("name");
     let _handler = handler.with_max_concurrent(slots).serve(move |millis, _| {
         runs.lock().unwrap().push(name);
@@ -30,10 +30,10 @@ async fn serve(network: Network, name: &'static str, slots: usize, runs: Runs) -
     std::future::pending().await
 }
 
-fn handlers(seed: u64, names: &[&'static str], slots: usize) -> (Simulation, Runs) {
+fn handlers(seed: u64, names: &[&'static str], slots: usize) -> (Simulation, HandlerLog) {
     let (mut simulation, runs) = (
         Simulation::new(seed).without_tokio_timers(),
-        Runs::default(),
+        HandlerLog::default(),
     );
     for &name in names {
         let runs = runs.clone();

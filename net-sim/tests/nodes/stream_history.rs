@@ -211,10 +211,10 @@ struct SyncedEntries {
     is_over: bool,
 }
 
-type Shared = Arc<Mutex<SyncedEntries>>;
+type SharedEntries = Arc<Mutex<SyncedEntries>>;
 
 /// Sends entries until the script ends the test, and waits for a sync after every tenth entry.
-async fn record(network: Network, durable: Shared) -> AppResult {
+async fn record(network: Network, durable: SharedEntries) -> AppResult {
     let producer = network.streams().producer::<Entry>();
     let history = History::durable("entries");
     let producer = producer
@@ -279,7 +279,7 @@ impl GapChecker {
         entry.is_last
     }
 
-    fn check(&self, durable: &Shared) {
+    fn check(&self, durable: &SharedEntries) {
         for (life, synced) in &durable.lock().expect("the lock is not poisoned").synced {
             let next = self.next.get(life).copied().unwrap_or(0);
             assert!(next >= *synced, "{next} of {synced} entries of {life:x}");
@@ -290,13 +290,13 @@ impl GapChecker {
 #[test]
 fn synced_messages_reach_all_consumers_after_producer_crash() {
     check(10, |seed| {
-        let durable = Shared::default();
+        let durable = SharedEntries::default();
         let [ours, first, second, third, fourth] = std::array::from_fn(|_| durable.clone());
         let entries = |network: &Network| {
             let consumer = network.streams().consumer::<Entry>();
             consumer.start(Start::Oldest).with_buffer_size(8)
         };
-        let following = move |network: Network, after: u64, durable: Shared| async move {
+        let following = move |network: Network, after: u64, durable: SharedEntries| async move {
             network.clock().sleep(MS(after)).await;
             let mut orders = entries(&network).build()?;
             let mut checker = GapChecker::default();
@@ -304,7 +304,7 @@ fn synced_messages_reach_all_consumers_after_producer_crash() {
             checker.check(&durable);
             Ok(())
         };
-        let filtering = move |network: Network, durable: Shared| async move {
+        let filtering = move |network: Network, durable: SharedEntries| async move {
             let wanted = Criteria::field("kind").is(0) | Criteria::field("is_last").is(true);
             let mut orders = entries(&network).with_criteria(wanted).build()?;
             let mut checker = GapChecker::default();
@@ -320,7 +320,7 @@ fn synced_messages_reach_all_consumers_after_producer_crash() {
             checker.check(&durable);
             Ok(())
         };
-        let restarting = move |network: Network, durable: Shared| async move {
+        let restarting = move |network: Network, durable: SharedEntries| async move {
             let mut checker = GapChecker::default();
             let mut stored = serde_json::to_string(&Position::default())?;
             loop {

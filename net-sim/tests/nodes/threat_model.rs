@@ -127,7 +127,7 @@ struct SharedObservations {
     results: Vec<bool>,
 }
 
-type Shared = Rc<RefCell<SharedObservations>>;
+type ObservationsHandle = Rc<RefCell<SharedObservations>>;
 
 /// A node that only holds the collection, and names no operators.
 async fn replica(network: Network) -> AppResult {
@@ -141,7 +141,7 @@ async fn replica(network: Network) -> AppResult {
 }
 
 /// A node that offers everything, and names its operators.
-async fn server(network: Network, shared: Shared) -> AppResult {
+async fn server(network: Network, shared: ObservationsHandle) -> AppResult {
     add_ticket(&network, FOREVER)?;
     let config = || Party::named("Writer").config().require_ticket(Staff);
     let prices = Map::<u8, u8>::builder(&network, PRICES)
@@ -205,7 +205,7 @@ async fn perform(
     operation: &str,
     (network, party): (&Network, Party),
     [server, replica]: [PeerId; 2],
-    shared: &Shared,
+    shared: &ObservationsHandle,
 ) -> AppResult {
     let observed = |name: &'static str| until(move || shared.borrow().seen.contains(name));
     let group = shared.borrow().prices.ok_or("no group")?;
@@ -308,7 +308,7 @@ async fn perform(
 /// Returns whether `party` can perform each of `operations`, and the protocols of a node.
 fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String, Access>) {
     let closed = |builder: NetworkBuilder| builder.with_network_secret(SECRET);
-    let (shared, operations) = (Shared::default(), operations.to_vec());
+    let (shared, operations) = (ObservationsHandle::default(), operations.to_vec());
     let simulation = Simulation::new(1)
         .without_tokio_timers()
         .duration(Duration::from_secs(1_800));

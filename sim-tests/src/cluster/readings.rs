@@ -24,7 +24,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The message that producers send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Reading {
+#[serde(rename = "Reading")]
+struct NumberedReading {
     /// The incarnation of the producer's node.
     life: Incarnation,
     /// The sequence number within that incarnation.
@@ -99,7 +100,7 @@ impl DeliveryTracker {
     pub(super) async fn produce(self, network: Network) -> AppResult {
         let producer_id = network.local().id();
         let life = *network.discovery().me().incarnation();
-        let mut producer: Producer<Reading> = network.streams().produce();
+        let mut producer: Producer<NumberedReading> = network.streams().produce();
         let mut phase = self.phase.subscribe();
         let mut last = None;
         self.change_sent(producer_id, |sent| {
@@ -121,7 +122,7 @@ impl DeliveryTracker {
                     *next = number + 1;
                 }
             });
-            producer.send(Reading { life, number }).await?;
+            producer.send(NumberedReading { life, number }).await?;
             if number % 8 == 7 {
                 sleep(self.pace * 8).await;
             }
@@ -138,7 +139,7 @@ impl DeliveryTracker {
     /// Runs the application of a consumer, which checks everything that it receives.
     pub(super) async fn consume(self, network: Network, findings: Findings) -> AppResult {
         let local = network.local().id();
-        let mut consumer: Consumer<Reading> = network.streams().consume();
+        let mut consumer: Consumer<NumberedReading> = network.streams().consume();
         let start = ReceiveProgress::default();
         self.state.borrow_mut().received.insert(local, start);
         let mut report = sleep(Duration::ZERO);
@@ -196,7 +197,7 @@ impl DeliveryTracker {
         &self,
         consumer: PeerId,
         producer: PeerId,
-        reading: Reading,
+        reading: NumberedReading,
         findings: &Findings,
     ) -> Result<(), String> {
         let mut state = self.state.borrow_mut();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use smalti_core::collections::{Executed, Reader, View, WriteError, Writer};
+use smalti_core::collections::{CollectionView, Executed, Reader, WriteError, Writer};
 use smalti_core::groups::{GroupEvent, Index, QueryError, Version};
 use smalti_core::{Network, watch};
 use smalti_sim::history::ClientId;
@@ -278,7 +278,7 @@ impl<C: Kind> CollectionClient<C> {
         }
     }
 
-    fn record_view(&self, view: &View<C>) -> Result<(), String> {
+    fn record_view(&self, view: &CollectionView<C>) -> Result<(), String> {
         let mut record = self.record.borrow_mut();
         record.record_view(view)?;
         if let Some(version) = view.version() {
@@ -417,7 +417,7 @@ impl<C: Kind> CollectionClient<C> {
     }
 
     /// Returns the host's current local view.
-    pub(super) fn view(&self) -> View<C> {
+    pub(super) fn view(&self) -> CollectionView<C> {
         self.reader.view()
     }
 

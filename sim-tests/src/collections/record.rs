@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use smalti_core::collections::View;
+use smalti_core::collections::CollectionView;
 use smalti_core::groups::{Generation, Index, Version};
 
 use super::contents::Modelled;
@@ -56,7 +56,7 @@ impl<C: Modelled> CollectionHistory<C> {
     }
 
     /// Checks and records the contents of a view.
-    pub(super) fn record_view(&mut self, view: &View<C>) -> Result<(), String> {
+    pub(super) fn record_view(&mut self, view: &CollectionView<C>) -> Result<(), String> {
         view.check_invariants()?;
         match view.version() {
             Some(version) => self.views.record(version, &view.plain()),

@@ -42,7 +42,7 @@ const MOVED: &str = "a leader moved automatically";
 
 /// The state that the hosts share with the script.
 #[derive(Default)]
-struct Board {
+struct PlacementBoard {
     /// The id and the groups of each host.
     hosts: BTreeMap<usize, (PeerId, Vec<Group<RegisterMachine>>)>,
     /// Whether the groups have recovered from the last fault, so that all commands must succeed.
@@ -50,7 +50,7 @@ struct Board {
 }
 
 /// The one-way latency between each pair of hosts.
-type Latencies = Vec<Vec<Duration>>;
+type LatencyMatrix = Vec<Vec<Duration>>;
 
 impl Scenario for Placement {
     fn name(&self) -> &'static str {
@@ -77,7 +77,10 @@ impl Scenario for Placement {
         };
         let latencies = random_latencies(&mut streams.stream("sites"), hosts);
         let generated = vec![format!("latencies {latencies:?}")];
-        let (findings, board) = (Findings::default(), Rc::<RefCell<Board>>::default());
+        let (findings, board) = (
+            Findings::default(),
+            Rc::<RefCell<PlacementBoard>>::default(),
+        );
         let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
             .duration(2 * (SETTLING + SETTLED));
@@ -102,7 +105,7 @@ impl Scenario for Placement {
 }
 
 /// Assigns each host to one of three sites, which lie on a line. At least two sites are used.
-fn random_latencies(rng: &mut ChaCha8Rng, hosts: usize) -> Latencies {
+fn random_latencies(rng: &mut ChaCha8Rng, hosts: usize) -> LatencyMatrix {
     let sites = [(); 3].map(|()| between(rng, Duration::ZERO, Duration::from_millis(100)));
     let others = (2..hosts).map(|_| sites[below(rng, 3) as usize]);
     let sites: Vec<_> = [sites[0], sites[1]].into_iter().chain(others).collect();
@@ -111,7 +114,7 @@ fn random_latencies(rng: &mut ChaCha8Rng, hosts: usize) -> Latencies {
     sites.iter().map(from).collect()
 }
 
-fn set_latencies(control: &Control, latencies: &Latencies) {
+fn set_latencies(control: &Control, latencies: &LatencyMatrix) {
     for (from, row) in latencies.iter().enumerate() {
         for (to, &min) in row.iter().enumerate().filter(|(to, _)| *to != from) {
             let mut latency = Latency::constant(min);
@@ -123,7 +126,7 @@ fn set_latencies(control: &Control, latencies: &Latencies) {
 }
 
 /// Joins all groups, and writes to them in turn.
-async fn member(network: Network, host: usize, board: Rc<RefCell<Board>>) -> AppResult {
+async fn member(network: Network, host: usize, board: Rc<RefCell<PlacementBoard>>) -> AppResult {
     let mut groups = Vec::new();
     for number in 0..GROUPS {
         let key = GroupKey::from_bytes([number as u8 + 1; 32]);
@@ -171,7 +174,7 @@ async fn inject_faults(control: &Control, rng: &mut ChaCha8Rng, hosts: usize) {
 }
 
 /// Returns the status of each group at its leader.
-fn leaders(board: &Board) -> Result<Vec<GroupStatus>, String> {
+fn leaders(board: &PlacementBoard) -> Result<Vec<GroupStatus>, String> {
     let leader = |number: usize| {
         let mut all = board.hosts.values().map(|it| it.1[number].status());
         all.find(GroupStatus::is_leader)
@@ -181,7 +184,12 @@ fn leaders(board: &Board) -> Result<Vec<GroupStatus>, String> {
 }
 
 /// Returns the round-trip time in which `voter` reaches a majority of `voters`.
-fn distance(board: &Board, latencies: &Latencies, voters: &[PeerId], voter: PeerId) -> Duration {
+fn distance(
+    board: &PlacementBoard,
+    latencies: &LatencyMatrix,
+    voters: &[PeerId],
+    voter: PeerId,
+) -> Duration {
     let host = |id| board.hosts.values().position(|it| it.0 == id);
     let host = |id| host(id).expect("every voter is a host");
     let rtt = |other: &PeerId| 2 * latencies[host(voter)][host(*other)];
@@ -192,8 +200,8 @@ fn distance(board: &Board, latencies: &Latencies, voters: &[PeerId], voter: Peer
 
 async fn check(
     control: &Control,
-    board: &RefCell<Board>,
-    latencies: &Latencies,
+    board: &RefCell<PlacementBoard>,
+    latencies: &LatencyMatrix,
     findings: &Findings,
 ) -> Result<(), String> {
     board.borrow_mut().has_recovered = true;

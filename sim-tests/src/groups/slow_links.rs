@@ -54,7 +54,7 @@ struct Replica {
 
 /// The state that the hosts and the script share.
 #[derive(Default)]
-struct Board {
+struct SlowLinksBoard {
     /// The unfinished burst of each host.
     bursts: BTreeMap<usize, Burst>,
     replicas: BTreeMap<usize, [Replica; MAPS.len()]>,
@@ -65,7 +65,7 @@ struct Board {
 #[derive(Clone)]
 struct SlowLinksRun {
     seed: u64,
-    board: Rc<RefCell<Board>>,
+    board: Rc<RefCell<SlowLinksBoard>>,
 }
 
 fn simulation(seed: u64) -> Simulation {

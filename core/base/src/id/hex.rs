@@ -60,12 +60,19 @@ impl ParseIdError {
 
 /// Implements `Display`, `Debug`, `FromStr`, `short()` and serde for a type that has `as_bytes` and
 /// `from_bytes`. Text formats use hexadecimal digits, and binary formats use raw bytes.
+///
+/// A doc comment before `impl` is appended to the documentation of `short()`.
 #[macro_export]
 macro_rules! text_and_serde {
-    (impl [$($generic:ident)?] for $type:ty, $type_name:literal $(, $(#[$doc:meta])* label = $label:path)?) => {
+    (
+        $(#[$example:meta])*
+        impl [$($generic:ident)?] for $type:ty, $type_name:literal
+        $(, $(#[$doc:meta])* label = $label:path)?
+    ) => {
         impl $(<$generic>)? $type {
             /// Returns the first ten hexadecimal digits, for display. The result is not unique.
             $($(#[$doc])*)?
+            $(#[$example])*
             #[must_use]
             pub fn short(&self) -> String {
                 $(if let Some(label) = $label(self) {

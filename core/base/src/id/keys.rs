@@ -44,12 +44,31 @@ impl PartialOrd for PeerId {
 impl PeerId {
     /// Creates a peer id from a public key. The bytes are not validated until a signature is
     /// verified.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// use smalti::{PeerId, SecretKey};
+    ///
+    /// let peer = SecretKey::from("only for tests").peer_id();
+    /// let stored: [u8; 32] = *peer.as_bytes();
+    /// assert_eq!(PeerId::from_bytes(stored), peer);
+    /// ```
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
     /// Returns the bytes of the public key.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// # fn example(peer: smalti::PeerId) {
+    /// // A database key with one prefix per peer.
+    /// let key = [peer.as_bytes().as_slice(), b"/last-seen".as_slice()].concat();
+    /// # }
+    /// ```
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -60,6 +79,15 @@ impl PeerId {
     /// # Errors
     /// Returns [`InvalidSignature`] if the signature does not match, or if the peer id is not a
     /// valid public key.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// let key = smalti::SecretKey::from("only for tests");
+    /// let signature = key.sign(b"pay 10");
+    /// assert!(key.peer_id().verify(b"pay 10", &signature).is_ok());
+    /// assert!(key.peer_id().verify(b"pay 99", &signature).is_err());
+    /// ```
     pub fn verify(&self, message: &[u8], signature: &Signature) -> Result<(), InvalidSignature> {
         if is_cached(self, message, signature) {
             return Ok(());
@@ -76,6 +104,13 @@ impl PeerId {
 }
 
 crate::text_and_serde!(
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// let peer = smalti::SecretKey::from("only for tests").peer_id();
+    /// println!("connected to {}", peer.short());
+    /// ```
     impl [] for PeerId, "peer id",
     ///
     /// If this process has learned the node's name, this method and `Debug` use the name instead of
@@ -144,12 +179,35 @@ pub struct SecretKey(
 
 impl SecretKey {
     /// Creates a key from its bytes (an RFC 8032 seed).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// # fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::SecretKey;
+    ///
+    /// let bytes = std::fs::read("node.key")?;
+    /// let key = SecretKey::from_bytes(bytes.as_slice().try_into()?);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(SigningKey::from_bytes(&bytes))
     }
 
     /// Generates a random key. `rng` must be cryptographically secure and have a secret seed.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// # fn example(seed: [u8; 32]) {
+    /// use rand::SeedableRng;
+    /// use smalti::SecretKey;
+    ///
+    /// // `seed` is the result of `Network::random_seed`.
+    /// let key = SecretKey::from_rng(&mut rand_chacha::ChaCha20Rng::from_seed(seed));
+    /// # }
+    /// ```
     #[must_use]
     pub fn from_rng(rng: &mut impl Rng) -> Self {
         let mut bytes = [0; 32];
@@ -158,18 +216,44 @@ impl SecretKey {
     }
 
     /// Returns the bytes of the key. Keep them secret, because they allow impersonating the node.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// use smalti::SecretKey;
+    ///
+    /// // A node that is restarted with the stored bytes has the same id.
+    /// let key = SecretKey::from("only for tests");
+    /// assert_eq!(SecretKey::from_bytes(*key.as_bytes()).peer_id(), key.peer_id());
+    /// ```
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         self.0.as_bytes()
     }
 
     /// Returns the public key, which identifies the node.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// // The id is known before the node starts, so other nodes can be configured with it.
+    /// let key = smalti::SecretKey::from("only for tests");
+    /// println!("OPERATOR_ID={}", key.peer_id());
+    /// ```
     #[must_use]
     pub fn peer_id(&self) -> PeerId {
         PeerId(self.0.verifying_key().to_bytes())
     }
 
     /// Signs `message`.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// let key = smalti::SecretKey::from("only for tests");
+    /// let signature = key.sign(b"invoice 17");
+    /// assert!(key.peer_id().verify(b"invoice 17", &signature).is_ok());
+    /// ```
     #[must_use]
     pub fn sign(&self, message: &[u8]) -> Signature {
         Signature::from_bytes(&self.0.sign(message).to_bytes())

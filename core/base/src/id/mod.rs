@@ -55,6 +55,15 @@ impl Digest {
     ///
     /// The domain and each part are prefixed with their lengths, so different arguments never
     /// produce the same hash input.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// use smalti::Digest;
+    ///
+    /// assert_eq!(Digest::of("invoice", &[b"17"]), Digest::of("invoice", &[b"17"]));
+    /// assert_ne!(Digest::of("invoice", &[b"17"]), Digest::of("order", &[b"17"]));
+    /// ```
     #[must_use]
     pub fn of(domain: &str, parts: &[&[u8]]) -> Self {
         let mut hasher = blake3::Hasher::new();
@@ -66,19 +75,46 @@ impl Digest {
     }
 
     /// Creates a digest from its bytes.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// use smalti::Digest;
+    ///
+    /// let digest = Digest::of("invoice", &[b"17"]);
+    /// let stored: [u8; 32] = *digest.as_bytes();
+    /// assert_eq!(Digest::from_bytes(stored), digest);
+    /// ```
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
     /// Returns the bytes of the digest.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// // Assign a customer to one of 16 shards. All nodes compute the same shard.
+    /// let shard = smalti::Digest::of("shard", &[b"alice"]).as_bytes()[0] % 16;
+    /// assert!(shard < 16);
+    /// ```
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 }
 
-crate::text_and_serde!(impl [] for Digest, "digest");
+crate::text_and_serde!(
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// let digest = smalti::Digest::of("invoice", &[b"17"]);
+    /// assert_eq!(digest.short(), digest.to_string()[..10]);
+    /// ```
+    impl [] for Digest, "digest"
+);
 
 /// The kind of object that an [`Id`] identifies.
 ///
@@ -91,8 +127,7 @@ pub trait Kind: kind::Sealed + 'static {
 
 /// Marker types for the kinds of [`Id`].
 ///
-/// The kind is part of an id's type and of its hash. Ids of different kinds therefore cannot be
-/// mixed up, and equal names do not collide. Applications normally use aliases such as
+/// The kind is part of an id's type and of its hash. Applications normally use aliases such as
 /// [`StreamId`].
 ///
 /// # Examples
@@ -103,6 +138,10 @@ pub trait Kind: kind::Sealed + 'static {
 /// let orders: StreamId = Id::<kind::Stream>::from("orders");
 /// assert_ne!(orders.as_bytes(), Id::<kind::Store>::from("orders").as_bytes());
 /// ```
+///
+/// # Guarantees
+/// - Using an id of one kind in place of another kind is a compile error.
+/// - Ids of different kinds that are hashed from the same name have different bytes.
 pub mod kind {
     /// Prevents other crates from defining kinds.
     pub trait Sealed {}

@@ -77,6 +77,17 @@ impl Schema {
     ///
     /// The first call for a type takes a few microseconds per enum variant. Later calls return a
     /// cached result in a few nanoseconds.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod streams { pub use smalti_base::schema::Schema; } }
+    /// use smalti::streams::Schema;
+    ///
+    /// #[derive(serde::Serialize, serde::Deserialize)]
+    /// struct Order { id: u64 }
+    ///
+    /// assert_eq!(Schema::of::<Order>().name(), Some("Order"));
+    /// ```
     #[must_use]
     pub fn of<T: Serialize + DeserializeOwned + 'static>() -> &'static Self {
         &type_record::<T>().schema

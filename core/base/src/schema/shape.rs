@@ -138,6 +138,15 @@ impl Schema {
     }
 
     /// Returns the digest, which is equal for types that encode the same data under the same names.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod streams { pub use smalti_base::schema::Schema; } }
+    /// use smalti::streams::Schema;
+    ///
+    /// // Comparing digests in a test detects an accidental change of a message type.
+    /// assert_ne!(Schema::of::<u32>().digest(), Schema::of::<u64>().digest());
+    /// ```
     #[must_use]
     pub const fn digest(&self) -> Digest {
         self.digest
@@ -148,6 +157,25 @@ impl Schema {
     /// The id is derived from the names of the outermost structs or enums, and from the containers
     /// around them, such as `Vec` or `Option`. A type therefore keeps its stream id if its fields
     /// or variants change.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod streams { pub use smalti_base::schema::Schema; } }
+    /// # mod v1 {
+    /// #     #[derive(serde::Serialize, serde::Deserialize)]
+    /// #     pub struct Order { id: u64 }
+    /// # }
+    /// # mod v2 {
+    /// #     #[derive(serde::Serialize, serde::Deserialize)]
+    /// #     pub struct Order { id: u64, note: String }
+    /// # }
+    /// use smalti::streams::Schema;
+    ///
+    /// // `v2::Order` has one more field than `v1::Order`.
+    /// let (old, new) = (Schema::of::<v1::Order>(), Schema::of::<v2::Order>());
+    /// assert_eq!(old.stream_id(), new.stream_id());
+    /// assert_ne!(old.digest(), new.digest());
+    /// ```
     #[must_use]
     pub fn stream_id(&self) -> StreamId {
         let names: Vec<Digest> = self
@@ -161,6 +189,18 @@ impl Schema {
     }
 
     /// Returns the name of the type, or `None` if it is not a struct or an enum.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod streams { pub use smalti_base::schema::Schema; } }
+    /// use smalti::streams::Schema;
+    ///
+    /// #[derive(serde::Serialize, serde::Deserialize)]
+    /// struct Order { id: u64 }
+    ///
+    /// assert_eq!(Schema::of::<Order>().name(), Some("Order"));
+    /// assert_eq!(Schema::of::<u64>().name(), None);
+    /// ```
     #[must_use]
     pub fn name(&self) -> Option<&str> {
         match &self.root {
@@ -172,6 +212,16 @@ impl Schema {
     /// Encodes the schema. Returns `None` if the encoding is longer than [`SCHEMA_LEN_MAX`], if the
     /// schema has thousands of types or very long names, or if it is nested more deeply than
     /// [`from_bytes`](Self::from_bytes) accepts.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod streams { pub use smalti_base::schema::Schema; } }
+    /// use smalti::streams::Schema;
+    ///
+    /// // Stores the schema, so that a later release can be compared with it.
+    /// let bytes = Schema::of::<Vec<String>>().to_bytes().expect("the schema is small");
+    /// assert!(!bytes.is_empty());
+    /// ```
     #[must_use]
     pub fn to_bytes(&self) -> Option<Vec<u8>> {
         if !is_well_formed(&self.root, &self.types) || !is_shallow(&self.root, &self.types) {
@@ -187,6 +237,16 @@ impl Schema {
     /// Returns [`DecodeError::Unbounded`] if the schema is longer than [`SCHEMA_LEN_MAX`], if one
     /// type nests more than 32 levels, or if a chain of named types is deeper than [`DEPTH_MAX`].
     /// Recursion does not add to the depth. Returns another error if `bytes` are not a schema.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod streams { pub use smalti_base::schema::Schema; } }
+    /// use smalti::streams::Schema;
+    ///
+    /// let schema = Schema::of::<Vec<String>>();
+    /// let stored = schema.to_bytes().unwrap();
+    /// assert_eq!(Schema::from_bytes(&stored).unwrap().digest(), schema.digest());
+    /// ```
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, DecodeError> {
         if bytes.len() > SCHEMA_LEN_MAX {
             return Err(DecodeError::Unbounded);

@@ -43,6 +43,17 @@ pub struct PeerAddr {
 
 impl PeerAddr {
     /// Creates an address from a peer id and its socket addresses.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod discovery { pub use smalti_base::wire::PeerAddr; } }
+    /// use smalti::discovery::PeerAddr;
+    ///
+    /// # let id = smalti_base::id::SecretKey::from("node").peer_id();
+    /// let peer = PeerAddr::new(id, ["192.0.2.1:4433".parse()?]);
+    /// assert_eq!(peer.to_string(), format!("{id}@192.0.2.1:4433"));
+    /// # Ok::<(), std::net::AddrParseError>(())
+    /// ```
     pub fn new(id: PeerId, addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
         Self {
             id,

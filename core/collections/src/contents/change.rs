@@ -46,6 +46,18 @@ impl AnyChange {
 }
 
 /// A change of a `Map`.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod collections { pub use smalti_collections::*; } }
+/// use smalti::collections::MapChange;
+///
+/// fn log(change: MapChange<String, u64>) {
+///     if let MapChange::Inserted(name, price) = change {
+///         println!("{name} now costs {price}");
+///     }
+/// }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MapChange<K, V> {
@@ -58,6 +70,18 @@ pub enum MapChange<K, V> {
 }
 
 /// A change of a `Set`.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod collections { pub use smalti_collections::*; } }
+/// use smalti::collections::SetChange;
+///
+/// fn log(change: SetChange<String>) {
+///     if let SetChange::Inserted(name) = change {
+///         println!("{name} has registered");
+///     }
+/// }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SetChange<T> {
@@ -70,6 +94,18 @@ pub enum SetChange<T> {
 }
 
 /// A change of a `Vec`.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod collections { pub use smalti_collections::*; } }
+/// use smalti::collections::VecChange;
+///
+/// fn log(change: VecChange<String>) {
+///     if let VecChange::Inserted(index, line) = change {
+///         println!("{index}: {line}");
+///     }
+/// }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum VecChange<T> {
@@ -84,6 +120,18 @@ pub enum VecChange<T> {
 }
 
 /// A change of a `PriorityQueue`.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod collections { pub use smalti_collections::*; } }
+/// use smalti::collections::QueueChange;
+///
+/// fn log(change: QueueChange<u8, u64, String>) {
+///     if let QueueChange::Removed(id) = change {
+///         println!("job {id} has left the queue");
+///     }
+/// }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum QueueChange<P, K, V> {
@@ -96,6 +144,18 @@ pub enum QueueChange<P, K, V> {
 }
 
 /// The entries that an insertion into a `PriorityQueue` replaced or evicted.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod collections { pub use smalti_collections::*; } }
+/// use smalti::collections::Inserted;
+///
+/// fn log(inserted: Inserted<u8, u64, String>) {
+///     if let Some((_, id, _)) = inserted.evicted {
+///         println!("the queue is full, evicted job {id}");
+///     }
+/// }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inserted<P, K, V> {
     /// The previous priority and value of the key.

@@ -133,8 +133,8 @@ pub struct Config {
     pub snapshot_request_timeout: Duration,
     /// How long a snapshot and the log after it are retained for a member that is fetching them,
     /// measured from that member's last request. If the time runs out while the member is still
-    /// restoring the snapshot, the member gets four times as long for its next attempt. Default: 10
-    /// s.
+    /// restoring the snapshot, the member gets four times as long for its next attempt.
+    /// Default: 10 s.
     #[serde(with = "humantime_serde")]
     pub snapshot_ttl: Duration,
     /// The maximum number of voters, from 1 to 7. Additional members are learners. Default: 5.
@@ -226,25 +226,299 @@ const HEARTBEATS_MISSED: u32 = 4;
 
 impl Config {
     smalti_base::setters! {
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// # use std::time::Duration;
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Send heartbeats more often, which permits a shorter election timeout.
+        /// let config = ConsensusConfig::default()
+        ///     .with_heartbeat_interval(Duration::from_millis(200));
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_heartbeat_interval(heartbeat_interval: Duration);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// # use std::time::Duration;
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Send heartbeats at more regular intervals.
+        /// let config = ConsensusConfig::default()
+        ///     .with_heartbeat_jitter(Duration::from_millis(50));
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_heartbeat_jitter(heartbeat_jitter: Duration);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Do not demote a voter during a short restart.
+        /// let config = ConsensusConfig::default().with_max_missed_heartbeats(60);
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_max_missed_heartbeats(max_missed_heartbeats: u32);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// # use std::time::Duration;
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Avoid needless elections on an unreliable network.
+        /// let config = ConsensusConfig::default().with_election_timeout(Duration::from_secs(5));
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_election_timeout(election_timeout: Duration);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// # use std::time::Duration;
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Make split votes less likely on a high-latency network.
+        /// let config = ConsensusConfig::default()
+        ///     .with_election_timeout_jitter(Duration::from_secs(1));
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_election_timeout_jitter(election_timeout_jitter: Duration);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// # use std::time::Duration;
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Wait longer for a distant leader.
+        /// let config = ConsensusConfig::default().with_forward_timeout(Duration::from_secs(5));
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_forward_timeout(forward_timeout: Duration);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// # use std::time::Duration;
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Fail strong reads quickly if no quorum is reachable.
+        /// let config = ConsensusConfig::default().with_query_timeout(Duration::from_millis(500));
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_query_timeout(query_timeout: Duration);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Catch up in smaller requests.
+        /// let config = ConsensusConfig::default().with_fetch_batch_size(500);
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_fetch_batch_size(fetch_batch_size: u32);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// # use std::time::Duration;
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Allow catch-up over a slow link.
+        /// let config = ConsensusConfig::default().with_fetch_timeout(Duration::from_secs(20));
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_fetch_timeout(fetch_timeout: Duration);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// # use std::time::Duration;
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Allow snapshot transfers over a slow link.
+        /// let config = ConsensusConfig::default()
+        ///     .with_snapshot_request_timeout(Duration::from_secs(60));
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_snapshot_request_timeout(snapshot_request_timeout: Duration);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// # use std::time::Duration;
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Allow more time for a member to restore a large snapshot.
+        /// let config = ConsensusConfig::default().with_snapshot_ttl(Duration::from_secs(60));
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_snapshot_ttl(snapshot_ttl: Duration);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Tolerate the simultaneous failure of three voters.
+        /// let config = ConsensusConfig::default().with_max_voters(7);
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_max_voters(max_voters: u32);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // The application decides which member leads.
+        /// let config = ConsensusConfig::default().with_auto_leader_placement(false);
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_auto_leader_placement(auto_leader_placement: bool);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Take snapshots of a large state less often.
+        /// let config = ConsensusConfig::default().with_snapshot_interval(100_000);
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_snapshot_interval(snapshot_interval: u64);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Take a snapshot after about 16 MiB of commands.
+        /// let config = ConsensusConfig::default().with_snapshot_bytes(16 << 20);
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_snapshot_bytes(snapshot_bytes: u64);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Let members that lag further behind catch up without a snapshot.
+        /// let config = ConsensusConfig::default().with_log_window(100_000);
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_log_window(log_window: u64);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Retain more sessions before the least recently used one is evicted.
+        /// let config = ConsensusConfig::default().with_sessions_max(16_384);
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_sessions_max(sessions_max: u32);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Retain up to 8 MiB of outputs per session.
+        /// let config = ConsensusConfig::default().with_session_bytes_max(8 << 20);
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_session_bytes_max(session_bytes_max: u32);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// # use std::time::Duration;
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // Accept the loss of writes after five minutes without a quorum.
+        /// let config = ConsensusConfig::default().with_recover_after(Duration::from_secs(300));
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_recover_after(recover_after: Duration);
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # mod smalti { pub mod groups {
+        /// #     pub use smalti_consensus::Config as ConsensusConfig;
+        /// # } }
+        /// use smalti::groups::ConsensusConfig;
+        ///
+        /// // The state machine performs I/O in `apply`.
+        /// let config = ConsensusConfig::default().with_blocking_apply(true);
+        /// assert!(config.validate().is_ok());
+        /// ```
         with_blocking_apply(blocking_apply: bool);
     }
 

@@ -34,6 +34,17 @@ pub struct ApplyContext {
 
 impl ApplyContext {
     /// Creates the context of the entry at `index`, for unit tests of a state machine.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+    /// use smalti::groups::{ApplyContext, Index, Term};
+    ///
+    /// // Pass the context to `StateMachine::apply` in a test.
+    /// let context = ApplyContext::new(Index(1), Term(2));
+    /// assert_eq!((context.index, context.term), (Index(1), Term(2)));
+    /// ```
     #[must_use]
     pub fn new(index: Index, term: Term) -> Self {
         Self {

@@ -114,6 +114,16 @@ impl GroupKey {
 
     /// Returns the name of a [named](Self::named) key, or `None` for a secret key and for a name of
     /// more than 100 bytes.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub use smalti_consensus::keys::GroupKey; }
+    /// use smalti::GroupKey;
+    ///
+    /// assert_eq!(GroupKey::named("orders").name(), Some("orders"));
+    /// assert_eq!(GroupKey::from_bytes([7; 32]).name(), None);
+    /// ```
     #[must_use]
     pub const fn name(&self) -> Option<&'static str> {
         self.name
@@ -121,6 +131,16 @@ impl GroupKey {
 
     /// Returns whether the key was created from an empty string or is all zeros. Joining a group
     /// with such a key fails.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub use smalti_consensus::keys::GroupKey; }
+    /// use smalti::GroupKey;
+    ///
+    /// // Detects a secret that is missing from the configuration.
+    /// assert!(GroupKey::from_secret("").is_empty());
+    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes == [0; 32]
@@ -128,12 +148,37 @@ impl GroupKey {
 
     /// Creates a key from 32 bytes, which must be secret and uniformly random. No key derivation is
     /// applied.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod smalti { pub use smalti_consensus::keys::GroupKey; }
+    /// # fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::GroupKey;
+    ///
+    /// let bytes = std::fs::read("group.key")?;
+    /// let key = GroupKey::from_bytes(bytes.as_slice().try_into()?);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self { bytes, name: None }
     }
 
     /// Generates a key with `rng`, which must be cryptographically secure and have a secret seed.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod smalti { pub use smalti_consensus::keys::GroupKey; }
+    /// # fn example(seed: [u8; 32]) {
+    /// use rand::SeedableRng;
+    /// use smalti::GroupKey;
+    ///
+    /// // `seed` is the result of `Network::random_seed`.
+    /// let key = GroupKey::from_rng(&mut rand_chacha::ChaCha20Rng::from_seed(seed));
+    /// # }
+    /// ```
     #[must_use]
     pub fn from_rng(rng: &mut impl Rng) -> Self {
         let mut key = Self::from_bytes([0; 32]);
@@ -143,6 +188,15 @@ impl GroupKey {
 
     /// Returns the bytes of the key, for distribution to other members. Keep them secret, because
     /// any node that has them can join the group.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod smalti { pub use smalti_consensus::keys::GroupKey; }
+    /// # fn example(key: smalti::GroupKey) -> Result<(), Box<dyn std::error::Error>> {
+    /// std::fs::write("/run/secrets/group.key", key.as_bytes())?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.bytes
@@ -152,6 +206,17 @@ impl GroupKey {
     ///
     /// The id depends on nothing else, so all other options of a group and their defaults can
     /// change. The id is public, and does not reveal whether two groups share a key.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::keys::*; } }
+    /// use smalti::groups::{GroupKey, WriteKey};
+    ///
+    /// let key = GroupKey::named("orders");
+    /// let verifier = WriteKey::named("test-writers").verifier();
+    /// assert_ne!(key.group_id(None), key.group_id(Some(&verifier)));
+    /// ```
     #[must_use]
     pub fn group_id(&self, writers: Option<&WriteVerifier>) -> GroupId {
         self.public_key(writers).group_id()

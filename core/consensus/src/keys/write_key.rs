@@ -84,6 +84,16 @@ impl WriteKey {
 
     /// Returns whether the key was created from an empty string or is all zeros. Joining a group
     /// with such a key fails.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::keys::*; } }
+    /// use smalti::groups::WriteKey;
+    ///
+    /// // Detects a secret that is missing from the configuration.
+    /// assert!(WriteKey::from_secret("").is_empty());
+    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0 == [0; 32]
@@ -91,12 +101,37 @@ impl WriteKey {
 
     /// Creates a key from 32 bytes, which must be secret and uniformly random. No key derivation is
     /// applied.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::keys::*; } }
+    /// # fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::WriteKey;
+    ///
+    /// let bytes = std::fs::read("write.key")?;
+    /// let key = WriteKey::from_bytes(bytes.as_slice().try_into()?);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
     /// Generates a key with `rng`, which must be cryptographically secure and have a secret seed.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::keys::*; } }
+    /// # fn example(seed: [u8; 32]) {
+    /// use rand::SeedableRng;
+    /// use smalti::groups::WriteKey;
+    ///
+    /// // `seed` is the result of `Network::random_seed`.
+    /// let key = WriteKey::from_rng(&mut rand_chacha::ChaCha20Rng::from_seed(seed));
+    /// # }
+    /// ```
     #[must_use]
     pub fn from_rng(rng: &mut impl Rng) -> Self {
         let mut key = Self([0; 32]);
@@ -106,6 +141,17 @@ impl WriteKey {
 
     /// Returns the bytes of the key, for distribution to other writers. Keep them secret, because
     /// any member that has them can write.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::keys::*; } }
+    /// # fn example(
+    /// #     write_key: smalti::groups::WriteKey,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// std::fs::write("/run/secrets/write.key", write_key.as_bytes())?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -113,6 +159,16 @@ impl WriteKey {
 
     /// Returns the public key that verifies this key's signatures. The verifier does not reveal the
     /// key, but allows guesses to be tested offline.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::keys::*; } }
+    /// # fn example(write_key: smalti::groups::WriteKey) {
+    /// // Readers need only the verifier.
+    /// println!("WRITE_VERIFIER={}", write_key.verifier());
+    /// # }
+    /// ```
     #[must_use]
     pub fn verifier(&self) -> WriteVerifier {
         WriteVerifier(*self.signer().peer_id().as_bytes())
@@ -162,12 +218,35 @@ pub struct WriteVerifier([u8; 32]);
 impl WriteVerifier {
     /// Creates a verifier from the bytes of an Ed25519 public key. The bytes are not validated, but
     /// an invalid key fails every verification.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::keys::*; } }
+    /// # fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::WriteVerifier;
+    ///
+    /// let bytes = std::fs::read("writers.pub")?;
+    /// let verifier = WriteVerifier::from_bytes(bytes.as_slice().try_into()?);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
     /// Returns the bytes of the Ed25519 public key (RFC 8032).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::keys::*; } }
+    /// # fn example(
+    /// #     write_key: smalti::groups::WriteKey,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// std::fs::write("writers.pub", write_key.verifier().as_bytes())?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -183,7 +262,16 @@ impl WriteVerifier {
     }
 }
 
-smalti_base::text_and_serde!(impl [] for WriteVerifier, "write verifier");
+smalti_base::text_and_serde!(
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::keys::*; } }
+    /// let verifier = smalti::groups::WriteKey::named("test-writers").verifier();
+    /// assert_eq!(verifier.short(), verifier.to_string()[..10]);
+    /// ```
+    impl [] for WriteVerifier, "write verifier"
+);
 
 /// A group's write policy and this node's write access.
 #[derive(Clone, Debug, Default)]

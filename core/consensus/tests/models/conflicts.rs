@@ -76,7 +76,7 @@ impl Generation {
 }
 
 #[derive(Clone, Debug, Hash)]
-struct State {
+struct ConflictState {
     generations: Vec<Generation>,
     writes_left: u8,
     resolves_left: u8,
@@ -84,7 +84,7 @@ struct State {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Rules {
+enum ConflictRules {
     All,
     /// A seal is evaluated with the writes that the leader had when it compared the summaries.
     SealNotRevalidated,
@@ -97,14 +97,19 @@ enum Rules {
 struct Conflicts {
     /// The initial writes and epoch of each generation.
     start: &'static [(u8, u8)],
-    rules: Rules,
+    rules: ConflictRules,
 }
 
-type Steps = Vec<Step<State, String>>;
+type ConflictSteps = Vec<Step<ConflictState, String>>;
 
 impl Conflicts {
     /// Adds the steps of generation `id` that involve no other generation.
-    fn local_steps(&self, state: &State, id: usize, add: &mut impl FnMut(&str, bool, State)) {
+    fn local_steps(
+        &self,
+        state: &ConflictState,
+        id: usize,
+        add: &mut impl FnMut(&str, bool, ConflictState),
+    ) {
         let ours = &state.generations[id];
         if ours.is_open() && state.writes_left > 0 {
             let mut next = state.clone();
@@ -120,7 +125,7 @@ impl Conflicts {
         if ours.is_sealed {
             let mut next = state.clone();
             next.generations[id].is_sealed = false;
-            if self.rules == Rules::ConflictEndsWithReopening {
+            if self.rules == ConflictRules::ConflictEndsWithReopening {
                 next.generations[id].winner = None;
             }
             add("lifts its seal", true, next);
@@ -144,11 +149,11 @@ impl Conflicts {
     }
 
     /// Returns the state after generation `id` has applied a `Sealed` entry for `target`.
-    fn seal(&self, state: &State, id: usize, target: Summary) -> Option<State> {
+    fn seal(&self, state: &ConflictState, id: usize, target: Summary) -> Option<ConflictState> {
         let mut next = state.clone();
         let ours = &mut next.generations[id];
         let mut decision = ours.summary.loses_to(target);
-        if self.rules == Rules::SealNotRevalidated {
+        if self.rules == ConflictRules::SealNotRevalidated {
             decision = ours.reported.iter().find_map(|it| it.loses_to(target));
         }
         let needs_operator = decision.filter(|_| !ours.is_sealed)?;
@@ -164,11 +169,11 @@ impl Conflicts {
     }
 
     /// Returns the state after the members of generation `id` have switched to `target`.
-    fn switch(&self, state: &State, id: usize, target: Summary) -> Option<State> {
+    fn switch(&self, state: &ConflictState, id: usize, target: Summary) -> Option<ConflictState> {
         let mut next = state.clone();
         let ours = &mut next.generations[id];
         let needs_operator = ours.summary.loses_to(target).filter(|_| ours.is_sealed)?;
-        if needs_operator && self.rules != Rules::SwitchesWithoutCheck {
+        if needs_operator && self.rules != ConflictRules::SwitchesWithoutCheck {
             return None;
         }
         ours.has_switched = true;
@@ -178,10 +183,10 @@ impl Conflicts {
 }
 
 impl Model for Conflicts {
-    type State = State;
+    type State = ConflictState;
     type Action = String;
 
-    fn starts(&self) -> Vec<State> {
+    fn starts(&self) -> Vec<ConflictState> {
         let generation = |(id, &(writes, epoch)): (usize, &(u8, u8))| {
             let summary = Summary {
                 id,
@@ -195,7 +200,7 @@ impl Model for Conflicts {
                 ..Generation::default()
             }
         };
-        vec![State {
+        vec![ConflictState {
             generations: self.start.iter().enumerate().map(generation).collect(),
             writes_left: 2,
             resolves_left: 2,
@@ -203,10 +208,10 @@ impl Model for Conflicts {
         }]
     }
 
-    fn steps(&self, state: &State, steps: &mut Steps) {
+    fn steps(&self, state: &ConflictState, steps: &mut ConflictSteps) {
         let remaining = || state.generations.iter().filter(|it| !it.has_switched);
         for id in remaining().map(|it| it.summary.id) {
-            let mut add = |action: &str, fair: bool, mut next: State| {
+            let mut add = |action: &str, fair: bool, mut next: ConflictState| {
                 for it in next.generations.iter_mut().filter(|it| it.is_open()) {
                     if !it.reported.contains(&it.summary) {
                         it.reported.push(it.summary);
@@ -230,7 +235,7 @@ impl Model for Conflicts {
         }
     }
 
-    fn broken_by(&self, state: &State) -> Option<&'static str> {
+    fn broken_by(&self, state: &ConflictState) -> Option<&'static str> {
         let all = &state.generations;
         let waits_for = |it: &Generation| it.winner.filter(|_| !it.has_switched).map(|it| it.0);
         let is_mutual = |it: &Generation| {
@@ -245,7 +250,7 @@ impl Model for Conflicts {
         all.iter().any(is_mutual).then_some(NOT_MUTUAL)
     }
 
-    fn is_goal(&self, state: &State) -> bool {
+    fn is_goal(&self, state: &ConflictState) -> bool {
         let remaining = || state.generations.iter().filter(|it| !it.has_switched);
         let is_reported = remaining().any(|it| it.winner.is_some());
         let open = remaining().filter(|it| it.is_open()).count();
@@ -257,7 +262,7 @@ const NOTHING_IS_LOST: &str = "only an operator discards writes";
 const LOSER_STAYS_CLOSED: &str = "a loser with writes stays closed";
 const NOT_MUTUAL: &str = "two generations never wait for each other";
 
-fn check(start: &'static [(u8, u8)], rules: Rules) -> Report {
+fn check(start: &'static [(u8, u8)], rules: ConflictRules) -> Report {
     let report = search(&Conflicts { start, rules }, 1_000_000);
     println!("{start:?}, {rules:?}: {report}");
     report
@@ -272,22 +277,26 @@ fn only_operators_discard_durable_writes() {
         &[(1, 0), (1, 1)],
         &[(0, 0), (1, 0), (2, 0)],
     ] {
-        check(start, Rules::All).assert_sound();
+        check(start, ConflictRules::All).assert_sound();
     }
 }
 
 #[test]
 fn each_rule_is_needed() {
     for (start, rules, expected) in [
-        (&[(0, 0), (1, 0)][..], Rules::SealNotRevalidated, NOT_MUTUAL),
+        (
+            &[(0, 0), (1, 0)][..],
+            ConflictRules::SealNotRevalidated,
+            NOT_MUTUAL,
+        ),
         (
             &[(2, 0), (1, 0), (1, 1)],
-            Rules::SwitchesWithoutCheck,
+            ConflictRules::SwitchesWithoutCheck,
             NOTHING_IS_LOST,
         ),
         (
             &[(1, 0), (2, 0)],
-            Rules::ConflictEndsWithReopening,
+            ConflictRules::ConflictEndsWithReopening,
             LOSER_STAYS_CLOSED,
         ),
     ] {

@@ -20,14 +20,14 @@ const STEPS: u32 = 60;
 const RING: &[(usize, usize)] = &[(0, 2), (0, 3), (1, 3), (1, 4), (2, 4)];
 const BRIDGE: &[(usize, usize)] = &[(0, 3), (0, 4), (1, 3), (1, 4)];
 
-struct Run {
+struct SparseRun {
     cluster: Interpreter,
     rng: ChaCha8Rng,
     /// The executed commands, which are printed on failure.
     script: String,
 }
 
-impl Run {
+impl SparseRun {
     fn below(&mut self, bound: u64) -> u64 {
         self.rng.next_u64() % bound
     }
@@ -101,7 +101,7 @@ impl Run {
 #[test]
 fn all_members_make_progress_after_random_faults() {
     for seed in 0..RUNS {
-        let mut run = Run {
+        let mut run = SparseRun {
             cluster: Interpreter::new(Config::default()),
             rng: ChaCha8Rng::seed_from_u64(seed),
             script: String::new(),

@@ -23,12 +23,12 @@ fn announce(relays: &[u8], public_address: Option<&str>) -> Output {
     })
 }
 
-struct Node {
+struct RelayClientNode {
     machine: RelaySelection,
     now: Instant,
 }
 
-impl Node {
+impl RelayClientNode {
     fn new(id: u8) -> Self {
         Self {
             machine: RelaySelection::new(peer(id), ChaCha8Rng::seed_from_u64(1)),
@@ -75,7 +75,7 @@ impl Node {
 
 #[test]
 fn the_nearest_relays_are_selected_and_not_replaced_while_they_work() {
-    let mut node = Node::new(0);
+    let mut node = RelayClientNode::new(0);
     assert_eq!(
         node.list(&[(1, 0), (2, 90), (3, 50), (4, 20)]),
         [connect(0, 4), connect(1, 3)]
@@ -86,13 +86,19 @@ fn the_nearest_relays_are_selected_and_not_replaced_while_they_work() {
 #[test]
 fn nodes_spread_over_equally_near_relays() {
     let relays = [(4, 21), (5, 23), (6, 25), (7, 29)];
-    assert_eq!(Node::new(0).list(&relays), [connect(0, 4), connect(1, 5)]);
-    assert_eq!(Node::new(3).list(&relays), [connect(0, 7), connect(1, 6)]);
+    assert_eq!(
+        RelayClientNode::new(0).list(&relays),
+        [connect(0, 4), connect(1, 5)]
+    );
+    assert_eq!(
+        RelayClientNode::new(3).list(&relays),
+        [connect(0, 7), connect(1, 6)]
+    );
 }
 
 #[test]
 fn an_unlisted_relay_is_disconnected_and_its_late_inputs_are_ignored() {
-    let mut node = Node::new(0);
+    let mut node = RelayClientNode::new(0);
     node.list(&[(1, 10)]);
     assert_eq!(node.observe(0, LOCAL), [announce(&[1], None)]);
     assert_eq!(
@@ -107,7 +113,7 @@ fn an_unlisted_relay_is_disconnected_and_its_late_inputs_are_ignored() {
 
 #[test]
 fn near_dead_relays_do_not_exclude_a_distant_working_one() {
-    let mut node = Node::new(0);
+    let mut node = RelayClientNode::new(0);
     node.list(&[(1, 10), (2, 20), (3, 30), (4, 400)]);
     assert_eq!(node.lose(1), [connect(2, 3)]);
     // The backoff of relay 2 expires while relay 3 is still being dialled.
@@ -117,7 +123,7 @@ fn near_dead_relays_do_not_exclude_a_distant_working_one() {
 
 #[test]
 fn only_a_lasting_link_resets_the_backoff() {
-    let mut node = Node::new(0);
+    let mut node = RelayClientNode::new(0);
     let max = Backoff::default().max();
     node.list(&[(1, 10)]);
     let mut delays = Vec::new();
@@ -139,7 +145,7 @@ fn only_a_lasting_link_resets_the_backoff() {
 
 #[test]
 fn a_public_address_is_announced_only_if_the_relays_agree() {
-    let mut node = Node::new(0);
+    let mut node = RelayClientNode::new(0);
     node.list(&[(1, 10), (2, 20)]);
     assert_eq!(node.observe(0, "127.0.0.1:1"), [announce(&[1], None)]);
     assert_eq!(node.observe(1, PUBLIC), [announce(&[1, 2], Some(PUBLIC))]);

@@ -12,7 +12,7 @@ use smalti_base::wire::PeerAddr;
 use super::super::*;
 use crate::testing::{self, EPOCH};
 
-pub(super) struct Node {
+pub(super) struct HarnessNode {
     pub(super) machine: testing::Node,
     /// The node's boot number. Messages in flight to an earlier boot are dropped.
     run: u32,
@@ -24,7 +24,7 @@ pub(super) struct Node {
 
 pub(super) struct TestNetwork {
     pub(super) now: Instant,
-    pub(super) nodes: BTreeMap<PeerId, Node>,
+    pub(super) nodes: BTreeMap<PeerId, HarnessNode>,
     keys: Vec<SecretKey>,
     pub(super) ids: Vec<PeerId>,
     /// The pending events, ordered by time and then by the order of scheduling.
@@ -109,7 +109,7 @@ impl TestNetwork {
         };
         self.runs += 1;
         let id = self.ids[index];
-        let node = Node {
+        let node = HarnessNode {
             machine: testing::Node::new(self.now, identity, config, rng),
             run: self.runs,
             events: Vec::new(),

@@ -163,6 +163,16 @@ impl Described {
 }
 
 /// The reason why a handler refused a call without starting the function.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub use smalti_messaging::functions; }
+/// use smalti::functions::CallRefusal;
+///
+/// fn requires_upgrade(refusal: &CallRefusal) -> bool {
+///     matches!(refusal, CallRefusal::IncompatibleSchema(_))
+/// }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallRefusal {

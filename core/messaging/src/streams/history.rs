@@ -70,6 +70,15 @@ impl History {
     /// Creates an in-memory history of the last `messages` messages. Zero is treated as one.
     ///
     /// By default, the size limit is 256 MiB and there is no age limit.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::history as streams; }
+    /// use smalti::streams::History;
+    ///
+    /// // A late consumer can replay up to 1,000 messages.
+    /// let history = History::last(1_000);
+    /// ```
     pub const fn last(messages: u64) -> Self {
         Self {
             name: None,
@@ -116,6 +125,14 @@ impl History {
     }
 
     /// Sets the maximum number of retained messages. Zero is treated as one.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::history as streams; }
+    /// use smalti::streams::History;
+    ///
+    /// let history = History::durable("orders").max_messages(1_000_000);
+    /// ```
     pub const fn max_messages(mut self, messages: u64) -> Self {
         self.messages = if messages == 0 { 1 } else { messages };
         self
@@ -134,6 +151,16 @@ impl History {
     ///
     /// By default, there is no age limit. A durable history expires whole files, each of which
     /// covers at most an eighth of `age`.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::history as streams; }
+    /// use std::time::Duration;
+    /// use smalti::streams::History;
+    ///
+    /// // Retains the orders of the last 24 hours.
+    /// let history = History::durable("orders").within(Duration::from_secs(24 * 3_600));
+    /// ```
     pub const fn within(mut self, age: Duration) -> Self {
         self.age = age;
         self
@@ -143,6 +170,15 @@ impl History {
     ///
     /// The newest 1 MiB of messages is retained regardless of all limits, for consumers that have
     /// almost caught up.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::history as streams; }
+    /// use smalti::streams::History;
+    ///
+    /// // Retains 100,000 messages, or fewer if they exceed 16 MiB.
+    /// let history = History::last(100_000).max_bytes(16 << 20);
+    /// ```
     pub const fn max_bytes(mut self, bytes: u64) -> Self {
         self.bytes = bytes;
         self
@@ -197,6 +233,20 @@ pub struct Position(BTreeMap<PeerId, ProducerPosition>);
 impl Position {
     /// Returns the sequence number of the next message from `producer`, or `None` if the position
     /// does not include that producer.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti {
+    /// #     pub use smalti_base::id::PeerId;
+    /// #     pub use smalti_messaging::streams::history as streams;
+    /// # }
+    /// use smalti::PeerId;
+    /// use smalti::streams::Position;
+    ///
+    /// fn is_processed(checkpoint: &Position, producer: &PeerId, sequence: u64) -> bool {
+    ///     checkpoint.next(producer).is_some_and(|next| sequence < next)
+    /// }
+    /// ```
     #[must_use]
     pub fn next(&self, producer: &PeerId) -> Option<u64> {
         self.0.get(producer).map(|position| position.next)

@@ -29,6 +29,15 @@ pub struct Batch<C> {
 }
 
 /// A typed index that selects the output of one operation from the [`Results`] of a batch.
+///
+/// # Examples
+/// ```
+/// use smalti::collections::{Batch, Map, ResultIndex};
+///
+/// let mut batch = Batch::<Map<String, u64>>::new();
+/// // After the commit, pass the index to `Results::get` to obtain the previous price.
+/// let previous: ResultIndex<Option<u64>> = batch.insert("bread".to_owned(), 310);
+/// ```
 #[derive(Clone, Copy, Debug)]
 pub struct ResultIndex<R> {
     position: u32,
@@ -36,23 +45,64 @@ pub struct ResultIndex<R> {
 }
 
 /// The outputs of the operations of a committed batch.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// let mut batch = prices.batch();
+/// let bread = batch.insert("bread".to_owned(), 310);
+/// let rye = batch.remove("rye".to_owned());
+/// let results = prices.commit(batch).await?.output;
+/// println!("previous prices: {:?}, {:?}", results.get(&bread)?, results.get(&rye)?);
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Results(Vec<Reply>);
 
 impl<C: Collection> Batch<C> {
     /// Creates an empty batch.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::{Batch, Map};
+    ///
+    /// let mut batch = Batch::<Map<String, u64>>::new();
+    /// batch.insert("bread".to_owned(), 310);
+    /// assert_eq!(batch.len(), 1);
+    /// ```
     #[must_use]
     pub fn new() -> Self {
         Self::of(Operations::default())
     }
 
     /// Returns the number of operations.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::{Batch, Map};
+    ///
+    /// let mut batch = Batch::<Map<String, u64>>::new();
+    /// batch.extend([("bread".to_owned(), 310), ("milk".to_owned(), 120)]);
+    /// assert_eq!(batch.len(), 1, "`extend` is one operation");
+    /// ```
     #[must_use]
     pub const fn len(&self) -> usize {
         self.operations.count() as usize
     }
 
     /// Returns whether the batch has no operations.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::{Batch, Map};
+    ///
+    /// let mut batch = Batch::<Map<String, u64>>::new();
+    /// assert!(batch.is_empty());
+    /// batch.clear();
+    /// assert!(!batch.is_empty(), "`clear` adds an operation that clears the map");
+    /// ```
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
@@ -107,7 +157,7 @@ impl Results {
         Self(replies)
     }
 
-    /// Decodes the output of the operation that `ticket` selects.
+    /// Decodes the output of the operation that `index` selects.
     ///
     /// # Errors
     /// Fails if the output does not have the type `R`, because the index belongs to a different
@@ -124,8 +174,8 @@ impl Results {
     /// let previous: Option<u64> = results.get(&previous)?;
     /// # Ok(()) }
     /// ```
-    pub fn get<R: DeserializeOwned>(&self, ticket: &ResultIndex<R>) -> Result<R, DecodeError> {
-        let reply = self.0.get(ticket.position as usize);
+    pub fn get<R: DeserializeOwned>(&self, index: &ResultIndex<R>) -> Result<R, DecodeError> {
+        let reply = self.0.get(index.position as usize);
         // A missing reply is treated as empty, which decodes only as a zero-sized type.
         decoded(reply.map_or(&[], |reply| &reply.encoded))
     }

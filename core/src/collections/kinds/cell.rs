@@ -32,6 +32,15 @@ pub struct Cell<T: Value>(TypedContents<contents::Cell, T>);
 
 impl<T: Value> Cell<T> {
     /// Returns the value, or `None` if the cell is empty.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::CellWriter;
+    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let view = limit.view();
+    /// let current = view.read().copied().unwrap_or(100);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn read(&self) -> Option<&T> {
         self.0.value.as_ref().map(AnyValue::get)
@@ -43,6 +52,17 @@ impl<T: Value> Cell<T> {
     }
 
     /// Returns whether the cell has no value.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::CellWriter;
+    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let view = limit.view();
+    /// if view.is_empty() {
+    ///     println!("rate limiting is disabled");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.value.is_none()

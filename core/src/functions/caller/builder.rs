@@ -103,6 +103,15 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     }
 
     /// Excludes the handler on this node. By default, the local handler is called like any other.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().caller::<u64, u64, ()>("double");
+    /// // Offloads the work to another node.
+    /// let reply = builder.exclude_local().build().call(21).await?;
+    /// # Ok(()) }
+    /// ```
     pub const fn exclude_local(mut self) -> Self {
         self.excludes_local = true;
         self
@@ -149,6 +158,18 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     /// A request is never sent to any other handler. If the handler's ticket expires during a call,
     /// the call fails with [`HandlerTicketExpired`](super::CallError::HandlerTicketExpired), unless
     /// it is [idempotent](Self::idempotent) and can be retried on another handler.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network, keys: smalti::tickets::KeySet)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().caller::<u64, u64, ()>("double");
+    /// use smalti::tickets::Jwt;
+    ///
+    /// let validator = Jwt::with_keys(&keys).allow_issuer("ops");
+    /// let caller = builder.require_ticket(validator).build();
+    /// # Ok(()) }
+    /// ```
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.validators.push(validator);
         self
@@ -156,8 +177,9 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
 
     /// Sets the condition under which the caller is online. The default requires one handler.
     ///
-    /// The condition affects [`Caller::is_online`] and [`When::online`](super::When::online). It
-    /// does not delay calls or restrict their handlers; use [`require`](Self::require) for that.
+    /// The condition affects [`Caller::is_online`] and
+    /// [`CallerConditions::online`](super::CallerConditions::online). It does not delay calls or
+    /// restrict their handlers; use [`require`](Self::require) for that.
     ///
     /// # Examples
     /// ```no_run
@@ -173,6 +195,14 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     }
 
     /// Creates the caller, which finds handlers in the catalog.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let caller = network.functions().caller::<u64, u64, ()>("double").build();
+    /// assert_eq!(caller.call(21).await?, 42);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn build(self) -> Caller<Q, R, E> {
         Caller {

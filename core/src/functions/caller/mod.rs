@@ -18,7 +18,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::Key;
 use smalti_messaging::functions::call::{CallOptions, Failure, Router, RouterAction};
-pub use when::{Condition, When};
+pub use when::{CallerCondition, CallerConditions};
 
 pub(super) use self::replies::ReplyReader;
 pub(super) use self::shared::CallerCore;
@@ -170,6 +170,15 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// Returns whether this node knows a handler that it may call.
     ///
     /// If the caller requires a ticket, a handler counts only after its ticket has been validated.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// // Computes the result locally instead of waiting for a handler.
+    /// let reply = if caller.is_available() { caller.call(21).await? } else { 21 * 2 };
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_available(&self) -> bool {
         self.when().available().is_condition_met()
@@ -196,15 +205,33 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     }
 
     /// Returns whether the [`online_when`](CallerBuilder::online_when) condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// if !caller.is_online() {
+    ///     eprintln!("too few handlers are available");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_online(&self) -> bool {
         self.when().online().is_condition_met()
     }
 
     /// Returns a factory for conditions on the handlers of the function.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// caller.when().available().minimum_of(2).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
-    pub fn when(&self) -> When {
-        When(self.core.clone())
+    pub fn when(&self) -> CallerConditions {
+        CallerConditions(self.core.clone())
     }
 
     /// Calls the function and waits for its reply.

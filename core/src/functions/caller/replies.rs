@@ -48,8 +48,24 @@ impl<R: Datum, E: Datum> Replies<R, E> {
 
     /// Waits for the next reply. Returns `None` after the last one.
     ///
+    /// # Errors
+    /// Yields a [`CallError`] if the function returns an error, if the call times out, if the
+    /// handler fails or a ticket expires, or if a reply cannot be decoded. The function may have
+    /// run.
+    ///
     /// # Cancel safety
     /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut replies = caller.stream(10).await?;
+    /// while let Some(reply) = replies.recv().await {
+    ///     println!("{}", reply?);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn recv(&mut self) -> Option<Result<R, CallError<E>>> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }

@@ -17,7 +17,7 @@ use crate::task::stopped::Stopped;
 ///
 /// A handler counts if it is in the catalog and satisfies the caller's predicates and ticket
 /// requirements. Conditions are cancel-safe futures that can be cloned and polled again after they
-/// resolve, like those of [streams](crate::streams::When).
+/// resolve, like those of [streams](crate::streams::StreamConditions).
 ///
 /// # Errors
 /// A node that is shutting down has no handlers, and a condition that is not met resolves to
@@ -32,39 +32,101 @@ use crate::task::stopped::Stopped;
 /// }
 /// ```
 #[derive(Clone)]
-pub struct When(pub(super) Arc<CallerCore>);
+pub struct CallerConditions(pub(super) Arc<CallerCore>);
 
-impl When {
+impl CallerConditions {
     /// Waits until the [`online_when`](super::CallerBuilder::online_when) condition is met.
-    pub fn online(&self) -> Condition {
-        Condition::new(self.0.clone(), self.0.online_when.clone())
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
+    /// is not met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// caller.when().online().await?;
+    /// println!("ready to accept requests");
+    /// # Ok(()) }
+    /// ```
+    pub fn online(&self) -> CallerCondition {
+        CallerCondition::new(self.0.clone(), self.0.online_when.clone())
     }
 
     /// Waits until the [`online_when`](super::CallerBuilder::online_when) condition is not met.
-    pub fn offline(&self) -> Condition {
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
+    /// is not met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// caller.when().offline().await?;
+    /// eprintln!("too few handlers are available");
+    /// # Ok(()) }
+    /// ```
+    pub fn offline(&self) -> CallerCondition {
         self.online().unmet()
     }
 
-    /// Waits until a handler is available. The methods of [`Condition`] refine the requirement.
-    pub fn available(&self) -> Condition {
-        Condition::new(self.0.clone(), PeerCondition::default())
+    /// Waits until a handler is available. The methods of [`CallerCondition`] refine the
+    /// requirement.
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
+    /// is not met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// caller.when().available().await?;
+    /// assert_eq!(caller.call(21).await?, 42);
+    /// # Ok(()) }
+    /// ```
+    pub fn available(&self) -> CallerCondition {
+        CallerCondition::new(self.0.clone(), PeerCondition::default())
     }
 
     /// Waits until no handler is available.
-    pub fn unavailable(&self) -> Condition {
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
+    /// is not met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// caller.when().unavailable().await?;
+    /// eprintln!("no handler is available");
+    /// # Ok(()) }
+    /// ```
+    pub fn unavailable(&self) -> CallerCondition {
         self.available().unmet()
     }
 }
 
-impl fmt::Debug for When {
+impl fmt::Debug for CallerConditions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("When")
+        f.write_str("CallerConditions")
     }
 }
 
-/// A future that resolves when enough matching handlers are available. See [`When`].
+/// A future that resolves when enough matching handlers are available. See [`CallerConditions`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+/// #     -> Result<(), Box<dyn std::error::Error>> {
+/// // Waits for two handlers on nodes with a GPU.
+/// caller.when().available().with_tags("gpu").minimum_of(2).await?;
+/// # Ok(()) }
+/// ```
 #[must_use = "a condition does nothing unless it is awaited"]
-pub struct Condition {
+pub struct CallerCondition {
     core: Arc<CallerCore>,
     handlers: PeerCondition,
     was_met: bool,
@@ -72,7 +134,7 @@ pub struct Condition {
     changed: Option<ReusableBoxFuture<'static, Result<(), Stopped>>>,
 }
 
-impl Condition {
+impl CallerCondition {
     const fn new(core: Arc<CallerCore>, handlers: PeerCondition) -> Self {
         Self {
             core,
@@ -83,16 +145,54 @@ impl Condition {
     }
 
     /// Sets the minimum number of matching handlers. The default is 1.
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
+    /// is not met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// // Waits for three workers before starting a batch.
+    /// caller.when().available().minimum_of(3).await?;
+    /// # Ok(()) }
+    /// ```
     pub fn minimum_of(self, minimum: usize) -> Self {
         Self::new(self.core, self.handlers.minimum_of(minimum))
     }
 
     /// Counts only handlers whose node has all of `tags`.
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
+    /// is not met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// caller.when().available().with_tags(["gpu", "eu"]).await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_tags<M>(self, tags: impl OneOrMany<Tag, M>) -> Self {
         Self::new(self.core, self.handlers.with_tags(tags))
     }
 
     /// Counts only handlers whose node `predicate` accepts.
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
+    /// is not met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// let available = caller.when().available();
+    /// available.with_predicate(|peer| peer.name() == Some("worker-1")).await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_predicate(
         self,
         predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
@@ -101,11 +201,35 @@ impl Condition {
     }
 
     /// Returns the negated condition.
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
+    /// is not met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// caller.when().available().minimum_of(2).unmet().await?;
+    /// eprintln!("fewer than two handlers are available");
+    /// # Ok(()) }
+    /// ```
     pub fn unmet(self) -> Self {
         Self::new(self.core, self.handlers.unmet())
     }
 
     /// Returns whether the condition is met now.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// let redundant = caller.when().available().minimum_of(2);
+    /// if !redundant.is_condition_met() {
+    ///     eprintln!("fewer than two handlers are available");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_condition_met(&self) -> bool {
         if self.core.functions.0.shutdown.is_cancelled() {
@@ -121,7 +245,7 @@ impl Condition {
     }
 }
 
-impl Future for Condition {
+impl Future for CallerCondition {
     type Output = Result<(), Stopped>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -141,14 +265,16 @@ impl Future for Condition {
     }
 }
 
-impl Clone for Condition {
+impl Clone for CallerCondition {
     fn clone(&self) -> Self {
         Self::new(self.core.clone(), self.handlers.clone())
     }
 }
 
-impl fmt::Debug for Condition {
+impl fmt::Debug for CallerCondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Condition").field(&self.handlers).finish()
+        f.debug_tuple("CallerCondition")
+            .field(&self.handlers)
+            .finish()
     }
 }

@@ -65,6 +65,21 @@ pub struct Dispatcher<Q, R, E> {
 }
 
 /// An error from submitting a job.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// # let builder = network.functions().caller::<Vec<u8>, (), ()>("resize");
+/// # let (mut jobs, image) = (builder.dispatcher().build(), vec![0; 1_024]);
+/// use futures_util::SinkExt;
+/// use smalti::functions::DispatchError;
+///
+/// match jobs.send(image).await {
+///     Err(DispatchError::TooLarge(len)) => eprintln!("skipping an image of {len} bytes"),
+///     result => result?,
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DispatchError {
@@ -171,6 +186,14 @@ impl<Q, R, E> fmt::Debug for DispatcherBuilder<Q, R, E> {
 
 impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     /// Returns a builder for a [`Dispatcher`], which distributes calls to the handlers as jobs.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = network.functions().caller::<u64, (), ()>("resize");
+    /// let jobs = builder.idempotent().dispatcher().build();
+    /// # Ok(()) }
+    /// ```
     pub fn dispatcher(self) -> DispatcherBuilder<Q, R, E>
     where
         E: fmt::Debug,
@@ -188,6 +211,15 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
 impl<Q: Datum, R: Datum, E: Datum + fmt::Debug> DispatcherBuilder<Q, R, E> {
     /// Sets the number of waiting and running jobs at which the sink applies backpressure. The
     /// default is 256. At most 1,024 jobs of one dispatcher run at a time.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().caller::<u64, (), ()>("resize");
+    /// // Sending waits while 16 jobs are unfinished.
+    /// let jobs = builder.dispatcher().with_in_flight(16).build();
+    /// # Ok(()) }
+    /// ```
     pub const fn with_in_flight(mut self, jobs: usize) -> Self {
         self.in_flight = jobs;
         self
@@ -197,6 +229,14 @@ impl<Q: Datum, R: Datum, E: Datum + fmt::Debug> DispatcherBuilder<Q, R, E> {
     ///
     /// The limit stops a job that crashes every worker. Attempts that a worker has refused do not
     /// count, and an application error is never retried. The default is 5, and the minimum is 1.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().caller::<u64, (), ()>("resize");
+    /// let jobs = builder.idempotent().dispatcher().with_max_attempts(3).build();
+    /// # Ok(()) }
+    /// ```
     pub const fn with_max_attempts(mut self, attempts: u32) -> Self {
         self.max_attempts = attempts;
         self
@@ -234,6 +274,17 @@ impl<Q: Datum, R: Datum, E: Datum + fmt::Debug> DispatcherBuilder<Q, R, E> {
     }
 
     /// Creates the dispatcher.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().caller::<u64, (), ()>("resize");
+    /// use futures_util::SinkExt;
+    ///
+    /// let mut jobs = builder.dispatcher().build();
+    /// jobs.send(7).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn build(self) -> Dispatcher<Q, R, E> {
         let timeout = self.caller.timeout.unwrap_or(TIMEOUT);

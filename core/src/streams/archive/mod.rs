@@ -28,7 +28,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use self::files::HistoryFiles;
 pub(super) use self::reading::ArchiveReader;
 use super::fanout::Fanout;
-use crate::runtime::{Clock, Disk, Runtime, run_blocking};
+use crate::runtime::{Disk, Runtime, TimeSource, run_blocking};
 use crate::task::log_limit::LogLimit;
 use crate::watch;
 
@@ -276,7 +276,7 @@ impl Archive {
         };
         let (name, message_type) = (self.name.clone(), writing.message_type.clone());
         let (instance, limits) = (writing.instance, self.limits.clone());
-        let now = Clock::wall(&*self.runtime);
+        let now = TimeSource::wall(&*self.runtime);
         let opening = run_blocking(&*self.runtime, "open a history", move || {
             let mut files = HistoryFiles::open(disk, &name)?;
             files.begin(instance, message_type, &limits, now)?;
@@ -301,7 +301,7 @@ impl Archive {
     ) -> (Option<HistoryFiles>, io::Result<()>) {
         let batch = fanout.take_backlog(Follower::Disk, WRITE_LEN);
         let (segments, end) = batch.unwrap_or_default();
-        let (limits, now) = (self.limits.clone(), Clock::wall(&*self.runtime));
+        let (limits, now) = (self.limits.clone(), TimeSource::wall(&*self.runtime));
         let writing = run_blocking(&*self.runtime, "write a history", move || {
             let written = files.append(&segments, end, &limits, now);
             (files, written)

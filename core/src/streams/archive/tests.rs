@@ -195,7 +195,7 @@ fn read(disk: &MemoryDisk, index: &Index, offset: u64, limit: usize) -> Vec<(u64
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum ArchiveStep {
     Append(u64),
     /// A write that fails, but may be partly on disk.
     Fail(u64),
@@ -209,9 +209,9 @@ proptest! {
     fn durable_messages_are_read_back_after_crashes_and_failures(
         steps in prop::collection::vec(
             prop_oneof![
-                8 => (1..40u64).prop_map(Step::Append),
-                1 => (1..40u64).prop_map(Step::Fail),
-                2 => (0..100_000usize).prop_map(Step::Crash),
+                8 => (1..40u64).prop_map(ArchiveStep::Append),
+                1 => (1..40u64).prop_map(ArchiveStep::Fail),
+                2 => (0..100_000usize).prop_map(ArchiveStep::Crash),
             ],
             1..40,
         ),
@@ -231,19 +231,19 @@ proptest! {
         let mut retained: Vec<(u64, u8, u8)> = Vec::new();
         for step in steps {
             match step {
-                Step::Append(count) => {
+                ArchiveStep::Append(count) => {
                     let first = files.index.end() - next;
                     let segments = [segment(number, next, 1), segment(number, next + 1, count)];
                     files.append(&segments, next + 1 + count, &limits, now).unwrap();
                     retained.extend((next..=next + count).map(|n| (first + n, number, n as u8)));
                     next += 1 + count;
                 }
-                Step::Fail(count) => {
+                ArchiveStep::Fail(count) => {
                     disk.fail();
                     let segments = [segment(number, next, count)];
                     prop_assert!(files.append(&segments, next + count, &limits, now).is_err());
                 }
-                Step::Crash(part) => {
+                ArchiveStep::Crash(part) => {
                     disk.crash(part);
                     drop(files);
                     number += 1;

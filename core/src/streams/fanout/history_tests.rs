@@ -44,7 +44,7 @@ fn replay(criteria: Option<Criteria>) -> Replay {
 }
 
 /// A simulated consumer that decodes the frames sent to it.
-struct Consumer {
+struct SimulatedConsumer {
     id: SubscriptionId,
     criteria: Option<Criteria>,
     replay: Replay,
@@ -55,7 +55,7 @@ struct Consumer {
     is_live: bool,
 }
 
-impl Consumer {
+impl SimulatedConsumer {
     fn new(id: u64, criteria: Option<Criteria>) -> Self {
         Self {
             id: SubscriptionId(id),
@@ -139,7 +139,7 @@ fn push(fanout: &Fanout, message: &'static str, at: WallTime) {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum HistoryStep {
     Push(usize),
     /// The consumer with this index takes a batch of up to this many bytes.
     Take(usize, usize),
@@ -158,11 +158,11 @@ proptest! {
         begins in prop::collection::vec((0..4u64, 0..40u64), 3),
         steps in prop::collection::vec(
             prop_oneof![
-                8 => (0..40usize).prop_map(Step::Push),
-                6 => (0..3usize, 0..900usize).prop_map(|(n, limit)| Step::Take(n, limit)),
-                2 => (0..3usize).prop_map(Step::ToggleConnection),
-                1 => (0..3usize).prop_map(Step::SwitchToHistory),
-                1 => (0..300u64).prop_map(Step::Wait),
+                8 => (0..40usize).prop_map(HistoryStep::Push),
+                6 => (0..3usize, 0..900usize).prop_map(|(n, limit)| HistoryStep::Take(n, limit)),
+                2 => (0..3usize).prop_map(HistoryStep::ToggleConnection),
+                1 => (0..3usize).prop_map(HistoryStep::SwitchToHistory),
+                1 => (0..300u64).prop_map(HistoryStep::Wait),
             ],
             0..80,
         ),
@@ -170,24 +170,24 @@ proptest! {
         const RETAINED: u64 = 60;
         let fanout = with_history(History::last(RETAINED), 200, 400);
         let mut now = WallTime::from_micros(1);
-        let mut consumers: Vec<Consumer> = (0..3)
-            .map(|n| Consumer::new(n, (n == 1).then(|| Criteria::field("").starts_with("a"))))
+        let mut consumers: Vec<SimulatedConsumer> = (0..3)
+            .map(|n| SimulatedConsumer::new(n, (n == 1).then(|| Criteria::field("").starts_with("a"))))
             .collect();
         let mut connected: BTreeMap<usize, bool> = BTreeMap::new();
         let mut began = [None; 3];
         let (mut sent, mut next_id) = (0u64, 3);
         for step in steps {
             match step {
-                Step::Push(count) => for _ in 0..count {
+                HistoryStep::Push(count) => for _ in 0..count {
                     push(&fanout, if sent % 7 == 0 { "a message" } else { "b" }, now);
                     sent += 1;
                 },
-                Step::Take(n, limit) => {
+                HistoryStep::Take(n, limit) => {
                     if connected.get(&n) == Some(&true) {
                         consumers[n].take(&fanout, limit);
                     }
                 }
-                Step::ToggleConnection(n) => {
+                HistoryStep::ToggleConnection(n) => {
                     let consumer = &mut consumers[n];
                     let is_connected = connected.entry(n).or_default();
                     if *is_connected {
@@ -222,8 +222,8 @@ proptest! {
                     }
                     *is_connected = !*is_connected;
                 }
-                Step::SwitchToHistory(n) => fanout.switch_to_history(consumers[n].id),
-                Step::Wait(millis) => now = now + Duration::from_millis(millis),
+                HistoryStep::SwitchToHistory(n) => fanout.switch_to_history(consumers[n].id),
+                HistoryStep::Wait(millis) => now = now + Duration::from_millis(millis),
             }
             for consumer in &mut consumers {
                 // Only evicted messages may be missing.
@@ -257,7 +257,7 @@ proptest! {
 fn a_late_consumer_receives_the_history_in_several_batches() {
     let fanout = with_history(History::last(1_000), 200, 0);
     (0..100).for_each(|_| push(&fanout, "a message", WallTime::default()));
-    let mut late = Consumer::new(0, None);
+    let mut late = SimulatedConsumer::new(0, None);
     late.begin(&fanout, &StartAt::Oldest, WallTime::default());
     while late.take(&fanout, 300) {}
     assert_eq!(late.received, (0..100).collect::<Vec<u64>>());
@@ -270,7 +270,7 @@ fn messages_without_consumers_are_retained_and_never_fill_the_queue() {
         let message = Raw(Bytes::from_static(b"x"));
         fanout.push(&message, false, WallTime::default).unwrap();
     }
-    let mut late = Consumer::new(0, None);
+    let mut late = SimulatedConsumer::new(0, None);
     assert_eq!(
         late.begin(&fanout, &StartAt::Oldest, WallTime::default()),
         1_000
@@ -289,7 +289,7 @@ fn the_age_limit_applies_to_retained_messages() {
     for seconds in 0..20 {
         push(&fanout, "x", at(seconds));
     }
-    let mut late = Consumer::new(0, None);
+    let mut late = SimulatedConsumer::new(0, None);
     assert_eq!(late.begin(&fanout, &StartAt::Oldest, at(20)), 10);
     assert_eq!(late.begin(&fanout, &StartAt::Last(3), at(20)), 17);
     assert_eq!(late.begin(&fanout, &StartAt::Oldest, at(100)), 20);
@@ -298,7 +298,7 @@ fn the_age_limit_applies_to_retained_messages() {
 #[test]
 fn short_segments_are_merged() {
     let fanout = with_history(History::last(10_000), SEGMENT_LEN, 0);
-    let mut live = Consumer::new(0, None);
+    let mut live = SimulatedConsumer::new(0, None);
     fanout.subscribe(live.id, None);
     for _ in 0..1_000 {
         push(&fanout, "x", WallTime::default());
@@ -317,7 +317,7 @@ fn large_messages_are_retained_without_a_copy_and_can_be_replayed_alone() {
     fanout
         .push(&Raw(long.clone()), false, WallTime::default)
         .unwrap();
-    let mut late = Consumer::new(0, None);
+    let mut late = SimulatedConsumer::new(0, None);
     assert_eq!(
         late.begin(&fanout, &StartAt::Last(1), WallTime::default()),
         1

@@ -295,7 +295,7 @@ fn a_truncating_encoder_causes_a_gap_but_no_corruption() {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum FanoutStep {
     Push(usize),
     Take(u64),
     Subscribe(u64),
@@ -308,10 +308,10 @@ proptest! {
     #[test]
     fn every_subscription_receives_all_messages_in_order(steps in prop::collection::vec(
         prop_oneof![
-            6 => prop_oneof![0..100usize, 10_000..80_000usize].prop_map(Step::Push),
-            3 => (0..4u64).prop_map(Step::Take),
-            1 => (0..4u64).prop_map(Step::Subscribe),
-            1 => (0..4u64).prop_map(Step::Unsubscribe),
+            6 => prop_oneof![0..100usize, 10_000..80_000usize].prop_map(FanoutStep::Push),
+            3 => (0..4u64).prop_map(FanoutStep::Take),
+            1 => (0..4u64).prop_map(FanoutStep::Subscribe),
+            1 => (0..4u64).prop_map(FanoutStep::Unsubscribe),
         ],
         0..120,
     )) {
@@ -320,13 +320,13 @@ proptest! {
         let mut positions: BTreeMap<u64, Progress> = BTreeMap::new();
         for step in steps {
             match step {
-                Step::Push(len) => {
+                FanoutStep::Push(len) => {
                     let behind = positions.values().map(|position| sent - position.next()).max();
                     let pushed = push(&fanout, vec![sent as u8; len]);
                     prop_assert_eq!(pushed.is_ok(), behind.unwrap_or(0) < 16);
                     sent += u64::from(pushed.is_ok());
                 }
-                Step::Take(n) => {
+                FanoutStep::Take(n) => {
                     if let Some(position) = positions.get_mut(&n) {
                         for (sequence, message) in take(&fanout, id(n)) {
                             prop_assert_eq!(position.advance(sequence, 1), Ok(0));
@@ -335,13 +335,13 @@ proptest! {
                         prop_assert_eq!(position.next(), sent);
                     }
                 }
-                Step::Subscribe(n) => {
+                FanoutStep::Subscribe(n) => {
                     if let std::collections::btree_map::Entry::Vacant(vacant) = positions.entry(n) {
                         prop_assert_eq!(fanout.subscribe(id(n), None), sent);
                         vacant.insert(Progress::new(sent));
                     }
                 }
-                Step::Unsubscribe(n) => {
+                FanoutStep::Unsubscribe(n) => {
                     fanout.unsubscribe(id(n));
                     positions.remove(&n);
                 }
@@ -425,10 +425,10 @@ proptest! {
     #[test]
     fn joining_a_shared_send_queue_causes_no_gap_for_other_subscriptions(steps in prop::collection::vec(
         prop_oneof![
-            6 => (0..3usize).prop_map(Step::Push),
-            3 => (0..3u64).prop_map(Step::Take),
-            2 => (0..3u64).prop_map(Step::Subscribe),
-            1 => (0..3u64).prop_map(Step::Unsubscribe),
+            6 => (0..3usize).prop_map(FanoutStep::Push),
+            3 => (0..3u64).prop_map(FanoutStep::Take),
+            2 => (0..3u64).prop_map(FanoutStep::Subscribe),
+            1 => (0..3u64).prop_map(FanoutStep::Unsubscribe),
         ],
         0..120,
     )) {
@@ -437,13 +437,13 @@ proptest! {
         let mut positions: BTreeMap<u64, (Progress, u64)> = BTreeMap::new();
         for step in steps {
             match step {
-                Step::Push(n) => {
+                FanoutStep::Push(n) => {
                     let is_chosen = n == 0;
                     push(&fanout, if is_chosen { "a" } else { "b" }).unwrap();
                     chosen.extend(is_chosen.then_some(sent));
                     sent += 1;
                 }
-                Step::Take(n) => {
+                FanoutStep::Take(n) => {
                     if let Some((position, from)) = positions.get_mut(&n) {
                         let mut taken = Vec::new();
                         for mut segment in take_segments(&fanout, id(n)) {
@@ -455,13 +455,13 @@ proptest! {
                         *from = sent;
                     }
                 }
-                Step::Subscribe(n) => {
+                FanoutStep::Subscribe(n) => {
                     if let std::collections::btree_map::Entry::Vacant(vacant) = positions.entry(n) {
                         prop_assert_eq!(fanout.subscribe(id(n), prefix_filter("a")), sent);
                         vacant.insert((Progress::new(sent), sent));
                     }
                 }
-                Step::Unsubscribe(n) => {
+                FanoutStep::Unsubscribe(n) => {
                     fanout.unsubscribe(id(n));
                     positions.remove(&n);
                 }

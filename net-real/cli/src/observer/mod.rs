@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use smalti::backend::Tuning;
-use smalti::backend::runtime::{Clock, DialError, EndpointConfig, Transport};
+use smalti::backend::runtime::{DialError, EndpointConfig, TimeSource, Transport};
 use smalti::discovery::{BootstrapPeer, Catalog, CatalogWatch, Config, PeerAddr, PeerEntry};
 use smalti::network::{Inspection, LinkError};
 use smalti::primitives::{Duration, Instant, WallTime};

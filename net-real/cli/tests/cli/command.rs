@@ -392,7 +392,7 @@ fn node_exits_with_zero_if_signalled_right_after_printing_its_address() {
 }
 
 /// Waits until `peer` is discovered if `joins` is set, or until it departs otherwise.
-async fn wait_for_peer(events: &mut smalti::discovery::Events, peer: PeerId, joins: bool) {
+async fn wait_for_peer(events: &mut smalti::discovery::DiscoveryEvents, peer: PeerId, joins: bool) {
     loop {
         match events.recv().await.transpose().unwrap() {
             Some(Event::PeerDiscovered(entry)) if joins && *entry.id() == peer => return,

@@ -214,16 +214,16 @@ async fn join_rejects_invalid_configurations() {
 }
 
 /// A directory that is removed when the test ends.
-struct Scratch(PathBuf);
+struct GroupScratchDir(PathBuf);
 
-impl Scratch {
+impl GroupScratchDir {
     fn new(name: &str) -> Self {
         let name = format!("smalti-groups-{name}-{}", std::process::id());
         Self(std::env::temp_dir().join(name))
     }
 }
 
-impl Drop for Scratch {
+impl Drop for GroupScratchDir {
     fn drop(&mut self) {
         std::fs::remove_dir_all(&self.0).expect("the directory exists");
     }
@@ -231,7 +231,7 @@ impl Drop for Scratch {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_durable_group_survives_the_restart_of_all_its_nodes() {
-    let scratch = Scratch::new("durable");
+    let scratch = GroupScratchDir::new("durable");
     let mut generation = None;
     for round in 1..=3_u64 {
         let mut members: Vec<(Network, Group<Sum>)> = Vec::new();
@@ -261,7 +261,7 @@ async fn a_durable_group_survives_the_restart_of_all_its_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_durable_member_cannot_leave_and_keeps_its_data() {
-    let scratch = Scratch::new("forgotten");
+    let scratch = GroupScratchDir::new("forgotten");
     let mut generations = Vec::new();
     for sum in 1..=2 {
         let builder = builder(None).with_data_dir(&scratch.0);

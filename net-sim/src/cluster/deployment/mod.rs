@@ -96,6 +96,16 @@ impl Deployment {
     ///
     /// `app` is the `main` function of the process. If it returns `Ok`, the process exits and stays
     /// down until the script starts it again. If it returns an error, the run fails.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Deployment;
+    /// let shop = Deployment::new("shop", |network, replica| async move {
+    ///     replica.terminated().await;
+    ///     network.shutdown().await;
+    ///     Ok(())
+    /// });
+    /// ```
     pub fn new<F>(name: &str, app: impl Fn(Network, Replica) -> F + 'static) -> Self
     where
         F: Future<Output = AppResult> + 'static,
@@ -121,6 +131,15 @@ impl Deployment {
     }
 
     /// Sets the number of replicas that start when the run begins. The default is 3.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Deployment;
+    /// # fn example(shop: Deployment) {
+    /// // Five replicas tolerate two failures.
+    /// let shop = shop.replicas(5);
+    /// # }
+    /// ```
     pub const fn replicas(mut self, count: usize) -> Self {
         self.settings.replicas = count;
         self
@@ -129,12 +148,30 @@ impl Deployment {
     /// Sets the number of hosts that the deployment can use during the run. The default is 16.
     ///
     /// Surge and blue/green updates use one new host per replica. Unused hosts cost no CPU time.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Deployment;
+    /// # fn example(shop: Deployment) {
+    /// // Allow three blue/green updates of five replicas.
+    /// let shop = shop.replicas(5).max_hosts(20);
+    /// # }
+    /// ```
     pub const fn max_hosts(mut self, count: usize) -> Self {
         self.settings.max_hosts = count;
         self
     }
 
     /// Gives each replica a data directory, which stores its key and its durable groups.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Deployment;
+    /// # fn example(shop: Deployment) {
+    /// // Model a StatefulSet with persistent volumes.
+    /// let shop = shop.replicas(3).with_disks();
+    /// # }
+    /// ```
     pub const fn with_disks(mut self) -> Self {
         self.has_disks = true;
         self
@@ -143,6 +180,15 @@ impl Deployment {
     /// Sets the bootstrap list to these DNS names, which are names of hosts or of deployments.
     ///
     /// The default is the name of this deployment.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Deployment;
+    /// # fn example(shop: Deployment) {
+    /// // Join the cluster through the replicas of another deployment.
+    /// let shop = shop.bootstrap("seeds");
+    /// # }
+    /// ```
     pub fn bootstrap(mut self, names: impl HostNames) -> Self {
         self.bootstrap = names.into_names();
         self
@@ -151,6 +197,15 @@ impl Deployment {
     /// Empties the bootstrap list, so that the replicas find each other with mDNS.
     ///
     /// This also applies [`Simulation::without_bootstrap`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Deployment;
+    /// # fn example(shop: Deployment) {
+    /// // Model machines on a LAN without DNS records.
+    /// let shop = shop.without_bootstrap().with_fixed_addresses();
+    /// # }
+    /// ```
     pub fn without_bootstrap(mut self) -> Self {
         self.bootstrap.clear();
         self
@@ -159,6 +214,14 @@ impl Deployment {
     /// Sets a function that configures the node on each start.
     ///
     /// The builder already has its address, network secret, bootstrap list and data directory.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Deployment;
+    /// # fn example(shop: Deployment) {
+    /// let shop = shop.configure(|builder, _replica| builder.with_bootstrap_expect(3));
+    /// # }
+    /// ```
     pub fn configure(
         mut self,
         configure: impl Fn(NetworkBuilder, &Replica) -> NetworkBuilder + 'static,
@@ -168,6 +231,15 @@ impl Deployment {
     }
 
     /// Retains the address of a replica when it is stopped and started, as on a virtual machine.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Deployment;
+    /// # fn example(shop: Deployment) {
+    /// // Model virtual machines.
+    /// let shop = shop.with_fixed_addresses().with_disks();
+    /// # }
+    /// ```
     pub const fn with_fixed_addresses(mut self) -> Self {
         self.settings.has_fixed_addresses = true;
         self
@@ -177,6 +249,15 @@ impl Deployment {
     ///
     /// This is `publishNotReadyAddresses: false` on Kubernetes. By default, DNS lists a replica
     /// from its start until it has been [stopped](Orchestrator::stop).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Deployment;
+    /// # fn example(shop: Deployment) {
+    /// // Test whether the cluster forms if DNS lists only ready replicas.
+    /// let shop = shop.publish_only_ready();
+    /// # }
+    /// ```
     pub const fn publish_only_ready(mut self) -> Self {
         self.settings.publishes_only_ready = true;
         self
@@ -185,12 +266,32 @@ impl Deployment {
     /// Sets how long each process caches a DNS answer. The default is 30 s.
     ///
     /// An empty answer is cached for at most 5 s.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use smalti_sim::Deployment;
+    /// # fn example(shop: Deployment) {
+    /// // Test an update during which DNS answers are stale.
+    /// let shop = shop.dns_cache(Duration::from_secs(300));
+    /// # }
+    /// ```
     pub const fn dns_cache(mut self, ttl: Duration) -> Self {
         self.settings.dns_cache = ttl;
         self
     }
 
     /// Sets the maximum of the random delay before a process starts. The default is 500 ms.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use smalti_sim::Deployment;
+    /// # fn example(shop: Deployment) {
+    /// // Model slow image pulls.
+    /// let shop = shop.start_delay(Duration::from_secs(20));
+    /// # }
+    /// ```
     pub const fn start_delay(mut self, max: Duration) -> Self {
         self.settings.start_delay = max;
         self
@@ -199,18 +300,48 @@ impl Deployment {
     /// Sets the period of the readiness probe. The default is 1 s, and the minimum is 10 ms.
     ///
     /// The probe performs the same check as `/readyz`. It first runs one period after the start.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use smalti_sim::Deployment;
+    /// # fn example(shop: Deployment) {
+    /// // Match `periodSeconds: 10` in the manifest.
+    /// let shop = shop.probe_period(Duration::from_secs(10));
+    /// # }
+    /// ```
     pub fn probe_period(mut self, period: Duration) -> Self {
         self.settings.probe_period = period.max(Duration::from_millis(10));
         self
     }
 
     /// Sets the time between SIGTERM and SIGKILL. The default is 30 s.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use smalti_sim::Deployment;
+    /// # fn example(shop: Deployment) {
+    /// // Match the default timeout of `docker stop`.
+    /// let shop = shop.grace_period(Duration::from_secs(10));
+    /// # }
+    /// ```
     pub const fn grace_period(mut self, period: Duration) -> Self {
         self.settings.grace_period = period;
         self
     }
 
     /// Sets how long the orchestrator waits for replicas to become ready. The default is 120 s.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use smalti_sim::Deployment;
+    /// # fn example(shop: Deployment) {
+    /// // Fail an update if a replica is not ready within 20 s.
+    /// let shop = shop.progress_deadline(Duration::from_secs(20));
+    /// # }
+    /// ```
     pub const fn progress_deadline(mut self, limit: Duration) -> Self {
         self.settings.progress_deadline = limit;
         self
@@ -222,6 +353,17 @@ impl Simulation {
     ///
     /// # Panics
     /// Panics if the deployment has more replicas than [hosts](Deployment::max_hosts).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_sim::Simulation;
+    /// # use smalti_sim::Deployment;
+    /// # fn example(shop: Deployment) {
+    /// let simulation = Simulation::new(7).deployment(shop).script(|control| async move {
+    ///     control.deployment("shop").ready().await.unwrap();
+    /// });
+    /// # }
+    /// ```
     #[must_use]
     pub fn deployment(mut self, deployment: Deployment) -> Self {
         let settings = Arc::new(deployment.settings.clone());

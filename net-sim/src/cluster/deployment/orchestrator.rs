@@ -76,6 +76,14 @@ impl Control {
     ///
     /// # Panics
     /// Panics if the simulation has no such deployment.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(control: smalti_sim::Control) -> Result<(), smalti_sim::NotReady> {
+    /// let shop = control.deployment("shop");
+    /// shop.ready().await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn deployment(&self, name: &str) -> Orchestrator {
         let settings = self.0.lock().fleets.get(name).map(|it| it.settings.clone());
@@ -88,6 +96,14 @@ impl Control {
 
 impl Orchestrator {
     /// Returns the host names of the current replicas, including those that are down.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(shop: smalti_sim::Orchestrator) {
+    /// shop.scale_to(2).await;
+    /// assert_eq!(shop.replicas(), ["shop-0", "shop-1"]);
+    /// # }
+    /// ```
     #[must_use]
     pub fn replicas(&self) -> Vec<String> {
         let (current, state) = (self.current(), self.control.0.lock());
@@ -96,6 +112,14 @@ impl Orchestrator {
     }
 
     /// Returns whether the replica is running and passed its latest readiness probe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(shop: smalti_sim::Orchestrator) {
+    /// shop.stop("shop-0").await;
+    /// assert!(!shop.is_ready("shop-0"));
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_ready(&self, replica: &str) -> bool {
         self.are_ready(&self.nodes(replica))
@@ -105,6 +129,14 @@ impl Orchestrator {
     ///
     /// # Errors
     /// Returns [`NotReady`] if the progress deadline expires.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(shop: smalti_sim::Orchestrator) -> Result<(), smalti_sim::NotReady> {
+    /// shop.scale_to(5).await;
+    /// shop.ready().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn ready(&self) -> Result<(), NotReady> {
         self.wait_for_ready(&self.current()).await
     }
@@ -113,6 +145,14 @@ impl Orchestrator {
     ///
     /// # Errors
     /// Returns [`NotReady`] and abandons the update if a restarted replica does not become ready.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(shop: smalti_sim::Orchestrator) -> Result<(), smalti_sim::NotReady> {
+    /// shop.ready().await?;
+    /// shop.rolling_update().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn rolling_update(&self) -> Result<(), NotReady> {
         self.with_fleet(|fleet| fleet.revision += 1);
         for node in self.current().into_iter().rev() {
@@ -130,6 +170,14 @@ impl Orchestrator {
     /// # Errors
     /// Returns [`NotReady`] and abandons the update if a replacement does not become ready. The
     /// replacement then counts as an additional replica.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(shop: smalti_sim::Orchestrator) -> Result<(), smalti_sim::NotReady> {
+    /// shop.surge_update().await?;
+    /// assert_eq!(shop.replicas(), ["shop-3", "shop-4", "shop-5"]);
+    /// # Ok(()) }
+    /// ```
     pub async fn surge_update(&self) -> Result<(), NotReady> {
         self.with_fleet(|fleet| fleet.revision += 1);
         for node in self.current() {
@@ -144,6 +192,15 @@ impl Orchestrator {
     /// # Errors
     /// Returns [`NotReady`] if a new replica does not become ready. The old and the new replicas
     /// then all remain in the deployment.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(shop: smalti_sim::Orchestrator) -> Result<(), smalti_sim::NotReady> {
+    /// let blue = shop.replicas();
+    /// shop.blue_green_update().await?;
+    /// assert!(shop.replicas().iter().all(|green| !blue.contains(green)));
+    /// # Ok(()) }
+    /// ```
     pub async fn blue_green_update(&self) -> Result<(), NotReady> {
         self.with_fleet(|fleet| fleet.revision += 1);
         self.replace(&self.current()).await
@@ -154,6 +211,15 @@ impl Orchestrator {
     ///
     /// A stopped replica retains its name and disk. Scaling up restarts stopped replicas before it
     /// adds new ones.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(shop: smalti_sim::Orchestrator) -> Result<(), smalti_sim::NotReady> {
+    /// shop.scale_to(5).await;
+    /// shop.ready().await?;
+    /// shop.scale_to(3).await;
+    /// # Ok(()) }
+    /// ```
     pub async fn scale_to(&self, count: usize) {
         let removed = self.with_fleet(|fleet| {
             let removed = fleet.current.split_off(count.min(fleet.current.len()));
@@ -167,6 +233,16 @@ impl Orchestrator {
     }
 
     /// Stops the replicas simultaneously, and starts them again after `downtime`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(shop: smalti_sim::Orchestrator) -> Result<(), smalti_sim::NotReady> {
+    /// // Drain a machine that runs two replicas.
+    /// shop.evict(["shop-0", "shop-1"], Duration::from_secs(10)).await;
+    /// shop.ready().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn evict(&self, replicas: impl HostNames, downtime: Duration) {
         let nodes = self.nodes(replicas);
         self.stop_nodes(&nodes).await;
@@ -175,12 +251,31 @@ impl Orchestrator {
     }
 
     /// Stops all replicas simultaneously, and starts them again after `downtime`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(shop: smalti_sim::Orchestrator) -> Result<(), smalti_sim::NotReady> {
+    /// shop.full_restart(Duration::from_secs(60)).await;
+    /// shop.ready().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn full_restart(&self, downtime: Duration) {
         self.evict(self.replicas(), downtime).await;
     }
 
     /// Kills a replica `crashes` times. After each kill, the replica is down for `downtime`. It
     /// runs for `uptime` between a restart and the next kill.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(shop: smalti_sim::Orchestrator) -> Result<(), smalti_sim::NotReady> {
+    /// let (downtime, uptime) = (Duration::from_secs(10), Duration::from_secs(2));
+    /// shop.crash_loop("shop-1", 5, downtime, uptime).await;
+    /// shop.ready().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn crash_loop(
         &self,
         replica: &str,
@@ -201,6 +296,15 @@ impl Orchestrator {
     /// Kills the replicas, and starts them with empty disks after `downtime`.
     ///
     /// This simulates the loss of their machines, so they also get new addresses.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(shop: smalti_sim::Orchestrator) -> Result<(), smalti_sim::NotReady> {
+    /// shop.lose_disks("shop-2", Duration::from_secs(30)).await;
+    /// shop.ready().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn lose_disks(&self, replicas: impl HostNames, downtime: Duration) {
         let nodes = self.nodes(replicas);
         for &node in &nodes {
@@ -213,6 +317,15 @@ impl Orchestrator {
     }
 
     /// Stops a replica and returns a copy of its disk.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(shop: smalti_sim::Orchestrator) {
+    /// let snapshot = shop.snapshot_disk("shop-0").await;
+    /// // The replica stays down until the script starts it.
+    /// shop.start("shop-0");
+    /// # }
+    /// ```
     pub async fn snapshot_disk(&self, replica: &str) -> DiskSnapshot {
         let node = self.power_off(replica).await;
         DiskSnapshot(self.control.0.lock().host(node).disk.image())
@@ -222,6 +335,16 @@ impl Orchestrator {
     ///
     /// An older snapshot of the same replica simulates a rollback. A snapshot of another replica
     /// simulates a cloned machine.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(shop: smalti_sim::Orchestrator) {
+    /// // Clone the machine of shop-0, including its key.
+    /// let snapshot = shop.snapshot_disk("shop-0").await;
+    /// shop.restore_disk("shop-1", &snapshot).await;
+    /// shop.start(["shop-0", "shop-1"]);
+    /// # }
+    /// ```
     pub async fn restore_disk(&self, replica: &str, snapshot: &DiskSnapshot) {
         let node = self.power_off(replica).await;
         let mut state = self.control.0.lock();
@@ -230,6 +353,15 @@ impl Orchestrator {
     }
 
     /// Starts the replicas that are not running.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(shop: smalti_sim::Orchestrator) -> Result<(), smalti_sim::NotReady> {
+    /// shop.stop("shop-0").await;
+    /// shop.start("shop-0");
+    /// shop.ready().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn start(&self, replicas: impl HostNames) {
         self.start_nodes(&self.nodes(replicas));
     }
@@ -237,6 +369,14 @@ impl Orchestrator {
     /// Sends SIGTERM to the replicas and waits for them to exit, at most for the grace period.
     ///
     /// Each replica loses its DNS record and its address when it exits.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(shop: smalti_sim::Orchestrator) {
+    /// shop.stop("shop-2").await;
+    /// assert!(shop.is_ready("shop-0"), "the other replicas stay available");
+    /// # }
+    /// ```
     pub async fn stop(&self, replicas: impl HostNames) {
         self.stop_nodes(&self.nodes(replicas)).await;
     }
@@ -244,6 +384,16 @@ impl Orchestrator {
     /// Kills the replicas, which lose all data that they have not synced to disk.
     ///
     /// Like a crashed container, a killed replica retains its DNS record and its address.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(shop: smalti_sim::Orchestrator) -> Result<(), smalti_sim::NotReady> {
+    /// // Simulate an out-of-memory kill.
+    /// shop.kill("shop-0");
+    /// shop.start("shop-0");
+    /// shop.ready().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn kill(&self, replicas: impl HostNames) {
         for node in self.nodes(replicas) {
             self.control.0.lock().kill_replica(node);

@@ -25,6 +25,15 @@ use crate::rng::between;
 const NETWORK_SECRET: &str = "the secret of all simulated deployments";
 
 /// The environment of one process of a [`Deployment`]: its name, its revision and its signals.
+///
+/// # Examples
+/// ```no_run
+/// async fn app(network: smalti::Network, replica: smalti_sim::Replica) -> smalti_sim::AppResult {
+///     replica.terminated().await;
+///     network.shutdown().await;
+///     Ok(())
+/// }
+/// ```
 #[derive(Clone)]
 pub struct Replica {
     run: Run,
@@ -35,6 +44,13 @@ pub struct Replica {
 
 impl Replica {
     /// Returns the name of the host, such as `shop-0`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(replica: smalti_sim::Replica) {
+    /// println!("{} has started", replica.name());
+    /// # }
+    /// ```
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
@@ -43,6 +59,14 @@ impl Replica {
     /// Returns the number of updates that had begun when this process started.
     ///
     /// Use it to select the version of the application.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(replica: smalti_sim::Replica) {
+    /// // The first update enables the new feature.
+    /// let has_discounts = replica.revision() >= 1;
+    /// # }
+    /// ```
     #[must_use]
     pub const fn revision(&self) -> u32 {
         self.revision
@@ -55,6 +79,14 @@ impl Replica {
     ///
     /// # Cancel safety
     /// This method is cancel safe, and returns immediately if the signal has already arrived.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network, replica: smalti_sim::Replica) {
+    /// replica.terminated().await;
+    /// network.shutdown().await;
+    /// # }
+    /// ```
     pub async fn terminated(&self) {
         let sigterm = self.with_process(|process| process.sigterm.clone());
         let notified = pin!(sigterm.notified());
@@ -66,6 +98,17 @@ impl Replica {
     /// Opens or closes the readiness gate of the application. The gate is initially open.
     ///
     /// The readiness probe succeeds if the gate is open and the node is ready.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(network: smalti::Network, replica: smalti_sim::Replica) {
+    /// // The replica is not ready while it fills its cache.
+    /// replica.set_ready(false);
+    /// smalti_sim::sleep(Duration::from_secs(5)).await;
+    /// replica.set_ready(true);
+    /// # }
+    /// ```
     pub fn set_ready(&self, is_ready: bool) {
         self.with_process(|process| process.is_gate_open = is_ready);
     }

@@ -4,6 +4,7 @@
 //! pass through the same fault layer as the traffic of Smalti's nodes, so they experience the same
 //! partitions, delays and loss. The socket stack is that of the `turmoil-net` crate.
 //!
+//! # Examples
 //! ```
 //! use smalti_sim::Simulation;
 //! use smalti_sim::net::{TcpListener, TcpStream};
@@ -26,6 +27,12 @@
 //!     });
 //! simulation.run().unwrap();
 //! ```
+//!
+//! # Guarantees
+//!
+//! - A TCP connection delivers its bytes in order and without duplicates, or fails.
+//! - A UDP datagram arrives intact or not at all, but may be duplicated or reordered.
+//! - No packet reaches the real network, and the seed determines all delays and losses.
 //!
 //! # Cargo features
 //!

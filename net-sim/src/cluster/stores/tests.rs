@@ -10,7 +10,7 @@ use smalti_base::time::Instant;
 use smalti_consensus::{HardState, Runs, Storage, StorageError, Term, Write};
 use smalti_core::NetworkBuilder;
 use smalti_core::network::{Backend, Error};
-use smalti_core::runtime::{Clock, run_blocking};
+use smalti_core::runtime::{TimeSource, run_blocking};
 
 use crate::cluster::{AppResult, Cause, Control, Simulation, SimulationError};
 
@@ -181,7 +181,7 @@ fn a_slow_disk_delays_the_reply() {
 }
 
 /// Waits until the host has been up for `secs` seconds.
-async fn until(runtime: &dyn Clock, secs: u64) {
+async fn until(runtime: &dyn TimeSource, secs: u64) {
     let deadline = Instant::ZERO + Duration::from_secs(secs);
     runtime.sleep_until(deadline, "test").await;
 }

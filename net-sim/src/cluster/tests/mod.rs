@@ -15,7 +15,7 @@ use smalti_base::time::Instant;
 use smalti_base::wire::{Alpn, CloseCode};
 use smalti_core::network::Backend;
 use smalti_core::runtime::{
-    Clock, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
+    Connection, ConnectionError, DialError, Endpoint, EndpointConfig, TimeSource,
 };
 
 pub(super) use self::nodes::nodes;
@@ -49,7 +49,7 @@ async fn dial(endpoint: &dyn Endpoint, host: u32) -> Result<Arc<dyn Connection>,
         .await
 }
 
-async fn sleep(runtime: &dyn Clock, duration: Duration) {
+async fn sleep(runtime: &dyn TimeSource, duration: Duration) {
     runtime.sleep_until(runtime.now() + duration, "test").await;
 }
 

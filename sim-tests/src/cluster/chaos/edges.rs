@@ -4,7 +4,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use smalti_core::streams::{Subscribed, When};
+use smalti_core::streams::{StreamConditions, Subscribed};
 
 /// A checker that waits for a condition and for its negation. The two waits must complete
 /// alternately, and each only when its condition is true.
@@ -17,7 +17,7 @@ pub(super) struct EdgeChecker {
 }
 
 impl EdgeChecker {
-    pub(super) fn new(when: &When) -> Self {
+    pub(super) fn new(when: &StreamConditions) -> Self {
         Self {
             subscribed: when.subscribed(),
             unsubscribed: when.unsubscribed(),

@@ -10,21 +10,27 @@ use crate::schema::{Schema, decode_as, fit, recast};
 use crate::wire;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-enum Kind {
+enum OrderKind {
     Limit(u32),
     Market,
 }
 
 #[test]
 fn variant_is_decoded_from_an_option_a_string_or_a_map() {
-    assert_eq!(read(&Some(Kind::Limit(5))), Ok(Kind::Limit(5)));
-    assert_eq!(read(&Some("Market".to_owned())), Ok(Kind::Market));
+    assert_eq!(read(&Some(OrderKind::Limit(5))), Ok(OrderKind::Limit(5)));
+    assert_eq!(read(&Some("Market".to_owned())), Ok(OrderKind::Market));
     let entry = |name: &str| BTreeMap::from([(name.to_owned(), 5_u8)]);
-    assert_eq!(read(&entry("Limit")), Ok(Kind::Limit(5)));
+    assert_eq!(read(&entry("Limit")), Ok(OrderKind::Limit(5)));
     let unknown = "`value::Stop`: a variant there, unknown here";
-    assert_eq!(read::<Kind, _>(&entry("Stop")), Err(unknown.to_owned()));
-    let none = "`value`: nothing there, Kind here";
-    assert_eq!(read::<Kind, _>(&None::<Kind>), Err(none.to_owned()));
+    assert_eq!(
+        read::<OrderKind, _>(&entry("Stop")),
+        Err(unknown.to_owned())
+    );
+    let none = "`value`: nothing there, OrderKind here";
+    assert_eq!(
+        read::<OrderKind, _>(&None::<OrderKind>),
+        Err(none.to_owned())
+    );
 }
 
 #[test]

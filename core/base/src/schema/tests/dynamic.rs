@@ -20,49 +20,49 @@ use crate::schema::shape::{Body, Name, Primitive, Shape, Type as NamedType};
 use crate::sync::IgnorePoison;
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Type {
+pub(super) enum DynamicType {
     Unit,
     Bool,
     Char,
     Text,
     Number(Primitive),
-    Option(Box<Type>),
-    Sequence(Box<Type>),
+    Option(Box<DynamicType>),
+    Sequence(Box<DynamicType>),
     /// A map with string keys.
-    Map(Box<Type>),
-    Tuple(Vec<Type>),
-    Struct(&'static str, Parts),
-    Enum(&'static str, Vec<Variant>),
+    Map(Box<DynamicType>),
+    Tuple(Vec<DynamicType>),
+    Struct(&'static str, DynamicParts),
+    Enum(&'static str, Vec<DynamicVariant>),
 }
 
 /// The body of a struct or a variant.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Parts {
+pub(super) enum DynamicParts {
     None,
     /// Unnamed fields. A single field is a newtype.
-    Tuple(Vec<Type>),
+    Tuple(Vec<DynamicType>),
     Fields {
-        fields: Vec<Field>,
+        fields: Vec<DynamicField>,
         denies_unknown: bool,
     },
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Field {
+pub(super) struct DynamicField {
     pub(super) name: &'static str,
     pub(super) alias: Option<&'static str>,
     /// Whether the field has `#[serde(default)]`.
     pub(super) has_default: bool,
-    pub(super) of: Type,
+    pub(super) of: DynamicType,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Variant {
+pub(super) struct DynamicVariant {
     pub(super) name: &'static str,
     pub(super) alias: Option<&'static str>,
     /// Whether the variant has `#[serde(other)]`, which requires a unit variant.
     pub(super) is_other: bool,
-    pub(super) parts: Parts,
+    pub(super) parts: DynamicParts,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -80,7 +80,7 @@ pub(super) enum Value {
     Variant(usize, Box<Value>),
 }
 
-impl Type {
+impl DynamicType {
     pub(super) fn schema(&self) -> Schema {
         let mut types = Vec::new();
         let root = self.shape(&mut types);
@@ -106,7 +106,7 @@ impl Type {
             }
             Self::Struct(name, parts) => (*name, Body::Struct(parts.shape(types).compact())),
             Self::Enum(name, variants) => {
-                let of = |it: &Variant| (it.name.into(), it.parts.shape(types).compact());
+                let of = |it: &DynamicVariant| (it.name.into(), it.parts.shape(types).compact());
                 (*name, Body::Enum(variants.iter().map(of).collect()))
             }
         };
@@ -127,29 +127,31 @@ impl Type {
             Self::Option(_) => Value::Option(None),
             Self::Sequence(_) => Value::Parts(Vec::new()),
             Self::Map(_) => Value::Map(BTreeMap::new()),
-            Self::Struct(_, Parts::None) => Value::Unit,
-            Self::Tuple(parts) | Self::Struct(_, Parts::Tuple(parts)) => {
+            Self::Struct(_, DynamicParts::None) => Value::Unit,
+            Self::Tuple(parts) | Self::Struct(_, DynamicParts::Tuple(parts)) => {
                 Value::Parts(parts.iter().map(Self::default).collect::<Option<_>>()?)
             }
-            Self::Struct(_, Parts::Fields { fields, .. }) => {
+            Self::Struct(_, DynamicParts::Fields { fields, .. }) => {
                 let fields = fields.iter().map(|field| field.of.default());
                 Value::Parts(fields.collect::<Option<_>>()?)
             }
             Self::Enum(_, variants) => {
-                let first = variants.iter().position(|it| it.parts == Parts::None);
+                let first = variants
+                    .iter()
+                    .position(|it| it.parts == DynamicParts::None);
                 Value::Variant(first?, Box::new(Value::Unit))
             }
         })
     }
 }
 
-impl Parts {
+impl DynamicParts {
     fn shape(&self, types: &mut Vec<NamedType>) -> Shape {
         match self {
             Self::None => Shape::Primitive(Primitive::Unit),
             Self::Tuple(parts) => match &parts[..] {
                 [part] => Shape::Newtype(Box::new(part.shape(types))),
-                _ => Type::Tuple(parts.clone()).shape(types),
+                _ => DynamicType::Tuple(parts.clone()).shape(types),
             },
             Self::Fields { fields, .. } => {
                 let names = fields.iter().map(|field| Name::Borrowed(field.name));
@@ -166,7 +168,7 @@ pub(super) const fn is_signed(kind: Primitive) -> bool {
 }
 
 /// A value together with its type.
-pub(super) struct Typed<'a>(pub(super) &'a Type, pub(super) &'a Value);
+pub(super) struct Typed<'a>(pub(super) &'a DynamicType, pub(super) &'a Value);
 
 /// Serializes `$values`, whose types are `$types`, by calling `$method` on `$writer`.
 macro_rules! parts {
@@ -179,14 +181,14 @@ macro_rules! parts {
     }};
 }
 
-impl AsRef<Self> for Type {
+impl AsRef<Self> for DynamicType {
     fn as_ref(&self) -> &Self {
         self
     }
 }
 
-impl AsRef<Type> for Field {
-    fn as_ref(&self) -> &Type {
+impl AsRef<DynamicType> for DynamicField {
+    fn as_ref(&self) -> &DynamicType {
         &self.of
     }
 }
@@ -194,54 +196,61 @@ impl AsRef<Type> for Field {
 impl Serialize for Typed<'_> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         match (self.0, self.1) {
-            (Type::Unit, Value::Unit) => to.serialize_unit(),
-            (Type::Bool, Value::Bool(value)) => to.serialize_bool(*value),
-            (Type::Char, Value::Char(value)) => to.serialize_char(*value),
-            (Type::Text, Value::Text(value)) => to.serialize_str(value),
-            (Type::Number(kind), Value::Signed(number)) => match kind {
+            (DynamicType::Unit, Value::Unit) => to.serialize_unit(),
+            (DynamicType::Bool, Value::Bool(value)) => to.serialize_bool(*value),
+            (DynamicType::Char, Value::Char(value)) => to.serialize_char(*value),
+            (DynamicType::Text, Value::Text(value)) => to.serialize_str(value),
+            (DynamicType::Number(kind), Value::Signed(number)) => match kind {
                 Primitive::I8 => to.serialize_i8(*number as i8),
                 Primitive::I16 => to.serialize_i16(*number as i16),
                 Primitive::I32 => to.serialize_i32(*number as i32),
                 Primitive::I64 => to.serialize_i64(*number as i64),
                 _ => to.serialize_i128(*number),
             },
-            (Type::Number(kind), Value::Unsigned(number)) => match kind {
+            (DynamicType::Number(kind), Value::Unsigned(number)) => match kind {
                 Primitive::U8 => to.serialize_u8(*number as u8),
                 Primitive::U16 => to.serialize_u16(*number as u16),
                 Primitive::U32 => to.serialize_u32(*number as u32),
                 Primitive::U64 => to.serialize_u64(*number as u64),
                 _ => to.serialize_u128(*number),
             },
-            (Type::Option(of), Value::Option(value)) => match value {
+            (DynamicType::Option(of), Value::Option(value)) => match value {
                 Some(value) => to.serialize_some(&Typed(of, value)),
                 None => to.serialize_none(),
             },
-            (Type::Sequence(of), Value::Parts(values)) => {
+            (DynamicType::Sequence(of), Value::Parts(values)) => {
                 to.collect_seq(values.iter().map(|value| Typed(of, value)))
             }
-            (Type::Map(of), Value::Map(entries)) => {
+            (DynamicType::Map(of), Value::Map(entries)) => {
                 to.collect_map(entries.iter().map(|(key, value)| (key, Typed(of, value))))
             }
-            (Type::Tuple(types), Value::Parts(values)) => {
+            (DynamicType::Tuple(types), Value::Parts(values)) => {
                 let len = types.len();
                 parts!(to.serialize_tuple(len), serialize_element(), types, values)
             }
-            (Type::Struct(name, Parts::None), Value::Unit) => to.serialize_unit_struct(name),
-            (Type::Struct(name, Parts::Tuple(types)), Value::Parts(values)) => match &values[..] {
-                [value] => to.serialize_newtype_struct(name, &Typed(&types[0], value)),
-                _ => {
-                    let to = to.serialize_tuple_struct(name, types.len());
-                    parts!(to, serialize_field(), types, values)
+            (DynamicType::Struct(name, DynamicParts::None), Value::Unit) => {
+                to.serialize_unit_struct(name)
+            }
+            (DynamicType::Struct(name, DynamicParts::Tuple(types)), Value::Parts(values)) => {
+                match &values[..] {
+                    [value] => to.serialize_newtype_struct(name, &Typed(&types[0], value)),
+                    _ => {
+                        let to = to.serialize_tuple_struct(name, types.len());
+                        parts!(to, serialize_field(), types, values)
+                    }
                 }
-            },
-            (Type::Struct(name, Parts::Fields { fields, .. }), Value::Parts(values)) => {
+            }
+            (
+                DynamicType::Struct(name, DynamicParts::Fields { fields, .. }),
+                Value::Parts(values),
+            ) => {
                 let to = to.serialize_struct(name, fields.len());
                 parts!(to, serialize_field(name), fields, values)
             }
-            (Type::Enum(name, variants), Value::Variant(at, value)) => {
+            (DynamicType::Enum(name, variants), Value::Variant(at, value)) => {
                 let (variant, index) = (&variants[*at], *at as u32);
                 match (&variant.parts, &**value) {
-                    (Parts::Tuple(types), Value::Parts(values)) => match &values[..] {
+                    (DynamicParts::Tuple(types), Value::Parts(values)) => match &values[..] {
                         [value] => {
                             let value = Typed(&types[0], value);
                             to.serialize_newtype_variant(name, index, variant.name, &value)
@@ -252,7 +261,7 @@ impl Serialize for Typed<'_> {
                             parts!(to, serialize_field(), types, values)
                         }
                     },
-                    (Parts::Fields { fields, .. }, Value::Parts(values)) => {
+                    (DynamicParts::Fields { fields, .. }, Value::Parts(values)) => {
                         let len = fields.len();
                         let to = to.serialize_struct_variant(name, index, variant.name, len);
                         parts!(to, serialize_field(name), fields, values)
@@ -278,7 +287,7 @@ fn names(names: impl Iterator<Item = &'static str>) -> &'static [&'static str] {
     names
 }
 
-fn field_names(fields: &[Field]) -> &'static [&'static str] {
+fn field_names(fields: &[DynamicField]) -> &'static [&'static str] {
     names(
         fields
             .iter()
@@ -286,7 +295,7 @@ fn field_names(fields: &[Field]) -> &'static [&'static str] {
     )
 }
 
-fn variant_names(variants: &[Variant]) -> &'static [&'static str] {
+fn variant_names(variants: &[DynamicVariant]) -> &'static [&'static str] {
     names(
         variants
             .iter()
@@ -295,7 +304,7 @@ fn variant_names(variants: &[Variant]) -> &'static [&'static str] {
 }
 
 /// Deserializes a value of the type.
-impl<'de> DeserializeSeed<'de> for &Type {
+impl<'de> DeserializeSeed<'de> for &DynamicType {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Value, D::Error> {
@@ -309,36 +318,39 @@ impl<'de> DeserializeSeed<'de> for &Type {
             };
         }
         match self {
-            Type::Unit => <()>::deserialize(from).map(|()| Value::Unit),
-            Type::Bool => bool::deserialize(from).map(Value::Bool),
-            Type::Char => char::deserialize(from).map(Value::Char),
-            Type::Text => String::deserialize(from).map(Value::Text),
-            Type::Number(kind) => number!(
+            DynamicType::Unit => <()>::deserialize(from).map(|()| Value::Unit),
+            DynamicType::Bool => bool::deserialize(from).map(Value::Bool),
+            DynamicType::Char => char::deserialize(from).map(Value::Char),
+            DynamicType::Text => String::deserialize(from).map(Value::Text),
+            DynamicType::Number(kind) => number!(
                 kind, I8 i8 Signed, I16 i16 Signed, I32 i32 Signed, I64 i64 Signed, I128 i128 Signed,
                 U8 u8 Unsigned, U16 u16 Unsigned, U32 u32 Unsigned, U64 u64 Unsigned, U128 u128 Unsigned
             ),
-            Type::Option(_) => from.deserialize_option(self),
-            Type::Sequence(_) => from.deserialize_seq(self),
-            Type::Map(_) => from.deserialize_map(self),
-            Type::Tuple(types) => from.deserialize_tuple(types.len(), self),
-            Type::Struct(name, parts) => match parts {
-                Parts::None => from.deserialize_unit_struct(name, parts),
-                Parts::Tuple(types) => match types.len() {
+            DynamicType::Option(_) => from.deserialize_option(self),
+            DynamicType::Sequence(_) => from.deserialize_seq(self),
+            DynamicType::Map(_) => from.deserialize_map(self),
+            DynamicType::Tuple(types) => from.deserialize_tuple(types.len(), self),
+            DynamicType::Struct(name, parts) => match parts {
+                DynamicParts::None => from.deserialize_unit_struct(name, parts),
+                DynamicParts::Tuple(types) => match types.len() {
                     1 => from.deserialize_newtype_struct(name, parts),
                     len => from.deserialize_tuple_struct(name, len, parts),
                 },
-                Parts::Fields { fields, .. } => {
+                DynamicParts::Fields { fields, .. } => {
                     from.deserialize_struct(name, field_names(fields), parts)
                 }
             },
-            Type::Enum(name, variants) => {
+            DynamicType::Enum(name, variants) => {
                 from.deserialize_enum(name, variant_names(variants), self)
             }
         }
     }
 }
 
-fn read_parts<'de, A: SeqAccess<'de>>(types: &[Type], mut from: A) -> Result<Value, A::Error> {
+fn read_parts<'de, A: SeqAccess<'de>>(
+    types: &[DynamicType],
+    mut from: A,
+) -> Result<Value, A::Error> {
     let mut values = Vec::new();
     for of in types {
         let value = from.next_element_seed(of)?;
@@ -347,7 +359,7 @@ fn read_parts<'de, A: SeqAccess<'de>>(types: &[Type], mut from: A) -> Result<Val
     Ok(Value::Parts(values))
 }
 
-impl<'de> Visitor<'de> for &Type {
+impl<'de> Visitor<'de> for &DynamicType {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -360,22 +372,22 @@ impl<'de> Visitor<'de> for &Type {
 
     fn visit_none<E: Error>(self) -> Result<Value, E> {
         match self {
-            Type::Option(_) => Ok(Value::Option(None)),
+            DynamicType::Option(_) => Ok(Value::Option(None)),
             _ => Err(E::invalid_type(Unexpected::Unit, &self)),
         }
     }
 
     fn visit_some<D: Deserializer<'de>>(self, from: D) -> Result<Value, D::Error> {
         match self {
-            Type::Option(of) => Ok(Value::Option(Some(Box::new(of.deserialize(from)?)))),
+            DynamicType::Option(of) => Ok(Value::Option(Some(Box::new(of.deserialize(from)?)))),
             _ => Err(Error::invalid_type(Unexpected::Option, &self)),
         }
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut from: A) -> Result<Value, A::Error> {
         match self {
-            Type::Tuple(types) => read_parts(types, from),
-            Type::Sequence(of) => {
+            DynamicType::Tuple(types) => read_parts(types, from),
+            DynamicType::Sequence(of) => {
                 let mut values = Vec::new();
                 while let Some(value) = from.next_element_seed(&**of)? {
                     values.push(value);
@@ -387,7 +399,7 @@ impl<'de> Visitor<'de> for &Type {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut from: A) -> Result<Value, A::Error> {
-        let Type::Map(of) = self else {
+        let DynamicType::Map(of) = self else {
             return Err(Error::invalid_type(Unexpected::Map, &self));
         };
         let mut entries = BTreeMap::new();
@@ -398,26 +410,26 @@ impl<'de> Visitor<'de> for &Type {
     }
 
     fn visit_enum<A: EnumAccess<'de>>(self, from: A) -> Result<Value, A::Error> {
-        let Type::Enum(_, variants) = self else {
+        let DynamicType::Enum(_, variants) = self else {
             return Err(Error::invalid_type(Unexpected::Enum, &self));
         };
         let (at, from) = from.variant_seed(Named::Variants(variants))?;
         let parts = &variants[at].parts;
         let value = match parts {
-            Parts::None => from.unit_variant().map(|()| Value::Unit),
-            Parts::Tuple(types) => match &types[..] {
+            DynamicParts::None => from.unit_variant().map(|()| Value::Unit),
+            DynamicParts::Tuple(types) => match &types[..] {
                 [of] => from
                     .newtype_variant_seed(of)
                     .map(|it| Value::Parts(vec![it])),
                 _ => from.tuple_variant(types.len(), parts),
             },
-            Parts::Fields { fields, .. } => from.struct_variant(field_names(fields), parts),
+            DynamicParts::Fields { fields, .. } => from.struct_variant(field_names(fields), parts),
         };
         Ok(Value::Variant(at, Box::new(value?)))
     }
 }
 
-impl<'de> Visitor<'de> for &Parts {
+impl<'de> Visitor<'de> for &DynamicParts {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -426,23 +438,25 @@ impl<'de> Visitor<'de> for &Parts {
 
     fn visit_unit<E: Error>(self) -> Result<Value, E> {
         match self {
-            Parts::None => Ok(Value::Unit),
+            DynamicParts::None => Ok(Value::Unit),
             _ => Err(E::invalid_type(Unexpected::Unit, &self)),
         }
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, from: D) -> Result<Value, D::Error> {
         match self {
-            Parts::Tuple(types) => types[0].deserialize(from).map(|it| Value::Parts(vec![it])),
+            DynamicParts::Tuple(types) => {
+                types[0].deserialize(from).map(|it| Value::Parts(vec![it]))
+            }
             _ => Err(Error::invalid_type(Unexpected::NewtypeStruct, &self)),
         }
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut from: A) -> Result<Value, A::Error> {
         let fields = match self {
-            Parts::None => return Err(Error::invalid_type(Unexpected::Seq, &self)),
-            Parts::Tuple(types) => return read_parts(types, from),
-            Parts::Fields { fields, .. } => fields,
+            DynamicParts::None => return Err(Error::invalid_type(Unexpected::Seq, &self)),
+            DynamicParts::Tuple(types) => return read_parts(types, from),
+            DynamicParts::Fields { fields, .. } => fields,
         };
         let mut values = Vec::new();
         for field in fields {
@@ -456,7 +470,7 @@ impl<'de> Visitor<'de> for &Parts {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut from: A) -> Result<Value, A::Error> {
-        let Parts::Fields {
+        let DynamicParts::Fields {
             fields,
             denies_unknown,
         } = self
@@ -473,9 +487,9 @@ impl<'de> Visitor<'de> for &Parts {
                 Some(field) => values[at] = Some(from.next_value_seed(&field.of)?),
             }
         }
-        let missing = |field: &Field| match &field.of {
+        let missing = |field: &DynamicField| match &field.of {
             of if field.has_default => of.default(),
-            Type::Option(_) => Some(Value::Option(None)),
+            DynamicType::Option(_) => Some(Value::Option(None)),
             _ => None,
         };
         let values = values.into_iter().zip(fields).map(|(value, field)| {
@@ -490,8 +504,8 @@ impl<'de> Visitor<'de> for &Parts {
 /// end.
 enum Named<'a> {
     /// The fields, and whether unknown fields are rejected.
-    Fields(&'a [Field], bool),
-    Variants(&'a [Variant]),
+    Fields(&'a [DynamicField], bool),
+    Variants(&'a [DynamicVariant]),
 }
 
 impl<'de> DeserializeSeed<'de> for Named<'_> {

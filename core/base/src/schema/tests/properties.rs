@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use serde::de::DeserializeSeed;
 use serde::{Deserialize, Serialize};
 
-use super::dynamic::{Field, Parts, Type, Typed, Value, Variant};
+use super::dynamic::{DynamicField, DynamicParts, DynamicType, DynamicVariant, Typed, Value};
 use super::random::{Choices, ValueRange, random_reader, random_type, random_value};
 use crate::schema::fit::fit_with;
 use crate::schema::shape::Primitive;
@@ -14,18 +14,18 @@ use crate::schema::source::Source;
 use crate::schema::{ReadError, Schema, recast};
 use crate::wire;
 
-fn read(of: &Type, encoded: &[u8], writer: &Schema) -> Result<Value, ReadError> {
+fn read(of: &DynamicType, encoded: &[u8], writer: &Schema) -> Result<Value, ReadError> {
     let value = Source::new(encoded, writer).read_all(of);
     value.map_err(|trouble| trouble.into_read_error(writer.path_root()))
 }
 
-fn read_json(of: &Type, json: &[u8]) -> serde_json::Result<Value> {
+fn read_json(of: &DynamicType, json: &[u8]) -> serde_json::Result<Value> {
     let mut from = serde_json::Deserializer::from_slice(json);
     let value = of.deserialize(&mut from)?;
     from.end().map(|()| value)
 }
 
-fn read_plain(of: &Type, encoded: &[u8]) -> postcard::Result<Value> {
+fn read_plain(of: &DynamicType, encoded: &[u8]) -> postcard::Result<Value> {
     let mut from = postcard::Deserializer::from_bytes(encoded);
     let value = of.deserialize(&mut from)?;
     assert!(from.finalize()?.is_empty());
@@ -56,39 +56,48 @@ fn dynamic_type_behaves_like_a_derived_type() {
     #[derive(Serialize, Deserialize)]
     struct Unit;
 
-    let field = |name, of| Field {
+    let field = |name, of| DynamicField {
         name,
         alias: None,
         has_default: name == "kinds",
         of,
     };
-    let fields = |fields| Parts::Fields {
+    let fields = |fields| DynamicParts::Fields {
         fields,
         denies_unknown: false,
     };
-    let variant = |name, parts| Variant {
+    let variant = |name, parts| DynamicVariant {
         name,
         alias: None,
         is_other: false,
         parts,
     };
-    let unit = Type::Struct("Unit", Parts::None);
+    let unit = DynamicType::Struct("Unit", DynamicParts::None);
     let kind = vec![
-        variant("Market", Parts::None),
-        variant("Limit", Parts::Tuple(vec![Type::Number(Primitive::I8)])),
-        variant("Stop", Parts::Tuple(vec![Type::Number(Primitive::U8); 3])),
+        variant("Market", DynamicParts::None),
+        variant(
+            "Limit",
+            DynamicParts::Tuple(vec![DynamicType::Number(Primitive::I8)]),
+        ),
+        variant(
+            "Stop",
+            DynamicParts::Tuple(vec![DynamicType::Number(Primitive::U8); 3]),
+        ),
         variant(
             "Named",
-            fields(vec![field("texts", Type::Map(Box::new(unit)))]),
+            fields(vec![field("texts", DynamicType::Map(Box::new(unit)))]),
         ),
     ];
-    let note = Type::Tuple(vec![Type::Char, Type::Bool]);
+    let note = DynamicType::Tuple(vec![DynamicType::Char, DynamicType::Bool]);
     let described = fields(vec![
-        field("id", Type::Number(Primitive::U64)),
-        field("kinds", Type::Sequence(Box::new(Type::Enum("Kind", kind)))),
-        field("note", Type::Option(Box::new(note))),
+        field("id", DynamicType::Number(Primitive::U64)),
+        field(
+            "kinds",
+            DynamicType::Sequence(Box::new(DynamicType::Enum("Kind", kind))),
+        ),
+        field("note", DynamicType::Option(Box::new(note))),
     ]);
-    let described = Type::Struct("Order", described);
+    let described = DynamicType::Struct("Order", described);
     assert_eq!(described.schema().digest(), Schema::of::<Order>().digest());
 
     let texts = BTreeMap::from([("a".to_owned(), Unit)]);

@@ -1,6 +1,6 @@
 //! Generators for random types, modified types and values.
 
-use super::dynamic::{Field, Parts, Type, Value, Variant, is_signed};
+use super::dynamic::{DynamicField, DynamicParts, DynamicType, DynamicVariant, Value, is_signed};
 use crate::schema::shape::Primitive::{self, I8, I16, I32, I64, I128, U8, U16, U32, U64, U128};
 
 const NUMBERS: [Primitive; 10] = [U8, U16, U32, U64, U128, I8, I16, I32, I64, I128];
@@ -60,40 +60,40 @@ impl<'a> Choices<'a> {
 }
 
 /// Generates a type with at most `depth` levels of nesting.
-pub(super) fn random_type(choices: &mut Choices<'_>, depth: usize) -> Type {
+pub(super) fn random_type(choices: &mut Choices<'_>, depth: usize) -> DynamicType {
     let kinds = if depth == 0 { 5 } else { 20 };
     let inner = depth.saturating_sub(1);
     match choices.below(kinds) {
-        0 => Type::Number(choices.one_of(&NUMBERS)),
-        1 => Type::Text,
-        2 => Type::Bool,
-        3 => Type::Char,
-        4 => Type::Unit,
-        5 => Type::Option(Box::new(random_type(choices, inner))),
-        6 => Type::Sequence(Box::new(random_type(choices, inner))),
-        7 => Type::Map(Box::new(random_type(choices, inner))),
-        8 => Type::Tuple(vec![
+        0 => DynamicType::Number(choices.one_of(&NUMBERS)),
+        1 => DynamicType::Text,
+        2 => DynamicType::Bool,
+        3 => DynamicType::Char,
+        4 => DynamicType::Unit,
+        5 => DynamicType::Option(Box::new(random_type(choices, inner))),
+        6 => DynamicType::Sequence(Box::new(random_type(choices, inner))),
+        7 => DynamicType::Map(Box::new(random_type(choices, inner))),
+        8 => DynamicType::Tuple(vec![
             random_type(choices, inner),
             random_type(choices, inner),
         ]),
-        9..15 => Type::Struct(choices.one_of(&TYPES), random_parts(choices, inner)),
+        9..15 => DynamicType::Struct(choices.one_of(&TYPES), random_parts(choices, inner)),
         _ => {
             let mut variants = choices.some(|choices| random_variant(choices, inner));
             distinct(&mut variants, |it| (it.name, &mut it.alias));
-            Type::Enum(choices.one_of(&TYPES), variants)
+            DynamicType::Enum(choices.one_of(&TYPES), variants)
         }
     }
 }
 
-fn random_parts(choices: &mut Choices<'_>, depth: usize) -> Parts {
+fn random_parts(choices: &mut Choices<'_>, depth: usize) -> DynamicParts {
     match choices.below(4) {
-        0 => Parts::None,
-        1 => Parts::Tuple(choices.some(|choices| random_type(choices, depth))),
+        0 => DynamicParts::None,
+        1 => DynamicParts::Tuple(choices.some(|choices| random_type(choices, depth))),
         _ => {
             let mut fields = choices.some(|choices| random_field(choices, depth));
             distinct(&mut fields, |it| (it.name, &mut it.alias));
             let denies_unknown = choices.has_attribute();
-            Parts::Fields {
+            DynamicParts::Fields {
                 fields,
                 denies_unknown,
             }
@@ -101,9 +101,9 @@ fn random_parts(choices: &mut Choices<'_>, depth: usize) -> Parts {
     }
 }
 
-fn random_field(choices: &mut Choices<'_>, depth: usize) -> Field {
+fn random_field(choices: &mut Choices<'_>, depth: usize) -> DynamicField {
     let of = random_type(choices, depth);
-    Field {
+    DynamicField {
         name: choices.one_of(&FIELDS),
         alias: choices.has_attribute().then(|| choices.one_of(&FIELDS)),
         has_default: choices.has_attribute() && of.default().is_some(),
@@ -111,12 +111,12 @@ fn random_field(choices: &mut Choices<'_>, depth: usize) -> Field {
     }
 }
 
-fn random_variant(choices: &mut Choices<'_>, depth: usize) -> Variant {
+fn random_variant(choices: &mut Choices<'_>, depth: usize) -> DynamicVariant {
     let parts = random_parts(choices, depth);
-    Variant {
+    DynamicVariant {
         name: choices.one_of(&VARIANTS),
         alias: choices.has_attribute().then(|| choices.one_of(&VARIANTS)),
-        is_other: parts == Parts::None && choices.has_attribute(),
+        is_other: parts == DynamicParts::None && choices.has_attribute(),
         parts,
     }
 }
@@ -138,7 +138,7 @@ fn distinct<T>(all: &mut Vec<T>, names: fn(&mut T) -> (&'static str, &mut Option
 }
 
 /// Generates a reader type, which is usually `writer` with a few changes.
-pub(super) fn random_reader(choices: &mut Choices<'_>, writer: &Type) -> Type {
+pub(super) fn random_reader(choices: &mut Choices<'_>, writer: &DynamicType) -> DynamicType {
     if choices.is_rare(16) {
         return random_type(choices, 2);
     }
@@ -149,16 +149,16 @@ pub(super) fn random_reader(choices: &mut Choices<'_>, writer: &Type) -> Type {
     reader
 }
 
-fn change(choices: &mut Choices<'_>, of: &mut Type) {
+fn change(choices: &mut Choices<'_>, of: &mut DynamicType) {
     let choice = choices.below(12);
     let old = of.clone();
     *of = match (choice, old) {
-        (0, old) => Type::Option(Box::new(old)),
-        (1, Type::Option(inner) | Type::Sequence(inner)) => *inner,
-        (2, old) => Type::Struct(choices.one_of(&TYPES), Parts::Tuple(vec![old])),
-        (3, Type::Number(_)) => Type::Number(choices.one_of(&NUMBERS)),
-        (3, Type::Sequence(inner)) => Type::Tuple(vec![*inner; 2]),
-        (3, Type::Struct(..)) => Type::Map(Box::new(random_type(choices, 0))),
+        (0, old) => DynamicType::Option(Box::new(old)),
+        (1, DynamicType::Option(inner) | DynamicType::Sequence(inner)) => *inner,
+        (2, old) => DynamicType::Struct(choices.one_of(&TYPES), DynamicParts::Tuple(vec![old])),
+        (3, DynamicType::Number(_)) => DynamicType::Number(choices.one_of(&NUMBERS)),
+        (3, DynamicType::Sequence(inner)) => DynamicType::Tuple(vec![*inner; 2]),
+        (3, DynamicType::Struct(..)) => DynamicType::Map(Box::new(random_type(choices, 0))),
         (4, _) => random_type(choices, 1),
         (_, mut same) => {
             change_inside(choices, &mut same);
@@ -167,22 +167,31 @@ fn change(choices: &mut Choices<'_>, of: &mut Type) {
     };
 }
 
-fn change_inside(choices: &mut Choices<'_>, of: &mut Type) {
+fn change_inside(choices: &mut Choices<'_>, of: &mut DynamicType) {
     match of {
-        Type::Unit | Type::Bool | Type::Char | Type::Text | Type::Number(_) => {}
-        Type::Option(inner) | Type::Sequence(inner) | Type::Map(inner) => change(choices, inner),
-        Type::Tuple(types) => change_one(choices, types, |choices| random_type(choices, 1), change),
-        Type::Struct(_, parts) => change_parts(choices, parts),
-        Type::Enum(_, variants) => {
-            let change = |choices: &mut Choices<'_>, it: &mut Variant| match choices.below(4) {
+        DynamicType::Unit
+        | DynamicType::Bool
+        | DynamicType::Char
+        | DynamicType::Text
+        | DynamicType::Number(_) => {}
+        DynamicType::Option(inner) | DynamicType::Sequence(inner) | DynamicType::Map(inner) => {
+            change(choices, inner);
+        }
+        DynamicType::Tuple(types) => {
+            change_one(choices, types, |choices| random_type(choices, 1), change);
+        }
+        DynamicType::Struct(_, parts) => change_parts(choices, parts),
+        DynamicType::Enum(_, variants) => {
+            let change = |choices: &mut Choices<'_>, it: &mut DynamicVariant| match choices.below(4)
+            {
                 0 => {
                     let old = std::mem::replace(&mut it.name, choices.one_of(&VARIANTS));
                     it.alias = choices.has_attributes.then_some(old);
                 }
-                1 => it.is_other = it.parts == Parts::None && choices.has_attributes,
+                1 => it.is_other = it.parts == DynamicParts::None && choices.has_attributes,
                 _ => {
                     change_parts(choices, &mut it.parts);
-                    it.is_other &= it.parts == Parts::None;
+                    it.is_other &= it.parts == DynamicParts::None;
                 }
             };
             change_one(
@@ -196,15 +205,15 @@ fn change_inside(choices: &mut Choices<'_>, of: &mut Type) {
     }
 }
 
-fn change_parts(choices: &mut Choices<'_>, parts: &mut Parts) {
+fn change_parts(choices: &mut Choices<'_>, parts: &mut DynamicParts) {
     match parts {
         _ if choices.is_rare(16) => *parts = random_parts(choices, 1),
-        Parts::None => {}
-        Parts::Tuple(types) => {
+        DynamicParts::None => {}
+        DynamicParts::Tuple(types) => {
             change_one(choices, types, |choices| random_type(choices, 1), change);
         }
-        Parts::Fields { fields, .. } => {
-            let change = |choices: &mut Choices<'_>, it: &mut Field| match choices.below(4) {
+        DynamicParts::Fields { fields, .. } => {
+            let change = |choices: &mut Choices<'_>, it: &mut DynamicField| match choices.below(4) {
                 0 => {
                     let old = std::mem::replace(&mut it.name, choices.one_of(&FIELDS));
                     it.alias = choices.has_attributes.then_some(old);
@@ -249,45 +258,51 @@ pub(super) enum ValueRange {
 /// Generates a value of this type. Returns `None` if that requires a value of an empty enum.
 pub(super) fn random_value(
     choices: &mut Choices<'_>,
-    of: &Type,
+    of: &DynamicType,
     values: ValueRange,
 ) -> Option<Value> {
-    let mut several = |types: &[Type]| {
+    let mut several = |types: &[DynamicType]| {
         let values = types.iter().map(|of| random_value(choices, of, values));
         values.collect::<Option<_>>().map(Value::Parts)
     };
     Some(match of {
-        Type::Unit | Type::Struct(_, Parts::None) => Value::Unit,
-        Type::Tuple(types) | Type::Struct(_, Parts::Tuple(types)) => several(types)?,
-        Type::Struct(_, Parts::Fields { fields, .. }) => {
+        DynamicType::Unit | DynamicType::Struct(_, DynamicParts::None) => Value::Unit,
+        DynamicType::Tuple(types) | DynamicType::Struct(_, DynamicParts::Tuple(types)) => {
+            several(types)?
+        }
+        DynamicType::Struct(_, DynamicParts::Fields { fields, .. }) => {
             let types: Vec<_> = fields.iter().map(|field| field.of.clone()).collect();
             several(&types)?
         }
-        Type::Bool => Value::Bool(choices.below(2) == 1),
-        Type::Char => Value::Char(choices.one_of(&['1', 'a', 'ß'])),
-        Type::Text => Value::Text(choices.one_of(&TEXTS).to_owned()),
-        Type::Number(kind) => random_number(choices, *kind, values),
-        Type::Option(of) => {
+        DynamicType::Bool => Value::Bool(choices.below(2) == 1),
+        DynamicType::Char => Value::Char(choices.one_of(&['1', 'a', 'ß'])),
+        DynamicType::Text => Value::Text(choices.one_of(&TEXTS).to_owned()),
+        DynamicType::Number(kind) => random_number(choices, *kind, values),
+        DynamicType::Option(of) => {
             let value = choices.below(3) > 0;
             let value = value.then(|| random_value(choices, of, values)).flatten();
             Value::Option(value.map(Box::new))
         }
-        Type::Sequence(of) => Value::Parts(random_values(choices, of, values)?),
-        Type::Map(of) => {
+        DynamicType::Sequence(of) => Value::Parts(random_values(choices, of, values)?),
+        DynamicType::Map(of) => {
             let values = random_values(choices, of, values)?;
             let mut key = || choices.one_of(&TEXTS).to_owned();
             Value::Map(values.into_iter().map(|value| (key(), value)).collect())
         }
-        Type::Enum(_, variants) => {
+        DynamicType::Enum(_, variants) => {
             let at = choices.below(variants.len().max(1));
             let (name, parts) = (variants.get(at)?.name, variants[at].parts.clone());
-            let value = random_value(choices, &Type::Struct(name, parts), values)?;
+            let value = random_value(choices, &DynamicType::Struct(name, parts), values)?;
             Value::Variant(at, Box::new(value))
         }
     })
 }
 
-fn random_values(choices: &mut Choices<'_>, of: &Type, values: ValueRange) -> Option<Vec<Value>> {
+fn random_values(
+    choices: &mut Choices<'_>,
+    of: &DynamicType,
+    values: ValueRange,
+) -> Option<Vec<Value>> {
     let len = choices.below(4);
     (0..len)
         .map(|_| random_value(choices, of, values))

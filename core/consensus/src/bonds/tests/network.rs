@@ -20,7 +20,7 @@ pub(super) const SECOND: Duration = Duration::from_secs(1);
 /// The group that requires tickets.
 pub(super) const BY_TICKET: u8 = 4;
 
-pub(super) struct Node {
+pub(super) struct BondNode {
     pub(super) machine: BondsNode,
     /// Distinguishes the runs of a node.
     run: u32,
@@ -50,7 +50,7 @@ struct Wire {
 pub(super) struct BondNetwork {
     pub(super) now: Instant,
     pub(super) ids: Vec<PeerId>,
-    pub(super) nodes: Vec<Option<Node>>,
+    pub(super) nodes: Vec<Option<BondNode>>,
     /// The configuration of the nodes that are started from now on.
     pub(super) config: Config,
     /// The pending events, ordered by time and then by the order of scheduling.
@@ -165,7 +165,7 @@ impl BondNetwork {
         self.runs += 1;
         let mut rng = ChaCha8Rng::seed_from_u64(self.rng.random_range(0..=u64::MAX));
         let incarnation = Incarnation::from_rng(&mut rng);
-        self.nodes[index] = Some(Node {
+        self.nodes[index] = Some(BondNode {
             machine: BondsNode::new(self.ids[index], self.config.clone(), rng),
             run: self.runs,
             incarnation,
@@ -387,7 +387,7 @@ impl BondNetwork {
         is_bonded
     }
 
-    pub(super) fn node(&self, index: usize) -> &Node {
+    pub(super) fn node(&self, index: usize) -> &BondNode {
         self.nodes[index].as_ref().unwrap()
     }
 
@@ -519,7 +519,7 @@ impl BondNetwork {
     }
 
     fn dialled(&mut self, from: usize, run: u32, to: usize) {
-        let is_same = |node: &Node| node.run == run;
+        let is_same = |node: &BondNode| node.run == run;
         if !self.nodes[from].as_ref().is_some_and(is_same) {
             return;
         }

@@ -36,7 +36,7 @@ pub(super) fn dns_name() -> Vec<ListEntry> {
     vec![ListEntry::Names(vec!["all:4433".parse().unwrap()])]
 }
 
-pub(super) struct Node {
+pub(super) struct CreationNode {
     pub(super) config: Config,
     pub(super) settings: GroupSettings,
     /// The nodes to which the DNS name resolves on this node.
@@ -57,8 +57,8 @@ struct Link {
     replies: VecDeque<RegistrarReply>,
 }
 
-pub(super) struct Cluster {
-    pub(super) nodes: Vec<Node>,
+pub(super) struct CreationCluster {
+    pub(super) nodes: Vec<CreationNode>,
     /// The pairs of nodes whose messages are delayed.
     pub(super) partitions: BTreeSet<(usize, usize)>,
     /// The link on which an attempt and all later requests are delayed.
@@ -71,10 +71,10 @@ pub(super) struct Cluster {
     inputs: VecDeque<(usize, Input)>,
 }
 
-impl Cluster {
+impl CreationCluster {
     /// Creates `count` stopped nodes with the same bootstrap list.
     pub(super) fn new(count: usize, list: &[ListEntry], mutant: Option<Mutant>) -> Self {
-        let node = |_| Node {
+        let node = |_| CreationNode {
             config: Config {
                 list: list.to_vec(),
                 mutant,

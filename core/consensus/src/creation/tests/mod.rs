@@ -5,20 +5,20 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::time::Duration;
 use smalti_base::{Mutant, MutantTest, assert_noticed};
 
-use self::cluster::{CANDIDATE, Cluster, dns_name, list, registration};
+use self::cluster::{CANDIDATE, CreationCluster, dns_name, list, registration};
 use super::{GroupInput, GroupOutput, Input, Waiting};
 use crate::{Claim, Registration, Unconfirmed};
 
 /// Returns a running cluster whose first `peers` nodes are the bootstrap list.
-fn started(count: usize, peers: usize, mutant: Option<Mutant>) -> Cluster {
+fn started(count: usize, peers: usize, mutant: Option<Mutant>) -> CreationCluster {
     let all: Vec<usize> = (0..count).collect();
-    let mut cluster = Cluster::new(count, &list(&all[..peers]), mutant);
+    let mut cluster = CreationCluster::new(count, &list(&all[..peers]), mutant);
     cluster.start(&all);
     cluster.run(1.0);
     cluster
 }
 
-fn create(cluster: &mut Cluster, node: usize) {
+fn create(cluster: &mut CreationCluster, node: usize) {
     cluster.open(node, CANDIDATE);
     cluster.run(1.0);
     assert!(
@@ -29,7 +29,7 @@ fn create(cluster: &mut Cluster, node: usize) {
 }
 
 /// Opens the group on `node`, which must wait for `seconds` without creating it.
-fn assert_waits(cluster: &mut Cluster, node: usize, seconds: f64) -> Waiting {
+fn assert_waits(cluster: &mut CreationCluster, node: usize, seconds: f64) -> Waiting {
     let before = cluster.created.len();
     cluster.open(node, CANDIDATE);
     cluster.run(seconds);
@@ -85,7 +85,7 @@ fn a_sync_invalidates_versions(mutant: Option<Mutant>) {
 }
 
 fn a_peer_replies_after_its_table_is_durable(mutant: Option<Mutant>) {
-    let mut cluster = Cluster::new(3, &list(&[0]), mutant);
+    let mut cluster = CreationCluster::new(3, &list(&[0]), mutant);
     cluster.nodes[0].config.has_disk = true;
     cluster.start(&[0, 1, 2]);
     cluster.run(1.0);
@@ -100,7 +100,7 @@ fn a_peer_replies_after_its_table_is_durable(mutant: Option<Mutant>) {
 }
 
 fn a_dns_name_requires_all_addresses(mutant: Option<Mutant>) {
-    let mut cluster = Cluster::new(3, &dns_name(), mutant);
+    let mut cluster = CreationCluster::new(3, &dns_name(), mutant);
     for (node, dns) in [vec![0], vec![0, 1, 2], vec![0, 1, 2]]
         .into_iter()
         .enumerate()
@@ -119,7 +119,7 @@ fn a_dns_name_requires_all_addresses(mutant: Option<Mutant>) {
 }
 
 fn the_list_of_a_peer_needs_a_quorum_too(mutant: Option<Mutant>) {
-    let mut cluster = Cluster::new(4, &list(&[0]), mutant);
+    let mut cluster = CreationCluster::new(4, &list(&[0]), mutant);
     cluster.nodes[3].config.list = list(&[1]);
     cluster.start(&[0, 1, 2, 3]);
     cluster.open(3, Claim::None);
@@ -149,7 +149,7 @@ fn a_durable_registration_ends_only_by_command(mutant: Option<Mutant>) {
 }
 
 fn a_duplicate_name_proves_nothing(mutant: Option<Mutant>) {
-    let mut cluster = Cluster::new(3, &list(&[0]), mutant);
+    let mut cluster = CreationCluster::new(3, &list(&[0]), mutant);
     cluster.nodes[1].config.name = Some("localhost:4433".into());
     cluster.nodes[2].config.name = Some("localhost:4433".into());
     cluster.start(&[0, 1, 2]);
@@ -224,7 +224,7 @@ fn random_restarts_and_delays_never_split_a_group() {
         } else {
             dns_name()
         };
-        let mut cluster = Cluster::new(3, &peers, None);
+        let mut cluster = CreationCluster::new(3, &peers, None);
         for node in 0..3 {
             cluster.nodes[node].dns = vec![0, 1, 2];
             cluster.nodes[node].config.has_disk = rng.random_ratio(1, 4);
@@ -286,7 +286,7 @@ fn an_in_memory_registration_ends_with_a_leave_a_successor_or_a_timeout() {
         (false, Some("a"), 5.0),
         (false, None, 59.0),
     ] {
-        let mut cluster = Cluster::new(2, &list(&[0]), None);
+        let mut cluster = CreationCluster::new(2, &list(&[0]), None);
         cluster.nodes[1].config.name = name.map(Into::into);
         cluster.start(&[0, 1]);
         create(&mut cluster, 1);
@@ -305,7 +305,7 @@ fn an_in_memory_registration_ends_with_a_leave_a_successor_or_a_timeout() {
 
 #[test]
 fn the_departure_of_a_node_ends_its_in_memory_registration() {
-    let mut cluster = Cluster::new(3, &list(&[0]), None);
+    let mut cluster = CreationCluster::new(3, &list(&[0]), None);
     cluster.start(&[0, 1, 2]);
     create(&mut cluster, 1);
     let (peer, incarnation) = (cluster.id(1), cluster.nodes[1].config.incarnation);
@@ -318,7 +318,7 @@ fn the_departure_of_a_node_ends_its_in_memory_registration() {
 
 #[test]
 fn a_full_restart_with_disks_needs_no_wait() {
-    let mut cluster = Cluster::new(3, &list(&[0, 1, 2]), None);
+    let mut cluster = CreationCluster::new(3, &list(&[0, 1, 2]), None);
     for node in &mut cluster.nodes {
         (node.config.has_disk, node.config.cold_wait) = (true, Duration::from_secs(15));
     }
@@ -332,7 +332,7 @@ fn a_full_restart_with_disks_needs_no_wait() {
 #[test]
 fn a_missing_peer_delays_an_in_memory_group_and_blocks_a_durable_one() {
     for is_durable in [false, true] {
-        let mut cluster = Cluster::new(3, &list(&[0, 1, 2]), None);
+        let mut cluster = CreationCluster::new(3, &list(&[0, 1, 2]), None);
         if is_durable {
             cluster.make_durable();
         }
@@ -418,7 +418,7 @@ fn a_tombstone_reaches_absent_members_and_stale_peers() {
 #[test]
 fn a_node_that_has_lost_its_only_peer_creates_only_new_in_memory_groups() {
     for case in ["new", "durable", "registered", "expect"] {
-        let mut cluster = Cluster::new(2, &list(&[0]), None);
+        let mut cluster = CreationCluster::new(2, &list(&[0]), None);
         cluster.nodes[1].config.expect = (case == "expect").then_some(1);
         if case == "durable" {
             cluster.make_durable();

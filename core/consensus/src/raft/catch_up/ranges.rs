@@ -14,7 +14,7 @@ const HELD_BYTES_MAX: usize = 16 << 20;
 
 /// The entries of one response.
 #[derive(Debug)]
-struct Fragment {
+struct FetchedEntries {
     from: PeerId,
     entries: Vec<Entry>,
 }
@@ -26,7 +26,7 @@ struct FetchRange {
     /// The last entry of the range.
     last: Index,
     /// The entries before `next` that have been received but not yielded.
-    fragments: Vec<Fragment>,
+    fragments: Vec<FetchedEntries>,
 }
 
 /// A window of contiguous ranges, which starts after the last yielded entry.
@@ -101,7 +101,7 @@ impl FetchWindow {
         if let Some(range) = range {
             range.next = last.next();
             self.held_bytes += entries.iter().map(Entry::size).sum::<usize>();
-            range.fragments.push(Fragment { from, entries });
+            range.fragments.push(FetchedEntries { from, entries });
         }
     }
 
@@ -166,6 +166,6 @@ impl FetchWindow {
     }
 }
 
-fn bytes(fragment: &Fragment) -> usize {
+fn bytes(fragment: &FetchedEntries) -> usize {
     fragment.entries.iter().map(Entry::size).sum()
 }

@@ -12,7 +12,7 @@ use crate::search::{Model, Step};
 const SPLIT: &str = "two generations acknowledge writes";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
-enum Phase {
+enum ConfirmationPhase {
     #[default]
     Looking,
     /// The node has created a generation, which rejects commands.
@@ -23,27 +23,27 @@ enum Phase {
 }
 
 #[derive(Clone, Copy, Debug, Default, Hash)]
-struct Node {
-    phase: Phase,
+struct ConfirmationNode {
+    phase: ConfirmationPhase,
     /// The peers that have accepted the attempt, and later those that have confirmed it.
     replies: Set,
 }
 
 /// A generation is identified by its creator.
 #[derive(Clone, Copy, Debug, Default, Hash)]
-struct Peer {
+struct ConfirmationPeer {
     attempt: Option<u8>,
     registrations: Set,
 }
 
 #[derive(Clone, Copy, Debug, Default, Hash)]
-struct State {
-    nodes: [Node; 3],
-    peers: [Peer; 3],
+struct ConfirmationState {
+    nodes: [ConfirmationNode; 3],
+    peers: [ConfirmationPeer; 3],
 }
 
 /// The name of a step, the node, and the peer or the other node.
-type Action = (&'static str, usize, usize);
+type ConfirmationAction = (&'static str, usize, usize);
 
 #[derive(Clone, Copy)]
 struct Confirmation {
@@ -65,10 +65,18 @@ const DESIGN: Confirmation = Confirmation {
 const PEERS: Set = 0b111;
 
 impl Confirmation {
-    fn exchange(&self, i: usize, p: usize, steps: &mut Steps<'_, State, Action>) {
+    fn exchange(
+        &self,
+        i: usize,
+        p: usize,
+        steps: &mut Steps<'_, ConfirmationState, ConfirmationAction>,
+    ) {
         let (node, peer) = (steps.from.nodes[i], steps.from.peers[p]);
         let is_own = peer.attempt == Some(i as u8);
-        if node.phase == Phase::Looking && peer.registrations == 0 && peer.attempt.is_none() {
+        if node.phase == ConfirmationPhase::Looking
+            && peer.registrations == 0
+            && peer.attempt.is_none()
+        {
             steps.fair(("attempt", i, p), |next| {
                 next.peers[p].attempt = Some(i as u8);
                 next.nodes[i].replies |= bit(p);
@@ -77,12 +85,12 @@ impl Confirmation {
         if is_own && self.attempts_expire {
             // The attempt of a failed node always expires eventually. The attempt of a slow node
             // may expire too.
-            let has_ended = node.phase == Phase::Ended;
+            let has_ended = node.phase == ConfirmationPhase::Ended;
             steps.add(("expire", i, p), has_ended, |next| {
                 next.peers[p].attempt = None;
             });
         }
-        if node.phase == Phase::Unconfirmed {
+        if node.phase == ConfirmationPhase::Unconfirmed {
             steps.fair(("register", i, p), |next| {
                 next.peers[p].registrations |= bit(i);
                 next.peers[p].attempt.take_if(|_| is_own);
@@ -91,18 +99,22 @@ impl Confirmation {
                 }
             });
         }
-        if node.phase == Phase::Ended && peer.registrations & bit(i) != 0 {
+        if node.phase == ConfirmationPhase::Ended && peer.registrations & bit(i) != 0 {
             steps.fair(("unregister", i, p), |next| {
                 next.peers[p].registrations &= !bit(i);
             });
         }
     }
 
-    fn decide(&self, i: usize, steps: &mut Steps<'_, State, Action>) {
+    fn decide(&self, i: usize, steps: &mut Steps<'_, ConfirmationState, ConfirmationAction>) {
         let (nodes, node) = (steps.from.nodes, steps.from.nodes[i]);
-        let enter = |phase| move |next: &mut State| next.nodes[i] = Node { phase, replies: 0 };
+        let enter = |phase| {
+            move |next: &mut ConfirmationState| {
+                next.nodes[i] = ConfirmationNode { phase, replies: 0 }
+            }
+        };
         let has_quorum = is_majority(node.replies, PEERS);
-        if node.phase == Phase::Looking {
+        if node.phase == ConfirmationPhase::Looking {
             steps.fair(("withdraw", i, i), |next| {
                 next.nodes[i].replies = 0;
                 for peer in &mut next.peers {
@@ -111,40 +123,51 @@ impl Confirmation {
             });
             if has_quorum {
                 let phase = if self.confirms {
-                    Phase::Unconfirmed
+                    ConfirmationPhase::Unconfirmed
                 } else {
-                    Phase::Serving
+                    ConfirmationPhase::Serving
                 };
                 steps.fair(("create", i, i), enter(phase));
             }
         }
-        if node.phase == Phase::Unconfirmed {
+        if node.phase == ConfirmationPhase::Unconfirmed {
             if has_quorum || (node.replies != 0 && !self.requires_quorum) {
-                steps.fair(("confirm", i, i), enter(Phase::Serving));
+                steps.fair(("confirm", i, i), enter(ConfirmationPhase::Serving));
             }
             // An unconfirmed generation has no writes, so it can yield to any rival.
             for (j, rival) in nodes.iter().enumerate() {
-                if rival.phase == Phase::Serving || (rival.phase == Phase::Unconfirmed && j < i) {
-                    steps.fair(("yield", i, j), enter(Phase::Ended));
+                if rival.phase == ConfirmationPhase::Serving
+                    || (rival.phase == ConfirmationPhase::Unconfirmed && j < i)
+                {
+                    steps.fair(("yield", i, j), enter(ConfirmationPhase::Ended));
                 }
             }
         }
         // Node 0 never fails and never yields to an unconfirmed rival, so a creator always remains.
-        if i > 0 && matches!(node.phase, Phase::Looking | Phase::Unconfirmed) {
-            steps.fault(("fail", i, i), enter(Phase::Ended));
+        if i > 0
+            && matches!(
+                node.phase,
+                ConfirmationPhase::Looking | ConfirmationPhase::Unconfirmed
+            )
+        {
+            steps.fault(("fail", i, i), enter(ConfirmationPhase::Ended));
         }
     }
 }
 
 impl Model for Confirmation {
-    type State = State;
-    type Action = Action;
+    type State = ConfirmationState;
+    type Action = ConfirmationAction;
 
-    fn starts(&self) -> Vec<State> {
-        vec![State::default()]
+    fn starts(&self) -> Vec<ConfirmationState> {
+        vec![ConfirmationState::default()]
     }
 
-    fn steps(&self, from: &State, found: &mut Vec<Step<State, Action>>) {
+    fn steps(
+        &self,
+        from: &ConfirmationState,
+        found: &mut Vec<Step<ConfirmationState, ConfirmationAction>>,
+    ) {
         let steps = &mut Steps { from, found };
         for i in 0..self.nodes {
             (0..from.peers.len()).for_each(|p| self.exchange(i, p, steps));
@@ -152,13 +175,19 @@ impl Model for Confirmation {
         }
     }
 
-    fn broken_by(&self, state: &State) -> Option<&'static str> {
-        let serving = state.nodes.iter().filter(|it| it.phase == Phase::Serving);
+    fn broken_by(&self, state: &ConfirmationState) -> Option<&'static str> {
+        let serving = state
+            .nodes
+            .iter()
+            .filter(|it| it.phase == ConfirmationPhase::Serving);
         (serving.count() > 1).then_some(SPLIT)
     }
 
-    fn is_goal(&self, state: &State) -> bool {
-        state.nodes.iter().any(|it| it.phase == Phase::Serving)
+    fn is_goal(&self, state: &ConfirmationState) -> bool {
+        state
+            .nodes
+            .iter()
+            .any(|it| it.phase == ConfirmationPhase::Serving)
     }
 }
 

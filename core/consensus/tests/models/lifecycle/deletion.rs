@@ -11,8 +11,8 @@ const DISCARDED: &str = "a member discards a generation that no operator has del
 const RECREATED: &str = "a group is created although it has not been deleted";
 
 const MEMBERS: usize = 2;
-/// The quorums of the three bootstrap peers, as indexes into [`State::records`]. The members come
-/// first in that array.
+/// The quorums of the three bootstrap peers, as indexes into [`DeletionState::records`]. The
+/// members come first in that array.
 const QUORUMS: [[usize; 2]; 3] = [[2, 3], [2, 4], [3, 4]];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,7 +23,7 @@ struct Record {
 }
 
 #[derive(Clone, Copy, Debug, Default, Hash)]
-struct State {
+struct DeletionState {
     /// A member whose record is a registration holds the data of that generation.
     records: [Option<Record>; MEMBERS + 3],
     created: u8,
@@ -31,7 +31,7 @@ struct State {
     broken: Option<&'static str>,
 }
 
-impl State {
+impl DeletionState {
     /// Returns the generation that `node` holds or knows, unless an operator has deleted it.
     fn live(&self, node: usize) -> Option<u8> {
         let record = self.records[node].filter(|record| !record.is_tombstone)?;
@@ -40,7 +40,7 @@ impl State {
 }
 
 /// The name of a step, the node that acts, and the node that it contacts.
-type Action = (&'static str, usize, usize);
+type DeletionAction = (&'static str, usize, usize);
 
 #[derive(Clone, Copy)]
 struct Deletion {
@@ -58,7 +58,12 @@ const DESIGN: Deletion = Deletion {
 };
 
 impl Deletion {
-    fn create(&self, member: usize, [p, q]: [usize; 2], steps: &mut Steps<'_, State, Action>) {
+    fn create(
+        &self,
+        member: usize,
+        [p, q]: [usize; 2],
+        steps: &mut Steps<'_, DeletionState, DeletionAction>,
+    ) {
         let from = steps.from;
         let known = [member, p, q].map(|node| from.records[node]);
         let latest = known.into_iter().max().flatten();
@@ -81,7 +86,7 @@ impl Deletion {
         });
     }
 
-    fn delete(&self, member: usize, next: &mut State) {
+    fn delete(&self, member: usize, next: &mut DeletionState) {
         let Some(record) = &mut next.records[member] else {
             return;
         };
@@ -95,14 +100,14 @@ impl Deletion {
 }
 
 impl Model for Deletion {
-    type State = State;
-    type Action = Action;
+    type State = DeletionState;
+    type Action = DeletionAction;
 
-    fn starts(&self) -> Vec<State> {
-        vec![State::default()]
+    fn starts(&self) -> Vec<DeletionState> {
+        vec![DeletionState::default()]
     }
 
-    fn steps(&self, from: &State, found: &mut Vec<Step<State, Action>>) {
+    fn steps(&self, from: &DeletionState, found: &mut Vec<Step<DeletionState, DeletionAction>>) {
         let steps = &mut Steps { from, found };
         for member in 0..MEMBERS {
             QUORUMS
@@ -128,11 +133,11 @@ impl Model for Deletion {
         }
     }
 
-    fn broken_by(&self, state: &State) -> Option<&'static str> {
+    fn broken_by(&self, state: &DeletionState) -> Option<&'static str> {
         state.broken
     }
 
-    fn is_goal(&self, state: &State) -> bool {
+    fn is_goal(&self, state: &DeletionState) -> bool {
         state.live(0).is_some() && state.live(0) == state.live(1)
     }
 }

@@ -10,7 +10,7 @@ const LOST: &str = "no node stores the latest acknowledged write";
 const QUORUM_LOST: &str = "leave() stops a group that had a quorum";
 
 #[derive(Clone, Copy, Debug, Hash)]
-struct State {
+struct LeavingState {
     voters: Set,
     running: Set,
     /// The nodes that store the latest acknowledged write.
@@ -22,7 +22,7 @@ struct State {
     has_lost_quorum: bool,
 }
 
-impl State {
+impl LeavingState {
     const fn is_quorum(&self, nodes: Set) -> bool {
         is_majority(nodes, self.voters) && is_majority(nodes, self.voters & !self.leaving)
     }
@@ -35,7 +35,7 @@ impl State {
 }
 
 /// The name of a step and the set of nodes concerned.
-type Action = (&'static str, Set);
+type LeavingAction = (&'static str, Set);
 
 #[derive(Clone, Copy)]
 struct Leaving {
@@ -53,12 +53,12 @@ const DESIGN: Leaving = Leaving {
 };
 
 impl Model for Leaving {
-    type State = State;
-    type Action = Action;
+    type State = LeavingState;
+    type Action = LeavingAction;
 
-    fn starts(&self) -> Vec<State> {
+    fn starts(&self) -> Vec<LeavingState> {
         let all = bit(self.nodes) - 1;
-        vec![State {
+        vec![LeavingState {
             voters: all,
             running: all,
             copies: all,
@@ -68,7 +68,7 @@ impl Model for Leaving {
         }]
     }
 
-    fn steps(&self, from: &State, found: &mut Vec<Step<State, Action>>) {
+    fn steps(&self, from: &LeavingState, found: &mut Vec<Step<LeavingState, LeavingAction>>) {
         let steps = &mut Steps { from, found };
         let has_leader = from.is_quorum(from.running) && from.running & from.copies != 0;
         for node in (0..self.nodes).map(bit).filter(|it| from.left & it == 0) {
@@ -101,12 +101,12 @@ impl Model for Leaving {
         }
     }
 
-    fn broken_by(&self, state: &State) -> Option<&'static str> {
+    fn broken_by(&self, state: &LeavingState) -> Option<&'static str> {
         let lost = (state.copies == 0).then_some(LOST);
         lost.or(state.has_lost_quorum.then_some(QUORUM_LOST))
     }
 
-    fn is_goal(&self, state: &State) -> bool {
+    fn is_goal(&self, state: &LeavingState) -> bool {
         state.leaving == 0 && is_majority(state.running & state.copies, state.voters)
     }
 }

@@ -28,7 +28,7 @@ struct Voter {
 }
 
 #[derive(Clone, Copy, Debug, Default, Hash)]
-struct State {
+struct NamesState {
     voters: [Voter; 2],
     /// The observer's log records that two members have held the name at the same time.
     is_name_shared: bool,
@@ -69,20 +69,20 @@ const DESIGN: Names = Names {
 };
 
 /// The name of a step and the voter concerned.
-type Action = (&'static str, usize);
+type NamesAction = (&'static str, usize);
 
 impl Model for Names {
-    type State = State;
-    type Action = Action;
+    type State = NamesState;
+    type Action = NamesAction;
 
-    fn starts(&self) -> Vec<State> {
-        vec![State {
+    fn starts(&self) -> Vec<NamesState> {
+        vec![NamesState {
             is_name_shared: self.naming == Naming::OneForAll && self.records_early,
-            ..State::default()
+            ..NamesState::default()
         }]
     }
 
-    fn steps(&self, from: &State, found: &mut Vec<Step<State, Action>>) {
+    fn steps(&self, from: &NamesState, found: &mut Vec<Step<NamesState, NamesAction>>) {
         let steps = &mut Steps { from, found };
         for (i, voter) in from.voters.iter().enumerate() {
             steps.fault(("end", i), |next| next.voters[i].has_ended = true);
@@ -116,12 +116,12 @@ impl Model for Names {
         }
     }
 
-    fn broken_by(&self, state: &State) -> Option<&'static str> {
+    fn broken_by(&self, state: &NamesState) -> Option<&'static str> {
         state.is_split.then_some(SPLIT)
     }
 
     /// If the name is shared, the group waits for an operator by design.
-    fn is_goal(&self, state: &State) -> bool {
+    fn is_goal(&self, state: &NamesState) -> bool {
         let has_quorum = state.voters.iter().any(|voter| !voter.has_ended);
         has_quorum || state.has_recovered || state.is_name_shared
     }

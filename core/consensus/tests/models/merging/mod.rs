@@ -56,8 +56,8 @@ mod tests;
 
 use std::fmt;
 
-use self::state::{Member, State};
-use self::steps::Steps;
+use self::state::{Member, MergingState};
+use self::steps::MergingSteps;
 use crate::search::Model;
 
 /// The maximum number of events of each kind in a run.
@@ -79,7 +79,7 @@ struct Bounds {
 
 /// The rules of the protocol, optionally with one rule omitted.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Rules {
+enum MergingRules {
     All,
     /// Omits rule 1: a seal is valid if the generation lost at any earlier position, such as the
     /// leader's applied index.
@@ -106,12 +106,12 @@ struct Merging {
     /// The initial number of voters of each generation.
     voters: &'static [u8],
     bounds: Bounds,
-    rules: Rules,
+    rules: MergingRules,
 }
 
 /// A step, with the generation in which it happens.
 #[derive(Clone, Copy)]
-enum Action {
+enum MergingAction {
     Command(u8),
     Seal { generation: u8, into: u8 },
     Promote(u8),
@@ -126,7 +126,7 @@ enum Action {
     Follow { generation: u8, into: u8 },
 }
 
-impl fmt::Debug for Action {
+impl fmt::Debug for MergingAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Command(id) => write!(f, "{id} commits a command"),
@@ -155,14 +155,14 @@ impl fmt::Debug for Action {
 }
 
 impl Model for Merging {
-    type State = State;
-    type Action = Action;
+    type State = MergingState;
+    type Action = MergingAction;
 
-    fn starts(&self) -> Vec<State> {
-        vec![State::new(self.voters, self.bounds).canonical()]
+    fn starts(&self) -> Vec<MergingState> {
+        vec![MergingState::new(self.voters, self.bounds).canonical()]
     }
 
-    fn steps(&self, state: &State, steps: &mut Steps) {
+    fn steps(&self, state: &MergingState, steps: &mut MergingSteps) {
         for generation in state.generations() {
             if state.has_majority(generation) {
                 self.command(state, generation, steps);
@@ -184,7 +184,7 @@ impl Model for Merging {
         }
     }
 
-    fn broken_by(&self, state: &State) -> Option<&'static str> {
+    fn broken_by(&self, state: &MergingState) -> Option<&'static str> {
         // A forced recovery may discard anything.
         if self.bounds.recoveries > 0 {
             return None;
@@ -192,7 +192,7 @@ impl Model for Merging {
         let deaths = self.bounds.deaths - state.left.deaths;
         // This invariant implies that one generation is open. Variants that omit a rule skip the
         // check, so that the search continues until it finds the actual harm.
-        if self.rules == Rules::All && !is_sealed_upwards(state) {
+        if self.rules == MergingRules::All && !is_sealed_upwards(state) {
             return Some(SEALED_UPWARDS);
         }
         let rules = [
@@ -204,7 +204,7 @@ impl Model for Merging {
         broken.map(|(rule, _)| *rule)
     }
 
-    fn is_goal(&self, state: &State) -> bool {
+    fn is_goal(&self, state: &MergingState) -> bool {
         is_merged(state) || self.waits_for_operator(state)
     }
 }
@@ -214,21 +214,21 @@ const ONE_IS_OPEN: &str = "one generation is open";
 const STATE_IS_PRESERVED: &str = "each failure loses the state of at most one generation";
 const MAJORITY_HOLDS: &str = "a majority of an open generation has its commands";
 
-fn is_sealed_upwards(state: &State) -> bool {
+fn is_sealed_upwards(state: &MergingState) -> bool {
     state.generations().all(|id| {
         let into = state.log(id).newest().sealed;
         into.is_none_or(|into| state.newest_rank(id) < state.newest_rank(into))
     })
 }
 
-fn is_one_open(state: &State) -> bool {
+fn is_one_open(state: &MergingState) -> bool {
     let mut generations = state.generations();
     generations.any(|id| state.log(id).newest().sealed.is_none())
 }
 
 /// Returns whether at most `deaths` generations are lost. A generation is lost if it outranks the
 /// state of every live member.
-fn is_state_preserved(state: &State, deaths: u8) -> bool {
+fn is_state_preserved(state: &MergingState, deaths: u8) -> bool {
     let preserved = state
         .live_members()
         .map(|member| state.rank(member.generation, member.accepted));
@@ -243,7 +243,7 @@ fn is_state_preserved(state: &State, deaths: u8) -> bool {
 
 /// Returns whether a majority of each open generation, counting failed members, has all committed
 /// entries.
-fn is_held_by_majorities(state: &State, deaths: u8) -> bool {
+fn is_held_by_majorities(state: &MergingState, deaths: u8) -> bool {
     state.generations().all(|id| {
         let log = state.log(id);
         let has_all = |member: &&Member| member.votes && member.accepted == log.last;
@@ -253,7 +253,7 @@ fn is_held_by_majorities(state: &State, deaths: u8) -> bool {
 }
 
 /// Returns whether all live members are in one open generation.
-fn is_merged(state: &State) -> bool {
+fn is_merged(state: &MergingState) -> bool {
     let mut generations = state.live_members().map(|member| member.generation);
     let Some(first) = generations.next() else {
         return true;
@@ -265,7 +265,7 @@ impl Merging {
     /// Returns whether progress requires an operator, because too many voters have failed. In such
     /// a state, each live member is either in the only open generation, or unable to leave a
     /// generation that has lost its majority.
-    fn waits_for_operator(&self, state: &State) -> bool {
+    fn waits_for_operator(&self, state: &MergingState) -> bool {
         let with_majority = state.generations().filter(|&id| state.has_majority(id));
         state.left.deaths < self.bounds.deaths
             && with_majority.count() <= 1

@@ -41,7 +41,7 @@ impl LogPoint {
 /// The committed log of a generation. It retains the first position, the last position, and the
 /// positions that members refer to.
 #[derive(Clone, Copy, Default, Eq, Hash, PartialEq)]
-pub(super) struct Log {
+pub(super) struct MergingLog {
     points: [LogPoint; POINTS_MAX],
     /// The last position, or 0 if the generation does not exist.
     pub(super) last: u8,
@@ -51,7 +51,7 @@ pub(super) struct Log {
     pub(super) inherited: u8,
 }
 
-impl Log {
+impl MergingLog {
     pub(super) fn new(first: LogPoint, recovered_from: Option<u8>) -> Self {
         let mut log = Self {
             recovered_from,
@@ -171,26 +171,26 @@ impl Member {
 }
 
 #[derive(Clone, Copy, Eq, Hash, PartialEq)]
-pub(super) struct State {
-    pub(super) logs: [Log; GENERATIONS],
+pub(super) struct MergingState {
+    pub(super) logs: [MergingLog; GENERATIONS],
     /// The members, which are sorted because they are interchangeable.
     pub(super) members: [Member; MEMBERS],
     /// The remaining budget of events.
     pub(super) left: Bounds,
 }
 
-impl State {
+impl MergingState {
     /// Creates independent generations with the given numbers of voters.
     pub(super) fn new(voters: &[u8], left: Bounds) -> Self {
         let mut members = [Member::DEAD; MEMBERS];
-        let mut logs = [Log::default(); GENERATIONS];
+        let mut logs = [MergingLog::default(); GENERATIONS];
         let mut free = members.iter_mut();
         for ((id, log), &voters) in (0..).zip(&mut logs).zip(voters) {
             let point = LogPoint {
                 voters,
                 ..LogPoint::default()
             };
-            *log = Log::new(point, None);
+            *log = MergingLog::new(point, None);
             for member in free.by_ref().take(voters as usize) {
                 member.enter(id, 1, true);
             }
@@ -202,7 +202,7 @@ impl State {
         }
     }
 
-    pub(super) fn log(&self, generation: u8) -> &Log {
+    pub(super) fn log(&self, generation: u8) -> &MergingLog {
         &self.logs[generation as usize]
     }
 
@@ -324,7 +324,7 @@ impl State {
     }
 }
 
-impl fmt::Debug for State {
+impl fmt::Debug for MergingState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for id in self.generations() {
             let separator = if id == 0 { "" } else { "\n  " };

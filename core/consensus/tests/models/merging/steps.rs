@@ -1,7 +1,7 @@
 //! The steps of the protocol.
 
-use super::state::{Departure, Log, LogPoint, Member, State};
-use super::{Action, Merging, Rules};
+use super::state::{Departure, LogPoint, Member, MergingLog, MergingState};
+use super::{Merging, MergingAction, MergingRules};
 use crate::search::Step;
 
 /// A generation to which a member can switch.
@@ -14,9 +14,9 @@ pub(super) struct SwitchOption {
     seal: Option<u8>,
 }
 
-pub(super) type Steps = Vec<Step<State, Action>>;
+pub(super) type MergingSteps = Vec<Step<MergingState, MergingAction>>;
 
-fn add(steps: &mut Steps, action: Action, next: State, fair: bool) {
+fn add(steps: &mut MergingSteps, action: MergingAction, next: MergingState, fair: bool) {
     let next = next.canonical();
     steps.push(Step { action, next, fair });
 }
@@ -26,11 +26,11 @@ impl Merging {
     /// the set `others` also accept the entry.
     fn commits(
         &self,
-        state: &State,
+        state: &MergingState,
         generation: u8,
         point: LogPoint,
         others: u32,
-    ) -> impl Iterator<Item = State> {
+    ) -> impl Iterator<Item = MergingState> {
         let mut voters = 0u32;
         for (number, member) in state.members.iter().enumerate() {
             if member.generation == generation && member.votes {
@@ -48,7 +48,7 @@ impl Merging {
         })
     }
 
-    pub(super) fn command(&self, state: &State, generation: u8, steps: &mut Steps) {
+    pub(super) fn command(&self, state: &MergingState, generation: u8, steps: &mut MergingSteps) {
         let newest = state.log(generation).newest();
         if state.left.commands == 0 || newest.sealed.is_some() {
             return;
@@ -57,13 +57,13 @@ impl Merging {
         let point = LogPoint { commands, ..newest };
         for mut next in self.commits(state, generation, point, 0) {
             next.left.commands -= 1;
-            add(steps, Action::Command(generation), next, false);
+            add(steps, MergingAction::Command(generation), next, false);
         }
     }
 
     /// Adds one step for each generation that wins against this one. The step seals this generation
     /// with the winner as its target.
-    pub(super) fn seal(&self, state: &State, generation: u8, steps: &mut Steps) {
+    pub(super) fn seal(&self, state: &MergingState, generation: u8, steps: &mut MergingSteps) {
         let log = state.log(generation);
         if log.newest().sealed.is_some() {
             return;
@@ -71,7 +71,7 @@ impl Merging {
         for into in state.generations().filter(|&into| into != generation) {
             let loses_at = |point| state.loses((generation, point), (into, state.log(into).last));
             let is_valid = loses_at(log.last)
-                || self.rules == Rules::SealValidatedByLeader && (0..log.last).any(loses_at);
+                || self.rules == MergingRules::SealValidatedByLeader && (0..log.last).any(loses_at);
             let is_fresh = state.is_open(into);
             if !is_valid || !is_fresh && state.left.stale_entries == 0 {
                 continue;
@@ -83,12 +83,17 @@ impl Merging {
             };
             for mut next in self.commits(state, generation, point, 0) {
                 next.left.stale_entries -= u8::from(!is_fresh);
-                add(steps, Action::Seal { generation, into }, next, is_fresh);
+                add(
+                    steps,
+                    MergingAction::Seal { generation, into },
+                    next,
+                    is_fresh,
+                );
             }
         }
     }
 
-    pub(super) fn promote(&self, state: &State, generation: u8, steps: &mut Steps) {
+    pub(super) fn promote(&self, state: &MergingState, generation: u8, steps: &mut MergingSteps) {
         if state.left.promotions == 0 {
             return;
         }
@@ -102,25 +107,30 @@ impl Merging {
             for mut next in self.commits(state, generation, point, 1 << number) {
                 next.members[number].votes = true;
                 next.left.promotions -= 1;
-                add(steps, Action::Promote(generation), next, false);
+                add(steps, MergingAction::Promote(generation), next, false);
             }
         }
     }
 
-    pub(super) fn establish(&self, state: &State, generation: u8, steps: &mut Steps) {
+    pub(super) fn establish(&self, state: &MergingState, generation: u8, steps: &mut MergingSteps) {
         let mut point = state.log(generation).newest();
-        let has_effect = point.sealed.is_none() || self.rules == Rules::EstablishedAfterSeal;
+        let has_effect = point.sealed.is_none() || self.rules == MergingRules::EstablishedAfterSeal;
         if state.left.establishments == 0 || point.established || !has_effect {
             return;
         }
         point.established = true;
         for mut next in self.commits(state, generation, point, 0) {
             next.left.establishments -= 1;
-            add(steps, Action::Establish(generation), next, false);
+            add(steps, MergingAction::Establish(generation), next, false);
         }
     }
 
-    pub(super) fn lose_reopening(&self, state: &State, generation: u8, steps: &mut Steps) {
+    pub(super) fn lose_reopening(
+        &self,
+        state: &MergingState,
+        generation: u8,
+        steps: &mut MergingSteps,
+    ) {
         let members = || state.members_of(generation);
         let without = members().filter(|member| member.votes && !member.reopens);
         let can_be_lost = without.count() >= state.log(generation).majority();
@@ -131,10 +141,10 @@ impl Merging {
         for member in &mut next.members {
             member.reopens &= member.generation != generation;
         }
-        add(steps, Action::LoseReopening(generation), next, true);
+        add(steps, MergingAction::LoseReopening(generation), next, true);
     }
 
-    pub(super) fn catch_up(&self, state: &State, number: usize, steps: &mut Steps) {
+    pub(super) fn catch_up(&self, state: &MergingState, number: usize, steps: &mut MergingSteps) {
         let member = state.members[number];
         let generation = member.generation;
         let last = state.log(generation).last;
@@ -144,16 +154,21 @@ impl Merging {
         let mut next = *state;
         if member.accepted < last {
             next.members[number].enter(generation, last, member.votes);
-            add(steps, Action::CatchUp(generation), next, true);
+            add(steps, MergingAction::CatchUp(generation), next, true);
         } else if member.applied < last {
             next.members[number].applied = last;
-            add(steps, Action::Apply(generation), next, true);
+            add(steps, MergingAction::Apply(generation), next, true);
         }
     }
 
     /// Adds the step in which a voter accepts `Reopened`. A leader that has applied the seal
     /// accepts the entry first, and the other voters follow.
-    pub(super) fn accept_reopening(&self, state: &State, number: usize, steps: &mut Steps) {
+    pub(super) fn accept_reopening(
+        &self,
+        state: &MergingState,
+        number: usize,
+        steps: &mut MergingSteps,
+    ) {
         let member = state.members[number];
         let generation = member.generation;
         let log = state.log(generation);
@@ -161,7 +176,7 @@ impl Merging {
             return;
         };
         let has_begun = state.members_of(generation).any(|member| member.reopens);
-        let can_begin = member.applied == log.last && self.rules != Rules::NoReopening;
+        let can_begin = member.applied == log.last && self.rules != MergingRules::NoReopening;
         if !member.votes
             || member.reopens
             || member.accepted < log.last
@@ -190,10 +205,15 @@ impl Merging {
             };
             next.commit(generation, quorum, point);
         }
-        add(steps, Action::AcceptReopening(generation), next, is_due);
+        add(
+            steps,
+            MergingAction::AcceptReopening(generation),
+            next,
+            is_due,
+        );
     }
 
-    pub(super) fn leave(&self, state: &State, number: usize, steps: &mut Steps) {
+    pub(super) fn leave(&self, state: &MergingState, number: usize, steps: &mut MergingSteps) {
         let member = state.members[number];
         let generation = member.generation;
         for SwitchOption { into, point, seal } in self.switch_options(state, &member) {
@@ -201,18 +221,32 @@ impl Merging {
             let left = &mut next.members[number];
             let Some(seal) = seal else {
                 left.enter(into, point, false);
-                add(steps, Action::Follow { generation, into }, next, true);
+                add(
+                    steps,
+                    MergingAction::Follow { generation, into },
+                    next,
+                    true,
+                );
                 continue;
             };
             let departure = &mut left.departures[generation as usize];
             let voted = departure.voted || member.votes;
             *departure = Departure { seal, voted };
             left.enter(into, point, false);
-            add(steps, Action::Switch { generation, into }, next, true);
+            add(
+                steps,
+                MergingAction::Switch { generation, into },
+                next,
+                true,
+            );
         }
     }
 
-    pub(super) fn switch_options(&self, state: &State, member: &Member) -> Vec<SwitchOption> {
+    pub(super) fn switch_options(
+        &self,
+        state: &MergingState,
+        member: &Member,
+    ) -> Vec<SwitchOption> {
         let generation = member.generation;
         let mut options = Vec::new();
         for seal in self.seals_known_to(state, member) {
@@ -224,11 +258,13 @@ impl Merging {
                 }
                 let wins = state.loses((generation, seal), (into, point));
                 let may_take = match self.rules {
-                    Rules::LeavesWithoutState | Rules::LeavesWithAnyState => Some(into) == named,
-                    Rules::NamedTargetOnly => Some(into) == named && wins,
+                    MergingRules::LeavesWithoutState | MergingRules::LeavesWithAnyState => {
+                        Some(into) == named
+                    }
+                    MergingRules::NamedTargetOnly => Some(into) == named && wins,
                     _ => wins,
                 };
-                if self.rules == Rules::LeavesWithoutState {
+                if self.rules == MergingRules::LeavesWithoutState {
                     point = 0;
                 }
                 let seal = Some(seal);
@@ -254,14 +290,14 @@ impl Merging {
 
     /// Returns the positions of the seals under which `member` may leave. The member has applied
     /// these seals, or has learned of them from members that left under them.
-    fn seals_known_to(&self, state: &State, member: &Member) -> Vec<u8> {
+    fn seals_known_to(&self, state: &MergingState, member: &Member) -> Vec<u8> {
         let id = member.generation as usize;
         let log = &state.logs[id];
         let mut seals = Vec::new();
         if log.at(member.applied).sealed.is_some() {
             seals.push(member.applied);
         }
-        if self.rules != Rules::SealNotAnnounced {
+        if self.rules != MergingRules::SealNotAnnounced {
             let announced = state.live_members().map(|other| other.departures[id].seal);
             seals.extend(announced.filter(|&seal| seal > member.applied));
         }
@@ -278,8 +314,8 @@ impl Merging {
             let departed = state.live_members().filter(has_left).count();
             let may_be_committed = known.voters as usize >= known.majority() + departed;
             match self.rules {
-                Rules::LeavesAfterReopening => true,
-                Rules::StaysAfterReopening => is_last,
+                MergingRules::LeavesAfterReopening => true,
+                MergingRules::StaysAfterReopening => is_last,
                 _ => is_last || !may_be_committed,
             }
         });
@@ -288,14 +324,14 @@ impl Merging {
 
     /// Adds the steps in which the member fails, or an operator recovers a new generation from its
     /// state.
-    pub(super) fn fail(&self, state: &State, number: usize, steps: &mut Steps) {
+    pub(super) fn fail(&self, state: &MergingState, number: usize, steps: &mut MergingSteps) {
         let member = state.members[number];
         let generation = member.generation;
         if state.left.deaths > 0 {
             let mut next = *state;
             next.left.deaths -= 1;
             next.members[number] = Member::DEAD;
-            add(steps, Action::Die(generation), next, false);
+            add(steps, MergingAction::Die(generation), next, false);
         }
         if state.left.recoveries == 0 || state.has_majority(generation) {
             return;
@@ -312,9 +348,9 @@ impl Merging {
             sealed: None,
             ..applied
         };
-        next.logs[free] = Log::new(first, Some(generation));
+        next.logs[free] = MergingLog::new(first, Some(generation));
         next.logs[free].inherited = applied.commands;
         next.members[number].enter(free as u8, 1, true);
-        add(steps, Action::Recover(generation), next, false);
+        add(steps, MergingAction::Recover(generation), next, false);
     }
 }

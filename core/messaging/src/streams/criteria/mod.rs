@@ -139,6 +139,15 @@ impl Criteria {
     /// # Errors
     /// Returns [`CriteriaError::TooManySteps`] if there are more than 64 comparisons and operators,
     /// and [`CriteriaError::TooLong`] if the encoding exceeds 2,048 bytes.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::Criteria; }
+    /// use smalti::Criteria;
+    ///
+    /// assert!(Criteria::field("symbol").is("EUR/USD").check().is_ok());
+    /// assert!(Criteria::field("symbol").is("x".repeat(4_096)).check().is_err());
+    /// ```
     pub fn check(&self) -> Result<(), CriteriaError> {
         check(&self.steps)?;
         match smalti_base::wire::encode(self) {
@@ -150,6 +159,16 @@ impl Criteria {
 
     /// Returns whether `message` matches the criteria. Only the fields that the criteria refer to
     /// are serialized.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::Criteria; }
+    /// use smalti::Criteria;
+    ///
+    /// let large = Criteria::field("").above(1_000);
+    /// assert!(large.selects(&5_000));
+    /// assert!(!large.selects(&7));
+    /// ```
     #[must_use]
     pub fn selects<T: Serialize + ?Sized>(&self, message: &T) -> bool {
         self.evaluate(evaluate::satisfied(&self.steps, |probe| {
@@ -159,6 +178,16 @@ impl Criteria {
 
     /// Returns whether a message of raw bytes matches the criteria. The empty path refers to the
     /// bytes.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::Criteria; }
+    /// use smalti::Criteria;
+    ///
+    /// let images = Criteria::field("").starts_with(b"GIF8".as_slice());
+    /// assert!(images.selects_bytes(b"GIF89a"));
+    /// assert!(!images.selects_bytes(b"%PDF"));
+    /// ```
     #[must_use]
     pub fn selects_bytes(&self, bytes: &[u8]) -> bool {
         self.evaluate(evaluate::satisfied(&self.steps, |probe| probe.bytes(bytes)))
@@ -166,6 +195,16 @@ impl Criteria {
 
     /// Returns whether an opaque message matches the criteria. Every comparison is treated as
     /// false.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::Criteria; }
+    /// use smalti::Criteria;
+    ///
+    /// let cancelled = Criteria::field("state").is("Cancelled");
+    /// assert!(!cancelled.selects_unknown());
+    /// assert!((!cancelled).selects_unknown());
+    /// ```
     #[must_use]
     pub fn selects_unknown(&self) -> bool {
         self.evaluate(0)
@@ -279,21 +318,69 @@ pub struct Field(Vec<Box<str>>);
 
 impl Field {
     /// Matches if the field equals `value`. An enum is compared by the name of its variant.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::Criteria; }
+    /// # #[derive(serde::Serialize)]
+    /// # struct Quote { symbol: &'static str, cents: u64 }
+    /// use smalti::Criteria;
+    ///
+    /// let criteria = Criteria::field("symbol").is("corn");
+    /// assert!(criteria.selects(&Quote { symbol: "corn", cents: 950 }));
+    /// assert!(!criteria.selects(&Quote { symbol: "rice", cents: 950 }));
+    /// ```
     pub fn is(self, value: impl Into<Value>) -> Criteria {
         self.compare(Comparison::Is(value.into()))
     }
 
     /// Matches if the field is less than `value`. Strings are compared byte by byte.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::Criteria; }
+    /// # #[derive(serde::Serialize)]
+    /// # struct Quote { symbol: &'static str, cents: u64 }
+    /// use smalti::Criteria;
+    ///
+    /// let criteria = Criteria::field("cents").below(1_000);
+    /// assert!(criteria.selects(&Quote { symbol: "corn", cents: 950 }));
+    /// assert!(!criteria.selects(&Quote { symbol: "corn", cents: 1_000 }));
+    /// ```
     pub fn below(self, value: impl Into<Value>) -> Criteria {
         self.compare(Comparison::Below(value.into()))
     }
 
     /// Matches if the field is greater than `value`. Strings are compared byte by byte.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::Criteria; }
+    /// # #[derive(serde::Serialize)]
+    /// # struct Quote { symbol: &'static str, cents: u64 }
+    /// use smalti::Criteria;
+    ///
+    /// let criteria = Criteria::field("cents").above(900);
+    /// assert!(criteria.selects(&Quote { symbol: "corn", cents: 950 }));
+    /// assert!(!criteria.selects(&Quote { symbol: "corn", cents: 900 }));
+    /// ```
     pub fn above(self, value: impl Into<Value>) -> Criteria {
         self.compare(Comparison::Above(value.into()))
     }
 
     /// Matches if the field is a string or byte string that starts with `prefix`.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::Criteria; }
+    /// # #[derive(serde::Serialize)]
+    /// # struct Quote { symbol: &'static str, cents: u64 }
+    /// use smalti::Criteria;
+    ///
+    /// let criteria = Criteria::field("symbol").starts_with("EUR/");
+    /// assert!(criteria.selects(&Quote { symbol: "EUR/USD", cents: 108 }));
+    /// assert!(!criteria.selects(&Quote { symbol: "GBP/USD", cents: 127 }));
+    /// ```
     pub fn starts_with(self, prefix: impl Into<Value>) -> Criteria {
         self.compare(Comparison::StartsWith(prefix.into()))
     }
@@ -302,6 +389,18 @@ impl Field {
     ///
     /// An option must be `Some`, and a list must not be empty. If the path ends with the name of an
     /// enum variant, the enum must have that variant.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::Criteria; }
+    /// # #[derive(serde::Serialize)]
+    /// # struct Order { coupon: Option<&'static str> }
+    /// use smalti::Criteria;
+    ///
+    /// let discounted = Criteria::field("coupon").exists();
+    /// assert!(discounted.selects(&Order { coupon: Some("SPRING") }));
+    /// assert!(!discounted.selects(&Order { coupon: None }));
+    /// ```
     pub fn exists(self) -> Criteria {
         self.compare(Comparison::Exists)
     }

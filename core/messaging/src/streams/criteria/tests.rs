@@ -9,7 +9,7 @@ use super::*;
 struct Price(u64);
 
 #[derive(Serialize)]
-enum State {
+enum OrderState {
     Open,
     Filled { by: &'static str },
     Part(u32, f64),
@@ -22,14 +22,14 @@ struct Order {
     price: Price,
     discount: Option<f32>,
     tags: Vec<&'static str>,
-    state: State,
+    state: OrderState,
     place: (i8, i8),
     limits: BTreeMap<&'static str, u16>,
     shelves: BTreeMap<u8, bool>,
     mark: char,
 }
 
-fn order(state: State) -> Order {
+fn order(state: OrderState) -> Order {
     Order {
         symbol: "ACME",
         price: Price(100),
@@ -80,19 +80,22 @@ fn comparisons_match_only_their_fields() {
     ];
     for (criteria, expected) in table {
         assert_eq!(
-            criteria.selects(&order(State::Open)),
+            criteria.selects(&order(OrderState::Open)),
             expected,
             "{criteria:?}"
         );
-        assert_eq!((!criteria).selects(&order(State::Open)), !expected);
+        assert_eq!((!criteria).selects(&order(OrderState::Open)), !expected);
     }
     let none = Order {
         discount: None,
         tags: Vec::new(),
-        ..order(State::Open)
+        ..order(OrderState::Open)
     };
     for name in ["discount", "tags"] {
-        assert!(field(name).exists().selects(&order(State::Open)), "{name}");
+        assert!(
+            field(name).exists().selects(&order(OrderState::Open)),
+            "{name}"
+        );
         assert!(!field(name).exists().selects(&none), "{name}");
     }
 }
@@ -101,20 +104,20 @@ fn comparisons_match_only_their_fields() {
 fn variant_names_address_their_contents() {
     let field = Criteria::field;
     let by = field("state.Filled.by").is("desk");
-    assert!(by.selects(&order(State::Filled { by: "desk" })));
-    assert!(!by.selects(&order(State::Open)));
+    assert!(by.selects(&order(OrderState::Filled { by: "desk" })));
+    assert!(!by.selects(&order(OrderState::Open)));
     assert!(
         field("state")
             .is("Filled")
-            .selects(&order(State::Filled { by: "desk" }))
+            .selects(&order(OrderState::Filled { by: "desk" }))
     );
     let part = field("state.Part.1").above(0.5) & field("state.Part.0").is(3);
-    assert!(part.selects(&order(State::Part(3, 0.75))));
-    assert!(!part.selects(&order(State::Part(4, 0.75))));
+    assert!(part.selects(&order(OrderState::Part(3, 0.75))));
+    assert!(!part.selects(&order(OrderState::Part(4, 0.75))));
     assert!(
         field("state.Held")
             .is(9)
-            .selects(&order(State::Held(Price(9))))
+            .selects(&order(OrderState::Held(Price(9))))
     );
 }
 

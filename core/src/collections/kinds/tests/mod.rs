@@ -179,9 +179,11 @@ fn reply<R: Serialize>(value: R) -> Reply {
 
 /// One step of a test: a batch, and an optional chunk length. If the length is set, a member is
 /// restored after the batch from a snapshot with chunks of that length.
-type Step<M> = (Vec<OperationOf<M>>, Option<usize>);
+type BatchStep<M> = (Vec<OperationOf<M>>, Option<usize>);
 
-fn steps<M: Model>(operations: BoxedStrategy<OperationOf<M>>) -> impl Strategy<Value = Vec<Step<M>>>
+fn steps<M: Model>(
+    operations: BoxedStrategy<OperationOf<M>>,
+) -> impl Strategy<Value = Vec<BatchStep<M>>>
 where
     OperationOf<M>: Clone + Debug,
 {
@@ -193,7 +195,7 @@ where
 }
 
 /// Applies the batches, and checks every outcome and the final contents.
-fn check<M: Model>(steps: Vec<Step<M>>) -> Result<(), TestCaseError> {
+fn check<M: Model>(steps: Vec<BatchStep<M>>) -> Result<(), TestCaseError> {
     let mut model = M::default();
     let mut machines: [MachineUnderTest<M::Collection>; 3] = Default::default();
     let mut index = Index::ZERO;

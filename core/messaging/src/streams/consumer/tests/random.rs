@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[derive(Clone, Debug)]
-enum Step {
+enum ConsumerStep {
     Listed(Vec<(u8, bool, u64)>),
     Costs(Vec<u64>),
     Waitlist(usize),
@@ -18,22 +18,22 @@ enum Step {
     Close,
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<ConsumerStep>> {
     let producers = prop::collection::btree_map(0..5u8, (prop::bool::weighted(0.8), 1..3u64), 0..5);
     let step = prop_oneof![
         4 => producers.prop_map(|producers| {
-            Step::Listed(producers.into_iter().map(|(n, (a, t))| (n, a, t)).collect())
+            ConsumerStep::Listed(producers.into_iter().map(|(n, (a, t))| (n, a, t)).collect())
         }),
-        1 => Just(Step::Local),
-        1 => prop::collection::vec(0..9u64, 5).prop_map(Step::Costs),
-        1 => any::<usize>().prop_map(Step::Waitlist),
-        6 => (any::<usize>(), 0..100u64).prop_map(|(n, first)| Step::Accept(n, first)),
-        2 => (any::<usize>(), any::<bool>()).prop_map(|(n, capacity)| Step::Refuse(n, capacity)),
-        2 => (any::<usize>(), any::<bool>()).prop_map(|(n, some)| Step::SchemaMismatch(n, some)),
-        4 => any::<usize>().prop_map(Step::Lose),
-        4 => (0..6_000u64).prop_map(Step::Wait),
+        1 => Just(ConsumerStep::Local),
+        1 => prop::collection::vec(0..9u64, 5).prop_map(ConsumerStep::Costs),
+        1 => any::<usize>().prop_map(ConsumerStep::Waitlist),
+        6 => (any::<usize>(), 0..100u64).prop_map(|(n, first)| ConsumerStep::Accept(n, first)),
+        2 => (any::<usize>(), any::<bool>()).prop_map(|(n, capacity)| ConsumerStep::Refuse(n, capacity)),
+        2 => (any::<usize>(), any::<bool>()).prop_map(|(n, some)| ConsumerStep::SchemaMismatch(n, some)),
+        4 => any::<usize>().prop_map(ConsumerStep::Lose),
+        4 => (0..6_000u64).prop_map(ConsumerStep::Wait),
     ];
-    let last = prop::option::of(Just(Step::Close));
+    let last = prop::option::of(Just(ConsumerStep::Close));
     (prop::collection::vec(step, 0..60), last)
         .prop_map(|(steps, last)| steps.into_iter().chain(last).collect())
 }
@@ -56,11 +56,11 @@ proptest! {
         let mut reported: BTreeSet<PeerId> = BTreeSet::new();
         let mut unreadable: BTreeSet<AttemptId> = BTreeSet::new();
         for step in steps {
-            let is_catalog_change = matches!(step, Step::Listed(_));
+            let is_catalog_change = matches!(step, ConsumerStep::Listed(_));
             let pick = |n: usize| open.keys().nth(n % open.len().max(1)).copied();
             let mut ended = None;
             match step {
-                Step::Listed(producers) => {
+                ConsumerStep::Listed(producers) => {
                     let candidates: Vec<Candidate> = producers
                         .iter()
                         .map(|&(n, accepted, started)| Candidate {
@@ -80,21 +80,21 @@ proptest! {
                     let input = catalog(&machine, &candidates);
                     machine.handle(now, input);
                 }
-                Step::Local => machine.handle(now, Input::LocalChanged),
-                Step::Costs(costs) => {
+                ConsumerStep::Local => machine.handle(now, Input::LocalChanged),
+                ConsumerStep::Costs(costs) => {
                     let cost = |cost| Cost(vec![CostComponent::Exact(cost)]);
                     let costs = costs.into_iter().enumerate();
                     let costs = costs.map(|(n, value)| (peer(n as u8), cost(value)));
                     machine.handle(now, Input::Reviewed(costs.collect()));
                 }
-                Step::Waitlist(n) => {
+                ConsumerStep::Waitlist(n) => {
                     if let Some(attempt) = pick(n)
                         && !reported.contains(&open[&attempt])
                     {
                         machine.handle(now, Input::Waiting { attempt, max: 1 });
                     }
                 }
-                Step::Accept(n, first) => {
+                ConsumerStep::Accept(n, first) => {
                     let accepted = ProducerPosition { instance: RUN, next: first };
                     if let Some(attempt) = pick(n)
                         && !reported.contains(&open[&attempt])
@@ -102,7 +102,7 @@ proptest! {
                         machine.handle(now, Input::Subscribed { attempt, accepted });
                     }
                 }
-                Step::Refuse(n, capacity) => {
+                ConsumerStep::Refuse(n, capacity) => {
                     if let Some(attempt) = pick(n)
                         && !reported.contains(&open[&attempt])
                     {
@@ -115,7 +115,7 @@ proptest! {
                         machine.handle(now, Input::Refused { attempt, refusal });
                     }
                 }
-                Step::SchemaMismatch(n, is_readable) => {
+                ConsumerStep::SchemaMismatch(n, is_readable) => {
                     if let Some(attempt) = pick(n)
                         && !reported.contains(&open[&attempt])
                     {
@@ -128,17 +128,17 @@ proptest! {
                         });
                     }
                 }
-                Step::Lose(n) => {
+                ConsumerStep::Lose(n) => {
                     if let Some(attempt) = pick(n) {
                         ended = Some(attempt);
                         machine.handle(now, Input::Lost { attempt, span: None, code: None });
                     }
                 }
-                Step::Wait(millis) => {
+                ConsumerStep::Wait(millis) => {
                     now += Duration::from_millis(millis);
                     machine.handle_timeout(now);
                 }
-                Step::Close => {
+                ConsumerStep::Close => {
                     wanted.clear();
                     machine.handle(now, Input::Close);
                 }
