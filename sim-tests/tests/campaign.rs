@@ -72,6 +72,18 @@ fn leadership_settles() {
 }
 
 #[test]
+fn leadership_does_not_settle_without_hysteresis() {
+    let mutant = "--mutant=PlacementWithoutHysteresis";
+    let mut outputs = String::new();
+    let is_detected = ["--seed=0", "--seed=1", "--seed=2"].iter().any(|seed| {
+        let output = campaign(&["replay", "groups-placement", "--nodes=3", seed, mutant]);
+        outputs += &text(&output);
+        outputs.contains("leadership has not settled")
+    });
+    assert!(is_detected, "{outputs}");
+}
+
+#[test]
 fn overlay_converges_at_scale() {
     assert_passes("overlay-scale", "60", "0..3");
 }

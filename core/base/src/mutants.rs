@@ -153,6 +153,9 @@ pub enum Mutant {
     PendingSubscriptionCancelled,
     JoinsQueueBeforeCaughtUp,
     BackupLostInSnapshot,
+    StaleRoundEchoed,
+    PlacementWithoutHysteresis,
+    ElectionBackoffSkipped,
 }
 
 #[cfg(feature = "testing")]
@@ -668,6 +671,18 @@ impl Mutant {
         (
             Self::BackupLostInSnapshot,
             "a snapshot includes the received part of a backup that is being restored",
+        ),
+        (
+            Self::StaleRoundEchoed,
+            "a reply to an append of an earlier term confirms no read",
+        ),
+        (
+            Self::PlacementWithoutHysteresis,
+            "a leader moves only for a large and lasting difference in distance",
+        ),
+        (
+            Self::ElectionBackoffSkipped,
+            "repeated elections extend the timeouts",
         ),
     ];
 }

@@ -65,7 +65,7 @@ pub(super) trait Bytewise: Any + Send {
         commands: &mut dyn Iterator<Item = &[u8]>,
         answers: &mut OutputsBuilder,
     );
-    fn snapshot(&self, sizes: SnapshotSizes) -> Box<dyn FrozenState + Send>;
+    fn snapshot(&self, sizes: SnapshotSizes) -> Box<dyn FrozenState + Send + Sync>;
     fn restore(&mut self, chunks: &[Bytes], sizes: SnapshotSizes) -> Result<(), RestoreError>;
     /// Replaces the state with that of a backup. The command schemas of the log are retained.
     fn restore_backup(&mut self, state: &[Bytes]) -> Result<(), RestoreError>;
@@ -179,7 +179,7 @@ impl<M: StateMachine> Bytewise for TypedMachine<M> {
         }
     }
 
-    fn snapshot(&self, sizes: SnapshotSizes) -> Box<dyn FrozenState + Send> {
+    fn snapshot(&self, sizes: SnapshotSizes) -> Box<dyn FrozenState + Send + Sync> {
         let is_compared = M::Snapshot::CANONICAL && M::COMMANDS_DESCRIBE_THEMSELVES;
         Box::new(FrozenSnapshot {
             commands: self.commands.chunk(),

@@ -296,7 +296,7 @@ impl consensus::StateMachine for ErasedMachine {
 /// A snapshot of the state machine.
 pub(super) struct Frozen {
     /// `None` if the state machine has failed.
-    snapshot: Option<Box<dyn FrozenState + Send>>,
+    snapshot: Option<Box<dyn FrozenState + Send + Sync>>,
     failed: FailureCell,
 }
 

@@ -88,6 +88,7 @@ pub(super) struct GroupWorkerParts {
 }
 
 /// The cleanup work for a group that has ended on this node.
+#[derive(Default)]
 pub(super) struct WorkerExit {
     /// The store to delete, if the node has left permanently.
     pub(super) store_to_delete: Option<GroupStore>,
@@ -172,6 +173,13 @@ impl GroupWorker {
                 let exit = self.end(reason);
                 self.jobs.stop_applying().await;
                 return exit;
+            }
+            if self.parts.machine.has_slow_step() {
+                match self.run_slow_step().await {
+                    Some(worker) => self = *worker,
+                    None => return WorkerExit::default(),
+                }
+                continue;
             }
             self.start_jobs();
             let deadline = self.deadline();

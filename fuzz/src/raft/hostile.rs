@@ -688,7 +688,10 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 }
                 _ => return None,
             },
-            CertifiedMessage::Certificate(_)
+            CertifiedMessage::Certificate(certificate) => CertifiedMessage::RequestPoint {
+                lacking: certificate.at.index,
+            },
+            CertifiedMessage::RequestPoint { .. }
             | CertifiedMessage::Offer(_)
             | CertifiedMessage::Chunks { .. }
             | CertifiedMessage::Entries { .. } => {

@@ -61,9 +61,10 @@ async fn member(
         sleep(5 * SECOND).await;
     }
     let mut groups = Vec::new();
-    for number in 0..count {
-        let key = GroupKey::from_bytes([number as u8 + 1; 32]);
-        let builder = network.groups().with_key(key);
+    for number in 1..=count {
+        let mut key = [number as u8; 32];
+        key[0] ^= (number >> 8) as u8;
+        let builder = network.groups().with_key(GroupKey::from_bytes(key));
         let builder = builder.with_state_machine(Journal::default());
         groups.push(builder.with_consensus_config(config.clone()).join().await?);
     }

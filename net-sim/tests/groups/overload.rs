@@ -7,12 +7,16 @@ use smalti_sim::Control;
 
 use crate::many::{HOSTS, Hosts, SECOND, with_groups};
 
-const GROUPS: usize = 60;
+/// Returns the number of groups. Set `SMALTI_OVERLOAD_GROUPS` to override the default of 60.
+fn groups() -> usize {
+    let count = std::env::var("SMALTI_OVERLOAD_GROUPS");
+    count.map_or(60, |it| it.parse().expect("the count should be a number"))
+}
 
-/// Slows all hosts down, and makes all groups lose their leader simultaneously. A host needs most
-/// of a second to poll each group once, like a faster host with 500 groups.
+/// Slows all hosts down, and makes all groups lose their leader simultaneously. A host needs 720
+/// ms to poll each group once, regardless of the number of groups.
 async fn start_storm(control: &Control) {
-    control.slow_node(HOSTS, Duration::from_millis(12));
+    control.slow_node(HOSTS, Duration::from_millis(720) / groups() as u32);
     control.pause("a");
     control.sleep(3 * SECOND).await;
     control.resume("a");
@@ -21,31 +25,46 @@ async fn start_storm(control: &Control) {
 /// Returns the time until all groups have a leader among the first `count` of `c`, `b` and `a`.
 async fn time_to_elect(control: &Control, hosts: &Hosts, count: usize) -> Duration {
     let start = control.elapsed();
-    while hosts.led().iter().rev().take(count).sum::<usize>() < GROUPS {
-        assert!(control.elapsed() - start < 90 * SECOND, "{:?}", hosts.led());
+    while hosts.led().iter().rev().take(count).sum::<usize>() < groups() {
+        let is_in_time = control.elapsed() - start < 90 * SECOND;
+        assert!(is_in_time, "the storm continues: {:?}", hosts.led());
         control.sleep(SECOND / 10).await;
     }
     control.elapsed() - start
 }
 
-#[test]
-fn an_election_storm_ends_although_the_overload_continues() {
-    let config = ConsensusConfig::default();
-    with_groups(GROUPS, &config, |control, hosts| async move {
+fn assert_storm_ends(config: &ConsensusConfig) {
+    with_groups(groups(), config, |control, hosts| async move {
+        let start = control.elapsed();
         start_storm(&control).await;
         control.sleep(5 * SECOND).await;
-        let took = time_to_elect(&control, &hosts, 3).await;
-        let elections = hosts.elections();
-        println!("all groups had a leader after {took:?} and {elections} elections");
+        time_to_elect(&control, &hosts, 3).await;
+        let (took, elections) = (control.elapsed() - start, hosts.elections());
+        println!("all groups had a leader {took:?} and {elections} elections after the pause");
         control.sleep(30 * SECOND).await;
-        assert_eq!(hosts.elections(), elections);
+        println!("leaders per node: {:?}", hosts.led());
+        assert_eq!(hosts.elections(), elections, "the storm continues");
     });
+}
+
+#[test]
+fn an_election_storm_ends_although_the_overload_continues() {
+    assert_storm_ends(&ConsensusConfig::default());
+}
+
+#[cfg(feature = "testing")]
+#[test]
+#[should_panic(expected = "the storm continues")]
+fn an_election_storm_continues_without_the_backoff() {
+    // An automatic move of a leader must not count as a part of the storm.
+    let config = ConsensusConfig::default().with_auto_leader_placement(false);
+    assert_storm_ends(&config.with_mutant(Some(smalti_base::Mutant::ElectionBackoffSkipped)));
 }
 
 #[test]
 fn elections_after_a_partition_or_a_failure_do_not_wait_for_the_backoff() {
     let config = ConsensusConfig::default();
-    with_groups(GROUPS, &config, |control, hosts| async move {
+    with_groups(groups(), &config, |control, hosts| async move {
         start_storm(&control).await;
         control.sleep(25 * SECOND).await;
         control.slow_node(HOSTS, Duration::ZERO);

@@ -169,6 +169,24 @@ fn a_stream_fills_the_path_and_another_stream_is_not_delayed() {
     }
 }
 
+/// The control case for the previous test. A window of 1 MiB allows about 7 MB/s.
+#[test]
+fn a_stream_does_not_fill_the_path_if_its_window_cannot_grow() {
+    let mut tuning = Tuning::default();
+    tuning.window_budget = 0;
+    let simulation = Simulation::new(1).with_tuning(tuning);
+    let flow = Flow::new("bulk", 16 << 10, u64::MAX);
+    let links = path(Some(BANDWIDTH), 0);
+    run(simulation, links, &[Rc::clone(&flow)], move |control| {
+        let flow = flow.clone();
+        async move {
+            control.sleep(3 * SECOND).await;
+            let rate = flow.received_in(&control, SECOND).await;
+            assert!((3 * MIB..8 * MIB).contains(&rate), "{rate} B/s");
+        }
+    });
+}
+
 #[test]
 fn a_slow_consumer_buffers_little() {
     for simulation in transports() {

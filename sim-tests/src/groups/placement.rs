@@ -10,7 +10,7 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
 use smalti_core::Network;
-use smalti_core::groups::{Group, GroupKey, GroupStatus};
+use smalti_core::groups::{ConsensusConfig, Group, GroupKey, GroupStatus};
 use smalti_sim::faults::{Latency, LinkFaults};
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{AppResult, Control, Simulation, sleep};
@@ -84,10 +84,11 @@ impl Scenario for Placement {
         let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
             .duration(2 * (SETTLING + SETTLED));
+        let config = ConsensusConfig::default().with_mutant(options.mutant);
         for host in 0..hosts {
-            let board = board.clone();
+            let (config, board) = (config.clone(), board.clone());
             simulation = simulation.service(&name(host), move |network| {
-                member(network, host, board.clone())
+                member(network, host, config.clone(), board.clone())
             });
         }
         let shared = findings.clone();
@@ -126,13 +127,18 @@ fn set_latencies(control: &Control, latencies: &LatencyMatrix) {
 }
 
 /// Joins all groups, and writes to them in turn.
-async fn member(network: Network, host: usize, board: Rc<RefCell<PlacementBoard>>) -> AppResult {
+async fn member(
+    network: Network,
+    host: usize,
+    config: ConsensusConfig,
+    board: Rc<RefCell<PlacementBoard>>,
+) -> AppResult {
     let mut groups = Vec::new();
     for number in 0..GROUPS {
         let key = GroupKey::from_bytes([number as u8 + 1; 32]);
         let builder = network.groups().with_key(key);
         let builder = builder.with_state_machine(RegisterMachine::default());
-        groups.push(builder.join().await?);
+        groups.push(builder.with_consensus_config(config.clone()).join().await?);
     }
     let entry = (network.local().id(), groups.clone());
     board.borrow_mut().hosts.insert(host, entry);

@@ -29,6 +29,8 @@ const NODES: &str = "groups-chaos";
 const POWER_CUT: &str = "groups-power-cut";
 /// The scenario for two versions of an application.
 const VERSIONS: &str = "versions";
+/// The scenario for automatic leader placement.
+const PLACEMENT: &str = "groups-placement";
 /// The distance between two starting seeds, which is large enough that searches do not overlap.
 const SEED_STRIDE: u64 = 10_000_000;
 /// The number of searches out of ten that must detect a mutant.
@@ -61,6 +63,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::TimedOutUndecided => Some(NODES),
         Mutant::WriteAssumedDurable => Some(POWER_CUT),
         Mutant::VersionsIgnored => Some(VERSIONS),
+        Mutant::PlacementWithoutHysteresis => Some(PLACEMENT),
         Mutant::RunsComparedByNumberOnly => Some(ROLLED_BACK),
         Mutant::SnapshotOverNewerLog
         | Mutant::SealNotRevalidated
@@ -155,6 +158,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SuccessorOfReachableMember
         | Mutant::DurableSuccessorByName
         | Mutant::BackupNotAwaited
+        // An append must be delayed until its sender leads a later term.
+        | Mutant::StaleRoundEchoed
+        // No campaign overloads its nodes with many groups.
+        | Mutant::ElectionBackoffSkipped
         // Only two in 20,000 runs reach this case.
         | Mutant::LearnerNeverStartsElection
         // The disabled rule matters only if the leader is the only member that can detect a
@@ -197,6 +204,7 @@ pub fn mutants(
         NODES,
         POWER_CUT,
         VERSIONS,
+        PLACEMENT,
     ] {
         let Some(scenario) = scenarios.iter().find(|it| it.name() == name) else {
             return Ok(Err(usage_error(&format!("unknown scenario {name}"))));

@@ -154,6 +154,7 @@ fn certified(certified: &CertifiedMessage, to: &mut TraceHasher) {
     match certified {
         CertifiedMessage::Certificate(certificate) => certificate.hash(to),
         CertifiedMessage::RequestOffer => {}
+        CertifiedMessage::RequestPoint { lacking } => lacking.hash(to),
         CertifiedMessage::Offer(offer) => {
             let offer = offer.as_ref();
             offer

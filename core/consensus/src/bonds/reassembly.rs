@@ -41,11 +41,15 @@ impl Reassembly {
                 return Err(CloseCode::TOO_MANY);
             }
             self.reserved += total;
-            self.partial
-                .insert(group, (total, Vec::with_capacity(total)));
+            self.partial.insert(group, (total, Vec::new()));
         }
         match self.partial.get_mut(&group) {
             Some((len, bytes)) if (*len, bytes.len()) == (total, offset) => {
+                // Grow with the received bytes, because a hostile peer can announce any length.
+                let received = offset + fragment.bytes.len();
+                if received > bytes.capacity() {
+                    bytes.reserve_exact((2 * received).min(total) - offset);
+                }
                 bytes.extend_from_slice(&fragment.bytes);
                 if bytes.len() < total {
                     return Ok(None);
@@ -95,6 +99,18 @@ mod tests {
         it.discard(GroupId::from_bytes([2; 32]));
         assert_eq!(push(it, 2, (2, 4), "gh"), Ok(None));
         assert_eq!(it.reserved, 0);
+    }
+
+    #[test]
+    fn a_buffer_grows_with_the_received_bytes_up_to_the_announced_length() {
+        for total in [101, PAYLOAD_LEN_MAX] {
+            let it = &mut Reassembly::default();
+            for offset in 0..100 {
+                assert_eq!(push(it, 1, (offset, total), "a"), Ok(None));
+                let (_, bytes) = &it.partial[&GroupId::from_bytes([1; 32])];
+                assert!(bytes.capacity() <= total.min(2 * bytes.len()));
+            }
+        }
     }
 
     #[test]

@@ -35,6 +35,7 @@ pub(crate) const fn reader_may_send(message: &Message) -> bool {
             CertifiedMessage::Offer(_)
                 | CertifiedMessage::Chunks { .. }
                 | CertifiedMessage::Entries { .. }
+                | CertifiedMessage::RequestPoint { .. }
         ),
         // Commands.
         Message::Forward { .. }

@@ -142,6 +142,12 @@ pub enum CertifiedMessage {
         /// Consecutive entries.
         entries: Vec<Entry>,
     },
+    /// A reader cannot reproduce the large snapshot that the certificates name, and requests a new
+    /// snapshot point.
+    RequestPoint {
+        /// The index of the snapshot that the reader lacks.
+        lacking: Index,
+    },
 }
 
 /// The certified state that a read-only member can serve.

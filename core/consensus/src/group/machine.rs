@@ -11,8 +11,10 @@ mod lifecycle;
 mod messages;
 mod recover;
 mod replicas;
+mod slow_steps;
 mod snapshots;
 mod switching;
+mod turn;
 
 use std::cell::Cell;
 
@@ -30,7 +32,7 @@ use self::large_snapshots::LargeSnapshots;
 pub use self::large_snapshots::{ChunkRead, EncodeJob, EncodedPart};
 use self::leadership::TransferRequest;
 use self::switching::GenerationSwitch;
-use super::certificates::Certifier;
+use super::certificates::{Certifier, RetainedBases};
 use super::departed::DepartedMember;
 use super::divergence::StateDigests;
 use super::held_events::HeldEvents;
@@ -44,8 +46,8 @@ use crate::raft::{CatchUp, Liveness, ReadIndexOrigin, SnapshotCache, SnapshotWri
 use crate::replica::{Replica, SessionClient};
 use crate::{
     Config, Entry, ForceReason, Identity, Index, Input, Merge, Message, Output, Payload,
-    RULES_RELEASE, ReadError, ReadId, Recovered, RestoreError, Role, Run, SessionOwner,
-    StateMachine, Status, StopReason, StorageError, Version, WriteId,
+    RULES_RELEASE, ReadError, ReadId, Recovered, RestoreError, Run, SessionOwner, StateMachine,
+    Status, StopReason, StorageError, Version, WriteId,
 };
 
 /// The maximum number of uncommitted entries on a leader. Further commands are dropped, and their
@@ -73,6 +75,7 @@ pub struct GroupMachine<S: StateMachine> {
     /// The download of another generation's snapshot, if this member is switching generations.
     switch: Option<GenerationSwitch>,
     certifier: Certifier,
+    bases: RetainedBases<S::Frozen>,
     snapshot_cache: SnapshotCache,
     saving: SnapshotWriter,
     large: LargeSnapshots,
@@ -171,6 +174,7 @@ impl<S: StateMachine> GroupMachine<S> {
             catch_up: None,
             switch: None,
             certifier: Certifier::default(),
+            bases: RetainedBases::default(),
             saving: SnapshotWriter::new(storage, saved),
             large: LargeSnapshots::default(),
             background: Background::default(),
@@ -325,110 +329,6 @@ impl<S: StateMachine> GroupMachine<S> {
         entries >= UNCOMMITTED_MAX || bytes >= UNCOMMITTED_BYTES_MAX || self.is_backlogged()
     }
 
-    // ---- Turns ----
-
-    /// Processes the effects of all inputs and timeouts since the last turn.
-    fn turn(&mut self) {
-        let now = self.now;
-        if self.group.is_stopped() {
-            self.fail_pending();
-            return;
-        }
-        if self.is_paused() {
-            return;
-        }
-        self.group.expire_relayed_paths(now);
-        self.handle_left_generation();
-        if self.group.is_stopped() {
-            self.fail_pending();
-            return;
-        }
-        self.group.advance_observer_restore(now);
-        self.group.log_confirmation();
-        self.advance_recovery(now);
-        if self.group.role() == Role::Leader {
-            // A leader has all committed entries.
-            self.catch_up = None;
-        }
-        self.advance_catch_up(now);
-        if self.is_paused() {
-            return;
-        }
-        loop {
-            self.commit_and_apply(now);
-            self.request_read_indexes(now);
-            let last = self.group.raft.last();
-            self.group.advance_stop_request(now);
-            self.group.raft.review_voters(&mut self.group.ctx, now);
-            if self.group.is_stopped() {
-                self.fail_pending();
-                return;
-            }
-            // If a configuration change leaves a single voter, no append response arrives to
-            // trigger the commit. Repeat until no entry is appended.
-            if self.group.raft.last() == last {
-                break;
-            }
-        }
-        self.group.advance_start(now);
-        self.group.send_due_hellos(now);
-        self.group.update_claim();
-        self.certify(now);
-        self.group.raft.release_early_reads();
-        let may_quiesce = self.may_quiesce();
-        self.group
-            .raft
-            .replicate(&mut self.group.ctx, now, may_quiesce);
-        self.group.raft.confirm_reads(&mut self.group.ctx);
-        self.complete_reads(now);
-        self.advance_compaction(now);
-        self.group.ctx.disk.flush(&mut self.group.ctx.outputs);
-        if !self.group.is_stopped() {
-            self.update_replica();
-        }
-        if self.initial_state.is_some() && self.is_caught_up() {
-            self.initial_state = None;
-        }
-        self.end_transfer(now);
-        self.group.advance_departure(now);
-        if self.group.is_stopped() {
-            self.fail_pending();
-        }
-    }
-
-    fn commit_and_apply(&mut self, now: Instant) {
-        loop {
-            self.group.raft.advance_commit(&self.group.ctx, now);
-            self.apply(now);
-            self.sync_generation_status(now);
-            self.update_conflict();
-            self.submit_calls(now);
-            // A single in-memory voter commits an entry as soon as it appends the entry.
-            let before = self.group.raft.commit();
-            self.group.raft.advance_commit(&self.group.ctx, now);
-            if self.group.raft.commit() == before {
-                break;
-            }
-        }
-    }
-
-    /// Returns whether the leader has no work outside Raft that prevents quiescence.
-    fn may_quiesce(&self) -> bool {
-        self.group.accepts_commands()
-            && self.replica.applied().index == self.group.raft.commit()
-            && self.group.raft.intent().stays()
-    }
-
-    fn sync_generation_status(&mut self, now: Instant) {
-        // If the member has just left its generation, the replica still belongs to the old one.
-        if self.replica.generation() == self.group.raft.generation() {
-            self.group.rules = Some(self.replica.rules());
-            let progress = (self.replica.applied().index, self.replica.commands());
-            self.group
-                .record_applied(now, self.replica.conflict_state(), progress);
-        }
-    }
-
     /// Submits this node's commands to the leader, which may be this member.
     fn submit_calls(&mut self, now: Instant) {
         // No leader opens a session for a read-only member.
@@ -561,6 +461,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.snapshot_cache = SnapshotCache::new(&self.group.config);
         self.compacted = (Index::ZERO, 0);
         self.large.reset();
+        self.bases = RetainedBases::default();
         self.background.counted = (Index::ZERO, 0);
         self.saving = SnapshotWriter::new(self.group.config.storage, Index::ZERO);
     }

@@ -127,7 +127,7 @@ impl Raft {
     /// Starts an election for the next term.
     pub(crate) fn start_election(&mut self, ctx: &mut Context, now: Instant, transfer: bool) {
         self.set_leader(ctx, None);
-        if !transfer {
+        if !transfer && !mutant!(self.config, ElectionBackoffSkipped) {
             self.backoff.record_election(now);
         }
         self.term = self.term.next();
@@ -280,7 +280,7 @@ impl Raft {
             return false;
         }
         if request.term > self.term {
-            if !request.transfer {
+            if !request.transfer && !mutant!(self.config, ElectionBackoffSkipped) {
                 self.backoff.record_election(now);
             }
             self.become_follower(ctx, now, request.term, None);

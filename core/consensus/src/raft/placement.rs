@@ -19,6 +19,7 @@
 use std::collections::VecDeque;
 
 use smalti_base::id::{Digest, GroupId};
+use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::context::{Context, Liveness};
@@ -138,8 +139,12 @@ impl Raft {
                 _ => 0,
             }
         });
-        self.placement
-            .measure(Duration::from_nanos(u64::MAX - proximity))
+        let sample = Duration::from_nanos(u64::MAX - proximity);
+        if mutant!(self.config, PlacementWithoutHysteresis) {
+            self.placement.distance = sample;
+            return true;
+        }
+        self.placement.measure(sample)
     }
 
     /// Transfers the leadership if enough consecutive surveys have selected the same move.
@@ -156,7 +161,8 @@ impl Raft {
         };
         let before = streak.filter(|(selected, _)| *selected == (target, reason));
         let surveys = before.map_or(1, |(_, surveys)| surveys.saturating_add(1));
-        let is_due = surveys >= TARGET_SURVEYS
+        let is_due = (surveys >= TARGET_SURVEYS
+            || mutant!(self.config, PlacementWithoutHysteresis))
             && survey.may_move
             && (reason == MoveReason::Distance || survey.leads_too_many);
         if is_due && self.transfer(ctx, now, Some(target.peer), false).is_ok() {
@@ -206,6 +212,11 @@ impl Raft {
             reluctance: self.preference.reluctance(),
             distance: self.placement.distance,
         };
+        if mutant!(self.config, PlacementWithoutHysteresis) {
+            let nearest = others?.into_iter().min_by_key(|it| it.distance)?;
+            let target = (nearest.member, MoveReason::Distance);
+            return (nearest.distance < leader.distance).then_some(target);
+        }
         better_site(group, leader, &others?)
     }
 }

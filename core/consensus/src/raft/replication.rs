@@ -301,7 +301,10 @@ impl Raft {
                 term: self.term,
                 // Do not echo the round of this stale append. The sender may lead the current term
                 // by now, and could mistake the old round for the confirmation of a read.
-                round: Append::NO_ROUND,
+                round: match mutant!(self.config, StaleRoundEchoed) {
+                    true => append.round,
+                    false => Append::NO_ROUND,
+                },
                 outcome: AppendOutcome::Conflict {
                     rejected: append.previous.index,
                     hint: Position::ZERO,

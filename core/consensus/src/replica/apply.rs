@@ -11,7 +11,7 @@ use smalti_base::mutant;
 use super::conflict_state::ConflictState;
 use super::restoring::PendingRestore;
 use super::sessions::{Session, Sessions};
-use super::snapshot::{Frozen, ParsedSnapshot, parse};
+use super::snapshot::{Frozen, ParsedSnapshot, SnapshotPoint, parse};
 use crate::{
     Ancestor, ApplyContext, Batch, CommandsIter, Config, Configuration, ConflictDecision, Entry,
     FrozenState, Generation, Index, Outputs, OutputsBuilder, Payload, Position, RULES_RELEASE,
@@ -50,25 +50,13 @@ pub(crate) struct Replica<S: StateMachine> {
     rules: Rules,
     /// The latest release of the rules that this member supports.
     supported_release: u16,
-    latest: LatestSnapshot<S::Frozen>,
+    latest: Option<SnapshotPoint<S::Frozen>>,
+    /// The point at the last [`Payload::SnapshotPoint`], until the member takes it.
+    explicit: Option<SnapshotPoint<S::Frozen>>,
     /// The total size of the entries that were applied in this generation.
     log_bytes: u64,
     /// Durable states that restores have replaced, and that have no backup yet.
     replaced: Vec<Replaced>,
-}
-
-/// The latest snapshot.
-#[derive(Debug)]
-enum LatestSnapshot<F> {
-    /// No snapshot point has been reached yet.
-    None,
-    /// The state is frozen, but has not been encoded yet.
-    Frozen(Box<Frozen<F>>),
-    /// The snapshot was encoded or installed.
-    Encoded {
-        snapshot: Arc<Snapshot>,
-        summary: Box<Summary>,
-    },
 }
 
 /// The effect of an entry on this node's calls.
@@ -117,7 +105,8 @@ impl<S: StateMachine> Replica<S> {
             configured_at: Index::ZERO,
             rules,
             supported_release: RULES_RELEASE,
-            latest: LatestSnapshot::None,
+            latest: None,
+            explicit: None,
             log_bytes: 0,
             replaced: Vec::new(),
         }
@@ -169,10 +158,7 @@ impl<S: StateMachine> Replica<S> {
         self.configure(position.index, configuration);
         self.log_bytes = 0;
         let snapshot = Arc::new(self.frozen(generation).to_snapshot()?);
-        self.latest = LatestSnapshot::Encoded {
-            snapshot: Arc::clone(&snapshot),
-            summary: Box::new(self.conflict_state.summary(generation)),
-        };
+        self.set_encoded(&snapshot);
         Some(snapshot)
     }
 
@@ -213,7 +199,7 @@ impl<S: StateMachine> Replica<S> {
         self.generation = None;
         self.configuration = Configuration::default();
         self.configured_at = Index::ZERO;
-        self.latest = LatestSnapshot::None;
+        (self.latest, self.explicit) = (None, None);
         self.log_bytes = 0;
     }
 
@@ -232,7 +218,8 @@ impl<S: StateMachine> Replica<S> {
             restoring: self.restoring.clone(),
             conflict_state: self.conflict_state.clone(),
             configuration: self.configuration.clone(),
-            latest: LatestSnapshot::None,
+            latest: None,
+            explicit: None,
             replaced: Vec::new(),
             ..*self
         }
@@ -242,9 +229,8 @@ impl<S: StateMachine> Replica<S> {
     pub(crate) fn take_back(&mut self, lent: Self) {
         let before = std::mem::replace(self, lent);
         self.owner = before.owner;
-        if matches!(self.latest, LatestSnapshot::None) {
-            self.latest = before.latest;
-        }
+        self.latest = self.latest.take().or(before.latest);
+        self.explicit = self.explicit.take().or(before.explicit);
     }
 
     pub(crate) const fn is_lent(&self) -> bool {
@@ -306,11 +292,16 @@ impl<S: StateMachine> Replica<S> {
 
     /// Returns the position of the latest snapshot.
     pub(crate) fn snapshot_position(&self) -> Option<Position> {
-        match &self.latest {
-            LatestSnapshot::None => None,
-            LatestSnapshot::Frozen(frozen) => Some(frozen.position),
-            LatestSnapshot::Encoded { snapshot, .. } => Some(snapshot.manifest.position),
-        }
+        self.latest.as_ref().map(SnapshotPoint::position)
+    }
+
+    pub(crate) const fn latest_point(&self) -> Option<&SnapshotPoint<S::Frozen>> {
+        self.latest.as_ref()
+    }
+
+    /// Returns the last point that a leader has requested with an entry, once.
+    pub(crate) const fn take_explicit_point(&mut self) -> Option<SnapshotPoint<S::Frozen>> {
+        self.explicit.take()
     }
 
     /// Applies the next committed entry, and reports its effects on this node's calls.
@@ -373,8 +364,12 @@ impl<S: StateMachine> Replica<S> {
         let is_due = entry.index.0.is_multiple_of(rules.snapshot_interval)
             || before.checked_div(rules.snapshot_bytes)
                 != self.log_bytes.checked_div(rules.snapshot_bytes);
-        if is_due || matches!(entry.payload, Payload::SnapshotPoint) {
+        let is_explicit = matches!(entry.payload, Payload::SnapshotPoint);
+        if is_due || is_explicit {
             self.freeze();
+        }
+        if is_explicit && self.snapshot_position() == Some(self.applied) {
+            self.explicit.clone_from(&self.latest);
         }
     }
 
@@ -531,7 +526,7 @@ impl<S: StateMachine> Replica<S> {
         // Skip this snapshot point if the state is not restorable, because the log below a snapshot
         // is compacted.
         if frozen.state.is_restorable(CHUNK_LEN) {
-            self.latest = LatestSnapshot::Frozen(Box::new(frozen));
+            self.latest = Some(SnapshotPoint::Frozen(Arc::new(frozen)));
         }
     }
 
@@ -557,20 +552,9 @@ impl<S: StateMachine> Replica<S> {
     /// The first call after each point encodes the state, in time proportional to its size. Later
     /// calls return the cached snapshot.
     pub(crate) fn snapshot(&mut self) -> Option<Arc<Snapshot>> {
-        if let LatestSnapshot::Frozen(frozen) = &self.latest {
-            let summary = Box::new(frozen.summary());
-            self.latest = match frozen.to_snapshot() {
-                Some(snapshot) => LatestSnapshot::Encoded {
-                    snapshot: Arc::new(snapshot),
-                    summary,
-                },
-                None => LatestSnapshot::None,
-            };
-        }
-        match &self.latest {
-            LatestSnapshot::Encoded { snapshot, .. } => Some(Arc::clone(snapshot)),
-            LatestSnapshot::None | LatestSnapshot::Frozen(_) => None,
-        }
+        let snapshot = self.latest.as_mut()?.encode();
+        self.latest.take_if(|_| snapshot.is_none());
+        snapshot
     }
 
     /// Returns the summary of the applied log, or `None` before the first entry.
@@ -580,30 +564,32 @@ impl<S: StateMachine> Replica<S> {
 
     /// Returns the latest snapshot point if its state is large and is not encoded in memory.
     pub(crate) fn large_point(&self) -> Option<&Frozen<S::Frozen>> {
-        match &self.latest {
-            LatestSnapshot::Frozen(frozen) if frozen.state.is_large() => Some(frozen),
-            _ => None,
-        }
+        self.latest.as_ref()?.as_large()
+    }
+
+    /// Returns whether restoring the pending backup would encode or decode a large state.
+    pub(crate) fn is_restore_large(&self) -> bool {
+        self.large_point().is_some() || self.restoring.len_bytes() > self.small_len_max
     }
 
     /// Forgets the snapshot point at `position`, whose state could not be restored.
     pub(crate) fn discard_point(&mut self, position: Position) {
         if self.snapshot_position() == Some(position) {
-            self.latest = LatestSnapshot::None;
+            self.latest = None;
         }
     }
 
     /// Replaces the latest snapshot, or its absence, with a snapshot point at the current state.
     pub(crate) fn freeze_now(&mut self) {
         if let Some(generation) = self.generation {
-            self.latest = LatestSnapshot::Frozen(Box::new(self.frozen(generation)));
+            self.latest = Some(SnapshotPoint::Frozen(Arc::new(self.frozen(generation))));
         }
     }
 
     /// Returns the position of the latest snapshot. If there is none, freezes the current state
     /// first.
     pub(crate) fn ensure_point(&mut self) -> Option<Position> {
-        if matches!(self.latest, LatestSnapshot::None) {
+        if self.latest.is_none() {
             self.freeze_now();
         }
         self.snapshot_position()
@@ -616,11 +602,7 @@ impl<S: StateMachine> Replica<S> {
         if !wins(self.summary()?) {
             return None;
         }
-        let latest = match &self.latest {
-            LatestSnapshot::None => None,
-            LatestSnapshot::Frozen(frozen) => Some(frozen.summary()),
-            LatestSnapshot::Encoded { summary, .. } => Some(**summary),
-        };
+        let latest = self.latest.as_ref().map(SnapshotPoint::summary);
         if !latest.is_some_and(wins) {
             self.freeze_now();
         }
@@ -669,11 +651,15 @@ impl<S: StateMachine> Replica<S> {
         self.generation = Some(manifest.generation);
         self.configure(manifest.configured_at, manifest.configuration.clone());
         self.log_bytes = header.log_bytes;
-        self.latest = LatestSnapshot::Encoded {
-            snapshot: Arc::clone(snapshot),
-            summary: Box::new(self.conflict_state.summary(manifest.generation)),
-        };
+        self.set_encoded(snapshot);
         Ok(())
+    }
+
+    /// Makes `snapshot`, which describes the current state, the only snapshot point.
+    fn set_encoded(&mut self, snapshot: &Arc<Snapshot>) {
+        let summary = self.conflict_state.summary(snapshot.manifest.generation);
+        let point = SnapshotPoint::Encoded(Arc::clone(snapshot), Box::new(summary));
+        (self.latest, self.explicit) = (Some(point), None);
     }
 }
 

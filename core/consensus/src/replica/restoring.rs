@@ -19,6 +19,11 @@ pub(super) struct PendingRestore {
 }
 
 impl PendingRestore {
+    /// Returns the total size of the received parts.
+    pub(super) const fn len_bytes(&self) -> u64 {
+        self.len
+    }
+
     /// Applies all `steps` of one session. Calls `on_replace` before a step replaces the state.
     pub(super) fn apply<S: StateMachine>(
         &mut self,

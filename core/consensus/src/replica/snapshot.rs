@@ -1,5 +1,7 @@
 //! Encodes and decodes the snapshots of a replica.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::wire::{self, Values};
@@ -12,6 +14,59 @@ use crate::{
     Ancestor, ChunkStream, Configuration, FrozenState, Generation, Index, Manifest, Position,
     RestoreError, Rules, Snapshot, Summary, chunk_digest,
 };
+
+/// The state at a log position at which all members can take a snapshot. Cloning is cheap.
+#[derive(Debug)]
+pub(crate) enum SnapshotPoint<F> {
+    /// The state is frozen, but has not been encoded yet.
+    Frozen(Arc<Frozen<F>>),
+    /// The snapshot was encoded or installed.
+    Encoded(Arc<Snapshot>, Box<Summary>),
+}
+
+impl<F> Clone for SnapshotPoint<F> {
+    fn clone(&self) -> Self {
+        match self {
+            Self::Frozen(frozen) => Self::Frozen(frozen.clone()),
+            Self::Encoded(snapshot, summary) => Self::Encoded(snapshot.clone(), summary.clone()),
+        }
+    }
+}
+
+impl<F: FrozenState> SnapshotPoint<F> {
+    pub(crate) fn position(&self) -> Position {
+        match self {
+            Self::Frozen(frozen) => frozen.position,
+            Self::Encoded(snapshot, _) => snapshot.manifest.position,
+        }
+    }
+
+    pub(super) fn summary(&self) -> Summary {
+        match self {
+            Self::Frozen(frozen) => frozen.summary(),
+            Self::Encoded(_, summary) => **summary,
+        }
+    }
+
+    /// Returns the frozen state if it is large and is not encoded in memory.
+    pub(crate) fn as_large(&self) -> Option<&Frozen<F>> {
+        match self {
+            Self::Frozen(frozen) if frozen.state.is_large() => Some(frozen),
+            _ => None,
+        }
+    }
+
+    /// Returns the snapshot, or `None` if the state could not be restored from it. The first call
+    /// encodes the state, in time proportional to its size.
+    pub(crate) fn encode(&mut self) -> Option<Arc<Snapshot>> {
+        let snapshot = match self {
+            Self::Frozen(frozen) => Arc::new(frozen.to_snapshot()?),
+            Self::Encoded(snapshot, _) => return Some(snapshot.clone()),
+        };
+        *self = Self::Encoded(snapshot.clone(), Box::new(self.summary()));
+        Some(snapshot)
+    }
+}
 
 /// The unencoded contents of a snapshot.
 #[derive(Debug)]

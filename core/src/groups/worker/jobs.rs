@@ -100,6 +100,21 @@ impl GroupWorker {
         }
     }
 
+    /// Moves the worker to a blocking thread for the state machine's slow step. Returns `None` if
+    /// the step has panicked or was not run, in which case dropping the worker has ended the group.
+    pub(super) async fn run_slow_step(self) -> Option<Box<Self>> {
+        let (runtime, now) = (self.parts.tasks.runtime().clone(), self.now());
+        self.state().inspect(|state| state.prepare_for_job());
+        let mut worker = Box::new(self);
+        let step = move || {
+            worker.parts.machine.run_slow_step(now);
+            worker
+        };
+        let mut worker = run_blocking(&*runtime, "group: replace the state", step).await?;
+        worker.parts.machine.resume(runtime.now());
+        Some(worker)
+    }
+
     pub(super) fn job_finished(&mut self, job: FinishedJob) {
         let now = self.now();
         match job {

@@ -1,5 +1,6 @@
 //! Groups over real QUIC and on a real disk, in one process.
 
+mod large_state;
 mod leader;
 
 use std::net::{Ipv4Addr, SocketAddr};

@@ -13,10 +13,11 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
+use super::slow_steps::SlowStep;
 use crate::replica::{Applied, Replica};
 use crate::{
-    Entry, Event, Index, Input, Member, Payload, RestoreError, Snapshot, StateMachine, StopReason,
-    Summary,
+    Entry, Event, Index, Input, Member, Payload, RestoreError, RestoreStep, Snapshot, StateMachine,
+    StopReason, Summary,
 };
 
 /// If the unapplied entries exceed this multiple of [`StateMachine::small_len_max`], they are
@@ -75,6 +76,7 @@ pub struct FinishedStateJob<S: StateMachine>(StateJob<S>);
 pub(super) struct Background {
     /// The downloaded snapshot that the next or the running job installs.
     pub(super) installing: Option<Arc<Snapshot>>,
+    pub(super) slow_step: Option<SlowStep>,
     /// Whether the committed entries are left to the next job.
     has_entries: bool,
     /// The start time of the latest job.
@@ -96,8 +98,9 @@ impl<S: StateMachine> GroupMachine<S> {
         self.replica.is_lent()
     }
 
-    /// Returns whether the member cannot make progress until its [`StateJob`] has finished. The
-    /// driver should not read further inputs in the meantime.
+    /// Returns whether the member cannot make progress until its [`StateJob`] or its [slow
+    /// step](Self::has_slow_step) has finished. The driver should not read further inputs in the
+    /// meantime.
     #[must_use]
     pub fn is_paused(&self) -> bool {
         if self.group.is_stopped() {
@@ -109,13 +112,15 @@ impl<S: StateMachine> GroupMachine<S> {
                 || self.group.recovering.has_decided()
                 || self.group.observer_restore.is_scheduled()
         };
-        self.background.installing.is_some() || (self.replica.is_lent() && needs_state())
+        self.has_slow_step()
+            || self.background.installing.is_some()
+            || (self.replica.is_lent() && needs_state())
     }
 
     /// Returns the next job. The driver calls this after it has drained the outputs and has
     /// finished reading the state.
     pub fn poll_state_job(&mut self) -> Option<StateJob<S>> {
-        if self.replica.is_lent() || self.group.is_stopped() {
+        if self.replica.is_lent() || self.group.is_stopped() || self.has_slow_step() {
             return None;
         }
         let work = match &self.background.installing {
@@ -154,6 +159,12 @@ impl<S: StateMachine> GroupMachine<S> {
                 self.serve_snapshot(now, from, above.as_ref());
             }
         }
+        self.resume(now);
+    }
+
+    /// Handles the inputs that arrived during a pause.
+    pub fn resume(&mut self, now: Instant) {
+        (self.now, self.is_turn_open) = (now, true);
         for input in std::mem::take(&mut self.background.deferred) {
             self.handle(now, input);
         }
@@ -195,7 +206,11 @@ impl<S: StateMachine> GroupMachine<S> {
                 self.group.stop(StopReason::Differs(difference));
                 return;
             }
-            if !is_inline && matches!(entry.payload, Payload::Commands(_)) {
+            let is_slow_restore =
+                |it| RestoreStep::is_restore(it) && self.replica.is_restore_large();
+            if let Payload::Commands(batch) = &entry.payload
+                && (!is_inline || is_slow_restore(&batch.commands))
+            {
                 self.background.has_entries = true;
                 break;
             }

@@ -38,9 +38,9 @@ pub struct EncodeJob {
 /// The result of an [`EncodeJob`].
 pub struct EncodedPart {
     /// `None` if the state could not be restored from its chunks.
-    chunks: Option<Vec<(Digest, Bytes)>>,
+    pub(super) chunks: Option<Vec<(Digest, Bytes)>>,
     /// The remaining chunks, or `None` after the last one.
-    rest: Option<ChunkStream>,
+    pub(super) rest: Option<ChunkStream>,
 }
 
 impl EncodeJob {
@@ -98,6 +98,14 @@ enum EncodingStage {
     Complete,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EncodePurpose {
+    /// The snapshot is saved or sent to another member.
+    Snapshot,
+    /// Only the digests are needed, for the certificates of read-only members.
+    Certificate,
+}
+
 /// The state of a member's large snapshots.
 #[derive(Default)]
 pub(super) struct LargeSnapshots {
@@ -109,9 +117,9 @@ pub(super) struct LargeSnapshots {
     encoded: Option<(Position, Summary)>,
     /// The peers that wait for a manifest, each with the lowest position that it accepts.
     waiting: BTreeMap<PeerId, Position>,
-    /// Whether a job is running, possibly for an abandoned snapshot. No other job starts until it
-    /// has finished, so its chunks cannot be mistaken for those of the next snapshot.
-    has_job: bool,
+    /// The purpose of the running job, whose snapshot may have been abandoned. No other job starts
+    /// until it has finished, so its chunks cannot be mistaken for those of the next snapshot.
+    job: Option<EncodePurpose>,
     reads: VecDeque<ChunkRead>,
     /// The number of requests at the front of `reads` that the driver has started.
     started_reads: usize,
@@ -172,15 +180,23 @@ impl LargeSnapshots {
 impl<S: StateMachine> GroupMachine<S> {
     /// Returns the next job that encodes a part of a snapshot.
     pub fn poll_encode_job(&mut self) -> Option<EncodeJob> {
+        if self.large.job.is_some() || self.group.is_stopped() {
+            return None;
+        }
+        let bytes = self.replica.small_len_max().min(STEP_BYTES);
+        let base = self.certifier.next_base.as_mut();
+        if let Some(stream) = base.and_then(|base| base.stream.take()) {
+            self.large.job = Some(EncodePurpose::Certificate);
+            return Some(EncodeJob { stream, bytes });
+        }
         let encoding = self.large.encoding.as_mut()?;
         // Waiting for the previous part bounds the memory, and lets other writes go first.
         let disk = &self.group.ctx.disk;
         let is_ready = matches!(encoding.stage, EncodingStage::Idle(_, it) if disk.is_durable(it));
-        if !is_ready || self.large.has_job || encoding.start.is_some() || self.group.is_stopped() {
+        if !is_ready || encoding.start.is_some() {
             return None;
         }
-        self.large.has_job = true;
-        let bytes = self.replica.small_len_max().min(STEP_BYTES);
+        self.large.job = Some(EncodePurpose::Snapshot);
         match std::mem::replace(&mut encoding.stage, EncodingStage::Running) {
             EncodingStage::Idle(stream, _) => Some(EncodeJob { stream, bytes }),
             EncodingStage::Running | EncodingStage::Complete => None,
@@ -190,7 +206,9 @@ impl<S: StateMachine> GroupMachine<S> {
     /// Stores the chunks that a job has encoded.
     pub fn encode_job_finished(&mut self, now: Instant, part: EncodedPart) {
         (self.now, self.is_turn_open) = (now, true);
-        self.large.has_job = false;
+        if self.large.job.take() == Some(EncodePurpose::Certificate) {
+            return self.base_part_hashed(part);
+        }
         let is_current = |it: &&mut Encoding| matches!(it.stage, EncodingStage::Running);
         let encoding = self.large.encoding.as_mut().filter(is_current);
         let Some(encoding) = encoding.filter(|_| !self.group.is_stopped()) else {

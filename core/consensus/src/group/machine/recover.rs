@@ -3,6 +3,7 @@
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
+use super::slow_steps::SlowStep;
 use crate::group::state::RecoveryDecision;
 use crate::{Ancestor, Genesis, Index, Position, SessionOwner, StateMachine, StopReason, Term};
 
@@ -13,10 +14,13 @@ impl<S: StateMachine> GroupMachine<S> {
             return;
         }
         if let Some(decision) = self.group.recovering.take_decision() {
-            self.recover(now, decision);
+            self.run_step(now, SlowStep::Recover(decision), self.is_either_large(None));
+        } else if let Some(scheduled) = self.group.observer_restore.take_scheduled() {
+            let is_large = self.is_either_large(scheduled.1.snapshot.as_ref());
+            self.run_step(now, SlowStep::Restore(Box::new(scheduled)), is_large);
         }
-        if let Some((genesis, verified)) = self.group.observer_restore.take_scheduled() {
-            self.create_from_verified_state(now, &genesis, verified);
+        if self.has_slow_step() {
+            return;
         }
         if self.group.recovering.has_promised() {
             // After its promise, the member must not accept further entries of this generation.
@@ -27,7 +31,7 @@ impl<S: StateMachine> GroupMachine<S> {
 
     /// Creates a generation that continues from this member's entire log. Entries above the commit
     /// index are included, because they may have been acknowledged.
-    fn recover(&mut self, now: Instant, decision: RecoveryDecision) {
+    pub(super) fn recover(&mut self, now: Instant, decision: RecoveryDecision) {
         let Some(parent) = self.group.raft.generation() else {
             return;
         };

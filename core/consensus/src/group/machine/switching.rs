@@ -11,6 +11,7 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
+use super::slow_steps::SlowStep;
 use crate::group::creating::CreationState;
 use crate::group::merging::{SwitchReason, SwitchTarget};
 use crate::raft::{CatchUp, CatchUpOutput, Gap};
@@ -114,7 +115,12 @@ impl<S: StateMachine> GroupMachine<S> {
             && let Some(CatchUpOutput::Snapshot(snapshot)) = switch.catch_up.poll_output()
         {
             let target = switch.target;
-            self.switch_generation(now, &target, snapshot);
+            let is_large = self.is_either_large(Some(&snapshot));
+            self.run_step(
+                now,
+                SlowStep::Switch(Box::new((target, snapshot))),
+                is_large,
+            );
         }
     }
 
@@ -138,7 +144,12 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     /// Leaves the current generation for the generation of the downloaded `snapshot`.
-    fn switch_generation(&mut self, now: Instant, target: &SwitchTarget, snapshot: Snapshot) {
+    pub(super) fn switch_generation(
+        &mut self,
+        now: Instant,
+        target: &SwitchTarget,
+        snapshot: Snapshot,
+    ) {
         let Some(parent) = self.group.raft.generation() else {
             return;
         };

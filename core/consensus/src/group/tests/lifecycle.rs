@@ -95,7 +95,11 @@ fn start_with(config: Config) -> Subject {
 
 /// Returns an in-memory voter that follows `A`, and the outputs of `A`'s first append.
 fn follower() -> (Subject, Vec<Output>) {
-    let mut subject = start(StorageClass::Volatile);
+    follower_with(Config::default())
+}
+
+fn follower_with(config: Config) -> (Subject, Vec<Output>) {
+    let mut subject = start_with(config);
     connect(&mut subject, A, GENERATION);
     connect(&mut subject, B, GENERATION);
     let voters = [subject.machine.status().me, member(A), member(B)].into();
@@ -350,7 +354,19 @@ fn idle_heartbeats_can_wait_and_the_round_of_a_strong_read_cannot() {
 
 #[test]
 fn a_round_of_an_earlier_term_is_not_echoed() {
-    let (mut subject, _) = follower();
+    assert_stale_round_is_not_echoed(Config::default());
+}
+
+#[cfg(feature = "testing")]
+#[test]
+#[should_panic(expected = "the round was echoed")]
+fn an_echoed_round_of_an_earlier_term_is_detected() {
+    let mutant = Some(smalti_base::Mutant::StaleRoundEchoed);
+    assert_stale_round_is_not_echoed(Config::default().with_mutant(mutant));
+}
+
+fn assert_stale_round_is_not_echoed(config: Config) {
+    let (mut subject, _) = follower_with(config);
     let heartbeat = |term| Message::Heartbeat {
         term: Term(term),
         round: 7,
@@ -367,5 +383,6 @@ fn a_round_of_an_earlier_term_is_not_echoed() {
     let [(A, Message::AppendReply(reply))] = replies[..] else {
         panic!("{replies:?}");
     };
-    assert_eq!((reply.term, reply.round), (Term(3), Append::NO_ROUND));
+    assert_eq!(reply.term, Term(3));
+    assert_eq!(reply.round, Append::NO_ROUND, "the round was echoed");
 }

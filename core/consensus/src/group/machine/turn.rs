@@ -1,0 +1,114 @@
+//! The order in which a member processes the effects of its inputs.
+
+use smalti_base::time::Instant;
+
+use super::GroupMachine;
+use crate::{Role, StateMachine};
+
+impl<S: StateMachine> GroupMachine<S> {
+    /// Processes the effects of all inputs and timeouts since the last turn.
+    pub(super) fn turn(&mut self) {
+        let now = self.now;
+        if self.group.is_stopped() {
+            self.fail_pending();
+            return;
+        }
+        if self.is_paused() {
+            return;
+        }
+        self.group.expire_relayed_paths(now);
+        self.handle_left_generation();
+        if self.group.is_stopped() {
+            self.fail_pending();
+            return;
+        }
+        self.group.advance_observer_restore(now);
+        self.group.log_confirmation();
+        self.advance_recovery(now);
+        if self.is_paused() {
+            return;
+        }
+        if self.group.role() == Role::Leader {
+            // A leader has all committed entries.
+            self.catch_up = None;
+        }
+        self.advance_catch_up(now);
+        if self.is_paused() {
+            return;
+        }
+        loop {
+            self.commit_and_apply(now);
+            self.request_read_indexes(now);
+            let last = self.group.raft.last();
+            self.request_certified_base();
+            self.group.advance_stop_request(now);
+            self.group.raft.review_voters(&mut self.group.ctx, now);
+            if self.group.is_stopped() {
+                self.fail_pending();
+                return;
+            }
+            // If a configuration change leaves a single voter, no append response arrives to
+            // trigger the commit. Repeat until no entry is appended.
+            if self.group.raft.last() == last {
+                break;
+            }
+        }
+        self.group.advance_start(now);
+        self.group.send_due_hellos(now);
+        self.group.update_claim();
+        self.certify(now);
+        self.group.raft.release_early_reads();
+        let may_quiesce = self.may_quiesce();
+        self.group
+            .raft
+            .replicate(&mut self.group.ctx, now, may_quiesce);
+        self.group.raft.confirm_reads(&mut self.group.ctx);
+        self.complete_reads(now);
+        self.advance_compaction(now);
+        self.group.ctx.disk.flush(&mut self.group.ctx.outputs);
+        if !self.group.is_stopped() {
+            self.update_replica();
+        }
+        if self.initial_state.is_some() && self.is_caught_up() {
+            self.initial_state = None;
+        }
+        self.end_transfer(now);
+        self.group.advance_departure(now);
+        if self.group.is_stopped() {
+            self.fail_pending();
+        }
+    }
+
+    fn commit_and_apply(&mut self, now: Instant) {
+        loop {
+            self.group.raft.advance_commit(&self.group.ctx, now);
+            self.apply(now);
+            self.sync_generation_status(now);
+            self.update_conflict();
+            self.submit_calls(now);
+            // A single in-memory voter commits an entry as soon as it appends the entry.
+            let before = self.group.raft.commit();
+            self.group.raft.advance_commit(&self.group.ctx, now);
+            if self.group.raft.commit() == before {
+                break;
+            }
+        }
+    }
+
+    /// Returns whether the leader has no work outside Raft that prevents quiescence.
+    fn may_quiesce(&self) -> bool {
+        self.group.accepts_commands()
+            && self.replica.applied().index == self.group.raft.commit()
+            && self.group.raft.intent().stays()
+    }
+
+    pub(super) fn sync_generation_status(&mut self, now: Instant) {
+        // If the member has just left its generation, the replica still belongs to the old one.
+        if self.replica.generation() == self.group.raft.generation() {
+            self.group.rules = Some(self.replica.rules());
+            let progress = (self.replica.applied().index, self.replica.commands());
+            self.group
+                .record_applied(now, self.replica.conflict_state(), progress);
+        }
+    }
+}
