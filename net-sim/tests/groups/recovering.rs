@@ -78,7 +78,10 @@ async fn run_member(
                     }
                 }
                 GroupEvent::QuorumLost { missing, .. } => {
-                    assert!(group.status().quorum_lost.is_some() && !missing.is_empty());
+                    // The group may have recovered since the event.
+                    let status = group.status();
+                    assert!(status.quorum_lost.is_some() || status.generation_changes > 0);
+                    assert!(!missing.is_empty());
                     shared.quorum_lost.borrow_mut().push(name);
                 }
                 _ => {}

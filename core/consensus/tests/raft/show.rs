@@ -55,6 +55,7 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
         Message::MayStop => "you may stop",
         Message::Quiesce { .. } => "sleep",
         Message::Certified(certified) => match **certified {
+            CertifiedMessage::RequestPoint { .. } => "request a point",
             CertifiedMessage::Certificate(_) => "certificate",
             CertifiedMessage::RequestOffer => "askkept",
             CertifiedMessage::Offer(_) => "offer",
