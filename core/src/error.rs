@@ -13,6 +13,7 @@ use crate::groups::{
     OperationRefused, QueryError, RestoreError, Stopped, TransferError,
 };
 use crate::leases::LeaseError;
+use crate::logs::{LogError, LogRefusal};
 use crate::network::LinkError;
 use crate::streams::{
     ConsumerError, DecodeError, EncodeError, EventsLagged, NotSynced, ProducerError, SendError,
@@ -245,6 +246,26 @@ classify! {
     type RestoreError { _ => Incompatible, }
     type DecodeError { _ => Incompatible, }
     type EncodeError { _ => InvalidInput, }
+
+    type crate::groups::EmitError { _ => InvalidInput, }
+    type crate::groups::TooManyTimers { _ => LimitExceeded, }
+
+    type LogRefusal {
+        Self::TooManyProducers | Self::TooManyConsumerGroups => LimitExceeded,
+        _ => InvalidInput,
+    }
+
+    type LogError {
+        Self::Join(error) => error.kind(),
+        Self::Command(error) => error.kind(),
+        Self::Refused(error) => error.kind(),
+        Self::Query(error) => error.kind(),
+        Self::Stopped(error) => error.kind(),
+        Self::InvalidSetting(_) | Self::ForeignPosition | Self::InvalidOffset { .. } => InvalidInput,
+        Self::NotRetained { .. } | Self::Missed { .. } => LimitExceeded,
+        Self::Damaged { .. } => Io,
+        Self::Undecodable { .. } => Incompatible,
+    } applied if |it| matches!(it, Self::Command(error) if error.may_have_applied());
 
     type TryRecvError {
         Self::Empty => Unavailable,

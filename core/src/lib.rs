@@ -32,6 +32,7 @@ mod error;
 pub mod functions;
 pub mod groups;
 pub mod leases;
+pub mod logs;
 mod meters;
 pub mod network;
 pub mod observer;

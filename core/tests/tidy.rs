@@ -117,7 +117,7 @@ fn modules_of_core_import_only_from_lower_layers() {
         &["error"],
         &["network"],
         &["admin", "monitoring"],
-        &["leases"],
+        &["leases", "logs"],
         &["collections"],
         &["groups", "streams", "functions"],
         &["tickets", "relays"],

@@ -220,6 +220,7 @@ fn entry(index: u64, nth: u64) -> Entry {
             session: SessionId(Index(2)),
             first: Sequence(index),
             acked_through: Sequence::ZERO,
+            time: smalti_consensus::LogTime::default(),
             commands: commands.take(),
         }),
     }

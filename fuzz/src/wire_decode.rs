@@ -20,6 +20,11 @@ use smalti_base::wire::{
     append_frame, decode, encode,
 };
 use smalti_consensus as consensus;
+use smalti_consensus::events::{
+    EncodedEvents, EventFollower, EventPosition, EventReply, EventRequest, EventStart, EventType,
+    FollowStep,
+};
+use smalti_consensus::keys::{AdminSession, OperatorKeys, OperatorProof};
 use smalti_consensus::{
     Batch, CommandsBuilder, Entry, Envelope, Generation, Genesis, Index, Member, Payload, Rules,
     Run, Sequence, SessionId, Term,
@@ -29,7 +34,7 @@ use smalti_discovery::{
     SyncMessage, VerifiedEntry,
 };
 use smalti_messaging::streams::segment::{
-    DatumTooLarge, Progress, Segment, SegmentWriter, marker, parse_marker,
+    DatumTooLarge, Header, Progress, Segment, SegmentWriter, marker, parse_marker,
 };
 use smalti_messaging::streams::{
     ConsumerNumber, Criteria, Marker, ProducerPosition, Reply, StartAt, Subscribe, SubscribeFrom,
@@ -40,7 +45,7 @@ use crate::script::Script;
 use crate::{Body, Seed};
 
 /// The decoders, indexed by the first byte of the input.
-const DECODERS: [(&str, Body); 10] = [
+const DECODERS: [(&str, Body); 12] = [
     ("frames", frames),
     ("hello", hello),
     ("message", message),
@@ -51,6 +56,8 @@ const DECODERS: [(&str, Body); 10] = [
     ("reply", reply),
     ("segment", segment),
     ("envelope", envelope),
+    ("event-request", event_request),
+    ("event-replies", event_replies),
 ];
 
 /// Runs the target on one input.
@@ -208,6 +215,41 @@ fn envelope(input: &[u8]) {
         assert!(read <= count);
         assert!(read == count || !batch.commands.is_well_formed());
         assert!(batch.last() >= batch.first || batch.commands.is_empty());
+    }
+}
+
+fn event_request(input: &[u8]) {
+    let transcode = |bytes: &[u8]| encode(&decode::<EventRequest>(bytes).ok()?).ok();
+    if let Some(encoded) = transcode(input) {
+        assert_eq!(transcode(&encoded).as_ref(), Some(&encoded));
+    }
+}
+
+/// Checks that no sequence of replies makes a consumer repeat events or skip them silently.
+fn event_replies(input: &[u8]) {
+    let (mut follower, mut next) = (EventFollower::new(EventStart::Oldest), None);
+    for reply in decode::<Vec<EventReply>>(input).unwrap_or_default() {
+        match follower.handle(reply) {
+            Ok(Some(FollowStep::Started(position))) => {
+                assert_eq!(*next.get_or_insert(position.next), position.next);
+            }
+            Ok(Some(FollowStep::Missed(count, position))) => {
+                assert_eq!(next.replace(position.next), Some(position.next - count));
+            }
+            Ok(Some(FollowStep::Events(batch))) => {
+                let events = batch.events;
+                assert_eq!(next.replace(events.end()), Some(events.first));
+                let header = Header {
+                    first: events.first,
+                    count: events.count,
+                    at: events.time.wall,
+                };
+                // A consumer panics if accepted events do not form a segment.
+                assert!(Segment::from_parts(header, &events.bytes).is_ok());
+            }
+            Ok(Some(FollowStep::Live) | None) => {}
+            Err(end) => follower.ended(CONTEXT.acceptor, end),
+        }
     }
 }
 
@@ -415,7 +457,47 @@ pub fn seeds() -> Vec<Seed> {
         let encoded = encode(&envelope).expect("the envelope can be encoded");
         add(&format!("envelope-{name}"), &encoded);
     }
+    let (request, replies) = event_messages();
+    add(
+        "event-request",
+        &encode(&request).expect("the request can be encoded"),
+    );
+    add(
+        "event-replies",
+        &encode(&replies).expect("the replies can be encoded"),
+    );
     seeds
+}
+
+fn event_messages() -> (EventRequest, Vec<EventReply>) {
+    let at = |next| EventPosition {
+        next,
+        ..EventPosition::default()
+    };
+    let (group, exporter) = (GroupId::named("fuzz"), CONTEXT.exporter);
+    let request = EventRequest {
+        group,
+        proof: OperatorProof::new(&AdminSession { group, exporter }, &OperatorKeys::default()),
+        start: EventStart::At(at(3)),
+        required: Some(at(9)),
+    };
+    let replies = vec![
+        EventReply::Started(at(3)),
+        EventReply::Trimmed(at(7)),
+        EventReply::Type(EventType {
+            digest: Digest::of("seed", &[]),
+            description: None,
+        }),
+        EventReply::Events(EncodedEvents {
+            first: 7,
+            count: 2,
+            epoch: at(7).epoch,
+            time: consensus::LogTime::default(),
+            bytes: Bytes::from_static(b"\x03\0\0\0one\0\0\0\0"),
+        }),
+        EventReply::Live,
+    ];
+    (request, replies)
 }
 
 fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
@@ -434,6 +516,7 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
         session: SessionId(Index(2)),
         first: Sequence(1),
         acked_through: Sequence::ZERO,
+        time: smalti_consensus::LogTime::default(),
         commands: commands.take(),
     };
     let entry = Entry {

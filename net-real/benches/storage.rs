@@ -129,6 +129,7 @@ impl Store {
                     session: SessionId(Index(1)),
                     first: Sequence(1),
                     acked_through: Sequence::ZERO,
+                    time: smalti_consensus::LogTime::default(),
                     commands: batch.take(),
                 }),
             };

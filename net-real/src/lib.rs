@@ -66,6 +66,7 @@
 //! | Publish and subscribe | [`Network::streams`], [`streams`], [`stream!`] |
 //! | Call other nodes (RPC) or dispatch jobs | [`function!`], [`functions`] |
 //! | Replicate a map, set, list, queue or value | [`collections`], [`collection!`] |
+//! | Replicate a message log, or consume a group's events | [`logs`] |
 //! | Take locks or elect a leader | [`leases`] |
 //! | Replicate your own state machine with Raft | [`Network::groups`], [`groups`] |
 //! | Authorize peers | [`tickets`] |
@@ -91,6 +92,8 @@
 //! - **Reads are linearizable or local.** A [`Consistency::Strong`] read observes every write that
 //!   was acknowledged before the call. A [`Consistency::Weak`] read uses the local replica and may
 //!   be stale.
+//! - **Logs are totally ordered.** All consumers receive the same message at the same offset, and
+//!   continue at another member without a gap or a duplicate.
 //! - **The majority stays available.** During a partition, the side with a majority of a group's
 //!   voters continues to commit writes. The minority cannot commit, and reports that it has lost
 //!   quorum.
@@ -146,8 +149,8 @@ pub use smalti_core::{
     Error, ErrorKind, FunctionId, Group, GroupId, GroupKey, Network, NetworkBuilder, NetworkId,
     PeerId, Producer, ProducerOf, ReaderOf, SecretKey, StoreId, StreamConsumer, StreamId,
     StreamProducer, Tag, UniqueId, WriterOf, buggify, collection, collections, declare, discovery,
-    function, functions, groups, leases, monitoring, network, primitives, select, stream, streams,
-    tag, unique_id,
+    function, functions, groups, leases, logs, monitoring, network, primitives, select, stream,
+    streams, tag, unique_id,
 };
 
 /// An alias of [`unique_id!`].

@@ -8,6 +8,7 @@ pub mod collections;
 pub mod contention;
 pub mod deployments;
 pub mod groups;
+pub mod logs;
 pub mod mutants;
 pub mod overlay;
 pub mod processes;
@@ -44,4 +45,5 @@ pub static SCENARIOS: &[&dyn Scenario] = &[
     &deployments::Deployments,
     &contention::CALLS_CHAOS,
     &contention::LEASES_CHAOS,
+    &logs::LogChaos,
 ];

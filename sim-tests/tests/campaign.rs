@@ -67,6 +67,11 @@ fn groups_survive_deployments() {
 }
 
 #[test]
+fn logs_survive_chaos() {
+    assert_passes("log-chaos", "3", "0..1");
+}
+
+#[test]
 fn leadership_settles() {
     assert_passes("groups-placement", "3", "0..1");
 }

@@ -156,6 +156,17 @@ pub enum Mutant {
     StaleRoundEchoed,
     PlacementWithoutHysteresis,
     ElectionBackoffSkipped,
+    TimestampDecreases,
+    TimersFollowWallClock,
+    TimeNotCheckpointed,
+    TimersLostInSnapshot,
+    SnapshotBeforeEventsSynced,
+    EventsNotCopied,
+    EventEpochIgnored,
+    StaleSourceRetained,
+    RetentionIgnoresHold,
+    ProducerSequenceIgnored,
+    StaleRetryAccepted,
 }
 
 #[cfg(feature = "testing")]
@@ -683,6 +694,47 @@ impl Mutant {
         (
             Self::ElectionBackoffSkipped,
             "repeated elections extend the timeouts",
+        ),
+        (
+            Self::TimestampDecreases,
+            "the timestamp of a state machine never decreases",
+        ),
+        (
+            Self::TimersFollowWallClock,
+            "timers do not depend on the wall clock of a leader",
+        ),
+        (
+            Self::TimeNotCheckpointed,
+            "a leader records the elapsed time while a timer is pending",
+        ),
+        (Self::TimersLostInSnapshot, "a snapshot includes the timers"),
+        (
+            Self::SnapshotBeforeEventsSynced,
+            "a snapshot is stored only after the events before it are durable",
+        ),
+        (
+            Self::EventsNotCopied,
+            "a member copies the retained events before it installs a snapshot",
+        ),
+        (
+            Self::EventEpochIgnored,
+            "a consumer is notified if the offsets before its position were reused",
+        ),
+        (
+            Self::StaleSourceRetained,
+            "a member without a leader makes its consumers switch to another member",
+        ),
+        (
+            Self::RetentionIgnoresHold,
+            "retention does not remove unacknowledged messages",
+        ),
+        (
+            Self::ProducerSequenceIgnored,
+            "a log ignores a sequence number that it has already seen",
+        ),
+        (
+            Self::StaleRetryAccepted,
+            "a consumer cannot release a message that was delivered to another one",
         ),
     ];
 }

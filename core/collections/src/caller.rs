@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use smalti_base::id::Digest;
+use smalti_base::time::Duration;
 
 use super::codec::{Encode, EncodePurpose, Encoder};
 use super::collection::Reply;
@@ -15,6 +16,8 @@ const PENDING_COMPARISON_OVERHEAD: usize = 64;
 
 /// The writer of a command that is being applied.
 pub(super) struct CommandCaller {
+    /// The time of the command on the group's monotonic clock.
+    pub(super) now: Duration,
     /// The schema of the values in the command.
     writer: Fingerprint,
     /// The schema of the writer's own value type, in which the writer expects replies.
@@ -31,10 +34,11 @@ pub(super) struct CommandCaller {
 
 impl CommandCaller {
     /// Creates the caller of `command`. `ours` is the schema of the local value type.
-    pub(super) fn new(command: &Command, ours: Fingerprint) -> Self {
+    pub(super) fn new(command: &Command, ours: Fingerprint, now: Duration) -> Self {
         let metadata = command.metadata.as_ref();
         let comparisons = metadata.map_or(&[][..], |it| &it.comparisons).iter();
         Self {
+            now,
             writer: command.values,
             reader: metadata.and_then(|it| it.reader).unwrap_or(command.values),
             ours,

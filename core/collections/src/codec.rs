@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::schema::{Copier, CopyError, ReadError, Schema};
+use smalti_base::time::Duration;
 use smalti_base::wire::{DecodeError, EncodeError, Values};
 use smalti_base::{text, wire};
 
@@ -266,7 +267,7 @@ macro_rules! plain {
     )*};
 }
 
-plain!(() bool u32 u64);
+plain!(() bool u32 u64 Duration);
 
 macro_rules! tuples {
     ($(($($name:ident $index:tt)*))*) => {$(

@@ -17,6 +17,7 @@
 //! | `collection` | The [`Collection`] trait, which the six kinds implement |
 //! | `contents` | The type-erased contents and operations of each kind |
 //! | `leases` | The replicated lease table, and the client of each node |
+//! | `log` | The named producers and the consumer groups of a log |
 //! | `element` | Type-erased elements |
 //! | `value` | Values together with their writer's schema |
 //! | `order` | Checks that keys are comparable |
@@ -42,6 +43,7 @@ mod export;
 mod fingerprint;
 mod history;
 pub mod leases;
+pub mod log;
 mod machine;
 mod operations;
 mod order;

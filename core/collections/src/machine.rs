@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use smalti_base::schema::ReadError;
-use smalti_consensus::{Index, RestoreError};
+use smalti_consensus::{ApplyContext, Index, RestoreError, Term};
 
 use super::codec::{EncodePurpose, Encoder};
 use super::collection::Collection;
 use super::command::{Command, Outcome};
-use super::contents::{AnyChange, Contents, SchemaContext};
+use super::contents::{AnyChange, Contents, Map, SchemaContext};
 use super::history::{ChangeCollector, History};
 use super::leases::LeaseTable;
 use super::schemas::Schemas;
@@ -20,6 +20,9 @@ use super::types::{ElementTypes, SchemaConflict};
 
 /// The bytes that each command counts for in the history, in addition to its encoded size.
 const COMMAND_OVERHEAD: usize = 128;
+
+/// The id of the only timer of a map, which is set to the earliest deadline of its keys.
+const EXPIRY_TIMER: u64 = 0;
 
 /// One member's replica of a collection.
 ///
@@ -129,11 +132,16 @@ impl CollectionMachine {
         self.last_decodable.clone().unwrap_or_else(|| self.freeze())
     }
 
-    /// Applies the command at `index` atomically.
+    /// Applies the command at `index` at time zero and without a timer, for tests and fuzzers.
+    pub fn apply(&mut self, index: Index, command: &Command) -> Outcome {
+        self.apply_in(ApplyContext::new(index, Term(0)), command)
+    }
+
+    /// Applies a command of the log entry that `entry` describes, atomically.
     ///
     /// If there is a [conflict](Self::conflict) afterwards, other members may have reached a
     /// different outcome.
-    pub fn apply(&mut self, index: Index, command: &Command) -> Outcome {
+    pub fn apply_in(&mut self, entry: ApplyContext, command: &Command) -> Outcome {
         // After a conflict, this member's contents differ from those of the other members. The
         // outcome is a placeholder, because the member stops and never reports it.
         if self.conflict.is_some() {
@@ -152,14 +160,15 @@ impl CollectionMachine {
             is_lenient: false,
         };
         let mut changes = ChangeCollector::new(AnyChange::retained_size);
-        let mut applied = self.contents.apply(command, context, &mut changes);
+        let now = entry.elapsed;
+        let mut applied = self.contents.apply(command, context, now, &mut changes);
         if applied.is_err() {
             self.last_decodable = Some(self.visible());
             let context = SchemaContext {
                 is_lenient: true,
                 ..context
             };
-            applied = self.contents.apply(command, context, &mut changes);
+            applied = self.contents.apply(command, context, now, &mut changes);
         }
         let outcome = match applied {
             Ok(outcome) => outcome,
@@ -170,9 +179,34 @@ impl CollectionMachine {
         };
         if matches!(outcome, Outcome::Applied(_)) {
             let bytes = command.encoded_len() + COMMAND_OVERHEAD;
-            self.history.record(index, bytes, changes);
+            self.history.record(entry.index, bytes, changes);
+            self.set_expiry_timer(entry);
         }
         outcome
+    }
+
+    /// Removes expired keys from a map whose timer has fired, and sets the timer again.
+    pub fn expire(&mut self, entry: ApplyContext) {
+        if let Some(map) = (&mut *self.contents as &mut dyn Any).downcast_mut::<Map>() {
+            let mut changes = ChangeCollector::new(AnyChange::expired_size);
+            map.expire(entry.elapsed, &mut changes);
+            self.history.record(entry.index, COMMAND_OVERHEAD, changes);
+            self.set_expiry_timer(entry);
+        }
+    }
+
+    /// Sets the timer to the earliest deadline, or cancels the timer if no key has a TTL.
+    ///
+    /// The timer is set even if the deadline is unchanged, so that expiry resumes after an operator
+    /// has skipped the entry at which the timer fired.
+    fn set_expiry_timer(&self, entry: ApplyContext) {
+        let map = (&*self.contents as &dyn Any).downcast_ref::<Map>();
+        if let Some(deadline) = map.and_then(Map::next_deadline) {
+            // This cannot fail, because the group has no other timers.
+            let _ = entry.set_timer(EXPIRY_TIMER, deadline.saturating_sub(entry.elapsed));
+        } else {
+            entry.cancel_timer(EXPIRY_TIMER);
+        }
     }
 
     /// Ensures that the collection has the schemas that `command` uses.

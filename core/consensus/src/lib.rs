@@ -6,6 +6,7 @@
 //! | `replica` | Applies the log to the application's state machine, with exactly-once sessions. |
 //! | [`raft`] | Elections, log replication, membership changes and catch-up. |
 //! | [`creation`] | Creates each group once, through a quorum of the bootstrap peers. |
+//! | [`events`] | The events that state machines emit, and the protocol that reads them. |
 //! | [`bonds`], [`keys`] | Authenticated connections between members, and the keys of a group. |
 //! | `testing` | The test kit, if the `testing` feature is enabled. |
 //!
@@ -16,6 +17,7 @@
 pub mod bonds;
 mod common;
 pub mod creation;
+pub mod events;
 pub mod group;
 pub mod keys;
 pub mod raft;

@@ -2,18 +2,26 @@
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::ops::{Bound, RangeBounds};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_core::Stream;
-use smalti_collections::{AnyChange, Collection, History, HistoryEntry};
+use smalti_collections::{AnyChange, AnyKey, Collection, History, HistoryEntry, MapChange};
 use smalti_consensus::{Generation, Index, Version};
 
 use super::member::MemberShared;
 use super::view::{CollectionView, ErasedView};
 use crate::groups::GroupStatus;
 use crate::task::watched::{Edge, Watched};
+
+/// The maximum number of changes of unwatched keys that one poll skips before it yields to other
+/// tasks. This equals the capacity of the history, so that yielding does not make a watch lag.
+const SKIPPED_MAX: usize = 16_384;
+
+/// The range of keys that a watch of a map selects.
+type WatchedKeys = (Bound<AnyKey>, Bound<AnyKey>);
 
 /// A change of a collection, and the version that includes it.
 ///
@@ -74,7 +82,8 @@ impl<C: Collection> std::error::Error for Lagged<C> {}
 /// A [`Stream`] of a collection's changes, in the order in which they were applied.
 ///
 /// [`Reader::changes`](super::Reader::changes) creates the stream, which ends when the collection
-/// stops on this node.
+/// stops on this node. On a map, [`watch_key`](super::Reader::watch_key) and
+/// [`watch_range`](super::Reader::watch_range) create a stream that is limited to certain keys.
 ///
 /// # Examples
 /// ```no_run
@@ -103,6 +112,8 @@ pub(crate) struct ChangeFollower {
     published: Edge<u64>,
     status: Edge<GroupStatus>,
     cursor: ChangeCursor<AnyChange>,
+    /// The keys of a map whose changes are yielded, or `None` for all changes.
+    keys: Option<WatchedKeys>,
 }
 
 /// The position of a change stream in the history.
@@ -133,6 +144,12 @@ impl<C: Collection> Changes<C> {
             follower,
             collection: PhantomData,
         }
+    }
+
+    /// Limits the stream of a map to the changes that affect `keys`.
+    pub(super) fn with_keys(mut self, keys: WatchedKeys) -> Self {
+        self.follower.keys = Some(keys);
+        self
     }
 
     /// Waits for the next change. Returns `None` once the collection has stopped on this node.
@@ -184,6 +201,16 @@ impl ChangeFollower {
             shared,
             status: Edge::new(status),
             cursor: ChangeCursor::new(since),
+            keys: None,
+        }
+    }
+
+    fn is_watched(&self, change: &AnyChange) -> bool {
+        match (&self.keys, change) {
+            (Some(keys), AnyChange::Map(MapChange::Inserted(key, _) | MapChange::Removed(key))) => {
+                keys.contains(key)
+            }
+            _ => true,
         }
     }
 
@@ -193,9 +220,18 @@ impl ChangeFollower {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Changed<AnyChange>, ErasedView>>> {
+        let mut skipped = 0;
         loop {
-            if let Some(changed) = self.cursor.next_change() {
-                return Poll::Ready(Some(Ok(changed)));
+            while let Some(changed) = self.cursor.next_change() {
+                if self.is_watched(&changed.change) {
+                    return Poll::Ready(Some(Ok(changed)));
+                }
+                // Writers on other threads could otherwise keep this loop running indefinitely.
+                skipped += 1;
+                if skipped == SKIPPED_MAX {
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
             }
             // Read the status first, so that changes that precede the stop are not missed.
             let has_stopped = self.status.watch(cx).0.stopped.is_some();

@@ -6,8 +6,13 @@ use smalti_consensus::Config;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 
 use super::{Cell, Collection, Map, Once, PriorityQueue, Set};
-use crate::groups::{COMMAND_TIMEOUT, GroupCredentials, Storage};
+use crate::groups::{
+    COMMAND_TIMEOUT, GroupBuilder, GroupCredentials, Groups, JoinError, NoOp, Storage,
+};
 use crate::tickets::{TicketValidator, Validators};
+
+/// The identifier of the kind of a [`Log`](super::Log).
+pub(crate) const LOG_KIND: &str = "log 1";
 
 /// The configuration of a collection on one node.
 ///
@@ -309,7 +314,8 @@ impl CollectionConfig {
     /// ```
     #[must_use]
     pub fn credentials(&self, id: impl Into<StoreId>, group: GroupId) -> GroupCredentials {
-        const KINDS: [&str; 7] = [
+        const KINDS: [&str; 8] = [
+            LOG_KIND,
             super::kinds::TypedLeases::<u8, u8>::KIND,
             Cell::<u8>::KIND,
             Map::<u8, u8>::KIND,
@@ -328,7 +334,7 @@ impl CollectionConfig {
     }
 
     /// Returns the consensus settings on a node whose default settings are `default`.
-    pub(super) fn consensus(&self, default: &Config) -> Config {
+    pub(crate) fn consensus(&self, default: &Config) -> Config {
         let mut config = self.consensus.as_ref().unwrap_or(default).clone();
         config.max_voters = self.voters.unwrap_or(config.max_voters);
         config.recover_after = self.recover_after.or(config.recover_after);
@@ -342,6 +348,39 @@ impl CollectionConfig {
         // The digest is as secret as its input. Without a secret, the key is public, like the id.
         let digest = Digest::of("key of a collection 1", &parts);
         GroupKey::from_bytes(*digest.as_bytes())
+    }
+
+    /// Returns whether a writer with this configuration may become a voter.
+    pub(crate) const fn votes(&self) -> bool {
+        self.votes
+    }
+
+    /// Returns a builder for the group of the collection `id`, which is of the given kind.
+    pub(crate) fn group(
+        &self,
+        groups: &Groups,
+        kind: &str,
+        id: StoreId,
+    ) -> Result<GroupBuilder<NoOp>, JoinError> {
+        // The group receives only a digest of the secret, so it cannot detect an empty one.
+        if self.secret.as_ref().is_some_and(GroupKey::is_empty) {
+            return Err(JoinError::EmptyKey);
+        }
+        let mut group = groups.with_key(self.key(kind, id)).with_name(id.label());
+        if let Some(secret) = &self.write_secret {
+            group = group.with_write_key(secret.clone());
+        }
+        if let Some(verifier) = self.write_verifier {
+            group = group.with_write_verifier(verifier);
+        }
+        if self.join_only {
+            group = group.join_only();
+        }
+        Ok(group
+            .with_validators(self.validators.clone())
+            .with_consensus_config(self.consensus(groups.default_config()))
+            .with_storage(self.storage)
+            .with_command_timeout(self.command_timeout))
     }
 }
 

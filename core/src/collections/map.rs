@@ -1,9 +1,13 @@
 //! The read and write methods of `Map`.
 
 use std::borrow::Borrow;
+use std::ops::RangeBounds;
 
+use smalti_base::time::Duration;
 use smalti_collections::{AnyKey, AnyValue, ExpectedValue, Key, MapOperation as Operation, Value};
+use smalti_consensus::Version;
 
+use super::changes::Changes;
 use super::handle::{Reader, Writer};
 use super::roles::{exchanges, roles, writes};
 use crate::collections::kinds::{Batch, Map};
@@ -140,10 +144,67 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
     pub fn values(&self) -> impl DoubleEndedIterator<Item = V> + use<K, V> {
         self.iter().map(|(_, value)| value)
     }
+
+    /// Returns a stream of the changes of `key` after the version `since`, or from the beginning if
+    /// `since` is `None`.
+    ///
+    /// The stream also yields [`Cleared`](super::MapChange::Cleared), and behaves like
+    /// [`watch_range`](Self::watch_range) with a range of one key.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let view = prices.view();
+    /// println!("bread costs {:?}", view.get("bread"));
+    /// let mut bread = prices.watch_key("bread".to_owned(), view.version());
+    /// while let Some(changed) = bread.next().await {
+    ///     println!("{:?}", changed?.change);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn watch_key(&self, key: K, since: impl Into<Option<Version>>) -> Changes<Map<K, V>> {
+        self.watch_range(key.clone()..=key, since)
+    }
+
+    /// Returns a stream of the changes of the keys in `range` after the version `since`, or from
+    /// the beginning if `since` is `None`.
+    ///
+    /// The stream also yields [`Cleared`](super::MapChange::Cleared), even if no key was in the
+    /// range. A range that ends before it starts contains no keys.
+    ///
+    /// The stream filters [`changes`](Self::changes), and yields [`Lagged`](super::Lagged) with the
+    /// whole map under the same conditions. The changes of all keys count towards the retention
+    /// limits. A stream that is being polled skips the changes of other keys as they occur, so
+    /// these changes make it lag only if they exceed the limits between two polls.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut changes = prices.watch_range("a".to_owned().."c".to_owned(), prices.version());
+    /// while let Some(changed) = changes.next().await {
+    ///     println!("{:?}", changed?.change);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn watch_range(
+        &self,
+        range: impl RangeBounds<K>,
+        since: impl Into<Option<Version>>,
+    ) -> Changes<Map<K, V>> {
+        let bounds = [range.start_bound(), range.end_bound()];
+        let [start, end] = bounds.map(|bound| bound.cloned().map(AnyKey::new));
+        self.changes(since).with_keys((start, end))
+    }
 }
 
 writes!([K: Key, V: Value] Map<K, V> {
     /// Sets the value of `key` and returns the previous value. O(log n).
+    ///
+    /// If the key had a [TTL](Self::insert_with_ttl), it no longer expires.
     writer {
         /// # Examples
         /// ```no_run
@@ -169,6 +230,79 @@ writes!([K: Key, V: Value] Map<K, V> {
     }
     fn insert(key: K, value: V) -> Option<V> =
         Operation::Insert(AnyKey::new(key), AnyValue::new(value));
+
+    /// Sets the value of `key`, removes the key after `ttl`, and returns the previous value.
+    /// O(log n).
+    ///
+    /// The TTL starts when the leader appends the write, and does not depend on any wall clock. A
+    /// key can expire late, for example during an election, and remains visible until then. A key
+    /// with a zero TTL expires immediately after the write. Change streams report the expiry as
+    /// [`Removed`](crate::collections::MapChange::Removed).
+    ///
+    /// Any later write that sets the key's value replaces the TTL. After a write without a TTL,
+    /// such as [`insert`](Self::insert), the key no longer expires.
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use std::time::Duration;
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let hour = Duration::from_secs(3_600);
+        /// prices.insert_with_ttl("croissant".to_owned(), 90, hour).await?;
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use std::time::Duration;
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = prices.batch();
+        /// batch.insert_with_ttl("croissant".to_owned(), 90, Duration::from_secs(3_600));
+        /// prices.commit(batch).await?;
+        /// # Ok(()) }
+        /// ```
+    }
+    fn insert_with_ttl(key: K, value: V, ttl: Duration) -> Option<V> =
+        Operation::InsertWithTtl(AnyKey::new(key), AnyValue::new(value), ttl);
+
+    /// Replaces the [TTL](Self::insert_with_ttl) of `key`, and returns whether the key exists.
+    /// O(log n).
+    ///
+    /// The new TTL starts with this write. If `ttl` is `None`, the key no longer expires. The value
+    /// is unchanged, so change streams report nothing.
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use std::time::Duration;
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let hour = Duration::from_secs(3_600);
+        /// if !prices.set_ttl("croissant".to_owned(), Some(hour)).await?.output {
+        ///     println!("the offer has already expired");
+        /// }
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use std::time::Duration;
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = prices.batch();
+        /// batch.set_ttl("croissant".to_owned(), Some(Duration::from_secs(3_600)));
+        /// batch.set_ttl("bread".to_owned(), None);
+        /// prices.commit(batch).await?;
+        /// # Ok(()) }
+        /// ```
+    }
+    fn set_ttl(key: K, ttl: Option<Duration>) -> bool = Operation::SetTtl(AnyKey::new(key), ttl);
 
     /// Inserts several entries atomically and returns the number of new keys.
     ///
@@ -339,6 +473,42 @@ impl<K: Key, V: Value> Batch<Map<K, V>> {
 }
 
 exchanges!([K: Key, V: Value] Map<K, V> {
+    /// Inserts `key` with a [TTL](Self::insert_with_ttl) unless the key exists. O(log n).
+    ///
+    /// If the key exists, the result is `Err` with its value, and its TTL is unchanged.
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use std::time::Duration;
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let hour = Duration::from_secs(3_600);
+        /// let inserted = prices.insert_if_absent_with_ttl("bun".to_owned(), 40, hour).await?;
+        /// if let Err(price) = inserted {
+        ///     println!("a bun already costs {}", price.output);
+        /// }
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use std::time::Duration;
+        /// # use smalti::collections::MapWriter;
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let hour = Duration::from_secs(3_600);
+        /// let mut batch = prices.batch();
+        /// let bun = batch.insert_if_absent_with_ttl("bun".to_owned(), 40, hour);
+        /// let results = prices.commit(batch).await?.output;
+        /// println!("inserted: {}", results.get(&bun)?.is_ok());
+        /// # Ok(()) }
+        /// ```
+    }
+    fn insert_if_absent_with_ttl(key: K, value: V, ttl: Duration) -> Result<(), V> =
+        Operation::InsertIfAbsent(AnyKey::new(key), AnyValue::new(value), Some(ttl));
+
     /// Replaces the value of `key` with `new` if it equals `expected`. `None` stands for an absent
     /// key.
     ///

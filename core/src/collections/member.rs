@@ -146,7 +146,7 @@ impl StateMachine for CollectionMember {
 
     fn apply(&mut self, command: Command, context: ApplyContext) -> Outcome {
         let machine = self.machine(command.encoded_len() >= LONG_COMMAND);
-        let outcome = machine.apply(context.index, &command);
+        let outcome = machine.apply_in(context, &command);
         self.is_hidden = Cell::new(machine.is_hidden());
         if matches!(outcome, Outcome::Unordered) {
             tracing::debug!(
@@ -155,6 +155,10 @@ impl StateMachine for CollectionMember {
             );
         }
         outcome
+    }
+
+    fn on_timer(&mut self, _id: u64, context: ApplyContext) {
+        self.machine(false).expire(context);
     }
 
     fn query(&self, (): ()) -> ErasedView {

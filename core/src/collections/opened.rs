@@ -11,7 +11,6 @@ use smalti_collections::{
     Collection, CollectionMachine, ElementEncodeError, ElementTypes, Operations, Outcome, Reply,
     SchemaConflict, Schemas, WriteRequest,
 };
-use smalti_consensus::keys::GroupKey;
 use smalti_consensus::{LeadershipPreference, TransferError, Version};
 use tokio_util::sync::DropGuard;
 
@@ -107,33 +106,13 @@ impl OpenCollection {
         if writes && config.write_secret.is_none() && config.write_verifier.is_some() {
             return Err(OpenError::ReadOnly);
         }
-        // Check for an empty secret here. The group receives only a digest of the secret, so it
-        // cannot detect that the secret is empty.
-        if config.secret.as_ref().is_some_and(GroupKey::is_empty) {
-            return Err(OpenError::Join(groups::JoinError::EmptyKey));
-        }
+        let group = config
+            .group(network.groups(), kind, id)
+            .map_err(OpenError::Join)?;
         let types = machine.types().clone();
         let shared = Arc::new(MemberShared::new(machine));
-        let groups = network.groups();
-        let consensus = config.consensus(groups.default_config());
-        let mut group = groups.with_key(config.key(kind, id)).with_name(id.label());
-        if let Some(secret) = config.write_secret {
-            group = group.with_write_key(secret);
-        }
-        if let Some(verifier) = config.write_verifier {
-            group = group.with_write_verifier(verifier);
-        }
-        if config.join_only {
-            group = group.join_only();
-        }
-        let joined = group
-            .with_validators(config.validators)
-            .with_state_machine(CollectionMember::new(kind, shared.clone(), preference))
-            .with_consensus_config(consensus)
-            .with_storage(config.storage)
-            .with_command_timeout(config.command_timeout)
-            .join()
-            .await;
+        let member = CollectionMember::new(kind, shared.clone(), preference);
+        let joined = group.with_state_machine(member).join().await;
         if let Ok(group) = &joined {
             let group = (group.id(), group.watched());
             ExportedCollection::register(network.groups(), group, (kind, &types), &shared);

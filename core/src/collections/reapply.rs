@@ -10,6 +10,7 @@ use std::vec::Vec as List;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::time::Duration;
 use smalti_base::wire;
 use smalti_collections::{
     AnyEntry, AnyKey, AnyValue, CellOperation, Collection, Key, MapOperation, OnceOperation,
@@ -137,7 +138,8 @@ impl<K: Key, V: Value> Writer<Map<K, V>> {
     /// absent.
     ///
     /// If a key has a different value, that value is retained and the conflict is reported. A key
-    /// that was removed after the contents were discarded is inserted again.
+    /// that was removed after the contents were discarded is inserted again. If an inserted key had
+    /// a [TTL](Self::insert_with_ttl), the full TTL starts again.
     ///
     /// This method can be called on several nodes and retried after an error, because no entry is
     /// inserted twice. O(n log n).
@@ -166,29 +168,24 @@ impl<K: Key, V: Value> Writer<Map<K, V>> {
     ) -> Result<Reapplied<K, V>, WriteError<Map<K, V>>> {
         let mut reapplied = Reapplied::new();
         let present = self.present().await?;
-        let mut missing: List<(AnyKey, AnyValue)> = List::new();
-        for (key, value) in discarded.into_any() {
+        let mut missing: List<(AnyKey, AnyValue, Option<Duration>)> = List::new();
+        for (key, value, ttl) in discarded.into_any() {
             match present.get(key.get::<K>()) {
-                None => missing.push((key, value)),
+                None => missing.push((key, value, ttl)),
                 other => reapplied.record(key.into_owned(), value.into_owned(), other.cloned()),
             }
         }
         drop(present);
-        missing.sort_by_key(|(_, value)| value.number());
+        missing.sort_by_key(|(_, value, _)| value.number());
         self.write_each(
             missing,
-            |(_, value)| value.written(),
-            |batch, (key, value)| {
-                let exchange = MapOperation::CompareExchange {
-                    key: key.clone(),
-                    expected: None,
-                    new: Some(value.clone()),
-                };
-                batch.push::<Result<Option<V>, Option<V>>>(&exchange)
+            |(_, value, _)| value.written(),
+            |batch, (key, value, ttl)| {
+                let insert = MapOperation::InsertIfAbsent(key.clone(), value.clone(), *ttl);
+                batch.push::<Result<(), V>>(&insert)
             },
-            |(key, value), result| {
-                let present = result.err().flatten();
-                reapplied.record(key.into_owned(), value.into_owned(), present);
+            |(key, value, _), result| {
+                reapplied.record(key.into_owned(), value.into_owned(), result.err());
             },
         )
         .await?;
@@ -494,6 +491,16 @@ mod tests {
         assert_eq!((first.written, &first.conflicts), (1, &conflicts));
         assert_eq!((again.written, again.conflicts), (0, conflicts));
         assert!(map.into_iter().eq([(1, 10), (2, 20), (3, 33), (4, 40)]));
+    }
+
+    #[test]
+    fn map_entries_retain_their_ttl() {
+        let ttl = Duration::from_secs(3_600);
+        let (_, _, map) = reapplied!(Map<u32, u64>, |discarded, _present| async {
+            discarded.insert_with_ttl(1, 10, ttl).await.unwrap();
+            discarded.insert(2, 20).await.unwrap();
+        });
+        assert!(map.into_any().map(|it| it.2).eq([Some(ttl), None]));
     }
 
     #[test]

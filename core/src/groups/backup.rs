@@ -24,7 +24,7 @@ use super::registry::Groups;
 use crate::runtime::run_blocking;
 
 /// The prefix of a backup file.
-const MAGIC: &[u8] = b"smalti backup 1\n";
+const MAGIC: &[u8] = b"smalti backup 2\n";
 
 /// The length of a digest, in bytes.
 const DIGEST_LEN: usize = 32;
@@ -67,6 +67,8 @@ struct BackupHeader {
     machine: UniqueId,
     version: Version,
     taken: WallTime,
+    /// The timers and the offset of the next event.
+    effects: Bytes,
 }
 
 impl Backup {
@@ -75,7 +77,11 @@ impl Backup {
         (group, name): (GroupId, &str),
         machine: UniqueId,
         taken: WallTime,
-        Replaced { version, mut state }: Replaced,
+        Replaced {
+            version,
+            effects,
+            mut state,
+        }: Replaced,
     ) -> Self {
         // Omit the first chunk. It holds the command schemas of this group's log, which do not
         // apply to the log into which the backup is restored.
@@ -86,6 +92,7 @@ impl Backup {
             machine,
             version,
             taken,
+            effects,
         };
         Self { header, state }
     }
@@ -152,7 +159,7 @@ impl Backup {
         self.header.taken
     }
 
-    /// Encodes the backup in its file format, which later versions of Smalti can also read.
+    /// Encodes the backup in its file format.
     ///
     /// # Panics
     /// This method does not panic, because names and byte strings can always be encoded.
@@ -213,8 +220,8 @@ impl fmt::Debug for Backup {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidBackup {
-    /// The bytes are not a backup, or were written in the format of a later version of Smalti.
-    #[error("not a backup, or written by a later version of Smalti")]
+    /// The bytes are not a backup, or were written in the format of another version of Smalti.
+    #[error("not a backup, or written by another version of Smalti")]
     NotABackup,
     /// The backup is corrupt or truncated.
     #[error("the backup is corrupt or truncated; use another backup")]
@@ -297,19 +304,28 @@ impl Groups {
         };
         let (name, frozen) = self
             .read_state(group, consistency, |(machine, version)| {
-                Ok((machine.signature(), machine.freeze(), version))
+                let (state, effects) = (machine.state(), machine.encode_effects());
+                Ok((state.signature(), state.freeze(), version, effects))
             })
             .await?;
-        let (machine, frozen, version) = frozen;
+        let (machine, frozen, version, effects) = frozen;
         let chunks = run_blocking(&**self.0.tasks.runtime(), "take a backup", move || {
             frozen.chunks(CHUNK_LEN)
         });
         let unreadable = || BackupError::Undecodable("see the node's log for the cause".to_owned());
         let state = Replaced {
+            effects,
             state: chunks.await.flatten().ok_or_else(unreadable)?,
             version: version.ok_or(BackupError::NotAMember)?,
         };
         Ok(Backup::new((group, &name), machine, taken, state))
+    }
+
+    /// Waits until this node has applied all writes that `group` has acknowledged, and returns
+    /// whether that has succeeded.
+    pub(super) async fn catch_up(&self, group: GroupId) -> bool {
+        let read = self.read_state(group, Consistency::Strong, |_| Ok(()));
+        read.await.is_ok()
     }
 
     /// Replaces the state of a group that this node has joined with a backup, and returns the
@@ -359,6 +375,7 @@ impl Groups {
         let (machine, state) = (backup.header.machine, backup.state.clone());
         // Validate locally first, because members that cannot decode the backup would stop.
         self.read_state(group, Consistency::Weak, move |(ours, _)| {
+            let ours = ours.state();
             if ours.signature() != machine {
                 return Err(BackupError::StateMachineMismatch);
             }
@@ -369,7 +386,7 @@ impl Groups {
         // Create the group if it does not exist. If it exists, the creation fails harmlessly, and
         // the restore commands below wait until the node has joined the group.
         let _ = self.force_creation(group, true);
-        let bytes = RestoreStep::encode_state(&backup.state);
+        let bytes = RestoreStep::encode_state(&backup.header.effects, &backup.state);
         let mut guard = RestoreGuard(Some((self, group)));
         let mut in_flight = VecDeque::new();
         for start in (0..bytes.len()).step_by(PART_LEN) {
@@ -553,6 +570,7 @@ mod tests {
             index: smalti_consensus::Index(7),
         };
         let header = BackupHeader {
+            effects: Bytes::new(),
             group: GroupId::from("prices"),
             name: "prices".into(),
             machine: UniqueId::from("prices"),

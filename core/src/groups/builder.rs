@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use smalti_base::time::Duration;
-use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
+use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{Config, Position};
 
+use super::GroupCredentials;
 use super::erased::ErasedMachine;
 use super::error::JoinError;
 use super::handle::Group;
 use super::join::{JoinOptions, Storage};
 use super::machine::{NoOp, StateMachine};
+use super::outputs::Retention;
 use super::registry::Groups;
 use crate::tickets::{TicketValidator, Validators};
 
@@ -72,6 +74,7 @@ impl Groups {
                 write_verifier: None,
                 config: self.default_config().clone(),
                 storage: Storage::InMemory,
+                retention: Retention::default(),
                 join_only: false,
                 command_timeout: COMMAND_TIMEOUT,
                 validators: Validators::default(),
@@ -119,7 +122,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// after each restart.
     ///
     /// The commands in the entry are rejected. No acknowledged write is lost, because none of those
-    /// commands was acknowledged.
+    /// commands was acknowledged. Timers that fire at the entry are dropped.
     ///
     /// This is a repair tool for operators, and its effect is permanent. **Start all members with
     /// this option**, including members that join later, until their snapshots include the entry. A
@@ -237,6 +240,40 @@ impl<M: StateMachine> GroupBuilder<M> {
     pub fn with_storage(mut self, storage: Storage) -> Self {
         self.options.storage = storage;
         self
+    }
+
+    /// Limits the [emitted events](super::ApplyContext::emit) that this member retains. By default,
+    /// it retains all of them.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(builder: smalti::groups::GroupBuilder<smalti::groups::NoOp>) {
+    /// use smalti::groups::Retention;
+    ///
+    /// let builder = builder.with_retention(Retention::default().max_bytes(1 << 30));
+    /// # }
+    /// ```
+    pub const fn with_retention(mut self, retention: Retention) -> Self {
+        self.options.retention = retention;
+        self
+    }
+
+    /// Returns the node's groups, the group's name and the credentials for reading its events.
+    pub(crate) fn into_reader(self) -> Result<(Groups, Arc<str>, GroupCredentials), JoinError> {
+        let options = self.options;
+        if options.key.is_empty() || options.write_key.as_ref().is_some_and(WriteKey::is_empty) {
+            return Err(JoinError::EmptyKey);
+        }
+        let access = WriteAccess::new(options.write_key, options.write_verifier)?;
+        let group = options.key.group_id(access.verifier().as_ref());
+        let keys = OperatorKeys {
+            candidates: vec![options.key],
+            is_secret: true,
+            write_key: None,
+        };
+        let name = options.name.unwrap_or_else(|| group.short().into());
+        let credentials = GroupCredentials::from_parts(group, keys, options.validators);
+        Ok((options.groups, name, credentials))
     }
 
     /// Prevents this node from creating the group. By default, a node creates the group if a quorum

@@ -65,6 +65,8 @@ pub(super) trait Bytewise: Any + Send {
         commands: &mut dyn Iterator<Item = &[u8]>,
         answers: &mut OutputsBuilder,
     );
+    fn on_timer(&mut self, context: ApplyContext, id: u64);
+
     fn snapshot(&self, sizes: SnapshotSizes) -> Box<dyn FrozenState + Send + Sync>;
     fn restore(&mut self, chunks: &[Bytes], sizes: SnapshotSizes) -> Result<(), RestoreError>;
     /// Replaces the state with that of a backup. The command schemas of the log are retained.
@@ -177,6 +179,11 @@ impl<M: StateMachine> Bytewise for TypedMachine<M> {
                 "`apply_batch` must give one output for each command"
             );
         }
+    }
+
+    fn on_timer(&mut self, context: ApplyContext, id: u64) {
+        self.latest = Some(context.index);
+        self.machine.on_timer(id, context);
     }
 
     fn snapshot(&self, sizes: SnapshotSizes) -> Box<dyn FrozenState + Send + Sync> {

@@ -238,6 +238,15 @@ impl consensus::StateMachine for ErasedMachine {
         self.check_refusal();
     }
 
+    fn on_timer(&mut self, context: ApplyContext, id: u64) {
+        let (entry, machine) = (entry_of(context), &mut self.machine);
+        if !self.skipped.contains(&entry) {
+            let poisoned = |reason| Stopped::Poisoned { entry, reason };
+            guard_with(&self.failed, poisoned, || machine.on_timer(context, id));
+            self.check_refusal();
+        }
+    }
+
     fn freeze(&self) -> Frozen {
         Frozen {
             snapshot: guard(&self.failed, || self.machine.snapshot(self.sizes)),

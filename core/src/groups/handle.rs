@@ -74,6 +74,21 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
+    /// Returns the groups of this node.
+    pub(crate) fn groups(&self) -> &super::Groups {
+        &self.membership.groups
+    }
+
+    /// Returns the group's name in logs and metrics.
+    pub(crate) fn name(&self) -> &Arc<str> {
+        &self.membership.name
+    }
+
+    /// Returns the events that this member retains.
+    pub(crate) fn event_store(&self) -> &Arc<super::outputs::EventStore> {
+        &self.membership.outputs
+    }
+
     /// Returns the group's id, which is derived from the group key and the write verifier.
     ///
     /// # Examples

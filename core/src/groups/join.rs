@@ -20,6 +20,7 @@ use super::erased::ErasedMachine;
 use super::error::JoinError;
 use super::inbox::{Event, Mailbox, MessageBytes};
 use super::membership::{BUDGET, Departure, Membership};
+use super::outputs::{EventStore, Retention};
 use super::registry::{Groups, JoinedGroup};
 use super::view::GroupStatus;
 use super::worker::{Backups, GroupWorker, GroupWorkerParts, WorkerExit};
@@ -61,6 +62,7 @@ pub(super) struct JoinOptions {
     pub(super) write_verifier: Option<WriteVerifier>,
     pub(super) config: Config,
     pub(super) storage: Storage,
+    pub(super) retention: Retention,
     pub(super) join_only: bool,
     pub(super) command_timeout: Duration,
     /// The tickets that members must have.
@@ -109,7 +111,13 @@ impl JoinOptions {
         let (key, multiplexer) = (self.key.clone(), node.multiplexer.clone());
         multiplexer.join(group, key, access.clone(), gate.clone(), mailbox);
 
+        let event_disk = disk.clone().filter(|_| self.storage == Storage::Durable);
+        let name = (group, registration.name.clone());
+        let (event_store, outputs) = EventStore::new(&node.tasks, name, event_disk, self.retention);
+        self.groups.set_event_store(group, event_store.clone());
         let parts = GroupWorkerParts {
+            outputs,
+            groups: self.groups.clone(),
             group,
             tasks: node.tasks.clone(),
             writer: machine.state().writer().clone(),
@@ -134,7 +142,7 @@ impl JoinOptions {
             command_timeout: self.command_timeout,
             after_leaving: Incarnation::from_rng(&mut self.groups.rng()),
         };
-        let membership = self.membership(&registration, &parts, &access);
+        let membership = self.membership(&registration, &parts, &access, event_store);
         self.spawn_worker(parts, access, registration.guard);
         Ok(membership)
     }
@@ -185,6 +193,7 @@ impl JoinOptions {
             ended: ended.clone(),
             is_durable: self.storage == Storage::Durable,
             has_failed: false,
+            outputs: None,
             attachment: None,
         };
         if !self.groups.register(group, joined) {
@@ -275,8 +284,11 @@ impl JoinOptions {
         registration: &Registration,
         parts: &GroupWorkerParts,
         access: &WriteAccess,
+        outputs: Arc<EventStore>,
     ) -> Membership {
         Membership {
+            groups: self.groups.clone(),
+            outputs,
             group: registration.group,
             name: registration.name.clone(),
             config: self.config.clone(),
@@ -309,6 +321,7 @@ impl JoinOptions {
         self.groups.0.tasks.spawn("group", async move {
             let WorkerExit {
                 store_to_delete: to_forget,
+                events_removal,
                 mut departed,
             } = worker.run().await;
             if let Some(store) = to_forget
@@ -321,6 +334,10 @@ impl JoinOptions {
                 );
                 // The node could restart as the same member, so it must not claim to have departed.
                 departed = None;
+            } else if let Some(removal) = events_removal
+                && let Err(error) = removal.await
+            {
+                tracing::error!(group = %name, %error, "failed to delete the events of a group");
             }
             if let Some(departed) = departed {
                 multiplexer.respond_as_departed(departed, group, key, access);

@@ -129,6 +129,14 @@ pub trait StateMachine: Send + 'static {
         }
     }
 
+    /// Handles a [timer](ApplyContext::set_timer) that has fired. The default does nothing.
+    ///
+    /// Like [`apply`](Self::apply), this method runs on all members at the same log index and must
+    /// be deterministic. It can emit events and set further timers.
+    fn on_timer(&mut self, id: u64, context: ApplyContext) {
+        let _ = (id, context);
+    }
+
     /// Answers a query. No command is applied during the call, so it should return quickly.
     fn query(&self, query: Self::Query) -> Self::QueryResult;
 

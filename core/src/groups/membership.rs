@@ -18,6 +18,8 @@ use super::event::GroupEvent;
 use super::generation_changes::GenerationChanges;
 use super::inbox::{Event, LeaveRequest};
 use super::multiplexer::BondMultiplexer;
+use super::outputs::EventStore;
+use super::registry::Groups;
 use super::view::GroupStatus;
 use crate::task::Tasks;
 use crate::task::watched::{Edge, Watched};
@@ -34,6 +36,8 @@ pub(super) struct Membership {
     /// The group's name in logs and metrics.
     pub(super) name: Arc<str>,
     pub(super) config: Config,
+    pub(super) groups: Groups,
+    pub(super) outputs: Arc<EventStore>,
     pub(super) writer: Arc<CommandWriter>,
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) status: Arc<Watched<GroupStatus>>,

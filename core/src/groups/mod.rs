@@ -51,6 +51,7 @@
 // | `bytewise`, `erased` | type erasure of state machines |
 // | `membership` | the state that the handles of a group share with its worker |
 // | `worker`, `inbox`, `calls` | the task that runs one group's consensus |
+// | `outputs` | the storage and transfer of emitted events |
 // | `transfers` | the callers that wait for a leadership transfer |
 // | `log` | the log lines for operators |
 // | `error` | error types |
@@ -87,6 +88,7 @@ mod membership;
 pub(crate) mod metrics;
 mod multiplexer;
 mod operation;
+pub(crate) mod outputs;
 mod peers;
 mod pending;
 mod placement;
@@ -115,6 +117,7 @@ pub use join::Storage;
 pub(crate) use links::BondProtocol as BondLinks;
 pub use machine::{NoOp, Serialized, Snapshot, StateMachine};
 pub use operation::{Operation, OperationRefused};
+pub use outputs::Retention;
 pub use pending::{Executed, Pending, PendingMany};
 pub use query::{Consistency, Queried};
 pub use registry::Groups;
@@ -126,9 +129,9 @@ pub use smalti_consensus::bonds::{
 pub use smalti_consensus::creation::Waiting;
 pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch, WriteVerifier};
 pub use smalti_consensus::{
-    ApplyContext, Config as ConsensusConfig, ConfigError, Conflict, Difference, Generation, Index,
-    LeadershipPreference, ParsePositionError, Position as Cursor, RestoreError, Role, StorageClass,
-    StorageError, Term, TransferError, Version,
+    ApplyContext, Config as ConsensusConfig, ConfigError, Conflict, Difference, Effects, EmitError,
+    Generation, Index, LeadershipPreference, ParsePositionError, Position as Cursor, RestoreError,
+    Role, StorageClass, StorageError, Term, TooManyTimers, TransferError, Version,
 };
 pub use view::{
     Bond, Bonds, Committed, Condition, GroupConditions, GroupStatus, IndexRange, LeaderCondition,

@@ -3,6 +3,7 @@
 use std::ops::Deref;
 
 use smalti_consensus::Version;
+use smalti_consensus::group::GroupMachine;
 use tokio::sync::oneshot;
 
 use super::erased::ErasedMachine;
@@ -58,7 +59,7 @@ impl<R> Deref for Queried<R> {
 type QueryResponse<M> = Result<Queried<<M as StateMachine>::QueryResult>, QueryError>;
 
 /// A state that is recent enough for a query, and its version.
-pub(super) type QueryState<'a> = (&'a ErasedMachine, Option<Version>);
+pub(super) type QueryState<'a> = (&'a GroupMachine<ErasedMachine>, Option<Version>);
 
 /// A type-erased query, which runs on the state and sends the result or the error to its caller.
 pub(super) type Query = Box<dyn FnOnce(Result<QueryState<'_>, QueryError>) + Send>;
@@ -70,7 +71,10 @@ pub(super) fn erase<M: StateMachine>(
     let (reply, answer) = oneshot::channel();
     let query = Box::new(move |state: Result<QueryState<'_>, QueryError>| {
         let answer = state.and_then(|(machine, version)| {
-            let result = machine.query::<M>(query).map_err(QueryError::Stopped)?;
+            let result = machine
+                .state()
+                .query::<M>(query)
+                .map_err(QueryError::Stopped)?;
             Ok(Queried { version, result })
         });
         // The caller may have dropped its future.

@@ -22,6 +22,7 @@ use super::health::Unavailable;
 use super::inbox::Event;
 use super::membership::Departure;
 use super::multiplexer::BondMultiplexer;
+use super::outputs::{self, EventProtocol, EventStore};
 use super::skipped::SkippedEntries;
 use super::view::GroupStatus;
 use super::{Stopped, links, placement};
@@ -60,6 +61,9 @@ pub(super) struct GroupsShared {
     pub(super) secret_key: SecretKey,
     /// The node's name, which identifies a process across restarts with a new key.
     pub(super) name: Option<Arc<str>>,
+    pub(super) connections: Connections,
+    /// The node's streams, with which a higher layer builds the consumers of outputs.
+    streams: Arc<dyn Any + Send + Sync>,
     pub(super) discovery: Discovery,
     pub(super) multiplexer: BondMultiplexer,
     pub(super) gates: Gates,
@@ -94,6 +98,8 @@ pub(super) struct JoinedGroup {
     /// Whether the group has failed on this node, which may then join it again. The entry is
     /// retained so that operators can see the failure.
     pub(super) has_failed: bool,
+    /// The retained events, once the worker has started.
+    pub(super) outputs: Option<Arc<EventStore>>,
     /// The state that a higher layer has attached to the group.
     pub(super) attachment: Option<Arc<dyn Any + Send + Sync>>,
 }
@@ -107,6 +113,8 @@ pub(crate) struct GroupsSetup<'a> {
     pub(crate) discovery: &'a Discovery,
     pub(crate) gates: &'a Gates,
     pub(crate) listener: Listener<links::BondProtocol>,
+    pub(crate) event_listener: Listener<EventProtocol>,
+    pub(crate) streams: Arc<dyn Any + Send + Sync>,
     pub(crate) creation: creation::Setup,
     pub(crate) store: Option<Store>,
     pub(crate) skipped: SkippedEntries,
@@ -133,6 +141,8 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         local: setup.secret_key.peer_id(),
         secret_key: setup.secret_key,
         name: setup.name,
+        connections: connections.clone(),
+        streams: setup.streams,
         discovery: setup.discovery.clone(),
         multiplexer,
         gates: setup.gates.clone(),
@@ -149,6 +159,8 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
     tasks.spawn("surroundings of groups", groups.clone().watch_catalog());
     let surveys = placement::run(groups.clone(), connections.clone());
     tasks.spawn("leader placement", surveys);
+    let serve = outputs::serve(groups.clone(), setup.event_listener);
+    tasks.spawn("accept readers of events", serve);
     groups
 }
 
@@ -274,6 +286,22 @@ impl Groups {
     /// Returns the keys and the ticket gate of a group that this node has joined.
     pub(crate) fn keyring(&self, group: GroupId) -> Option<Keyring> {
         self.members().get(&group).map(|it| it.keyring.clone())
+    }
+
+    /// Returns the node's streams, whose type this layer does not know.
+    pub(crate) fn streams<T: 'static>(&self) -> &T {
+        let streams = self.0.streams.downcast_ref();
+        streams.expect("the caller names the type of the node's streams")
+    }
+
+    pub(super) fn event_store(&self, group: GroupId) -> Option<Arc<EventStore>> {
+        self.members().get(&group)?.outputs.clone()
+    }
+
+    pub(super) fn set_event_store(&self, group: GroupId, store: Arc<EventStore>) {
+        if let Some(joined) = self.members().get_mut(&group) {
+            joined.outputs = Some(store);
+        }
     }
 
     /// Attaches the state of a higher layer to `group`, until this node leaves the group.

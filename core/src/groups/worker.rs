@@ -1,8 +1,10 @@
 //! The task that runs a group's consensus state machine on a node.
 
 mod backups;
+mod events;
 mod jobs;
 mod observed;
+mod shutdown;
 mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,12 +39,15 @@ use super::generation_changes::{GenerationChange, GenerationChanges};
 use super::inbox::{Event, LeaveRequest, MessageBytes};
 use super::log::GroupLog;
 use super::multiplexer::{BondMultiplexer, Outgoing};
+use super::outputs::EventWriter;
 use super::query::{Consistency, Query};
+use super::registry::Groups;
 use super::transfers::Transfers;
 use super::view::GroupStatus;
 use super::waiting::WaitTracker;
 use crate::meters::{ElectionTimer, GroupMeter};
 use crate::observer::{self, Span};
+use crate::runtime::BoxFuture;
 use crate::store::GroupStore;
 use crate::task::timer::Timer;
 use crate::task::watched::Watched;
@@ -72,6 +77,8 @@ pub(super) struct GroupWorkerParts {
     pub(super) creation: Creation,
     pub(super) store: Option<GroupStore>,
     pub(super) backups: Backups,
+    pub(super) outputs: EventWriter,
+    pub(super) groups: Groups,
     pub(super) status: Arc<Watched<GroupStatus>>,
     pub(super) meter: Arc<GroupMeter>,
     pub(super) notices: broadcast::Sender<GroupEvent>,
@@ -92,6 +99,8 @@ pub(super) struct GroupWorkerParts {
 pub(super) struct WorkerExit {
     /// The store to delete, if the node has left permanently.
     pub(super) store_to_delete: Option<GroupStore>,
+    /// Removes the event files, after the store has been deleted.
+    pub(super) events_removal: Option<BoxFuture<'static, Result<(), StorageError>>>,
     /// Responds to the other members on behalf of this node, if the node will never return as the
     /// same member. It must not be used until the store is deleted.
     pub(super) departed: Option<DepartedMember>,
@@ -167,14 +176,23 @@ impl GroupWorker {
         let mut timer = Timer::new(self.parts.tasks.runtime().clone());
         let mut closing = pin!(self.parts.closing.clone().cancelled_owned());
         let mut is_closing = false;
+        self.record_events();
         loop {
             self.end_turn();
             if let Some(reason) = self.stopped.clone() {
                 let exit = self.end(reason);
                 self.jobs.stop_applying().await;
+                self.parts.outputs.stop().await;
                 return exit;
             }
             if self.parts.machine.has_slow_step() {
+                if let Some(required) = self.parts.machine.required_events()
+                    && !Box::pin(self.copy_events(&required)).await
+                {
+                    self.parts.outputs.end_copy();
+                    self.parts.machine.cancel_slow_step(self.now());
+                    continue;
+                }
                 match self.run_slow_step().await {
                     Some(worker) => self = *worker,
                     None => return WorkerExit::default(),
@@ -193,6 +211,9 @@ impl GroupWorker {
                 },
                 _ = timer.until(deadline) => self.handle_timeout(),
                 result = parts.backups.finished() => self.backed_up(result),
+                result = parts.outputs.finished() => {
+                    self.events_written(result);
+                },
                 job = self.jobs.finished() => self.job_finished(job),
                 taken = only_if(!is_paused, events) => {
                     // The queue has no senders left. The handles and the bonds drop their senders
@@ -200,7 +221,7 @@ impl GroupWorker {
                     if taken == 0 {
                         return self.end(Stopped::Left);
                     }
-                    let now = self.now();
+                    let now = self.read_clocks();
                     for event in batch.drain(..) {
                         self.handle(now, event);
                     }
@@ -217,6 +238,13 @@ impl GroupWorker {
         self.parts.tasks.runtime().now()
     }
 
+    /// Returns the current time, and passes the wall-clock time to the state machine.
+    fn read_clocks(&mut self) -> Instant {
+        let runtime = self.parts.tasks.runtime();
+        self.parts.machine.set_wall_clock(runtime.wall());
+        runtime.now()
+    }
+
     fn deadline(&self) -> Option<(Instant, &'static str)> {
         let calls = self.calls.poll_timeout().map(|at| (at, "command timeout"));
         let machine = self.parts.machine.poll_timeout();
@@ -228,7 +256,7 @@ impl GroupWorker {
     }
 
     fn handle_timeout(&mut self) {
-        let now = self.now();
+        let now = self.read_clocks();
         // Handle queued events before the timeout. On an overloaded node, the message that would
         // prevent the timeout may already be in the queue.
         for _ in 0..EVENTS_PER_TURN_MAX {
@@ -411,7 +439,7 @@ impl GroupWorker {
 
     /// Runs a query on the state. If the query panics, the group stops at the end of the turn.
     fn read(&self, query: Query, version: Option<Version>) {
-        query(Ok((self.parts.machine.state(), version)));
+        query(Ok((&self.parts.machine, version)));
     }
 
     /// Reports a new claim to the bootstrap peers, and advertises the generation in the catalog if
@@ -445,6 +473,7 @@ impl GroupWorker {
         while self.state().is_some() && self.validate_state() {
             self.drain_outputs();
         }
+        self.record_events();
         if let Some(state) = self.state() {
             state.publish(self.version());
             for query in std::mem::take(&mut self.weak_reads) {
@@ -500,6 +529,7 @@ impl GroupWorker {
             self.published.clone_from(&status);
             self.parts.status.set(status);
         }
+        self.parts.outputs.set_current(self.published.is_online);
         self.log.progress(now, &self.parts.machine.status());
         self.publish_events();
     }
@@ -525,6 +555,9 @@ impl GroupWorker {
             // A caller that receives an outcome must find its effect in the published state.
             if !mutant!(self.config(), OutcomeBeforeEffect) {
                 state.publish(self.version());
+            }
+            if !matches!(output, Output::Send(..)) {
+                self.record_events();
             }
             self.handle_output(output);
         }
@@ -578,6 +611,14 @@ impl GroupWorker {
     }
 
     fn persist(&mut self, id: WriteId, write: Box<Write>) {
+        if mutant!(self.config(), SnapshotBeforeEventsSynced) {
+            self.submit(id, write);
+        } else if let Some((id, write)) = self.parts.outputs.admit((id, write)) {
+            self.submit(id, write);
+        }
+    }
+
+    fn submit(&mut self, id: WriteId, write: Box<Write>) {
         // Hold the write until the backup is durable, because the write may remove the state that
         // the backup is meant to preserve.
         if self.parts.backups.is_pending() && !mutant!(self.config(), BackupNotAwaited) {
@@ -611,7 +652,7 @@ impl GroupWorker {
         match result {
             Ok(held) => {
                 for (id, write) in held {
-                    self.persist(id, write);
+                    self.submit(id, write);
                 }
             }
             Err(error) => self.handle(self.now(), Event::Stored(Err(error))),
@@ -692,84 +733,6 @@ impl GroupWorker {
     fn notice(&self, notice: GroupEvent) {
         // Fails only if there is no subscriber.
         let _ = self.parts.notices.send(notice);
-    }
-
-    // ---- Shutdown ----
-
-    fn end(&mut self, reason: Stopped) -> WorkerExit {
-        self.has_ended = true;
-        // A node leaves its in-memory groups when it shuts down. Report the shutdown as the reason
-        // in that case.
-        let is_volatile = self.config().storage == consensus::StorageClass::Volatile;
-        let reason = match reason {
-            Stopped::Left if is_volatile && self.parts.shutdown.is_cancelled() => Stopped::ShutDown,
-            reason => reason,
-        };
-        self.log.stopped(&reason);
-        self.leadership.end(observer::Outcome::Ok);
-        if !matches!(reason, Stopped::Storage(_)) {
-            // Some events are held until a write is durable. Release those whose writes were
-            // already submitted, because the store completes submitted writes before it closes.
-            for event in self.parts.machine.take_held_events(self.written) {
-                self.event(event);
-            }
-        }
-        self.publish_events();
-        self.parts.multiplexer.leave(self.parts.group);
-        // Publish the status first, so that callers that are rejected from now on can read the
-        // reason.
-        self.parts
-            .status
-            .set(self.published.after_stop(reason.clone()));
-        self.parts.status.end(reason.clone());
-        self.parts.budget.close();
-        self.parts.events.close();
-        while let Ok(event) = self.parts.events.try_recv() {
-            match event {
-                // These commands never reached the state machine.
-                Event::Execute {
-                    commands, reply, ..
-                } => {
-                    let rejected = Outcome::Rejected(Rejection::Stopped);
-                    let count = commands.count() as usize;
-                    let _ = reply.send(Outcomes::all(count, &rejected));
-                }
-                Event::Query { query, .. } => query(Err(QueryError::Stopped(reason.clone()))),
-                _ => {}
-            }
-        }
-        self.calls.end_all();
-        let reads = std::mem::take(&mut self.reads).into_values();
-        for query in reads.map(|it| it.1).chain(self.weak_reads.drain(..)) {
-            query(Err(QueryError::Stopped(reason.clone())));
-        }
-        self.notice(GroupEvent::Stopped(reason));
-        let is_permanent = self.parts.machine.ends_permanently();
-        let must_delete = self.parts.machine.must_delete_store();
-        let departed = || self.parts.machine.departed_member(self.parts.after_leaving);
-        WorkerExit {
-            departed: is_permanent.then(departed).flatten(),
-            store_to_delete: self.parts.store.take().filter(|_| must_delete),
-        }
-    }
-}
-
-impl Drop for GroupWorker {
-    /// Cleans up after a worker that ends early. This happens if the worker panics, or if a
-    /// shutdown cancels its task because leaving the group took too long. Pending callers must not
-    /// wait forever, and the other members must not consider the worker alive. The node may join
-    /// the group again.
-    fn drop(&mut self) {
-        if self.has_ended {
-            return;
-        }
-        // The store's task may have been cancelled too, so submitted writes may never complete.
-        self.written = WriteId::default();
-        self.end(if std::thread::panicking() {
-            Stopped::Panicked("the group's worker panicked".to_owned())
-        } else {
-            Stopped::ShutDown
-        });
     }
 }
 

@@ -92,7 +92,8 @@ pub struct Meta {
     pub producer: PeerId,
     /// The sequence number of the message. Missed and filtered messages leave gaps.
     ///
-    /// A restarted producer starts again at 0, even with a durable history. To resume later, store
+    /// For a [log](crate::logs) or the outputs of a group, this is the message's offset. Otherwise,
+    /// a restarted producer starts again at 0, even with a durable history. To resume later, store
     /// the consumer's [position](Consumer::position) instead.
     pub sequence: u64,
     /// The producer's wall-clock time when it started the batch that contains the message. At high
@@ -418,15 +419,15 @@ impl<D> fmt::Debug for Consumer<D> {
 }
 
 /// The fields of a [`Consumer`] that do not depend on the message type.
-struct ConsumerParts {
+pub(super) struct ConsumerParts {
     stream: StreamId,
-    inbox: Arc<ConsumerInbox>,
-    table: Arc<Watched<SubscriptionTable>>,
+    pub(super) inbox: Arc<ConsumerInbox>,
+    pub(super) table: Arc<Watched<SubscriptionTable>>,
     events: broadcast::WeakSender<Event>,
-    close: CancellationToken,
+    pub(super) close: CancellationToken,
     runtime: Arc<dyn Runtime>,
     /// The initial position.
-    position: Position,
+    pub(super) position: Position,
 }
 
 impl<D> From<ConsumerParts> for Consumer<D> {
@@ -901,7 +902,7 @@ impl Streams {
         Ok(parts.into())
     }
 
-    fn consumer_parts(
+    pub(super) fn consumer_parts(
         &self,
         stream: StreamId,
         capacity: Capacity,

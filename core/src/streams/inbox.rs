@@ -35,7 +35,7 @@ impl Delivery {
     pub(super) fn position(&self) -> Option<(PeerId, ProducerPosition)> {
         let instance = *self.from.instance.get()?;
         let next = self.segment.next_sequence();
-        Some((self.from.peer, ProducerPosition { instance, next }))
+        Some((self.from.position_key, ProducerPosition { instance, next }))
     }
 }
 

@@ -22,6 +22,8 @@ use crate::tickets::Decisions;
 pub(super) struct Subscription {
     pub(super) attempt: AttemptId,
     pub(super) peer: PeerId,
+    /// The key of this subscription in the position of the consumer, which is usually `peer`.
+    pub(super) position_key: PeerId,
     pub(super) counters: Arc<SubscriptionCounters>,
     /// Cancelled to end the subscription immediately.
     pub(super) cancelled: CancellationToken,
@@ -50,6 +52,7 @@ impl Subscription {
         Self {
             attempt,
             peer,
+            position_key: peer,
             counters,
             cancelled: CancellationToken::new(),
             leave: CancellationToken::new(),
@@ -81,6 +84,7 @@ impl Subscription {
         Self {
             attempt: self.attempt,
             peer: self.peer,
+            position_key: self.position_key,
             counters: self.counters.clone(),
             cancelled: self.cancelled.clone(),
             leave: self.leave.clone(),

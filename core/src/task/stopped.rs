@@ -82,4 +82,22 @@ pub enum Stopped {
     /// The state machine [rejects](crate::groups::StateMachine::refusal) the group's state.
     #[error("this node's state machine rejects the group's state: {0}")]
     Refused(String),
+    /// A consumer of a log or of a group's outputs has received messages that a recovery or a
+    /// restore has since lost. The group assigns their offsets to other messages.
+    #[error(
+        "the messages from offset {offset} on were lost in a recovery or a restore, and their \
+         offsets are reused; start a new consumer at that offset"
+    )]
+    OffsetsReused {
+        /// The offset from which the group's history may differ from the consumer's.
+        offset: u64,
+    },
+    /// A consumer of a log or of a group's outputs was started beyond the end.
+    #[error("offset {offset} is beyond the end of the log, whose next offset is {end}")]
+    InvalidOffset {
+        /// The requested offset.
+        offset: u64,
+        /// The offset of the next message.
+        end: u64,
+    },
 }

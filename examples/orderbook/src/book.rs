@@ -3,6 +3,7 @@
 //! An order matches the best price on the opposite side. At equal prices, the oldest order wins.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use smalti::PeerId;
@@ -32,9 +33,9 @@ pub struct Order {
     pub id: OrderId,
     /// Whether the order buys or sells.
     pub side: Side,
-    /// The limit price, in ticks.
+    /// The limit price, in USDC.
     pub price: u64,
-    /// The quantity to buy or sell. An order with a quantity of 0 never matches.
+    /// The quantity to buy or sell, in ETH. An order with a quantity of 0 never matches.
     pub quantity: u64,
 }
 
@@ -43,10 +44,32 @@ pub struct Order {
 pub struct Fill {
     /// The id of the resting order.
     pub resting: OrderId,
-    /// The price of the trade, which is the resting order's limit price.
+    /// The traded quantity, at the resting order's limit price.
+    pub traded: Lot,
+}
+
+/// A quantity at a price.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lot {
+    /// The price, in USDC.
     pub price: u64,
-    /// The traded quantity.
+    /// The quantity, in ETH.
     pub quantity: u64,
+}
+
+impl fmt::Display for Lot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ETH at {} USDC", self.quantity, self.price)
+    }
+}
+
+/// The best price on each side of the book, with the total quantity at that price.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TopOfBook {
+    /// The highest bid, if there is a resting buy order.
+    pub bid: Option<Lot>,
+    /// The lowest ask, if there is a resting sell order.
+    pub ask: Option<Lot>,
 }
 
 /// The unfilled remainder of an order in the book.
@@ -93,8 +116,7 @@ impl Book {
             oldest.quantity -= quantity;
             fills.push(Fill {
                 resting: oldest.id,
-                price,
-                quantity,
+                traded: Lot { price, quantity },
             });
             if oldest.quantity == 0 {
                 level.get_mut().pop_front();
@@ -112,6 +134,20 @@ impl Book {
             });
         }
         fills
+    }
+
+    /// Returns the best bid and the best ask.
+    #[must_use]
+    pub fn top(&self) -> TopOfBook {
+        // A level stays in the book, without orders, until the next order reaches it.
+        let lot = |(&price, level): (&u64, &VecDeque<Resting>)| {
+            let quantity: u64 = level.iter().map(|resting| resting.quantity).sum();
+            (quantity > 0).then_some(Lot { price, quantity })
+        };
+        TopOfBook {
+            bid: self.buys.iter().rev().find_map(lot),
+            ask: self.sells.iter().find_map(lot),
+        }
     }
 }
 
@@ -143,17 +179,31 @@ mod tests {
                         Side::Sell => u64::MAX - it.price,
                     });
                 let Some(best) = best else { break };
-                let quantity = best.quantity.min(order.quantity);
+                let (price, quantity) = (best.price, best.quantity.min(order.quantity));
                 best.quantity -= quantity;
                 order.quantity -= quantity;
                 fills.push(Fill {
                     resting: best.id,
-                    price: best.price,
-                    quantity,
+                    traded: Lot { price, quantity },
                 });
             }
             self.0.push(order);
             fills
+        }
+
+        fn best(&self, side: Side) -> Option<Lot> {
+            let resting = || {
+                self.0
+                    .iter()
+                    .filter(|it| it.side == side && it.quantity > 0)
+            };
+            let price = match side {
+                Side::Buy => resting().map(|it| it.price).max()?,
+                Side::Sell => resting().map(|it| it.price).min()?,
+            };
+            let level = resting().filter(|it| it.price == price);
+            let quantity = level.map(|it| it.quantity).sum();
+            Some(Lot { price, quantity })
         }
     }
 
@@ -176,10 +226,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn fills_match_the_reference_model(orders in orders()) {
+        fn fills_and_top_match_the_reference_model(orders in orders()) {
             let (mut book, mut model) = (Book::default(), Model::default());
             for order in orders {
                 prop_assert_eq!(book.submit(&order), model.submit(&order));
+                prop_assert_eq!(book.top().bid, model.best(Side::Buy));
+                prop_assert_eq!(book.top().ask, model.best(Side::Sell));
             }
         }
     }

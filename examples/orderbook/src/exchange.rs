@@ -1,4 +1,4 @@
-//! The replicated state machine, which holds the order book and the tape of execution reports.
+//! The replicated state machine, which holds the order book and emits execution reports.
 
 use std::collections::BTreeMap;
 
@@ -6,66 +6,55 @@ use serde::{Deserialize, Serialize};
 use smalti::groups::{ApplyContext, Serialized, StateMachine};
 use smalti::{PeerId, UniqueId, unique_id};
 
-use crate::book::{Book, Fill, Order};
+use crate::book::{Book, Fill, Order, TopOfBook};
+
+/// The maximum quantity of an order, beyond which the excess is cancelled. This bounds the number
+/// of fills, so that a report always fits into an event.
+const QUANTITY_MAX: u64 = 10_000;
 
 /// An execution report: an accepted order and its immediate fills.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// The sequence number of the report, starting at 0.
-    pub number: u64,
     /// The accepted order.
     pub order: Order,
     /// The order's trades with resting orders.
     pub fills: Vec<Fill>,
 }
 
-/// A query for the reports starting at the given sequence number.
-#[derive(Clone, Copy, Debug)]
-pub struct ReportsFrom(pub u64);
-
-/// The state of the exchange, including the tape of the whole session.
+/// The state of the exchange. The reports are not part of it, because the group stores them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Exchange {
     book: Book,
     /// The number of each trader's next order.
     next: BTreeMap<PeerId, u64>,
-    tape: Vec<Report>,
 }
-
-/// The maximum number of reports that one query returns.
-const REPORTS_MAX: usize = 500;
 
 impl StateMachine for Exchange {
     type Command = Order;
-    type Output = Option<Report>;
-    type Query = ReportsFrom;
-    type QueryResult = Vec<Report>;
+    type Output = ();
+    type Query = ();
+    type QueryResult = TopOfBook;
     type Snapshot = Serialized<Self>;
 
     fn signature(&self) -> UniqueId {
-        unique_id!("orderbook exchange 1")
+        unique_id!("orderbook exchange 2")
     }
 
-    /// Matches an order. Returns `None` for a duplicate or out-of-sequence order.
-    fn apply(&mut self, order: Order, _: ApplyContext) -> Option<Report> {
+    /// Matches an order and emits its report. Ignores a duplicate or out-of-sequence order.
+    fn apply(&mut self, mut order: Order, context: ApplyContext) {
         let next = self.next.entry(order.id.trader).or_default();
         if order.id.number != *next {
-            return None;
+            return;
         }
         *next += 1;
-        let report = Report {
-            number: self.tape.len() as u64,
-            fills: self.book.submit(&order),
-            order,
-        };
-        self.tape.push(report.clone());
-        Some(report)
+        order.quantity = order.quantity.min(QUANTITY_MAX);
+        let fills = self.book.submit(&order);
+        let emitted = context.emit(&Report { order, fills });
+        emitted.expect("a report should be smaller than the maximum size of an event");
     }
 
-    fn query(&self, ReportsFrom(first): ReportsFrom) -> Vec<Report> {
-        let first = usize::try_from(first).unwrap_or(usize::MAX);
-        let reports = self.tape.iter().skip(first);
-        reports.take(REPORTS_MAX).cloned().collect()
+    fn query(&self, (): ()) -> TopOfBook {
+        self.book.top()
     }
 
     fn snapshot(&self) -> Serialized<Self> {

@@ -1,21 +1,24 @@
-//! A replicated exchange. Traders publish orders, a Raft group of three nodes matches them, and
-//! every fill is published on a tape.
+//! A replicated exchange for ETH/USDC. Traders publish orders on a stream, a Raft group of three
+//! nodes matches them, and the group emits an execution report for each order.
+//!
+//! ```text
+//! traders --stream of orders--> matchers (Raft group) --outputs--> traders and reporters
+//! ```
 //!
 //! | Module | Contents |
 //! | --- | --- |
 //! | [`book`] | The matching engine, with price-time priority and no I/O |
-//! | [`exchange`] | The replicated state machine, which holds the book and the tape |
-//! | [`matcher`] | A group member, which consumes orders and publishes reports |
-//! | [`trader`] | A node that retries its orders until they appear on the tape |
-//! | [`tape`] | A reader that returns every report exactly once, in order |
+//! | [`exchange`] | The replicated state machine, which holds the book and emits the reports |
+//! | [`matcher`] | A group member, which submits the orders from the stream |
+//! | [`trader`] | A node that resends its orders until they are reported |
+//! | [`auditor`] | A consumer that checks the reports against its own book |
 //!
-//! Streams may lose messages when a node fails, but the group never loses an acknowledged command.
-//! Orders and reports therefore carry sequence numbers. A trader resends an order until it appears
-//! on the tape, and the exchange ignores duplicates. A tape reader requests a replay of the reports
-//! that it missed. As a result, every order is matched exactly once despite node failures.
+//! A stream may lose messages when a node fails. Orders therefore carry sequence numbers, a trader
+//! resends them, and the exchange ignores duplicates. The reports need no such logic, because a
+//! consumer of a group's outputs continues at another member without a gap or a duplicate.
 
+pub mod auditor;
 pub mod book;
 pub mod exchange;
 pub mod matcher;
-pub mod tape;
 pub mod trader;

@@ -6,28 +6,28 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
-use orderbook::book::Book;
-use orderbook::exchange::Exchange;
+use orderbook::auditor::Auditor;
+use orderbook::book::Side::{Buy, Sell};
+use orderbook::exchange::{Exchange, Report};
 use orderbook::matcher;
-use orderbook::tape::Tape;
-use orderbook::trader::{self, Workload};
-use smalti::Network;
+use orderbook::trader::{self, Terms};
 use smalti::discovery::{BootstrapPeer, Config};
 use smalti::groups::Group;
+use smalti::{Consistency, Network};
 use tokio::runtime::Runtime;
 
 /// Run a replicated exchange
 ///
-/// Traders publish orders, a Raft group of three nodes matches them, and a reporter
-/// checks that every order was matched exactly once.
+/// Traders publish ETH/USDC orders, and a Raft group of three nodes matches them.
 ///
-/// Without --role, all nodes run in this process. To use separate processes, start
-/// one matcher and pass the address that it prints to the other nodes:
+/// Without --role, three matchers and two traders run in this process, which prints
+/// the fills and the top of the book. To use separate processes, start one matcher
+/// and pass the address that it prints to the other nodes:
 ///
 ///   orderbook --role matcher --listen 127.0.0.1:4433
 ///   orderbook --role matcher --bootstrap ID@127.0.0.1:4433     (twice)
 ///   orderbook --role reporter --bootstrap ID@127.0.0.1:4433
-///   orderbook --role trader --bootstrap ID@127.0.0.1:4433
+///   orderbook --role trader --orders 100 --bootstrap ID@127.0.0.1:4433
 #[derive(Clone, Parser)]
 #[command(name = "orderbook", version, verbatim_doc_comment)]
 struct Options {
@@ -43,12 +43,9 @@ struct Options {
     /// The address of a running node of the exchange.
     #[arg(long, value_name = "ID@IP:PORT")]
     bootstrap: Vec<BootstrapPeer>,
-    /// The number of traders (with --role all).
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=50))]
-    traders: u8,
-    /// The number of orders that each trader sends.
-    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    orders: u32,
+    /// Send this many random orders from each trader, instead of three fixed ones.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    orders: Option<u32>,
     /// The interval between a trader's orders, in microseconds.
     #[arg(long, default_value_t = 1_000)]
     pace: u64,
@@ -56,7 +53,7 @@ struct Options {
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Kill the group's leader during trading (with --role all).
-    #[arg(long)]
+    #[arg(long, requires = "orders")]
     kill_leader: bool,
 }
 
@@ -76,20 +73,19 @@ type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
 
 const MATCHERS: usize = 3;
 
+/// The orders of the two traders, unless `--orders` is set.
+const FIXED_ORDERS: [[Terms; 3]; 2] = [
+    [(Sell, 5, 3_005), (Sell, 10, 3_010), (Sell, 20, 3_020)],
+    [(Buy, 8, 2_990), (Buy, 4, 2_995), (Buy, 12, 3_010)],
+];
+
 #[tokio::main]
 async fn main() -> ExitCode {
     let options = Options::parse();
     let result = match options.role {
         Role::All => run_all(&options).await,
         Role::Matcher => run_one(&options, run_matcher).await,
-        Role::Trader => {
-            let trading = options.trading(0);
-            run_one(&options, async |node| {
-                trader::run(node, trading).await;
-                Ok(())
-            })
-            .await
-        }
+        Role::Trader => run_one(&options, async |node| options.trade(node, 0).await).await,
         Role::Reporter => run_one(&options, run_reporter).await,
     };
     match result {
@@ -125,66 +121,48 @@ async fn run_matcher(network: &Network) -> Result<()> {
     let group = matcher::join(network).await?;
     smalti::select! {
         () = matcher::run(network, &group) => Ok(()),
-        stopped = print_leadership(&group) => stopped,
+        stopped = print_status(&group) => stopped,
     }
 }
 
-/// Prints a line each time this matcher becomes the leader.
-async fn print_leadership(group: &Group<Exchange>) -> Result<()> {
+/// Prints a line when this matcher comes online, and each time it becomes the leader.
+async fn print_status(group: &Group<Exchange>) -> Result<()> {
+    group.when().online().await?;
+    println!("online");
     loop {
         group.when().is_leader().await?;
-        println!("leads");
+        println!("leads in term {}", group.status().term.0);
         group.when().is_follower().await?;
     }
 }
 
 async fn run_reporter(network: &Network) -> Result<()> {
-    let mut tape = Tape::new(network);
-    let mut tally = Tally::default();
-    while tally.add_next(&mut tape, true).await? {}
-    Ok(())
-}
-
-impl Options {
-    fn trading(&self, trader: u8) -> Workload {
-        Workload {
-            seed: self.seed + u64::from(trader),
-            orders: self.orders as usize,
-            pace: Duration::from_micros(self.pace),
-        }
+    let mut auditor = Auditor::new(matcher::reports(network)?);
+    loop {
+        print_fills(&auditor.recv().await?);
     }
 }
 
-/// Running totals of the reports read from the tape.
-#[derive(Default)]
-struct Tally {
-    book: Book,
-    orders: usize,
-    fills: usize,
-    quantity: u64,
+fn print_fills(report: &Report) {
+    for fill in &report.fills {
+        println!("fill: {}", fill.traded);
+    }
 }
 
-impl Tally {
-    /// Reads one report and replays its order against a local book, which detects lost and
-    /// duplicated orders. Returns `false` at the end of the tape.
-    async fn add_next(&mut self, tape: &mut Tape, print_fills: bool) -> Result<bool> {
-        let Some(report) = tape.next().await else {
-            return Ok(false);
-        };
-        if report.fills != self.book.submit(&report.order) {
-            return Err(format!(
-                "report {} is inconsistent with the earlier reports",
-                report.number
-            )
-            .into());
+impl Options {
+    /// Returns the orders of the trader with the given index.
+    fn orders_of(&self, index: usize) -> Vec<Terms> {
+        match self.orders {
+            Some(count) => {
+                trader::random_orders(self.seed.wrapping_add(index as u64), count as usize)
+            }
+            None => FIXED_ORDERS[index].to_vec(),
         }
-        for fill in report.fills.iter().filter(|_| print_fills) {
-            println!("{} at {}", fill.quantity, fill.price);
-        }
-        self.orders += 1;
-        self.fills += report.fills.len();
-        self.quantity += report.fills.iter().map(|fill| fill.quantity).sum::<u64>();
-        Ok(true)
+    }
+
+    async fn trade(&self, network: &Network, index: usize) -> Result<()> {
+        let (orders, pace) = (self.orders_of(index), Duration::from_micros(self.pace));
+        Ok(trader::run(network, &orders, pace).await?)
     }
 }
 
@@ -238,48 +216,50 @@ async fn run_all(options: &Options) -> Result<()> {
         started.elapsed().as_secs_f64()
     );
 
-    let reporter = start(&options).await?;
-    let mut tape = Tape::new(&reporter);
-    let mut traders = Vec::new();
-    for trader in 0..options.traders {
-        let network = start(&options).await?;
-        let trading = options.trading(trader);
-        traders.push(tokio::spawn(async move {
-            trader::run(&network, trading).await;
-        }));
+    let nodes = [start(&options).await?, start(&options).await?];
+    // Any node can consume the reports, so the auditor shares the node of a trader.
+    let mut auditor = Auditor::new(matcher::reports(&nodes[0])?);
+    let (mut traders, mut expected) = (Vec::new(), 0);
+    for (index, network) in nodes.iter().cloned().enumerate() {
+        expected += options.orders_of(index).len();
+        let options = options.clone();
+        traders.push(tokio::spawn(
+            async move { options.trade(&network, index).await },
+        ));
     }
-    let expected = options.orders as usize * usize::from(options.traders);
-    let mut tally = Tally::default();
-    let trading = Instant::now();
-    let mut longest_pause = Duration::ZERO;
-    while tally.orders < expected {
-        if options.kill_leader && tally.orders == expected / 2 {
+    let (trading, mut longest_pause, mut fills) = (Instant::now(), Duration::ZERO, 0);
+    for reported in 0..expected {
+        if options.kill_leader && reported == expected / 2 {
             let leader_index = matchers.iter().position(|it| it.group.is_leader());
             let leader = matchers.remove(leader_index.ok_or("the group has no leader")?);
             // Simulate a crash. The tasks stop and the socket closes without notifying any peer.
             leader.runtime.shutdown_background();
-            println!("half of {expected} orders are matched: the leader is killed");
+            println!("killed the leader after {reported} of {expected} orders");
         }
         let waiting = Instant::now();
-        tally.add_next(&mut tape, false).await?;
+        let report = auditor.recv().await?;
         longest_pause = longest_pause.max(waiting.elapsed());
-    }
-    if options.kill_leader {
-        println!(
-            "the others elected another leader: no order was matched for {:.1} s",
-            longest_pause.as_secs_f64()
-        );
+        fills += report.fills.len();
+        if options.orders.is_none() {
+            print_fills(&report);
+        }
     }
     println!(
-        "{} orders of {} traders matched in {:.1} s: {} fills, {} traded; each order is on the tape once, with the right fills",
-        tally.orders,
-        options.traders,
-        trading.elapsed().as_secs_f64(),
-        tally.fills,
-        tally.quantity
+        "matched {expected} orders exactly once in {:.1} s, with {fills} fills",
+        trading.elapsed().as_secs_f64()
     );
+    if options.kill_leader {
+        println!("the longest pause was {:.1} s", longest_pause.as_secs_f64());
+    }
+    let top = matchers[0].group.query((), Consistency::Strong).await?;
+    for (side, best) in [("bid", top.result.bid), ("ask", top.result.ask)] {
+        match best {
+            Some(lot) => println!("best {side}: {lot}"),
+            None => println!("best {side}: none"),
+        }
+    }
     for trader in traders {
-        trader.await?;
+        trader.await??;
     }
     // The exchange persists nothing, so its nodes do not need a graceful shutdown.
     for matcher in matchers {

@@ -1,84 +1,48 @@
-//! A member of the Raft group that matches orders.
+//! The Raft group that matches orders.
 
-use smalti::groups::{Group, GroupKey, JoinError, Pending};
-use smalti::{Consistency::Weak, Network, Producer};
-use tokio::sync::mpsc;
+use smalti::groups::{Group, GroupKey, JoinError};
+use smalti::logs::LogError;
+use smalti::streams::Start;
+use smalti::{Consumer, Network};
 
 use crate::book::Order;
-use crate::exchange::{Exchange, Report, ReportsFrom};
-use crate::tape::Replay;
+use crate::exchange::{Exchange, Report};
 
-/// The maximum number of submitted orders whose results are pending.
-const IN_FLIGHT: usize = 1_024;
+/// Every node of the network can use this key. To restrict access, use `GroupKey::from_secret`.
+fn key() -> GroupKey {
+    GroupKey::named("matchers")
+}
 
 /// Joins the group that runs the exchange.
+///
+/// The group retains all reports in memory. A long-running exchange would use `with_storage` and
+/// `with_retention`.
 ///
 /// # Errors
 /// Returns [`JoinError`] if the node cannot join the group.
 pub async fn join(network: &Network) -> Result<Group<Exchange>, JoinError> {
-    let groups = network.groups();
-    // Every node of the network can join. To restrict the group, use `GroupKey::from_secret`.
-    let builder = groups.with_key(GroupKey::named("matchers"));
+    let builder = network.groups().with_key(key());
     builder.with_state_machine(Exchange::default()).join().await
+}
+
+/// Returns a consumer of all reports of the exchange. The node does not join the group.
+///
+/// # Errors
+/// Fails if the node is shutting down.
+pub fn reports(network: &Network) -> Result<Consumer<Report>, LogError> {
+    let outputs = network.groups().with_key(key()).outputs::<Report>();
+    outputs.start(Start::Oldest).build()
 }
 
 /// Runs the matcher until the node shuts down.
 ///
 /// Every matcher receives all orders, but only the leader submits them to the group.
 pub async fn run(network: &Network, group: &Group<Exchange>) {
-    let reports = network.streams().produce::<Report>();
-    let (submitted, in_flight) = mpsc::channel(IN_FLIGHT);
-    smalti::select! {
-        () = submit_orders(network, group, submitted) => (),
-        () = publish_reports(in_flight, &reports) => (),
-        () = replay(network, group, &reports) => (),
-    }
-}
-
-async fn submit_orders(
-    network: &Network,
-    group: &Group<Exchange>,
-    submitted: mpsc::Sender<Pending<Exchange>>,
-) {
     let mut orders = network.streams().consume::<Order>();
     while let Some(order) = orders.recv().await {
-        // If an order is lost, it does not appear on the tape, and the trader resends it.
-        if group.is_leader()
-            && let Ok(pending) = group.feed(order).await
-            && submitted.send(pending).await.is_err()
-        {
-            return;
-        }
-    }
-}
-
-/// Publishes the report for each submitted order, in submission order.
-async fn publish_reports(
-    mut in_flight: mpsc::Receiver<Pending<Exchange>>,
-    reports: &Producer<Report>,
-) {
-    while let Some(pending) = in_flight.recv().await {
-        if let Ok(executed) = pending.await
-            && let Some(report) = executed.output
-        {
-            // A tape reader that misses this report requests a replay.
-            let _ = reports.try_send(report);
-        }
-    }
-}
-
-/// Serves replay requests by publishing the requested reports again.
-async fn replay(network: &Network, group: &Group<Exchange>, reports: &Producer<Report>) {
-    let mut requests = network.streams().consume::<Replay>();
-    while let Some(Replay { from }) = requests.recv().await {
-        if group.is_leader()
-            && let Ok(missed) = group.query(ReportsFrom(from), Weak).await
-        {
-            for report in missed.result {
-                if reports.try_send(report).is_err() {
-                    break;
-                }
-            }
+        if group.is_leader() {
+            // The result is not needed. If the order is lost, its trader resends it.
+            drop(group.feed(order).await);
         }
     }
 }

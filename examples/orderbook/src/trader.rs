@@ -1,60 +1,63 @@
-//! A node that sends random orders.
+//! A node that sends orders.
 
 use std::time::Duration;
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use smalti::{Network, PeerId};
+use smalti::Network;
+use smalti::groups::Stopped;
 use tokio::time::{Instant, timeout_at};
 
 use crate::book::{Order, OrderId, Side};
-use crate::tape::Tape;
+use crate::matcher;
 
-/// The maximum number of orders that have been sent but are not yet on the tape.
+/// The maximum number of orders that have been sent but not reported.
 const WINDOW: usize = 500;
 
-/// Outstanding orders are resent if none of them appears on the tape within this time.
+/// Outstanding orders are resent if none of them is reported within this time.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The workload of a trader.
-#[derive(Clone, Copy, Debug)]
-pub struct Workload {
-    /// The seed for generating random orders.
-    pub seed: u64,
-    /// The number of orders to send.
-    pub orders: usize,
-    /// The interval between orders.
-    pub pace: Duration,
+/// The side, the quantity and the limit price of an order.
+pub type Terms = (Side, u64, u64);
+
+/// Generates the terms of `count` random orders.
+#[must_use]
+pub fn random_orders(seed: u64, count: usize) -> Vec<Terms> {
+    let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    let orders = (0..count).map(|_| {
+        let side = if rng.random() { Side::Buy } else { Side::Sell };
+        let quantity = rng.random_range(1..=100);
+        (side, quantity, rng.random_range(2_990..=3_010))
+    });
+    orders.collect()
 }
 
-impl Workload {
-    fn generate(&self, trader: PeerId) -> Vec<Order> {
-        let mut rng = ChaCha8Rng::seed_from_u64(self.seed);
-        let orders = (0..self.orders as u64).map(|number| Order {
-            id: OrderId { trader, number },
-            side: if rng.random() { Side::Buy } else { Side::Sell },
-            price: rng.random_range(990..=1_010),
-            quantity: rng.random_range(1..=100),
-        });
-        orders.collect()
-    }
-}
-
-/// Sends orders, and returns once all are on the tape or the node has shut down.
-pub async fn run(network: &Network, trading: Workload) {
+/// Sends `orders` at intervals of `pace`, and returns once all of them are reported.
+///
+/// # Errors
+/// Fails if the node shuts down, or if the exchange has lost reports in a recovery.
+pub async fn run(network: &Network, orders: &[Terms], pace: Duration) -> Result<(), smalti::Error> {
     let trader = network.local().id();
-    let orders = trading.generate(trader);
+    let order = |index: usize| {
+        let ((side, quantity, price), number) = (orders[index], index as u64);
+        Order {
+            id: OrderId { trader, number },
+            side,
+            price,
+            quantity,
+        }
+    };
     let producer = network.streams().produce::<Order>();
-    let mut tape = Tape::new(network);
-    let (mut sent, mut on_tape) = (0, 0);
+    let mut reports = matcher::reports(network)?;
+    let (mut sent, mut reported) = (0, 0);
     let mut retry_at = Instant::now() + RETRY_TIMEOUT;
     let (mut due, mut next_at) = (0, Instant::now());
-    while on_tape < orders.len() {
+    while reported < orders.len() {
         while due < orders.len() && next_at <= Instant::now() {
             due += 1;
-            next_at += trading.pace;
+            next_at += pace;
         }
-        while sent < due.min(on_tape + WINDOW) && producer.try_send(orders[sent].clone()).is_ok() {
+        while sent < due.min(reported + WINDOW) && producer.try_send(order(sent)).is_ok() {
             sent += 1;
         }
         let wake_at = if due < orders.len() {
@@ -62,18 +65,20 @@ pub async fn run(network: &Network, trading: Workload) {
         } else {
             retry_at
         };
-        match timeout_at(wake_at, tape.next()).await {
+        match timeout_at(wake_at, reports.recv()).await {
             Ok(Some(report)) if report.order.id.trader == trader => {
-                on_tape += 1;
-                sent = sent.max(on_tape);
+                reported += 1;
+                sent = sent.max(reported);
                 retry_at = Instant::now() + RETRY_TIMEOUT;
             }
-            Ok(None) => return,
-            Err(_) if retry_at <= Instant::now() => {
-                sent = on_tape;
+            Ok(None) => return Err(reports.stopped().unwrap_or(Stopped::ShutDown).into()),
+            // Reports of other traders must not postpone a retry.
+            _ if retry_at <= Instant::now() => {
+                sent = reported;
                 retry_at = Instant::now() + RETRY_TIMEOUT;
             }
-            Ok(Some(_)) | Err(_) => {}
+            _ => {}
         }
     }
+    Ok(())
 }

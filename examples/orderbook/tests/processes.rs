@@ -4,32 +4,32 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{self, Receiver};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
-use orderbook::book::{Book, Fill};
-use orderbook::tape::Tape;
-use smalti::Network;
+use orderbook::auditor::Auditor;
+use orderbook::book::Fill;
+use orderbook::matcher;
 use smalti::discovery::{Config, PeerAddr};
+use smalti::{Network, PeerId};
+use tokio::time::timeout;
 
 /// The timeout for every wait. A passing test takes far less time.
 const TIMEOUT: Duration = Duration::from_secs(90);
-const ORDERS: usize = 3_000;
+const ORDERS: u64 = 1_000;
 
-/// A node of the exchange, killed when dropped.
+/// A process of the exchange, killed when dropped.
 struct Process {
     child: Child,
     lines: Receiver<String>,
+    /// The address, if the process runs a single node.
+    addr: Option<PeerAddr>,
 }
 
 impl Process {
-    fn start(role: &str, bootstrap: &[String], more: &[String]) -> Self {
+    fn spawn(args: &[String]) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_orderbook"));
-        command.args(["--role", role]).args(more);
-        for peer in bootstrap {
-            command.args(["--bootstrap", peer]);
-        }
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = command.args(args).stdout(Stdio::piped()).spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
         let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
@@ -39,12 +39,31 @@ impl Process {
                 }
             }
         });
-        Self { child, lines }
+        let addr = None;
+        Self { child, lines, addr }
+    }
+
+    /// Starts a single node, and waits for its address.
+    fn node(args: &[&str], bootstrap: &[PeerAddr]) -> Self {
+        let peers = bootstrap.iter().map(|peer| format!("--bootstrap={peer}"));
+        let args: Vec<String> = args.iter().map(ToString::to_string).chain(peers).collect();
+        let mut node = Self::spawn(&args);
+        node.addr = Some(node.line().parse().unwrap());
+        node
+    }
+
+    fn id(&self) -> PeerId {
+        self.addr.as_ref().unwrap().id
     }
 
     fn line(&self) -> String {
         let line = self.lines.recv_timeout(TIMEOUT);
         line.expect("the process should print another line")
+    }
+
+    fn last_term_as_leader(&self) -> Option<u64> {
+        let line = self.lines.try_iter().last()?;
+        line.strip_prefix("leads in term ")?.parse().ok()
     }
 }
 
@@ -55,83 +74,89 @@ impl Drop for Process {
     }
 }
 
+/// Waits for reports until `count` orders of `trader` have been reported, and adds their fills.
+async fn audit(auditor: &mut Auditor, trader: &Process, count: u64, fills: &mut Vec<Fill>) {
+    while auditor.orders_of(trader.id()) < count {
+        let report = timeout(TIMEOUT, auditor.recv()).await;
+        let report = report.expect("the exchange should emit another report");
+        fills.extend(report.unwrap().fills);
+    }
+}
+
+#[test]
+fn the_default_run_prints_the_fills_and_the_top_of_the_book() {
+    let all = Process::spawn(&[]);
+    let lines = std::iter::from_fn(|| all.lines.recv_timeout(TIMEOUT).ok());
+    let lines: Vec<String> = lines.collect();
+    let has = |start: &str| lines.iter().any(|line| line.starts_with(start));
+    for start in [
+        "fill: 5 ETH at ",
+        "fill: 7 ETH at 3010 USDC",
+        "best bid: 4 ETH at 2995 USDC",
+        "best ask: 3 ETH at 3010 USDC",
+    ] {
+        assert!(has(start), "'{start}' is missing from {lines:#?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn no_fill_is_lost_or_duplicated_when_leader_trader_and_reporter_are_killed() {
-    let mut matchers = vec![Process::start("matcher", &[], &[])];
-    let mut addresses = vec![matchers[0].line()];
-    while matchers.len() < 3 {
-        let matcher = Process::start("matcher", &addresses[..1], &[]);
-        addresses.push(matcher.line());
+async fn no_report_is_lost_or_duplicated_when_the_leader_and_the_source_are_killed() {
+    // Five voters tolerate both failures.
+    let (mut matchers, mut peers) = (Vec::new(), Vec::new());
+    while matchers.len() < 5 {
+        let matcher = Process::node(&["--role=matcher"], &peers[..peers.len().min(1)]);
+        assert_eq!(matcher.line(), "online");
+        peers.push(matcher.addr.clone().unwrap());
         matchers.push(matcher);
     }
-    let trader = |seed: u8| {
-        let (orders, seed) = (format!("--orders={ORDERS}"), format!("--seed={seed}"));
-        let trader = Process::start("trader", &addresses, &[orders, seed]);
-        trader.line();
-        trader
-    };
-    let reporter = Process::start("reporter", &addresses, &[]);
-    reporter.line();
-    let (killed, mut survivor) = (trader(1), trader(2));
-
-    // Wait for some fills, most likely from both traders.
-    for _ in 0..200 {
-        reporter.line();
-    }
-    drop((killed, reporter));
-    // The leader is the matcher that has printed a leadership line.
-    let leader_index = matchers.iter().position(|it| it.lines.try_recv().is_ok());
-    drop(
-        matchers.remove(
-            leader_index.expect("a matcher should be the leader, since orders were matched"),
-        ),
-    );
-    let late = Process::start("reporter", &addresses, &[]);
-    late.line();
-    let ended = tokio::task::spawn_blocking(move || survivor.child.wait().unwrap());
-    let ended = tokio::time::timeout(TIMEOUT, ended).await;
-    assert!(
-        ended
-            .expect("the surviving trader's orders should all be matched")
-            .unwrap()
-            .success()
-    );
-
-    // Check the whole tape against a local book that replays the same orders.
-    let peers: Vec<PeerAddr> = addresses.iter().map(|it| it.parse().unwrap()).collect();
     let network = Network::builder("orderbook")
         .no_auto_bootstrap()
         .with_addresses([([127, 0, 0, 1], 0).into()])
-        .with_discovery(Config::builder().with_bootstrap(peers))
+        .with_discovery(Config::builder().with_bootstrap(peers.clone()))
         .build()
         .await
         .unwrap();
-    let (mut tape, mut book) = (Tape::new(&network), Book::default());
-    let mut fills: Vec<Fill> = Vec::new();
-    let (mut of_first, mut of_second) = (Vec::new(), Vec::new());
-    let mut first = None;
-    while of_first.len().max(of_second.len()) < ORDERS {
-        let report = tokio::time::timeout(TIMEOUT, tape.next()).await;
-        let report = report
-            .expect("the tape should have another report")
-            .unwrap();
-        assert_eq!(report.fills, book.submit(&report.order));
-        fills.extend(report.fills);
-        let trader = report.order.id.trader;
-        let numbers = match *first.get_or_insert(trader) == trader {
-            true => &mut of_first,
-            false => &mut of_second,
-        };
-        numbers.push(report.order.id.number);
+    let mut auditor = Auditor::new(matcher::reports(&network).unwrap());
+    let mut fills = Vec::new();
+    let trader = |seed: u8| {
+        let (orders, seed) = (format!("--orders={ORDERS}"), format!("--seed={seed}"));
+        Process::node(&["--role=trader", &orders, &seed], &peers)
+    };
+
+    let (killed, first) = (trader(1), trader(2));
+    audit(&mut auditor, &killed, 100, &mut fills).await;
+    drop(killed);
+    let terms = matchers.iter().map(Process::last_term_as_leader);
+    let (term, leader) = terms.zip(0..).max().unwrap();
+    assert!(term.is_some(), "a matcher should be the leader");
+    drop(matchers.remove(leader));
+
+    // A trader starts after each failure, so that its reports must come from a surviving member.
+    let second = trader(3);
+    audit(&mut auditor, &second, 100, &mut fills).await;
+    let source = loop {
+        if let [source] = auditor.reports.producers()[..] {
+            break source;
+        }
+        let subscribed = timeout(TIMEOUT, auditor.reports.when().subscribed()).await;
+        subscribed.unwrap().unwrap();
+    };
+    let source = matchers.iter().position(|it| it.id() == source);
+    drop(matchers.remove(source.expect("the source should be a running matcher")));
+
+    let third = trader(4);
+    for mut trader in [first, second, third] {
+        audit(&mut auditor, &trader, ORDERS, &mut fills).await;
+        // The output ends when the trader exits, after it has received all of its own reports.
+        let end = trader.lines.recv_timeout(TIMEOUT);
+        assert_eq!(end, Err(RecvTimeoutError::Disconnected));
+        assert!(trader.child.wait().unwrap().success());
     }
-    for numbers in [of_first, of_second] {
-        assert!(
-            numbers.iter().copied().eq(0..numbers.len() as u64),
-            "each order should be on the tape exactly once"
-        );
-    }
-    // The reporter that joined late must have printed the same fills.
+
+    // A consumer that starts after the failures receives the same fills.
+    let late = Process::node(&["--role=reporter"], &peers);
+    assert!(!fills.is_empty());
     for fill in &fills {
-        assert_eq!(late.line(), format!("{} at {}", fill.quantity, fill.price));
+        assert_eq!(late.line(), format!("fill: {}", fill.traded));
     }
 }

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use orderbook::book::Book;
-use orderbook::matcher;
-use orderbook::tape::Tape;
-use orderbook::trader::{self, Workload};
+use orderbook::auditor::Auditor;
+use orderbook::{matcher, trader};
 use smalti::Network;
 use smalti_sim::faults::FaultPlan;
 use smalti_sim::{AppResult, Simulation, check};
@@ -22,13 +20,11 @@ async fn run_matcher(network: Network) -> AppResult {
     Ok(())
 }
 
-/// Checks that every order is on the tape once, with fills consistent with the earlier orders.
-async fn check_tape(network: Network) -> AppResult {
-    let mut tape = Tape::new(&network);
-    let mut book = Book::default();
+/// Checks that every order is reported once, with fills consistent with the earlier orders.
+async fn audit(network: Network) -> AppResult {
+    let mut auditor = Auditor::new(matcher::reports(&network)?);
     for _ in 0..TRADERS.len() * ORDERS {
-        let report = tape.next().await.ok_or("the tape ended early")?;
-        assert_eq!(report.fills, book.submit(&report.order));
+        auditor.recv().await?;
     }
     Ok(())
 }
@@ -42,17 +38,13 @@ fn every_order_is_matched_once_while_matchers_crash() {
             exchange = exchange.service(name, run_matcher);
         }
         for (name, seed) in TRADERS {
-            let trading = Workload {
-                seed,
-                orders: ORDERS,
-                pace: PACE,
-            };
             exchange = exchange.host(name, move |network| async move {
-                trader::run(&network, trading).await;
+                let orders = trader::random_orders(seed, ORDERS);
+                trader::run(&network, &orders, PACE).await?;
                 Ok(())
             });
         }
-        let exchange = exchange.host("reporter", check_tape);
+        let exchange = exchange.host("auditor", audit);
         exchange.script(|control| async move {
             for name in MATCHERS {
                 control.sleep(Duration::from_secs(10)).await;

@@ -321,6 +321,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             session,
             first: Sequence(self.number(1)),
             acked_through: Sequence(self.number(0)),
+            time: smalti_consensus::LogTime::default(),
             commands: self.commands(),
         }
     }
@@ -335,13 +336,17 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 return creation;
             }
         }
-        match self.script.below(15) {
+        match self.script.below(16) {
             12 => Payload::Resolved {
                 discard: self.known_generation(),
                 epoch: self.number(1) as u32,
             },
             13 => Payload::Established,
             14 => Payload::SharedName(self.name()),
+            15 => Payload::Tick(smalti_consensus::LogTime {
+                wall: WallTime::from_micros(self.number(1)),
+                elapsed: self.number(1),
+            }),
             0 => Payload::Genesis(Box::new(self.genesis())),
             1 => Payload::Configuration(self.configuration()),
             2 => Payload::Open(SessionOwner {

@@ -6,16 +6,20 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fmt, fs, io};
 
+use crate::log::Appends;
 use crate::member::{self, Status};
+use crate::options::Options;
 use crate::process::{Process, wait_for};
 use crate::protocol::{Command, Role};
 use crate::workload::{GRACE, Outcome, State, Workload};
 use crate::{Result, etcd, nats};
 
-const MEMBERS: usize = 3;
+pub(crate) const MEMBERS: usize = 3;
 const ANY_PORT: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 /// The time limit for starting a process and for electing a leader.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of consumers that may start before one of them reads from a voter.
+const CONSUMER_ATTEMPTS: usize = 20;
 /// A cluster is idle if its members write less than `IDLE_BYTES` during `IDLE_TIME`.
 const IDLE_TIME: Duration = Duration::from_millis(300);
 const IDLE_BYTES: u64 = 100_000;
@@ -112,25 +116,30 @@ impl Drop for Directory {
 }
 
 pub(crate) struct Cluster {
+    system: System,
+    is_log: bool,
     pub(crate) members: Vec<Process>,
     /// The process that writes, or `None` if the leader writes.
     client: Option<Process>,
-    /// The configuration of each Smalti member.
-    configs: Vec<member::Config>,
+    /// The client addresses of the etcd or NATS servers.
+    servers: Vec<SocketAddr>,
     /// This field is last, so that the processes end before their data is deleted.
     directory: Directory,
 }
 
 impl Cluster {
-    /// Starts a cluster in a new directory under `parent`, and waits until it accepts writes.
-    pub(crate) fn start(system: System, parent: &Path) -> Result<Self> {
+    /// Starts a cluster in a new directory, and waits until it accepts writes.
+    pub(crate) fn start(system: System, options: &Options) -> Result<Self> {
+        let parent = &options.directory;
         let path = parent.join(format!("versus-{}", std::process::id()));
         fs::create_dir_all(parent)?;
         fs::create_dir(&path)?;
         let mut cluster = Self {
+            system,
+            is_log: options.is_log,
             members: Vec::new(),
             client: None,
-            configs: Vec::new(),
+            servers: Vec::new(),
             directory: Directory(path),
         };
         if system.is_smalti() {
@@ -147,7 +156,6 @@ impl Cluster {
             let mut member = start_member(&config)?;
             member.ready(START_TIMEOUT)?;
             self.members.push(member);
-            self.configs.push(config);
         }
         for member in &mut self.members {
             online(member, START_TIMEOUT)?.ok_or("timeout while a member joined")?;
@@ -168,6 +176,7 @@ impl Cluster {
             bootstrap: first.map(|it| it.ready(START_TIMEOUT)).transpose()?,
             directory: self.directory.0.join(name),
             is_voter,
+            is_log: self.is_log,
         })
     }
 
@@ -183,8 +192,10 @@ impl Cluster {
             let server = Process::start(command, &data.with_extension("log"))?;
             self.members.push(server);
         }
+        self.servers = clients.to_vec();
         let role = match system {
             System::Etcd => Role::EtcdClient(clients.to_vec()),
+            _ if self.is_log => Role::NatsProducer(clients.to_vec()),
             _ => Role::NatsClient(clients.to_vec()),
         };
         let mut client = Process::with_role(&role, &self.directory.0.join("client.log"))?;
@@ -206,8 +217,12 @@ impl Cluster {
         self.members.iter().map(|it| it.reports().status).collect()
     }
 
-    /// Waits until a Smalti member is the leader of three voters, and returns its number.
-    fn leader(&mut self) -> Result<usize> {
+    /// Waits until a Smalti member is the leader of three voters, and returns its number. For a
+    /// JetStream log, returns the leader at the time when the producer started.
+    pub(crate) fn leader(&mut self) -> Result<usize> {
+        if !self.system.is_smalti() {
+            return Ok(self.writer(None).ready(START_TIMEOUT)?.parse()?);
+        }
         let leader = wait_for(START_TIMEOUT, || {
             self.check()?;
             let is_leader = |status: &Status| status.is_leader && status.voters == MEMBERS;
@@ -236,10 +251,54 @@ impl Cluster {
         Ok(outcome.ok_or("timeout while waiting for the writing process")?)
     }
 
-    fn writer(&mut self, leader: Option<usize>) -> &mut Process {
-        let leader = leader.map(|number| &mut self.members[number]);
-        let writer = leader.or(self.client.as_mut());
-        writer.expect("the leader writes if there is no client")
+    /// Returns the client if there is one, and otherwise `member`.
+    fn writer(&mut self, member: Option<usize>) -> &mut Process {
+        let member = member.map(|number| &mut self.members[number]);
+        let writer = self.client.as_mut().or(member);
+        writer.expect("a member writes if there is no client")
+    }
+
+    /// Starts `appends` on the client if there is one, and otherwise on `member`.
+    pub(crate) fn start_appends(&mut self, member: usize, appends: Appends) -> Result<()> {
+        self.writer(Some(member)).send(&Command::Append(appends))
+    }
+
+    /// Waits for the outcome of [`start_appends`](Self::start_appends).
+    pub(crate) fn finish_appends(&mut self, member: usize, timeout: Duration) -> Result<Outcome> {
+        let outcome = wait_for(timeout, || {
+            self.check()?;
+            Ok(self.writer(Some(member)).reports().outcome.take())
+        })?;
+        Ok(outcome.ok_or("timeout while waiting for the producer")?)
+    }
+
+    /// Starts a process that consumes the log from its oldest message, and reads from a voter.
+    pub(crate) fn start_consumer(&mut self) -> Result<Process> {
+        let role = if self.system.is_smalti() {
+            Role::LogConsumer(self.members[0].ready(START_TIMEOUT)?)
+        } else {
+            Role::NatsConsumer(self.servers.clone())
+        };
+        // A Smalti consumer may select the non-voting replica, depending on its random id.
+        for _ in 0..CONSUMER_ATTEMPTS {
+            let mut consumer = Process::with_role(&role, &self.directory.0.join("consumer.log"))?;
+            if self.source(&mut consumer)?.is_some() {
+                return Ok(consumer);
+            }
+        }
+        Err("no consumer has selected a voter".into())
+    }
+
+    /// Returns the number of the member from which `consumer` reads, unless it is not a voter.
+    pub(crate) fn source(&self, consumer: &mut Process) -> Result<Option<usize>> {
+        let source = consumer.ready(START_TIMEOUT)?;
+        if !self.system.is_smalti() {
+            return Ok(Some(source.parse()?));
+        }
+        // The address of a member starts with its id.
+        let is_source = |address: &String| address.starts_with(source.as_str());
+        let mut members = self.members.iter();
+        Ok(members.position(|it| it.reports().ready.as_ref().is_some_and(is_source)))
     }
 
     /// Returns the mean of [`Process::written`] over the members.
@@ -278,9 +337,25 @@ impl Cluster {
     /// `timeout`.
     pub(crate) fn restart(&mut self, timeout: Duration) -> Result<Option<Duration>> {
         let follower = (self.leader()? + 1) % MEMBERS;
-        self.members[follower].kill();
-        self.members[follower] = start_member(&self.configs[follower])?;
-        online(&mut self.members[follower], timeout)
+        self.restart_member(follower, timeout)
+    }
+
+    /// Restarts a Smalti member or a server of a JetStream log. Returns the time until it has
+    /// caught up. After `timeout`, the result is `None` for Smalti and an error for NATS.
+    pub(crate) fn restart_member(
+        &mut self,
+        number: usize,
+        timeout: Duration,
+    ) -> Result<Option<Duration>> {
+        self.members[number].restart()?;
+        if self.system.is_smalti() {
+            return online(&mut self.members[number], timeout);
+        }
+        // A new producer waits until all replicas are current, and connects to the new leader.
+        let (start, producer) = (Instant::now(), self.writer(None));
+        producer.restart()?;
+        producer.ready(timeout)?;
+        Ok(Some(start.elapsed()))
     }
 
     /// Starts a new Smalti member. Returns the time until it is online, or `None` after

@@ -1,14 +1,16 @@
-//! Compares a durable Smalti map with etcd and NATS JetStream, with small and large state.
+//! Compares a durable Smalti map with etcd and NATS JetStream, with small and large state, and
+//! a durable Smalti log with a JetStream stream.
 //!
-//! The systems take turns. Each turn starts a new cluster of three processes on loopback, loads the
-//! state, runs the selected phases and deletes the cluster. Smalti's members and all clients are
-//! this binary, started with a [`Role`]. The benchmark reads `/proc`, so it requires Linux.
+//! The systems take turns. Each turn starts a new cluster of three processes on loopback, runs its
+//! phases and deletes the cluster. Smalti's members and all clients are this binary, started with a
+//! [`Role`]. The benchmark reads `/proc`, so it requires Linux.
 //!
 //! `cargo bench -p smalti --bench versus [-- --help]`
 
 mod cluster;
 mod connection;
 mod etcd;
+mod log;
 mod member;
 mod nats;
 mod options;
@@ -21,7 +23,7 @@ mod workload;
 use std::process::ExitCode;
 
 use self::cluster::System;
-use self::options::{Options, USAGE};
+use self::options::{Case, Options, USAGE};
 use self::protocol::Role;
 use self::tables::Tables;
 
@@ -52,13 +54,25 @@ fn compare(options: &Options) -> Result<()> {
     if systems.is_empty() {
         return Err("none of the selected systems is available".into());
     }
+    if options.is_log {
+        println!("{}\n", log::phases::SETUP);
+    }
     let (mut tables, mut failures) = (Tables::new(), 0);
-    let sizes = (0..options.rounds).flat_map(|_| &options.megabytes);
-    let turns = sizes.flat_map(|size| systems.iter().map(move |system| (*system, *size)));
-    for (system, megabytes) in turns.take_while(|_| !process::is_interrupted()) {
-        tables.progress(format_args!("{system} with {megabytes} MB"));
-        if let Err(error) = phases::run(system, megabytes, options, &mut tables) {
-            tables.note(format!("{system} with {megabytes} MB failed: {error}"));
+    let cases = (0..options.rounds).flat_map(|_| options.cases());
+    let turns = cases.flat_map(|case| systems.iter().map(move |system| (*system, case)));
+    for (system, case) in turns.take_while(|_| !process::is_interrupted()) {
+        let name = match case {
+            Case::Map(megabytes) => format!("{system} with {megabytes} MB"),
+            Case::Log(phase) if phase.includes(system) => format!("{system}, {}", phase.name()),
+            Case::Log(_) => continue,
+        };
+        tables.progress(&name);
+        let result = match case {
+            Case::Map(megabytes) => phases::run(system, megabytes, options, &mut tables),
+            Case::Log(phase) => log::phases::run(system, phase, options, &mut tables),
+        };
+        if let Err(error) = result {
+            tables.note(format!("{name} failed: {error}"));
             failures += 1;
         }
     }

@@ -1,21 +1,26 @@
-//! A Smalti node with a durable map and default settings.
+//! A Smalti node with a durable map or log, and default settings.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
-use smalti::Network;
 use smalti::collections::{CollectionConfig, Map, MapWriter};
 use smalti::discovery::{self, PeerAddr};
-use smalti::groups::Storage;
+use smalti::groups::{GroupStatus, Storage};
+use smalti::logs::Log;
+use smalti::{Network, NetworkBuilder};
 
 use crate::Result;
+use crate::log::node;
 use crate::protocol::{Commands, Report};
 use crate::workload::{Client, Reply, Request, SMALL_LEN};
 
+/// The name of the network, and of its map or log.
+pub(crate) const NAME: &str = "versus";
 /// The interval between status checks, which is the resolution of the restart and join times.
 const STATUS_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -25,6 +30,7 @@ pub(crate) struct Config {
     pub(crate) directory: PathBuf,
     pub(crate) bootstrap: Option<String>,
     pub(crate) is_voter: bool,
+    pub(crate) is_log: bool,
 }
 
 /// The status that a member reports after each change. The parent process never has to query a
@@ -39,16 +45,19 @@ pub(crate) struct Status {
     pub(crate) first_retained: u64,
 }
 
-pub(crate) async fn run(config: Config, commands: Commands) -> Result<()> {
+/// Returns the builder of a node that listens on `address`.
+pub(crate) fn network(address: SocketAddr, bootstrap: Option<&str>) -> Result<NetworkBuilder> {
     let mut discovery = discovery::Config::builder();
-    if let Some(peer) = &config.bootstrap {
+    if let Some(peer) = bootstrap {
         discovery = discovery.with_bootstrap(peer.parse::<PeerAddr>()?);
     }
-    let builder = Network::builder("versus")
-        .no_auto_bootstrap()
-        .with_addresses([config.address])
-        .with_discovery(discovery)
-        .with_data_dir(&config.directory);
+    let builder = Network::builder(NAME).no_auto_bootstrap();
+    Ok(builder.with_addresses([address]).with_discovery(discovery))
+}
+
+pub(crate) async fn run(config: Config, commands: Commands) -> Result<()> {
+    let builder = network(config.address, config.bootstrap.as_deref())?;
+    let builder = builder.with_data_dir(&config.directory);
     let network = builder.build().await?;
     Report::Ready(network.local().addr().to_string()).send();
 
@@ -56,21 +65,29 @@ pub(crate) async fn run(config: Config, commands: Commands) -> Result<()> {
     if !config.is_voter {
         options = options.without_vote();
     }
-    // Only the first member may create the map, so that all members have the same generation.
+    // Only the first member may create the group, so that all members have the same generation.
     if config.bootstrap.is_some() {
         options = options.join_only();
     }
-    let builder = Map::builder(&network, "versus").with_config(options);
+    if config.is_log {
+        let builder = Log::<Bytes>::builder(&network, NAME).with_config(options);
+        let log = builder.open().await?;
+        let watched = log.clone();
+        tokio::spawn(report_status(move || watched.status()));
+        return node::produce(log, commands).await;
+    }
+    let builder = Map::builder(&network, NAME).with_config(options);
     let map = builder.writer().await?;
-    tokio::spawn(report_status(map.clone()));
+    let watched = map.clone();
+    tokio::spawn(report_status(move || watched.status()));
     let pending = FuturesUnordered::new();
     commands.serve(MapClient { map, pending }).await
 }
 
-async fn report_status(map: MapWriter<u64, String>) {
+async fn report_status(read: impl Fn() -> GroupStatus) {
     let mut reported = Status::default();
     loop {
-        let group = map.status();
+        let group = read();
         if let Some(reason) = &group.stopped {
             eprintln!("the group has stopped: {reason:?}");
             std::process::exit(1);

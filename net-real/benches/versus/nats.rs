@@ -4,17 +4,18 @@
 //! NATS's key-value store.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
+use std::fmt::{self, Write};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 use serde_json::{Value, json};
 
 use crate::Result;
 use crate::connection::{Connection, RETRY_DELAY};
+use crate::log::unix_nanos;
 use crate::workload::{Client, Reply, Request};
 
 pub(crate) const PROGRAM: &str = "nats-server";
@@ -48,9 +49,146 @@ pub(crate) fn server(
     Ok(command)
 }
 
+/// Creates a stream unless it exists, waits until all replicas are current, and returns the number
+/// of the leader.
+pub(crate) async fn create_stream(servers: &[SocketAddr], name: &str, mut config: Value) -> usize {
+    config["name"] = name.into();
+    config["storage"] = "file".into();
+    config["num_replicas"] = servers.len().into();
+    let subject = format!("$JS.API.STREAM.CREATE.{name}");
+    loop {
+        match create(servers[0], &subject, &config, CREATE_TIMEOUT).await {
+            Ok(leader) => return leader,
+            Err(error) => eprintln!("failed to create the stream: {error}"),
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Sends a request that creates a stream or a consumer, and returns the number of its leader.
+pub(crate) async fn create(
+    server: SocketAddr,
+    subject: &str,
+    config: &Value,
+    timeout: Duration,
+) -> Result<usize> {
+    let mut connection = NatsConnection::open(server).await?;
+    connection.publish(subject, 0, config.to_string().as_bytes());
+    let reply = tokio::time::timeout(timeout, connection.next_message()).await??;
+    let reply: Value = serde_json::from_slice(&reply.payload)?;
+    let replicas = reply["cluster"]["replicas"].as_array();
+    let is_current = replicas.is_none_or(|all| all.iter().all(|it| it["current"] == true));
+    let name = reply["cluster"]["leader"].as_str().filter(|_| is_current);
+    let number = name.and_then(|name| name.strip_prefix('n')?.parse::<usize>().ok());
+    Ok(number.ok_or_else(|| reply.to_string())?)
+}
+
+pub(crate) struct Message {
+    /// The last token of the subject, which is the id of a request.
+    pub(crate) id: u64,
+    /// The subject for an answer.
+    pub(crate) reply: Option<String>,
+    pub(crate) payload: Bytes,
+}
+
+impl Message {
+    /// Returns whether this reply to a publication reports success.
+    pub(crate) fn is_ok(&self) -> bool {
+        std::str::from_utf8(&self.payload).is_ok_and(|text| !text.contains("\"error\""))
+    }
+}
+
+pub(crate) struct NatsConnection {
+    connection: Connection,
+    /// The prefix of the subjects on which only this connection receives replies.
+    inbox: String,
+}
+
+impl NatsConnection {
+    pub(crate) async fn open(server: SocketAddr) -> Result<Self> {
+        let mut connection = Connection::open(server).await?;
+        let inbox = format!("r{:x}", unix_nanos());
+        let options = json!({ "verbose": false, "headers": true });
+        write!(
+            connection.output,
+            "CONNECT {options}\r\nSUB {inbox}.* 1\r\n"
+        )?;
+        Ok(Self { connection, inbox })
+    }
+
+    /// Queues a protocol message.
+    pub(crate) fn write(&mut self, text: fmt::Arguments<'_>) {
+        let output = &mut self.connection.output;
+        output.write_fmt(text).expect("the buffer grows as needed");
+    }
+
+    pub(crate) fn publish(&mut self, subject: &str, id: u64, payload: &[u8]) {
+        self.publish_with("", subject, id, payload);
+    }
+
+    /// Queues a message with a block of `headers`, which may be empty.
+    pub(crate) fn publish_with(&mut self, headers: &str, subject: &str, id: u64, payload: &[u8]) {
+        let (output, inbox) = (&mut self.connection.output, &self.inbox);
+        let total = headers.len() + payload.len();
+        let written = match headers.len() {
+            0 => write!(output, "PUB {subject} {inbox}.{id} {total}\r\n"),
+            len => write!(
+                output,
+                "HPUB {subject} {inbox}.{id} {len} {total}\r\n{headers}"
+            ),
+        };
+        written.expect("the buffer grows as needed");
+        output.extend_from_slice(payload);
+        output.extend_from_slice(b"\r\n");
+    }
+
+    /// Sends the queued output, and waits for a message. This method is cancel safe.
+    pub(crate) async fn next_message(&mut self) -> Result<Message> {
+        loop {
+            if let Some(message) = self.parse()? {
+                return Ok(message);
+            }
+            self.connection.exchange().await?;
+        }
+    }
+
+    /// Removes the next message from the input, if it is complete.
+    fn parse(&mut self) -> Result<Option<Message>> {
+        let Connection { input, output, .. } = &mut self.connection;
+        while let Some(newline) = input.iter().position(|byte| *byte == b'\n') {
+            let (line, start) = (std::str::from_utf8(&input[..newline])?, newline + 1);
+            let words = Vec::from_iter(line.split_whitespace());
+            let (subject, reply, headers, len) = match words[..] {
+                ["MSG", subject, _, ref reply @ .., len] => (subject, reply, "0", len),
+                ["HMSG", subject, _, ref reply @ .., headers, len] => {
+                    (subject, reply, headers, len)
+                }
+                ["-ERR", ..] => return Err(line.into()),
+                _ => {
+                    if line.starts_with("PING") {
+                        output.write_str("PONG\r\n")?;
+                    }
+                    input.advance(start);
+                    continue;
+                }
+            };
+            let range = start + headers.parse::<usize>()?..start + len.parse::<usize>()?;
+            let end = range.end + "\r\n".len();
+            if input.len() < end {
+                break;
+            }
+            let id = subject.rsplit('.').next().unwrap_or(subject).parse()?;
+            let reply = reply.first().copied().map(str::to_owned);
+            let payload = input.split_to(end).freeze().slice(range);
+            return Ok(Some(Message { id, reply, payload }));
+        }
+        Ok(None)
+    }
+}
+
 /// A connection to the leader of the stream.
 pub(crate) struct NatsClient {
-    connection: Connection,
+    connection: NatsConnection,
     /// The number of missing acknowledgements of each request. A batch is a series of messages.
     pending: BTreeMap<u64, usize>,
 }
@@ -58,97 +196,33 @@ pub(crate) struct NatsClient {
 impl NatsClient {
     /// Creates the stream, and connects to its leader.
     pub(crate) async fn connect(servers: &[SocketAddr]) -> Result<Self> {
-        loop {
-            match tokio::time::timeout(CREATE_TIMEOUT, Self::create_stream(servers)).await {
-                Ok(Ok(leader)) => return Self::open(leader).await,
-                Ok(Err(error)) => eprintln!("failed to create the stream: {error}"),
-                Err(_) => eprintln!("failed to create the stream: no reply"),
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-    }
-
-    /// Creates the stream unless it exists, and returns the address of its leader.
-    async fn create_stream(servers: &[SocketAddr]) -> Result<SocketAddr> {
-        let config = json!({
-            "name": "kv",
-            "subjects": ["kv.>"],
-            "storage": "file",
-            "num_replicas": servers.len(),
-            "max_msgs_per_subject": 1,
-        });
-        let mut client = Self::open(servers[0]).await?;
-        client.publish("$JS.API.STREAM.CREATE.kv", 0, &config.to_string());
-        let reply: Value = serde_json::from_str(&client.next_message().await?.1)?;
-        let name = reply["cluster"]["leader"].as_str();
-        let number = name.and_then(|name| name.strip_prefix('n')?.parse::<usize>().ok());
-        let leader = number.and_then(|number| servers.get(number));
-        Ok(*leader.ok_or_else(|| reply.to_string())?)
-    }
-
-    async fn open(server: SocketAddr) -> Result<Self> {
-        let mut connection = Connection::open(server).await?;
-        let greeting = "CONNECT {\"verbose\":false}\r\nSUB reply.* 1\r\n";
-        connection.output.write_str(greeting)?;
+        let config = json!({ "subjects": ["kv.>"], "max_msgs_per_subject": 1 });
+        let leader = create_stream(servers, "kv", config).await;
         Ok(Self {
-            connection,
+            connection: NatsConnection::open(servers[leader]).await?,
             pending: BTreeMap::new(),
         })
-    }
-
-    fn publish(&mut self, subject: &str, id: u64, payload: &str) {
-        let (output, len) = (&mut self.connection.output, payload.len());
-        write!(output, "PUB {subject} reply.{id} {len}\r\n{payload}\r\n")
-            .expect("the buffer grows as needed");
-    }
-
-    /// Waits for a reply, and returns the id of its request and its payload.
-    async fn next_message(&mut self) -> Result<(u64, String)> {
-        loop {
-            let Connection { input, output, .. } = &mut self.connection;
-            let Some(newline) = input.iter().position(|byte| *byte == b'\n') else {
-                self.connection.exchange().await?;
-                continue;
-            };
-            let (line, start) = (std::str::from_utf8(&input[..newline])?, newline + 1);
-            match Vec::from_iter(line.split_whitespace())[..] {
-                ["MSG", subject, .., len] => {
-                    let id = subject.trim_start_matches("reply.").parse()?;
-                    let end = start + len.parse::<usize>()? + "\r\n".len();
-                    let Some(payload) = input.get(start..end) else {
-                        self.connection.exchange().await?;
-                        continue;
-                    };
-                    let payload = String::from_utf8(payload.to_vec())?;
-                    input.advance(end);
-                    return Ok((id, payload));
-                }
-                ["PING"] => output.write_str("PONG\r\n")?,
-                ["-ERR", ..] => return Err(line.into()),
-                _ => {}
-            }
-            input.advance(start);
-        }
     }
 }
 
 impl Client for NatsClient {
     fn send(&mut self, id: u64, request: Request) {
         for (key, value) in request.entries() {
-            self.publish(&format!("kv.{key}"), id, &value);
+            self.connection
+                .publish(&format!("kv.{key}"), id, value.as_bytes());
             *self.pending.entry(id).or_default() += 1;
         }
     }
 
     async fn receive(&mut self) -> Result<Reply> {
         loop {
-            let (id, payload) = self.next_message().await?;
+            let message = self.connection.next_message().await?;
+            let (id, is_ok) = (message.id, message.is_ok());
             // The request is unknown if an earlier message of its batch has failed.
             let Some(missing) = self.pending.get_mut(&id) else {
                 continue;
             };
             *missing -= 1;
-            let is_ok = !payload.contains("\"error\"");
             if *missing == 0 || !is_ok {
                 self.pending.remove(&id);
                 return Ok(Reply { id, is_ok });

@@ -15,7 +15,7 @@ const BATCHES_IN_FLIGHT: usize = 32;
 /// The number of single puts per batch in the overwrite phase, which leaves 16 batches in flight.
 const PUTS_PER_BATCH: u64 = 15;
 /// The maximum time for which a phase waits for the background work of the previous phase.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The contents of a cell whose value is not measured for the system.
 const NOT_MEASURED: &str = "-";
 
@@ -59,7 +59,7 @@ pub(crate) fn run(
     tables: &mut Tables,
 ) -> Result<()> {
     let mut turn = Turn {
-        cluster: Cluster::start(system, &options.directory)?,
+        cluster: Cluster::start(system, options)?,
         state: State::of_megabytes(megabytes),
         system,
         options,
@@ -245,8 +245,7 @@ impl Turn<'_> {
     }
 
     fn add_time(&mut self, title: &str, time: Option<Duration>) {
-        let time = time.map_or("timeout".to_owned(), |time| number(time.as_secs_f64()));
-        self.add(title, &[("Time until online (s)", time)]);
+        self.add(title, &[("Time until online (s)", seconds(time))]);
     }
 
     fn add(&mut self, title: &str, cells: &[Cell]) {
@@ -265,16 +264,20 @@ impl Turn<'_> {
 }
 
 /// Formats the number of `unit`s per second.
-fn rate(amount: u64, unit: f64, outcome: &Outcome) -> String {
+pub(crate) fn rate(amount: u64, unit: f64, outcome: &Outcome) -> String {
     number(amount as f64 / unit / outcome.elapsed.as_secs_f64())
 }
 
-fn millis(time: Duration) -> String {
+pub(crate) fn seconds(time: Option<Duration>) -> String {
+    time.map_or("timeout".to_owned(), |time| number(time.as_secs_f64()))
+}
+
+pub(crate) fn millis(time: Duration) -> String {
     number(time.as_secs_f64() * 1e3)
 }
 
 /// Formats a value with fewer decimals the larger it is.
-fn number(value: f64) -> String {
+pub(crate) fn number(value: f64) -> String {
     match value {
         ..10.0 => format!("{value:.2}"),
         ..100.0 => format!("{value:.1}"),

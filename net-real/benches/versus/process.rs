@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Result;
+use crate::log::Received;
 use crate::member::Status;
 use crate::protocol::{Command, Report, Role};
 use crate::workload::Outcome;
@@ -66,10 +67,13 @@ pub(crate) struct Reports {
     pub(crate) ready: Option<String>,
     pub(crate) status: Status,
     pub(crate) outcome: Option<Outcome>,
+    pub(crate) received: Option<Received>,
 }
 
 pub(crate) struct Process {
+    command: std::process::Command,
     child: Child,
+    is_killed: bool,
     /// The file that receives the standard error of the process.
     log: PathBuf,
     reports: Arc<Mutex<Reports>>,
@@ -84,6 +88,28 @@ impl Process {
     }
 
     pub(crate) fn start(mut command: std::process::Command, log: &Path) -> Result<Self> {
+        let (child, reports) = Self::spawn(&mut command, log)?;
+        Ok(Self {
+            command,
+            child,
+            is_killed: false,
+            log: log.to_owned(),
+            reports,
+        })
+    }
+
+    /// Kills the process if it is running, and starts it again with the same arguments.
+    pub(crate) fn restart(&mut self) -> Result<()> {
+        self.kill();
+        (self.child, self.reports) = Self::spawn(&mut self.command, &self.log)?;
+        self.is_killed = false;
+        Ok(())
+    }
+
+    fn spawn(
+        command: &mut std::process::Command,
+        log: &Path,
+    ) -> Result<(Child, Arc<Mutex<Reports>>)> {
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.stderr(File::create(log)?).spawn()?;
         let output = BufReader::new(child.stdout.take().expect("the output is piped"));
@@ -96,15 +122,12 @@ impl Process {
                     Ok(Report::Ready(address)) => reports.ready = Some(address),
                     Ok(Report::Status(status)) => reports.status = status,
                     Ok(Report::Done(outcome)) => reports.outcome = Some(outcome),
+                    Ok(Report::Received(received)) => reports.received = Some(received),
                     Err(_) => eprintln!("unexpected output of a child process: {line}"),
                 }
             }
         });
-        Ok(Self {
-            child,
-            log: log.to_owned(),
-            reports,
-        })
+        Ok((child, reports))
     }
 
     pub(crate) fn reports(&self) -> MutexGuard<'_, Reports> {
@@ -116,9 +139,9 @@ impl Process {
         Ok(writeln!(input, "{}", serde_json::to_string(command)?)?)
     }
 
-    /// Returns an error if the process has exited.
+    /// Returns an error if the process has exited without being killed.
     pub(crate) fn check(&mut self) -> Result<()> {
-        match self.child.try_wait()? {
+        match self.child.try_wait()?.filter(|_| !self.is_killed) {
             Some(status) => Err(format!("a process ended ({status}){}", self.log_tail()).into()),
             None => Ok(()),
         }
@@ -143,6 +166,7 @@ impl Process {
 
     /// Sends `SIGKILL` and waits until the process has exited.
     pub(crate) fn kill(&mut self) {
+        self.is_killed = true;
         // Fails only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -157,6 +181,11 @@ impl Process {
     /// Returns the resident memory in bytes.
     pub(crate) fn memory(&self) -> Result<u64> {
         Ok(self.counter("status", "VmRSS:")? * 1_024)
+    }
+
+    /// Returns the resident memory without the pages of mapped files, in bytes.
+    pub(crate) fn anonymous_memory(&self) -> Result<u64> {
+        Ok(self.counter("status", "RssAnon:")? * 1_024)
     }
 
     /// Returns the highest resident memory since the process started, in bytes.

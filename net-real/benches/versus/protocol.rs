@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
 use tokio::sync::mpsc;
 
+use crate::log::{Appends, Received, jetstream, node};
 use crate::workload::{Client, Outcome, State, Workload};
 use crate::{Result, etcd, member, nats};
 
@@ -19,6 +20,12 @@ pub(crate) enum Role {
     EtcdClient(Vec<SocketAddr>),
     /// A client of the NATS servers at these addresses.
     NatsClient(Vec<SocketAddr>),
+    /// A producer of a JetStream stream on the servers at these addresses.
+    NatsProducer(Vec<SocketAddr>),
+    /// A consumer of a JetStream stream on the servers at these addresses.
+    NatsConsumer(Vec<SocketAddr>),
+    /// A Smalti node that consumes the log, and has this bootstrap peer.
+    LogConsumer(String),
     /// Holds the state in a `BTreeMap`, as the baseline for memory usage.
     Baseline(State),
 }
@@ -31,7 +38,7 @@ impl Role {
     pub(crate) fn run(json: &str) -> Result<()> {
         let role = serde_json::from_str(json)?;
         let mut builder = match role {
-            Self::Member(_) => Builder::new_multi_thread(),
+            Self::Member(_) | Self::LogConsumer(_) => Builder::new_multi_thread(),
             _ => Builder::new_current_thread(),
         };
         let (runtime, commands) = (builder.enable_all().build()?, Commands::from_stdin());
@@ -49,6 +56,9 @@ impl Role {
                     Report::Ready(String::new()).send();
                     commands.serve(client).await
                 }
+                Self::NatsProducer(servers) => jetstream::produce(servers, commands).await,
+                Self::NatsConsumer(servers) => jetstream::consume(servers, commands).await,
+                Self::LogConsumer(bootstrap) => node::consume(bootstrap, commands).await,
                 Self::Baseline(state) => {
                     let _map = std::hint::black_box(state.to_map());
                     Report::Ready(String::new()).send();
@@ -65,15 +75,20 @@ pub(crate) enum Command {
     Run(Workload),
     /// Allows the running workload to end. See [`Workload::awaits_finish`].
     Finish,
+    Append(Appends),
+    /// Requests a report from a consumer once it has received this number of messages.
+    Expect(u64),
 }
 
 /// A message from a child to the parent process.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Report {
-    /// The child has started. A Smalti member includes its address.
+    /// The child has started. A Smalti member includes its address, and a NATS producer names
+    /// the leader. A consumer names its source, and repeats the report if the source changes.
     Ready(String),
     Status(member::Status),
     Done(Outcome),
+    Received(Received),
 }
 
 impl Report {
@@ -85,37 +100,43 @@ impl Report {
 
 /// The commands that a child receives.
 pub(crate) struct Commands {
-    workloads: mpsc::Receiver<Workload>,
+    receiver: mpsc::Receiver<Command>,
     may_finish: Arc<AtomicBool>,
 }
 
 impl Commands {
     /// Starts a thread that reads the commands, and exits the process at the end of the input.
     fn from_stdin() -> Self {
-        let (sender, workloads) = mpsc::channel(1);
+        let (sender, receiver) = mpsc::channel(1);
         let may_finish = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&may_finish);
         std::thread::spawn(move || {
             for line in std::io::stdin().lines().map_while(std::io::Result::ok) {
                 let command = serde_json::from_str(&line).expect("the parent is the same binary");
-                flag.store(matches!(command, Command::Finish), Ordering::Relaxed);
-                if let Command::Run(workload) = command {
+                let is_finish = matches!(command, Command::Finish);
+                flag.store(is_finish, Ordering::Relaxed);
+                if !is_finish {
                     // Fails only if the role has failed, and the main thread reports that error.
-                    let _ = sender.blocking_send(workload);
+                    let _ = sender.blocking_send(command);
                 }
             }
             std::process::exit(0);
         });
         Self {
-            workloads,
+            receiver,
             may_finish,
         }
+    }
+
+    /// Waits for the next command other than [`Command::Finish`].
+    pub(crate) async fn recv(&mut self) -> Option<Command> {
+        self.receiver.recv().await
     }
 
     /// Runs each workload with `client`, and reports the outcome.
     pub(crate) async fn serve(mut self, mut client: impl Client) -> Result<()> {
         let mut next_id = 0;
-        while let Some(workload) = self.workloads.recv().await {
+        while let Some(Command::Run(workload)) = self.recv().await {
             let outcome = workload.run(&mut client, &mut next_id, &self.may_finish);
             Report::Done(outcome.await?).send();
         }

@@ -123,7 +123,7 @@ pub(crate) struct Workload {
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Outcome {
     pub(crate) elapsed: Duration,
-    /// The number of successful single puts.
+    /// The number of successful single puts or appends.
     pub(crate) puts: u64,
     /// The number of successful batches.
     pub(crate) batches: u64,
@@ -135,6 +135,17 @@ pub(crate) struct Outcome {
     pub(crate) p99: Duration,
     pub(crate) p999: Duration,
     pub(crate) longest: Duration,
+}
+
+impl Outcome {
+    /// Sets the percentiles and the maximum. Returns `None` if `latencies` is empty.
+    pub(crate) fn set_latencies(&mut self, latencies: &mut [Duration]) -> Option<()> {
+        latencies.sort_unstable();
+        let last = latencies.len().checked_sub(1)?;
+        [self.median, self.p99, self.p999, self.longest] =
+            [500, 990, 999, 1_000].map(|permille| latencies[last * permille / 1_000]);
+        Some(())
+    }
 }
 
 impl Workload {
@@ -187,13 +198,9 @@ impl Workload {
         // Omitting the requests without a reply would hide the longest waits.
         outcome.failed += pending.len() as u64;
         latencies.extend(pending.values().map(|(sent, _)| sent.elapsed()));
-        latencies.sort_unstable();
-        let last = latencies
-            .len()
-            .checked_sub(1)
+        outcome
+            .set_latencies(&mut latencies)
             .ok_or("no request was sent")?;
-        [outcome.median, outcome.p99, outcome.p999, outcome.longest] =
-            [500, 990, 999, 1_000].map(|permille| latencies[last * permille / 1_000]);
         Ok(outcome)
     }
 

@@ -17,6 +17,7 @@ mod recovering;
 mod roles;
 mod schema;
 mod split_brain;
+mod ttl;
 mod warm_start;
 
 use std::future::pending;

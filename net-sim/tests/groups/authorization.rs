@@ -29,7 +29,7 @@ const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-struct Staff;
+pub(crate) struct Staff;
 
 impl TicketValidator for Staff {
     fn class(&self) -> TicketClass {
@@ -41,7 +41,7 @@ impl TicketValidator for Staff {
     }
 }
 
-fn add_ticket(network: &Network) -> AppResult {
+pub(crate) fn add_ticket(network: &Network) -> AppResult {
     let ticket = Ticket::new(Staff.class(), vec![1]);
     Ok(network.discovery().add_ticket(ticket)?)
 }

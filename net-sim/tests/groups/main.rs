@@ -22,6 +22,7 @@ mod leaving;
 #[path = "../common/log.rs"]
 mod log;
 mod logging;
+mod logs;
 mod many;
 mod operators;
 mod overload;

@@ -13,6 +13,8 @@ use smalti_base::unique_id;
 use smalti_core::collections::{CollectionConfig, JsonEvent, Map};
 use smalti_core::declare::FunctionDef;
 use smalti_core::groups::{DeleteError, GroupCredentials, JoinError, WriteKey};
+use smalti_core::logs::Log;
+use smalti_core::logs::Log;
 use smalti_core::network::Access;
 use smalti_core::streams::Json;
 use smalti_core::tickets::{
@@ -27,6 +29,8 @@ const DOCUMENT: &str = include_str!("../../../SECURITY.md");
 const SECRET: &str = "the secret of the threat model's network";
 const GROUP_KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 const PRICES: StoreId = unique_id!("prices");
+const JOURNAL: StoreId = unique_id!("journal");
+const JOURNAL: StoreId = unique_id!("journal");
 /// A collection that the servers never create.
 const FRESH: StoreId = unique_id!("fresh");
 /// A collection that the party tries to delete.
@@ -163,6 +167,12 @@ async fn server(network: Network, shared: ObservationsHandle) -> AppResult {
         .with_config(config())
         .online_writer()
         .await?;
+    let journal = Log::<u8>::builder(&network, JOURNAL).with_config(config());
+    let journal = journal.open().await?;
+    journal.append(0).await?;
+    let journal = Log::<u8>::builder(&network, JOURNAL).with_config(config());
+    let journal = journal.open().await?;
+    journal.append(0).await?;
     let _pay = Pay::handler(&network).serve(async |amount, _| Ok(amount))?;
     let (mut orders, mut news) = (
         Orders::producer(&network).build()?,
@@ -256,6 +266,12 @@ async fn perform(
             while reader.recv().await?.ok_or("the read has ended")? != JsonEvent::Synced {}
             Ok(())
         }
+        "Consume the log" => {
+            let journal = Log::<u8>::builder(network, JOURNAL).with_config(party.config());
+            let mut journal = journal.consumer().start_at(0).build()?;
+            journal.recv().await.ok_or("the consumer has stopped")?;
+            Ok(())
+        }
         "Produce the stream" => {
             let mut reports = Reports::producer(network).build()?;
             reports.send(0).await?;
@@ -272,6 +288,12 @@ async fn perform(
                 .reader()
                 .await?;
             until(|| prices.contains_key(&0)).await
+        }
+        "Consume the log" => {
+            let journal = Log::<u8>::builder(network, JOURNAL).with_config(party.config());
+            let mut journal = journal.consumer().start_at(0).build()?;
+            journal.recv().await.ok_or("the consumer has stopped")?;
+            Ok(())
         }
         "Write to the collection" => {
             let prices = Map::<u8, u8>::builder(network, PRICES)

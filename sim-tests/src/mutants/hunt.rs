@@ -31,6 +31,8 @@ const POWER_CUT: &str = "groups-power-cut";
 const VERSIONS: &str = "versions";
 /// The scenario for automatic leader placement.
 const PLACEMENT: &str = "groups-placement";
+/// The scenario for replicated logs.
+const LOGS: &str = "log-chaos";
 /// The distance between two starting seeds, which is large enough that searches do not overlap.
 const SEED_STRIDE: u64 = 10_000_000;
 /// The number of searches out of ten that must detect a mutant.
@@ -64,6 +66,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         Mutant::WriteAssumedDurable => Some(POWER_CUT),
         Mutant::VersionsIgnored => Some(VERSIONS),
         Mutant::PlacementWithoutHysteresis => Some(PLACEMENT),
+        Mutant::SnapshotBeforeEventsSynced
+        | Mutant::EventsNotCopied
+        | Mutant::RetentionIgnoresHold
+        | Mutant::ProducerSequenceIgnored => Some(LOGS),
         Mutant::RunsComparedByNumberOnly => Some(ROLLED_BACK),
         Mutant::SnapshotOverNewerLog
         | Mutant::SealNotRevalidated
@@ -112,6 +118,14 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::JoinsQueueBeforeCaughtUp
         | Mutant::BackupLostInSnapshot
         | Mutant::ReaderMessagesUnrestricted
+        // These need a wrong clock, a recovery or a slow member at a particular moment.
+        | Mutant::TimestampDecreases
+        | Mutant::TimersFollowWallClock
+        | Mutant::TimeNotCheckpointed
+        | Mutant::TimersLostInSnapshot
+        | Mutant::EventEpochIgnored
+        | Mutant::StaleSourceRetained
+        | Mutant::StaleRetryAccepted
         // The sans-IO campaigns have no bootstrap peers, readers or members with other options.
         | Mutant::DifferencesIgnored
         | Mutant::LeaversNotReplaced
@@ -205,6 +219,7 @@ pub fn mutants(
         POWER_CUT,
         VERSIONS,
         PLACEMENT,
+        LOGS,
     ] {
         let Some(scenario) = scenarios.iter().find(|it| it.name() == name) else {
             return Ok(Err(usage_error(&format!("unknown scenario {name}"))));

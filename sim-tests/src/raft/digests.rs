@@ -191,7 +191,7 @@ fn entries(entries: &[Entry], to: &mut TraceHasher) {
 }
 
 fn batch(batch: &Batch, to: &mut TraceHasher) {
-    (batch.session, batch.first, batch.acked_through).hash(to);
+    (batch.session, batch.first, batch.acked_through, batch.time).hash(to);
     commands(&batch.commands, to);
 }
 
@@ -208,6 +208,7 @@ fn payload(payload: &Payload, to: &mut TraceHasher) {
     std::mem::discriminant(payload).hash(to);
     match payload {
         Payload::Genesis(genesis) => genesis.hash(to),
+        Payload::Tick(time) => time.hash(to),
         Payload::Blank | Payload::Established | Payload::Confirmed | Payload::SnapshotPoint => {}
         Payload::Rules(rules) => rules.hash(to),
         Payload::Sealed { target } => target.hash(to),

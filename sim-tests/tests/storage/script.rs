@@ -210,6 +210,7 @@ impl ChangeGenerator {
                     session: SessionId(Index(2)),
                     first: Sequence(index.0),
                     acked_through: Sequence(0),
+                    time: smalti_consensus::LogTime::default(),
                     commands: commands.take(),
                 })
             }

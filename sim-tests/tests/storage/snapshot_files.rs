@@ -45,6 +45,7 @@ fn with_log(seed: u64, count: u64, len: usize) -> (StoreRun, RedbStorage) {
                 session: SessionId(Index(1)),
                 first: Sequence(index),
                 acked_through: Sequence::ZERO,
+                time: smalti_consensus::LogTime::default(),
                 commands: commands.take(),
             }),
         }

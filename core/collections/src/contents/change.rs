@@ -32,17 +32,27 @@ impl AnyChange {
         let Self::Queue(change) = self else {
             return 0;
         };
-        let mut encoded = Encoder::new(EncodePurpose::Size);
-        let appended = match change {
-            QueueChange::Inserted(priority, key, value) => {
-                (priority, key, value).encode(&mut encoded)
-            }
-            QueueChange::Removed(key) => key.encode(&mut encoded),
-            QueueChange::Cleared => Ok(()),
-        };
-        appended.expect("a decoded value must be encodable");
-        encoded.bytes.len()
+        match change {
+            QueueChange::Inserted(priority, key, value) => encoded_size(&(priority, key, value)),
+            QueueChange::Removed(key) => encoded_size(key),
+            QueueChange::Cleared => 0,
+        }
     }
+
+    /// Returns the encoded size of the change for an expired key, which no command accounts for.
+    pub(crate) fn expired_size(&self) -> usize {
+        match self {
+            Self::Map(MapChange::Removed(key)) => encoded_size(key),
+            _ => 0,
+        }
+    }
+}
+
+fn encoded_size(elements: &dyn Encode) -> usize {
+    let mut encoded = Encoder::new(EncodePurpose::Size);
+    let appended = elements.encode(&mut encoded);
+    appended.expect("a decoded value must be encodable");
+    encoded.bytes.len()
 }
 
 /// A change of a `Map`.
@@ -63,7 +73,7 @@ impl AnyChange {
 pub enum MapChange<K, V> {
     /// The key was set to this value.
     Inserted(K, V),
-    /// The key was removed.
+    /// The key was removed, or its TTL has expired.
     Removed(K),
     /// All entries were removed.
     Cleared,

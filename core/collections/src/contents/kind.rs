@@ -4,6 +4,7 @@ use std::any::Any;
 use std::sync::Arc;
 
 use smalti_base::schema::ReadError;
+use smalti_base::time::Duration;
 use smalti_consensus::RestoreError;
 
 use super::AnyChange;
@@ -24,7 +25,8 @@ pub trait Contents: Any + Send + Sync {
     /// Returns a copy that shares its structure with these contents.
     fn copy(&self) -> Arc<dyn Contents>;
 
-    /// Applies a command atomically and records its changes.
+    /// Applies a command atomically and records its changes. `now` is the time on the group's
+    /// monotonic clock.
     ///
     /// # Errors
     /// Fails without a change if the local element types reject the command. Members with other
@@ -33,6 +35,7 @@ pub trait Contents: Any + Send + Sync {
         &mut self,
         command: &Command,
         context: SchemaContext<'_>,
+        now: Duration,
         changes: &mut ChangeCollector<AnyChange>,
     ) -> Result<Outcome, ReadError>;
 
@@ -129,6 +132,7 @@ impl<K: ContentsKind> Contents for K {
         &mut self,
         command: &Command,
         context: SchemaContext<'_>,
+        now: Duration,
         changes: &mut ChangeCollector<AnyChange>,
     ) -> Result<Outcome, ReadError> {
         let operations = match operations::<K::Operation>(command, context, self.types().0, self) {
@@ -137,7 +141,7 @@ impl<K: ContentsKind> Contents for K {
             Err(ElementDecodeError::Unordered) => return Ok(Outcome::Unordered),
             Err(ElementDecodeError::Refused(error)) => return Err(error),
         };
-        let mut caller = CommandCaller::new(command, context.ours);
+        let mut caller = CommandCaller::new(command, context.ours, now);
         // A single operation fails before it changes anything. A longer batch needs a copy for
         // rollback, which is cheap because the contents are a persistent data structure.
         let before = (operations.len() > 1).then(|| self.clone());

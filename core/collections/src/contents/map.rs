@@ -2,8 +2,10 @@
 
 use std::ops::Bound;
 
+use smalti_base::time::Duration;
 use smalti_consensus::RestoreError;
 
+use super::deadlines::{Deadlines, KeyExpiry};
 use super::kind::ContentsKind;
 use super::{AnyChange, Probe};
 use crate::caller::CommandCaller;
@@ -18,6 +20,10 @@ use crate::snapshot::malformed;
 use crate::value::{AnyValue, ExpectedValue, ValueType};
 use crate::{MapChange, Reply};
 
+/// The maximum number of keys that expire at one log entry, so that many simultaneous deadlines
+/// neither delay commands nor overflow the history.
+const EXPIRED_MAX: usize = 4_096;
+
 /// The collector of changes.
 type MapChanges = ChangeCollector<AnyChange>;
 
@@ -28,6 +34,7 @@ type MapTypes = (KeyType, ValueType);
 #[derive(Clone)]
 pub struct Map {
     entries: im::OrdMap<AnyKey, AnyValue>,
+    deadlines: Deadlines,
     types: MapTypes,
 }
 
@@ -39,6 +46,7 @@ impl Map {
     pub fn new(types: MapTypes) -> Self {
         Self {
             entries: im::OrdMap::new(),
+            deadlines: Deadlines::default(),
             types,
         }
     }
@@ -76,18 +84,41 @@ impl Map {
         Box::new(self.entries.into_iter())
     }
 
+    /// Returns the full TTL that was last set for `key`, if the key has one.
+    pub fn ttl(&self, key: &AnyKey) -> Option<Duration> {
+        self.deadlines.get(key).map(|(_, ttl)| ttl)
+    }
+
+    /// Returns the earliest deadline of any key.
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
+    /// Removes up to `EXPIRED_MAX` keys that are due at `now`, earliest first.
+    pub(crate) fn expire(&mut self, now: Duration, changes: &mut MapChanges) {
+        for _ in 0..EXPIRED_MAX {
+            let Some((_, key)) = self.deadlines.first().filter(|it| it.0 <= now).cloned() else {
+                break;
+            };
+            self.remove(key, changes);
+        }
+    }
+
     fn insert(
         &mut self,
         key: AnyKey,
         value: AnyValue,
+        expiry: Option<KeyExpiry>,
         changes: &mut MapChanges,
     ) -> Option<AnyValue> {
+        self.deadlines.set(&key, expiry);
         changes.push(|| AnyChange::Map(MapChange::Inserted(key.clone(), value.clone())));
         self.entries.insert(key, value)
     }
 
     fn remove(&mut self, key: AnyKey, changes: &mut MapChanges) -> Option<AnyValue> {
         let previous = self.entries.remove(&key)?;
+        self.deadlines.set(&key, None);
         changes.push(|| AnyChange::Map(MapChange::Removed(key)));
         Some(previous)
     }
@@ -105,12 +136,13 @@ impl Map {
             return Err(present.cloned());
         }
         Ok(match new {
-            Some(new) => self.insert(key, new, changes),
+            Some(new) => self.insert(key, new, None, changes),
             None => self.remove(key, changes),
         })
     }
 }
 
+/// Ignores deadlines, which are not comparable between groups.
 impl PartialEq for Map {
     fn eq(&self, other: &Self) -> bool {
         self.entries == other.entries
@@ -145,6 +177,12 @@ pub enum MapOperation {
         /// The expected current value.
         expected: Option<ExpectedValue>,
     },
+    /// Sets the value and the TTL of a key.
+    InsertWithTtl(AnyKey, AnyValue, Duration),
+    /// Sets the value and the optional TTL of a key that is absent.
+    InsertIfAbsent(AnyKey, AnyValue, Option<Duration>),
+    /// Replaces or removes the TTL of a key that is present.
+    SetTtl(AnyKey, Option<Duration>),
 }
 
 impl Encode for MapOperation {
@@ -157,6 +195,9 @@ impl Encode for MapOperation {
             Self::RemoveMany(keys) => (4_u32, keys).encode(to),
             Self::Clear => 5_u32.encode(to),
             Self::Require { key, expected } => (6_u32, key, expected).encode(to),
+            Self::InsertWithTtl(key, value, ttl) => (7_u32, key, value, ttl).encode(to),
+            Self::InsertIfAbsent(key, value, ttl) => (8_u32, key, value, ttl).encode(to),
+            Self::SetTtl(key, ttl) => (9_u32, key, ttl).encode(to),
         }
     }
 }
@@ -184,6 +225,9 @@ impl Decode for MapOperation {
                 key: field(from, key)?,
                 expected: field(from, value)?,
             },
+            7 => Self::InsertWithTtl(field(from, key)?, field(from, value)?, field(from, ())?),
+            8 => Self::InsertIfAbsent(field(from, key)?, field(from, value)?, field(from, ())?),
+            9 => Self::SetTtl(field(from, key)?, field(from, ())?),
             _ => return Err(unknown_variant()),
         })
     }
@@ -191,10 +235,11 @@ impl Decode for MapOperation {
 
 impl ContentsKind for Map {
     type Operation = MapOperation;
-    type Item = (AnyKey, AnyValue);
+    type Item = (AnyKey, AnyValue, Option<KeyExpiry>);
 
-    fn types(&self) -> (MapTypes, MapTypes) {
-        (self.types, self.types)
+    fn types(&self) -> (MapTypes, <Self::Item as Decode>::Types) {
+        let (key, value) = self.types;
+        (self.types, (key, value, ((), ())))
     }
 
     fn lowest_key(&self, _: u8) -> Option<&AnyKey> {
@@ -207,12 +252,33 @@ impl ContentsKind for Map {
         caller: &mut CommandCaller,
         changes: &mut MapChanges,
     ) -> Result<Reply, OperationFailure> {
+        let now = caller.now;
+        let expiry = |ttl: Duration| (now.saturating_add(ttl), ttl);
         Ok(match operation {
-            MapOperation::Insert(key, value) => caller.reply(&self.insert(key, value, changes)),
+            MapOperation::Insert(key, value) => {
+                caller.reply(&self.insert(key, value, None, changes))
+            }
+            MapOperation::InsertWithTtl(key, value, ttl) => {
+                caller.reply(&self.insert(key, value, Some(expiry(ttl)), changes))
+            }
+            MapOperation::InsertIfAbsent(key, value, ttl) => {
+                let present = self.entries.get(&key).cloned();
+                if present.is_none() {
+                    self.insert(key, value, ttl.map(expiry), changes);
+                }
+                caller.reply(&present.map_or(Ok(()), Err))
+            }
+            MapOperation::SetTtl(key, ttl) => {
+                let is_present = self.entries.contains_key(&key);
+                if is_present {
+                    self.deadlines.set(&key, ttl.map(expiry));
+                }
+                caller.reply(&is_present)
+            }
             MapOperation::Extend(entries) => {
                 let before = self.len();
                 for (key, value) in entries {
-                    self.insert(key, value, changes);
+                    self.insert(key, value, None, changes);
                 }
                 caller.reply(&((self.len() - before) as u64))
             }
@@ -232,7 +298,7 @@ impl ContentsKind for Map {
             MapOperation::Clear => {
                 let before = self.len();
                 if before > 0 {
-                    self.entries = im::OrdMap::new();
+                    *self = Self::new(self.types);
                     changes.push(|| AnyChange::Map(MapChange::Cleared));
                 }
                 caller.reply(&(before as u64))
@@ -247,13 +313,18 @@ impl ContentsKind for Map {
     }
 
     fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static {
-        self.entries.into_iter()
+        let deadlines = self.deadlines;
+        self.entries.into_iter().map(move |(key, value)| {
+            let expiry = deadlines.get(&key);
+            (key, value, expiry)
+        })
     }
 
-    fn restore_item(&mut self, (key, value): (AnyKey, AnyValue)) -> Result<(), RestoreError> {
+    fn restore_item(&mut self, (key, value, expiry): Self::Item) -> Result<(), RestoreError> {
         if (self.entries.get_max()).is_some_and(|(last, _)| *last >= key) {
             return Err(malformed("keys are not in ascending order"));
         }
+        self.deadlines.set(&key, expiry);
         self.entries.insert(key, value);
         Ok(())
     }

@@ -5,10 +5,12 @@
 //! | `kind` | The traits that all kinds implement, and atomic application of commands |
 //! | `change` | The change events of all kinds |
 //! | `probe` | Lookups among type-erased keys |
+//! | `deadlines` | The TTLs of a map's keys |
 //! | `map`, `set`, `vec`, `queue`, `cell`, `once` | The individual kinds |
 
 mod cell;
 mod change;
+mod deadlines;
 mod kind;
 mod map;
 mod once;

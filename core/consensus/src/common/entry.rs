@@ -3,6 +3,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
+use smalti_base::time::WallTime;
+
 use super::configuration::Configuration;
 use super::conflict::Summary;
 use super::name::NodeName;
@@ -43,6 +45,7 @@ impl Entry {
                 | Payload::Confirmed
                 | Payload::Open(_)
                 | Payload::SnapshotPoint
+                | Payload::Tick(_)
                 | Payload::Rules(_)
                 | Payload::Sealed { .. }
                 | Payload::Resolved { .. }
@@ -97,6 +100,29 @@ pub enum Payload {
     SharedName(NodeName),
     /// Changes the rules, starting at the next entry.
     Rules(Rules),
+    /// Advances the time without a command, so that timers fire.
+    Tick(LogTime),
+}
+
+/// The time at which the leader has appended an entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct LogTime {
+    /// The leader's wall-clock time.
+    pub wall: WallTime,
+    /// The group's monotonic clock in microseconds. Each leader continues from the last value in
+    /// its log.
+    pub elapsed: u64,
+}
+
+impl Payload {
+    /// Returns the time of the entry, if it has one.
+    #[must_use]
+    pub const fn time(&self) -> Option<LogTime> {
+        match self {
+            Self::Commands(Batch { time, .. }) | Self::Tick(time) => Some(*time),
+            _ => None,
+        }
+    }
 }
 
 /// The id of a session, which is the index of the entry that opened it.
@@ -128,6 +154,8 @@ pub struct Batch {
     /// The last command whose output the client has received. Outputs up to this sequence number
     /// can be discarded.
     pub acked_through: Sequence,
+    /// The time, which the leader sets when it appends the batch.
+    pub time: LogTime,
     /// The commands.
     pub commands: Commands,
 }

@@ -401,6 +401,8 @@ pub struct Discarded {
 pub struct Replaced {
     /// The last entry that the state includes.
     pub version: Version,
+    /// The encoded timers and the offset of the next event.
+    pub effects: Bytes,
     /// The state, as chunks for [`StateMachine::restore`](crate::StateMachine::restore).
     pub state: Vec<Bytes>,
 }

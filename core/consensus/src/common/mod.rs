@@ -1,11 +1,13 @@
 //! Entries, messages, snapshots and configuration that the other modules share.
 
 pub(crate) mod access;
+mod apply_context;
 mod certificate;
 mod config;
 mod configuration;
 mod conflict;
 mod creation;
+mod effects;
 mod entry;
 mod io;
 mod messages;
@@ -20,6 +22,7 @@ mod store;
 mod surviving_state;
 mod types;
 
+pub use apply_context::{ApplyContext, EmitError, TooManyTimers};
 pub use certificate::{Certificate, CertifiedMessage, LogSegment, Offer};
 pub(crate) use config::TIME_MAX;
 pub use config::{Config, ConfigError, LeadershipPreference, StorageClass, VOTERS_MAX};
@@ -30,10 +33,12 @@ pub use conflict::{
     Ancestor, Conflict, GenerationPhase, LastWrite, SEALS, Seal, Seals, Summary, Winner,
 };
 pub use creation::{Claim, Creation, Registration, Unconfirmed};
+pub use effects::Effects;
+pub(crate) use effects::{EffectsState, StoredEffects};
 pub(crate) use entry::SEQUENCE_MAX;
 pub use entry::{
-    Batch, COMMAND_LEN_MAX, Commands, CommandsBuilder, CommandsIter, Entry, Payload, SessionId,
-    SessionOwner,
+    Batch, COMMAND_LEN_MAX, Commands, CommandsBuilder, CommandsIter, Entry, LogTime, Payload,
+    SessionId, SessionOwner,
 };
 pub use io::{
     CallId, Discarded, Event, Input, LeaveRefusal, Outcome, Output, ReadError, ReadId, Recovery,
@@ -49,7 +54,7 @@ pub use outputs::{Outputs, OutputsBuilder};
 pub use placement::{MoveReason, Survey};
 pub use restoring::{RestoreOutcome, RestoreStep};
 pub use rules::{Difference, RULES_RELEASE, Rules, SharedOptions};
-pub use state_machine::{ApplyContext, ChunkStream, FrozenState, RestoreError, StateMachine};
+pub use state_machine::{ChunkStream, FrozenState, RestoreError, StateMachine};
 pub use status::{Identity, Role, Status};
 pub(crate) use store::chunk_digest;
 pub use store::{

@@ -46,14 +46,15 @@ pub enum RestoreOutcome {
 }
 
 impl RestoreStep {
-    /// Encodes the chunks of a state as the bytes of a backup.
+    /// Encodes the [effects](crate::Replaced::effects) and the chunks of a state as the bytes of a
+    /// backup.
     ///
     /// # Panics
     ///
     /// Never panics, because byte strings can always be encoded.
     #[must_use]
-    pub fn encode_state(state: &[Bytes]) -> Bytes {
-        let bytes = wire::encode(&state).expect("byte strings can always be encoded");
+    pub fn encode_state(effects: &Bytes, state: &[Bytes]) -> Bytes {
+        let bytes = wire::encode(&(effects, state)).expect("byte strings can always be encoded");
         Bytes::from(bytes)
     }
 

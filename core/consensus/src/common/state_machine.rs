@@ -3,57 +3,9 @@
 use bytes::Bytes;
 use smalti_base::id::{Digest, UniqueId};
 
+use super::apply_context::ApplyContext;
 use super::outputs::OutputsBuilder;
-use super::types::{Index, Term};
-
-/// The log position at which a command is applied.
-///
-/// The context is identical on all members, so a state machine may use it without losing
-/// determinism, for example as a version number or a fencing token.
-///
-/// # Examples
-///
-/// ```
-/// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
-/// use smalti::groups::{ApplyContext, Index, Term};
-///
-/// // A context for a unit test of a state machine.
-/// let context = ApplyContext::new(Index(17), Term(4));
-/// assert_eq!(context.index, Index(17));
-/// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ApplyContext {
-    /// The index of the entry that contains the command. Commands of one batch share an index.
-    pub index: Index,
-    /// The term of that entry.
-    pub term: Term,
-    /// The current release of the group's internal rules. Applications can ignore it.
-    pub release: u16,
-}
-
-impl ApplyContext {
-    /// Creates the context of the entry at `index`, for unit tests of a state machine.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
-    /// use smalti::groups::{ApplyContext, Index, Term};
-    ///
-    /// // Pass the context to `StateMachine::apply` in a test.
-    /// let context = ApplyContext::new(Index(1), Term(2));
-    /// assert_eq!((context.index, context.term), (Index(1), Term(2)));
-    /// ```
-    #[must_use]
-    pub fn new(index: Index, term: Term) -> Self {
-        Self {
-            index,
-            term,
-            ..Self::default()
-        }
-    }
-}
+use super::types::Index;
 
 /// A deterministic state machine, whose state depends only on the sequence of applied commands.
 ///
@@ -87,6 +39,9 @@ pub trait StateMachine {
             outputs.push(&self.apply(context, command));
         }
     }
+
+    /// Handles a [timer](ApplyContext::set_timer). The default implementation does nothing.
+    fn on_timer(&mut self, _context: ApplyContext, _id: u64) {}
 
     /// Returns a point-in-time view of the current state.
     fn freeze(&self) -> Self::Frozen;

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use smalti_base::id::{Digest, PeerId};
+use smalti_base::time::Instant;
 
 use crate::raft::{Log, Raft};
 use crate::replica::SnapshotPoint;
@@ -34,6 +35,10 @@ pub(crate) struct Certifier {
     /// The index of the appended snapshot point that has not been applied yet.
     pub(super) requested: Option<Index>,
     pub(super) next_base: Option<NextBase>,
+    /// The time at which the last base was requested.
+    pub(super) requested_at: Instant,
+    /// The time before which the requests of readers are ignored.
+    pub(super) idle_until: Instant,
 }
 
 /// A large snapshot that is being hashed.

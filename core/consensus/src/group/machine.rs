@@ -3,8 +3,10 @@
 mod background;
 mod catching_up;
 mod certified_state;
+mod clock;
 mod commands;
 mod conflicts;
+mod events;
 mod large_snapshots;
 mod leadership;
 mod lifecycle;
@@ -27,10 +29,13 @@ use smalti_base::{Machine, mutant};
 
 use self::background::Background;
 pub use self::background::{FinishedStateJob, StateJob};
+use self::clock::LogClock;
 use self::commands::TermBound;
+pub use self::events::EventStatus;
 use self::large_snapshots::LargeSnapshots;
 pub use self::large_snapshots::{ChunkRead, EncodeJob, EncodedPart};
 use self::leadership::TransferRequest;
+pub use self::slow_steps::RequiredEvents;
 use self::switching::GenerationSwitch;
 use super::certificates::{Certifier, RetainedBases};
 use super::departed::DepartedMember;
@@ -74,6 +79,7 @@ pub struct GroupMachine<S: StateMachine> {
     catch_up: Option<CatchUp>,
     /// The download of another generation's snapshot, if this member is switching generations.
     switch: Option<GenerationSwitch>,
+    clock: LogClock,
     certifier: Certifier,
     bases: RetainedBases<S::Frozen>,
     snapshot_cache: SnapshotCache,
@@ -173,6 +179,7 @@ impl<S: StateMachine> GroupMachine<S> {
             reads: PendingReads::new(group.raft.run().id),
             catch_up: None,
             switch: None,
+            clock: LogClock::default(),
             certifier: Certifier::default(),
             bases: RetainedBases::default(),
             saving: SnapshotWriter::new(storage, saved),
@@ -365,7 +372,7 @@ impl<S: StateMachine> GroupMachine<S> {
                 self.group.append_own(Payload::Open(owner));
             }
             for batch in outgoing.batches {
-                self.group.append_own(Payload::Commands(batch));
+                self.append_commands(batch);
             }
             if let Some(id) = outgoing.probe {
                 self.client.probed(leader, id, self.group.raft.last().index);
@@ -461,6 +468,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.snapshot_cache = SnapshotCache::new(&self.group.config);
         self.compacted = (Index::ZERO, 0);
         self.large.reset();
+        self.clock.reset();
         self.bases = RetainedBases::default();
         self.background.counted = (Index::ZERO, 0);
         self.saving = SnapshotWriter::new(self.group.config.storage, Index::ZERO);
@@ -650,6 +658,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
         let own = [
             (self.client.poll_timeout(), "calls"),
             (self.reads.poll_timeout(), "reads"),
+            (self.tick_due_at(), "timer of the state machine"),
             (self.transfer.map(|it| it.until), "transfer result"),
             (self.snapshot_cache.poll_timeout(), "snapshot cache"),
             (self.large.poll_timeout(), "staggered snapshot"),

@@ -12,11 +12,12 @@ use super::conflict_state::ConflictState;
 use super::restoring::PendingRestore;
 use super::sessions::{Session, Sessions};
 use super::snapshot::{Frozen, ParsedSnapshot, SnapshotPoint, parse};
+use crate::events::EventEpoch;
 use crate::{
-    Ancestor, ApplyContext, Batch, CommandsIter, Config, Configuration, ConflictDecision, Entry,
-    FrozenState, Generation, Index, Outputs, OutputsBuilder, Payload, Position, RULES_RELEASE,
-    Replaced, RestoreError, RestoreStep, Rules, Sequence, SessionId, SessionOwner, Snapshot,
-    StateMachine, StorageClass, Summary, Version,
+    Ancestor, ApplyContext, Batch, CommandsIter, Config, Configuration, ConflictDecision, Effects,
+    EffectsState, Entry, FrozenState, Generation, Index, LogTime, Outputs, OutputsBuilder, Payload,
+    Position, RULES_RELEASE, Replaced, RestoreError, RestoreStep, Rules, Sequence, SessionId,
+    SessionOwner, Snapshot, StateMachine, StorageClass, Summary, Version,
 };
 
 /// The approximate size of a snapshot chunk in bytes.
@@ -28,6 +29,10 @@ const RUN_BYTES: usize = 256 << 10;
 
 /// The maximum number of commands per call to the state machine.
 const RUN_COUNT: usize = 256;
+
+/// The maximum number of timers that fire at one entry. The leader appends further entries for the
+/// remaining timers.
+const TIMERS_PER_ENTRY_MAX: usize = 4_096;
 
 const LENT: &str = "the state is not used while it is lent";
 
@@ -41,6 +46,7 @@ pub(crate) struct Replica<S: StateMachine> {
     small_len_max: u64,
     sessions: Sessions,
     restoring: PendingRestore,
+    effects: Effects,
     commands: u64,
     conflict_state: ConflictState,
     applied: Position,
@@ -97,6 +103,7 @@ impl<S: StateMachine> Replica<S> {
             state: Some(state),
             sessions: Sessions::default(),
             restoring: PendingRestore::default(),
+            effects: Effects::default(),
             commands: 0,
             conflict_state: ConflictState::default(),
             applied: Position::ZERO,
@@ -195,6 +202,7 @@ impl<S: StateMachine> Replica<S> {
         self.conflict_state = ConflictState::default();
         self.sessions = Sessions::default();
         self.restoring = PendingRestore::default();
+        self.effects = Effects::default();
         self.applied = Position::ZERO;
         self.generation = None;
         self.configuration = Configuration::default();
@@ -211,8 +219,10 @@ impl<S: StateMachine> Replica<S> {
     /// Moves the application's state into a copy of this replica, which a background job can
     /// advance. This replica still describes the entries that were applied until now.
     pub(crate) fn lend(&mut self) -> Self {
+        let copy = Effects::from_state(self.effects.with_state(EffectsState::clone));
         Self {
             config: self.config.clone(),
+            effects: std::mem::replace(&mut self.effects, copy),
             state: self.state.take(),
             sessions: self.sessions.clone(),
             restoring: self.restoring.clone(),
@@ -250,6 +260,10 @@ impl<S: StateMachine> Replica<S> {
     /// Returns the total size of the entries that were applied in this generation.
     pub(crate) const fn log_bytes(&self) -> u64 {
         self.log_bytes
+    }
+
+    pub(crate) const fn effects(&self) -> &Effects {
+        &self.effects
     }
 
     pub(crate) const fn sessions(&self) -> &Sessions {
@@ -329,17 +343,14 @@ impl<S: StateMachine> Replica<S> {
             }
             // Members that have switched generations never see the entries after the seal. Callers
             // retry their commands if the generation is reopened.
-            Payload::Open(_) | Payload::Commands(_)
+            Payload::Open(_) | Payload::Commands(_) | Payload::Tick(_)
                 if !self.conflict_state.is_open() && !mutant!(self.config, AppliedAfterSeal) => {}
             Payload::Open(owner) => self.open(SessionId(entry.index), *owner, report),
             Payload::Commands(batch) => {
-                let context = ApplyContext {
-                    index: entry.index,
-                    term: entry.term,
-                    release: self.rules.release,
-                };
-                self.apply_batch(context, batch, report);
+                self.advance_time(entry.position(), batch.time);
+                self.apply_batch(entry.position(), batch, report);
             }
+            Payload::Tick(time) => self.advance_time(entry.position(), *time),
             Payload::Sealed { .. }
             | Payload::Reopened { .. }
             | Payload::Resolved { .. }
@@ -390,7 +401,7 @@ impl<S: StateMachine> Replica<S> {
 
     /// Returns a backup of the state, or `None` if the state could not be restored from it.
     pub(crate) fn backup(&self) -> Option<Replaced> {
-        backup(self.state(), self.version())
+        backup(self.state(), &self.effects, self.version())
     }
 
     /// Returns the durable states that restores have replaced since the last call.
@@ -416,12 +427,25 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    fn apply_batch(
-        &mut self,
-        context: ApplyContext,
-        batch: &Batch,
-        report: &mut impl FnMut(Applied),
-    ) {
+    /// Advances the time to that of the entry at `at`, and fires the timers that are due.
+    fn advance_time(&mut self, at: Position, mut time: LogTime) {
+        // The clock of a new leader may be behind the clock of the previous one.
+        if !mutant!(self.config, TimestampDecreases) {
+            time.wall = time.wall.max(self.effects.time().wall);
+        }
+        let epoch = self.generation.map(|it| EventEpoch::new(it, at.term));
+        self.effects.begin_entry(epoch.unwrap_or_default(), time);
+        let mut context = self.effects.context(at.index, at.term);
+        context.release = self.rules.release;
+        let due = std::iter::from_fn(|| self.effects.pop_due_timer());
+        for id in due.take(TIMERS_PER_ENTRY_MAX) {
+            self.state.as_mut().expect(LENT).on_timer(context, id);
+        }
+    }
+
+    fn apply_batch(&mut self, at: Position, batch: &Batch, report: &mut impl FnMut(Applied)) {
+        let mut context = self.effects.context(at.index, at.term);
+        context.release = self.rules.release;
         let backed_up = self.version().filter(|_| self.needs_backup());
         let session_bytes_max = self.rules().session_bytes_max;
         let (config, state) = (&self.config, self.state.as_mut().expect(LENT));
@@ -489,7 +513,8 @@ impl<S: StateMachine> Replica<S> {
                 // be encoded, because a restore is the way to repair it.
                 let mut on_replace = |state: &S| {
                     is_restored = true;
-                    self.replaced.extend(backup(state, backed_up));
+                    self.replaced
+                        .extend(backup(state, &self.effects, backed_up));
                 };
                 self.restoring
                     .apply(state, context, id, &mut commands, &mut on_replace)
@@ -502,8 +527,7 @@ impl<S: StateMachine> Replica<S> {
             let applied = outputs.iter().flatten().count();
             self.commands = self.commands.saturating_add(applied as u64);
             if is_restored || (applied > 0 && !are_steps) {
-                let ApplyContext { term, index, .. } = context;
-                self.conflict_state.record_write(Position { term, index });
+                self.conflict_state.record_write(at);
             }
             if is_own {
                 report(Applied::Ended {
@@ -542,6 +566,7 @@ impl<S: StateMachine> Replica<S> {
             conflict_state: self.conflict_state.clone(),
             rules: self.rules,
             log_bytes: self.log_bytes,
+            effects: self.effects.with_state(EffectsState::clone),
             state: self.state().freeze(),
         }
     }
@@ -622,6 +647,7 @@ impl<S: StateMachine> Replica<S> {
             header,
             sessions,
             restoring,
+            mut effects,
             state,
         } = parse(snapshot)?;
         // The bytes of another state machine could decode successfully by accident.
@@ -644,6 +670,11 @@ impl<S: StateMachine> Replica<S> {
         } else {
             restoring
         };
+        // Without the timers, this member would not change its state when the others do.
+        if mutant!(self.config, TimersLostInSnapshot) {
+            effects.restore(&crate::StoredEffects::default());
+        }
+        self.effects = Effects::from_state(effects);
         self.commands = header.commands;
         self.conflict_state = header.conflict_state;
         self.rules = header.rules;
@@ -664,9 +695,14 @@ impl<S: StateMachine> Replica<S> {
 }
 
 /// Returns a backup of `state`, unless `version` is `None` or the state could not be restored.
-fn backup<S: StateMachine>(state: &S, version: Option<Version>) -> Option<Replaced> {
+fn backup<S: StateMachine>(
+    state: &S,
+    effects: &Effects,
+    version: Option<Version>,
+) -> Option<Replaced> {
     Some(Replaced {
         version: version?,
+        effects: effects.with_state(EffectsState::encode),
         state: state.freeze().chunks(CHUNK_LEN)?,
     })
 }
@@ -797,6 +833,7 @@ pub(crate) mod testing {
             session: SessionId(Index(session)),
             first: Sequence(first),
             acked_through: Sequence::ZERO,
+            time: LogTime::default(),
             commands: builder.take(),
         }
     }

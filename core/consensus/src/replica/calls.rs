@@ -697,6 +697,7 @@ impl SessionClient {
                 session,
                 first,
                 acked_through: self.front.previous(),
+                time: crate::LogTime::default(),
                 commands: Commands::concat(&mut parts),
             };
             self.flight_bytes += batch.commands.len_bytes();

@@ -6,7 +6,7 @@ use smalti_base::wire;
 
 use crate::{
     ApplyContext, CommandsIter, Outputs, OutputsBuilder, RestoreOutcome, RestoreStep, SessionId,
-    StateMachine,
+    StateMachine, StoredEffects,
 };
 
 /// The received parts of a backup. Cloning is cheap regardless of their number.
@@ -16,6 +16,11 @@ pub(super) struct PendingRestore {
     pub(super) session: SessionId,
     parts: im::Vector<Bytes>,
     len: u64,
+}
+
+fn decode_backup(bytes: &[u8]) -> Result<(StoredEffects, Vec<Bytes>), wire::DecodeError> {
+    let (effects, chunks): (Bytes, _) = wire::decode(bytes)?;
+    Ok((wire::decode(&effects)?, chunks))
 }
 
 impl PendingRestore {
@@ -66,14 +71,14 @@ impl PendingRestore {
                 if RestoreStep::digest(&bytes) != digest {
                     return RestoreOutcome::Interrupted;
                 }
-                let chunks = wire::decode::<Vec<Bytes>>(&bytes);
-                let put = chunks
+                let put = decode_backup(&bytes)
                     .map_err(|error| error.to_string())
-                    .and_then(|chunks| {
+                    .and_then(|(stored, chunks)| {
                         on_replace(state);
-                        state
-                            .restore_backup(context, &chunks)
-                            .map_err(|error| error.0)
+                        let restored = state.restore_backup(context, &chunks);
+                        restored.map_err(|error| error.0)?;
+                        context.effects.inspect(|it| it.restore_backup(&stored));
+                        Ok(())
                     });
                 put.map_or_else(RestoreOutcome::Refused, |()| RestoreOutcome::Done)
             }
@@ -171,6 +176,7 @@ mod tests {
                 session: SessionId(Index(2)),
                 first,
                 acked_through: Sequence::ZERO,
+                time: crate::LogTime::default(),
                 commands,
             }));
         }
@@ -203,7 +209,10 @@ mod tests {
         let mut member = Member::new(config);
         member.command(b"kept");
         let state = member.replica.state().clone();
-        let bytes = RestoreStep::encode_state(&state.chunks(4).unwrap());
+        let bytes = RestoreStep::encode_state(
+            &crate::EffectsState::default().encode(),
+            &state.chunks(4).unwrap(),
+        );
         let (first, second) = (bytes.slice(..5), bytes.slice(5..));
         member.command(b"undone");
         assert_eq!(member.part(0, &first), RestoreOutcome::Done);
@@ -238,7 +247,10 @@ mod tests {
         let mut member = Member::new(Config::default());
         member.command(b"kept");
         let state = member.replica.state().clone();
-        let bytes = RestoreStep::encode_state(&[Bytes::from_static(b"\xff")]);
+        let bytes = RestoreStep::encode_state(
+            &crate::EffectsState::default().encode(),
+            &[Bytes::from_static(b"\xff")],
+        );
         let put = RestoreStep::Commit {
             digest: RestoreStep::digest(&bytes),
         };

@@ -10,9 +10,10 @@ use super::apply::CHUNK_LEN;
 use super::conflict_state::ConflictState;
 use super::restoring::PendingRestore;
 use super::sessions::Sessions;
+use crate::events::EventLineage;
 use crate::{
-    Ancestor, ChunkStream, Configuration, FrozenState, Generation, Index, Manifest, Position,
-    RestoreError, Rules, Snapshot, Summary, chunk_digest,
+    Ancestor, ChunkStream, Configuration, EffectsState, FrozenState, Generation, Index, LogTime,
+    Manifest, Position, RestoreError, Rules, Snapshot, Summary, chunk_digest,
 };
 
 /// The state at a log position at which all members can take a snapshot. Cloning is cheap.
@@ -81,6 +82,7 @@ pub(crate) struct Frozen<F> {
     pub(super) conflict_state: ConflictState,
     pub(super) rules: Rules,
     pub(crate) log_bytes: u64,
+    pub(super) effects: EffectsState,
     pub(super) state: F,
 }
 
@@ -94,7 +96,10 @@ pub(super) struct SnapshotHeader {
     /// The total size of the applied entries. With it, a member that starts from this snapshot
     /// reaches the same snapshot points as the others.
     pub(super) log_bytes: u64,
-    /// The number of chunks, including the first, that hold the sessions and any partial backup.
+    time: LogTime,
+    lineage: EventLineage,
+    /// The number of chunks, including the first, that hold the sessions, the timers and any
+    /// partial backup.
     session_chunks: u32,
 }
 
@@ -134,6 +139,8 @@ impl<F: FrozenState> Frozen<F> {
     /// Encodes everything except the application's state.
     fn header_chunks(&self) -> Vec<Bytes> {
         let mut sessions = self.sessions.encode();
+        let effects = wire::encode(&self.effects.encode());
+        sessions.extend(effects.expect("a byte string can always be encoded"));
         self.restoring.append_to(&mut sessions);
         let mut parts = sessions.chunks(CHUNK_LEN);
         let header = SnapshotHeader {
@@ -141,6 +148,8 @@ impl<F: FrozenState> Frozen<F> {
             conflict_state: self.conflict_state.clone(),
             rules: self.rules,
             log_bytes: self.log_bytes,
+            time: self.effects.time,
+            lineage: self.effects.lineage.clone(),
             session_chunks: parts.len() as u32,
         };
         let mut first = wire::encode(&header).expect("numbers and names can always be encoded");
@@ -178,11 +187,20 @@ impl SnapshotOrigin {
     }
 }
 
+/// Returns the lineage of the events before `snapshot`. The lineage of an invalid snapshot is empty,
+/// and installing that snapshot fails.
+pub(crate) fn lineage_of(snapshot: &Snapshot) -> EventLineage {
+    let first = snapshot.chunks.first();
+    let header = first.and_then(|it| postcard::take_from_bytes::<SnapshotHeader>(it).ok());
+    header.map(|(it, _)| it.lineage).unwrap_or_default()
+}
+
 /// The decoded parts of a snapshot.
 pub(super) struct ParsedSnapshot<'a> {
     pub(super) header: SnapshotHeader,
     pub(super) sessions: Sessions,
     pub(super) restoring: PendingRestore,
+    pub(super) effects: EffectsState,
     /// The chunks of the application state.
     pub(super) state: &'a [Bytes],
 }
@@ -222,11 +240,16 @@ pub(super) fn parse(snapshot: &Snapshot) -> Result<ParsedSnapshot<'_>, RestoreEr
     let mut values = Values::new(&bytes);
     let sessions = Sessions::read(&mut values, manifest.position.index);
     let sessions = sessions.map_err(|error| unreadable(&error))?;
+    let stored = values.next::<Bytes>().and_then(|it| wire::decode(&it));
+    let mut effects = EffectsState::default();
+    (effects.time, effects.lineage) = (header.time, header.lineage.clone());
+    effects.restore(&stored.map_err(|error| unreadable(&error))?);
     let restoring = PendingRestore::decode(values.rest()).map_err(|error| unreadable(&error))?;
     Ok(ParsedSnapshot {
         header,
         sessions,
         restoring,
+        effects,
         state,
     })
 }

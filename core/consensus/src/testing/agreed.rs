@@ -249,6 +249,7 @@ impl GenerationHistory {
             | Payload::Confirmed
             | Payload::Open(_)
             | Payload::SnapshotPoint
+            | Payload::Tick(_)
             | Payload::Rules(_) => {}
         }
         true

@@ -14,6 +14,7 @@
 
 mod buffer;
 mod cursor;
+pub mod framing;
 mod index;
 mod record;
 mod replay;
@@ -250,6 +251,13 @@ impl Position {
     #[must_use]
     pub fn next(&self, producer: &PeerId) -> Option<u64> {
         self.0.get(producer).map(|position| position.next)
+    }
+
+    /// Returns the position for `producer`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn get(&self, producer: &PeerId) -> Option<ProducerPosition> {
+        self.0.get(producer).copied()
     }
 
     /// Sets the position for `producer`.

@@ -464,6 +464,19 @@ impl Segment {
         Ok(segment)
     }
 
+    /// Parses `messages`, which lack a header, like [`parse`](Self::parse).
+    ///
+    /// # Errors
+    /// Returns [`SegmentError`] if the messages do not match `header`.
+    pub fn from_parts(header: Header, messages: &[u8]) -> Result<Self, SegmentError> {
+        let mut frame = BytesMut::with_capacity(HEADER_LEN + messages.len());
+        frame.put_u64_le(header.first);
+        frame.put_u32_le(header.count);
+        frame.put_u64_le(header.at.as_micros());
+        frame.put_slice(messages);
+        Self::parse(frame.freeze())
+    }
+
     /// Creates an empty segment at sequence number `next`.
     pub fn empty(next: u64) -> Self {
         Self {

@@ -81,6 +81,7 @@ impl GroupWorker {
     }
 
     pub(super) fn start_jobs(&mut self) {
+        self.parts.outputs.start_job();
         let (machine, runtime) = (&mut self.parts.machine, &**self.parts.tasks.runtime());
         if let Some(job) = machine.poll_state_job() {
             job.state().prepare_for_job();
@@ -111,12 +112,14 @@ impl GroupWorker {
             worker
         };
         let mut worker = run_blocking(&*runtime, "group: replace the state", step).await?;
+        worker.record_events();
+        worker.parts.outputs.end_copy();
         worker.parts.machine.resume(runtime.now());
         Some(worker)
     }
 
     pub(super) fn job_finished(&mut self, job: FinishedJob) {
-        let now = self.now();
+        let now = self.read_clocks();
         match job {
             FinishedJob::State(job) => {
                 let took = now.since(self.jobs.state_started_at);

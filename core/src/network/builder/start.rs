@@ -40,6 +40,7 @@ struct ProtocolListeners {
     registrations: Listener<Registrations>,
     admin: admin::AdminListeners,
     tickets: Listener<TicketProtocol>,
+    events: Listener<groups::outputs::EventProtocol>,
     calls: Listener<functions::FunctionProtocol>,
     relay: Option<Listener<RelayProtocol>>,
 }
@@ -60,6 +61,7 @@ impl ProtocolListeners {
                 reads: protocols.listen(),
             },
             tickets: protocols.listen(),
+            events: protocols.listen(),
             calls: protocols.listen(),
             relay: is_relay.then(|| protocols.listen()),
         }
@@ -178,6 +180,8 @@ impl NetworkBuilder {
             discovery: &discovery,
             gates: &gates,
             listener: listeners.bonds,
+            event_listener: listeners.events,
+            streams: Arc::new(streams.clone()),
             creation,
             store: state.store.clone(),
             skipped,

@@ -15,7 +15,7 @@ const CHUNKS: usize = 64;
 static THREADS: Mutex<Vec<ThreadId>> = Mutex::new(Vec::new());
 
 fn record_thread() {
-    THREADS.lock().unwrap().push(thread::current().id());
+    THREADS.lock().expect("no thread panics").push(thread::current().id());
 }
 
 /// Counts its commands. The state is large after the first command.
@@ -24,7 +24,7 @@ struct Padded(u8);
 
 impl Snapshot for Padded {
     fn chunks(&self, len: usize) -> Vec<Bytes> {
-        self.lazy_chunks(len).unwrap().collect()
+        self.lazy_chunks(len).expect("always lazy").collect()
     }
 
     fn lazy_chunks(&self, _: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
@@ -78,10 +78,10 @@ fn padded(network: &Network) -> GroupBuilder<Padded> {
 async fn wait_for_count(group: &Group<Padded>, count: u8) {
     loop {
         let applied = group.when().committed();
-        if group.query((), Weak).await.unwrap().result == count {
+        if group.query((), Weak).await.expect("still running").result == count {
             return;
         }
-        applied.await.unwrap();
+        applied.await.expect("still running");
     }
 }
 

@@ -208,9 +208,12 @@ impl<S: StateMachine> GroupMachine<S> {
             }
             let is_slow_restore =
                 |it| RestoreStep::is_restore(it) && self.replica.is_restore_large();
-            if let Payload::Commands(batch) = &entry.payload
-                && (!is_inline || is_slow_restore(&batch.commands))
-            {
+            let needs_job = match &entry.payload {
+                Payload::Commands(batch) => !is_inline || is_slow_restore(&batch.commands),
+                Payload::Tick(_) => !is_inline,
+                _ => false,
+            };
+            if needs_job {
                 self.background.has_entries = true;
                 break;
             }

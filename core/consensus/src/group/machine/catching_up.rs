@@ -116,7 +116,7 @@ impl<S: StateMachine> GroupMachine<S> {
         while let Some((peer, message)) = catch_up.poll_message() {
             self.group.send(peer, message);
         }
-        if catch_up.is_complete() && self.background.installing.is_none() {
+        if catch_up.is_complete() && !self.is_paused() {
             self.catch_up = None;
         }
     }

@@ -47,6 +47,7 @@ impl<S: StateMachine> GroupMachine<S> {
         let is_idle = certifier.requested.is_none() && certifier.next_base.is_none();
         if is_idle && log_bytes >= certifier.rebase_at && self.group.accepts_commands() {
             certifier.rebase_at = log_bytes.saturating_add(self.group.config.snapshot_bytes);
+            certifier.requested_at = self.now;
             certifier.requested = Some(self.group.append_own(Payload::SnapshotPoint));
         }
     }
@@ -133,6 +134,9 @@ impl<S: StateMachine> GroupMachine<S> {
             // Like saving snapshots, this bounds the cost of hashing per written byte.
             let due = self.replica.log_bytes().saturating_add(base.len);
             self.certifier.rebase_at = self.certifier.rebase_at.max(due);
+            // Readers can make the leader hash for at most a quarter of the time.
+            let took = self.now.since(self.certifier.requested_at);
+            self.certifier.idle_until = self.now + 3 * took;
             self.certifier.complete_base(&base);
         }
     }
@@ -183,7 +187,7 @@ impl<S: StateMachine> GroupMachine<S> {
             CertifiedMessage::RequestPoint { lacking } => {
                 let certifier = &mut self.certifier;
                 let is_idle = certifier.requested.is_none() && certifier.next_base.is_none();
-                if is_idle && certifier.ranges().last().map(LogSegment::start) == Some(lacking) {
+                if is_idle && now >= certifier.idle_until && certifier.ranges().last().map(LogSegment::start) == Some(lacking) {
                     certifier.rebase_at = 0;
                 }
                 return;

@@ -184,18 +184,18 @@ impl<S: StateMachine> GroupMachine<S> {
             return None;
         }
         let bytes = self.replica.small_len_max().min(STEP_BYTES);
-        let base = self.certifier.next_base.as_mut();
-        if let Some(stream) = base.and_then(|base| base.stream.take()) {
-            self.large.job = Some(EncodePurpose::Certificate);
-            return Some(EncodeJob { stream, bytes });
-        }
-        let encoding = self.large.encoding.as_mut()?;
         // Waiting for the previous part bounds the memory, and lets other writes go first.
         let disk = &self.group.ctx.disk;
-        let is_ready = matches!(encoding.stage, EncodingStage::Idle(_, it) if disk.is_durable(it));
-        if !is_ready || encoding.start.is_some() {
-            return None;
-        }
+        let is_ready = |encoding: &&mut Encoding| {
+            let is_idle = matches!(encoding.stage, EncodingStage::Idle(_, it) if disk.is_durable(it));
+            is_idle && encoding.start.is_none()
+        };
+        // Snapshots go first, because readers are not trusted and can request certificates.
+        let Some(encoding) = self.large.encoding.as_mut().filter(is_ready) else {
+            let stream = self.certifier.next_base.as_mut()?.stream.take()?;
+            self.large.job = Some(EncodePurpose::Certificate);
+            return Some(EncodeJob { stream, bytes });
+        };
         self.large.job = Some(EncodePurpose::Snapshot);
         match std::mem::replace(&mut encoding.stage, EncodingStage::Running) {
             EncodingStage::Idle(stream, _) => Some(EncodeJob { stream, bytes }),

@@ -321,7 +321,7 @@ impl<S: StateMachine> GroupMachine<S> {
         }
         for batch in batches {
             if !self.is_full() && batch.is_valid() {
-                self.group.append_own(Payload::Commands(batch));
+                self.append_commands(batch);
             }
         }
     }

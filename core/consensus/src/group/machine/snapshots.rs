@@ -6,6 +6,8 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
+use super::slow_steps::SlowStep;
+use crate::replica::lineage_of;
 use crate::{Entry, Event, RestoreError, Snapshot, StateMachine, StopReason};
 
 impl<S: StateMachine> GroupMachine<S> {
@@ -20,6 +22,12 @@ impl<S: StateMachine> GroupMachine<S> {
         if !is_ours || !is_newer {
             return;
         }
+        let has_events = lineage_of(&snapshot).end() > 0;
+        self.run_step(now, SlowStep::Install(Box::new(snapshot)), has_events);
+    }
+
+    /// Installs a snapshot whose events the driver has stored.
+    pub(super) fn start_install(&mut self, now: Instant, snapshot: Snapshot) {
         let snapshot = Arc::new(snapshot);
         if snapshot.len_bytes() > self.replica.small_len_max() {
             self.background.installing = Some(snapshot);

@@ -15,7 +15,7 @@ use super::slow_steps::SlowStep;
 use crate::group::creating::CreationState;
 use crate::group::merging::{SwitchReason, SwitchTarget};
 use crate::raft::{CatchUp, CatchUpOutput, Gap};
-use crate::replica::SnapshotOrigin;
+use crate::replica::{SnapshotOrigin, lineage_of};
 use crate::{
     Ancestor, ConflictDecision, Discarded, Envelope, Event, Generation, Index, Member, Message,
     ReadError, Recovery, Seal, SessionOwner, Snapshot, StateMachine, StopReason, Version,
@@ -115,12 +115,12 @@ impl<S: StateMachine> GroupMachine<S> {
             && let Some(CatchUpOutput::Snapshot(snapshot)) = switch.catch_up.poll_output()
         {
             let target = switch.target;
-            let is_large = self.is_either_large(Some(&snapshot));
-            self.run_step(
-                now,
-                SlowStep::Switch(Box::new((target, snapshot))),
-                is_large,
-            );
+            let has_events = lineage_of(&snapshot)
+                .end()
+                .max(self.event_status().lineage.end())
+                > 0;
+            let is_slow = has_events || self.is_either_large(Some(&snapshot));
+            self.run_step(now, SlowStep::Switch(Box::new((target, snapshot))), is_slow);
         }
     }
 

@@ -286,6 +286,7 @@ impl CatchUp {
                 | Payload::Confirmed
                 | Payload::Open(_)
                 | Payload::SnapshotPoint
+                | Payload::Tick(_)
                 | Payload::Rules(_)
                 | Payload::Sealed { .. }
                 | Payload::Resolved { .. }

@@ -1,20 +1,14 @@
 //! The on-disk format of a durable history.
 //!
-//! A file is a sequence of records:
+//! A file is a sequence of [records](super::framing) with this payload:
 //!
 //! | Bytes | Field |
 //! | --- | --- |
-//! | 8 | Checksum of the record's position in the file and of its length |
-//! | 4 | Length of the remaining fields |
-//! | 8 | Checksum of the remaining fields |
 //! | 32 | Instance of the run |
 //! | 8 | Offset of the run's first message |
 //! | | Frame |
 //!
-//! The first checksum lets a reader find the next record after a corrupt length. The checksum also
-//! covers the record's position in the file, so that a copy of a record inside a message is not
-//! mistaken for a record. Each record names its run, so that it can be read even if earlier records
-//! are corrupt.
+//! Each record names its run, so that it can be read even if earlier records are corrupt.
 //!
 //! Most frames are segments, exactly as consumers receive them. A frame without messages is a
 //! [`RunTable`] or a commit marker. Every file and every run starts with two copies of a run table.
@@ -29,10 +23,10 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::Digest;
 use smalti_base::wire::{FRAME_HEADER_LEN, decode};
 
+use super::framing::{self, CHECKSUM_LEN};
 use crate::streams::ProducerInstance;
 use crate::streams::segment::{FRAME_LEN_MAX, HEADER_LEN, Header};
 
-const CHECKSUM_LEN: usize = 8;
 /// The length of the fields between the prefix and the frame.
 const FIELDS_LEN: usize = CHECKSUM_LEN + 32 + 8;
 /// The maximum offset of a record. It is too high for any real history to reach, and low enough
@@ -85,7 +79,7 @@ pub(super) enum Content {
 
 impl Record {
     /// The number of bytes that [`decode_len`](Self::decode_len) requires.
-    pub const PREFIX_LEN: usize = CHECKSUM_LEN + 4;
+    pub const PREFIX_LEN: usize = framing::PREFIX_LEN;
 
     /// Appends a record to `out`, which will be written at byte `start` of a file. The frame
     /// consists of `chunks`, and belongs to the run `instance`, whose first offset is `base`.
@@ -95,27 +89,22 @@ impl Record {
         chunks: &[Bytes],
         out: &mut BytesMut,
     ) {
-        let len = (FIELDS_LEN + chunks.iter().map(Bytes::len).sum::<usize>()) as u32;
-        out.put_slice(&prefix_checksum(start + out.len() as u64, len));
-        out.put_u32_le(len);
-        let checksum_at = out.len();
-        out.put_bytes(0, CHECKSUM_LEN);
-        out.put_slice(instance.as_bytes());
-        out.put_u64_le(base);
-        chunks.iter().for_each(|chunk| out.put_slice(chunk));
-        let (field, covered) = out[checksum_at..].split_at_mut(CHECKSUM_LEN);
-        field.copy_from_slice(&checksum(covered));
+        framing::encode(start, out, |out| {
+            out.put_slice(instance.as_bytes());
+            out.put_u64_le(base);
+            chunks.iter().for_each(|chunk| out.put_slice(chunk));
+        });
     }
 
     /// Returns the total length of the record that starts with `prefix` at byte `position` of a
     /// file, or `None` if the prefix is not intact.
     #[must_use]
     pub fn decode_len(position: u64, prefix: &[u8]) -> Option<usize> {
-        let len = prefix.get(CHECKSUM_LEN..Self::PREFIX_LEN)?.get_u32_le();
-        let frame_len = (len as usize).checked_sub(FIELDS_LEN + FRAME_HEADER_LEN)?;
-        let is_valid = (HEADER_LEN..=FRAME_LEN_MAX).contains(&frame_len)
-            && prefix_checksum(position, len) == prefix[..CHECKSUM_LEN];
-        is_valid.then(|| Self::PREFIX_LEN + len as usize)
+        let len = framing::decode_len(position, prefix)?;
+        let frame_len = len.checked_sub(Self::PREFIX_LEN + FIELDS_LEN + FRAME_HEADER_LEN)?;
+        (HEADER_LEN..=FRAME_LEN_MAX)
+            .contains(&frame_len)
+            .then_some(len)
     }
 
     /// Decodes the whole record at byte `position` of a file, or returns `None` if it is corrupt.
@@ -124,10 +113,7 @@ impl Record {
         if Self::decode_len(position, record)? != record.len() {
             return None;
         }
-        let (expected, covered) = record[Self::PREFIX_LEN..].split_at(CHECKSUM_LEN);
-        if checksum(covered) != expected {
-            return None;
-        }
+        let covered = framing::payload(record)?;
         let (instance, mut rest) = covered.split_first_chunk()?;
         let (instance, base) = (ProducerInstance::from_bytes(*instance), rest.get_u64_le());
         let header = Header::of(rest);
@@ -179,19 +165,6 @@ impl Record {
     pub(super) fn belongs_to(&self, run: &Run) -> bool {
         (run.instance, run.first) == (self.instance, self.base)
     }
-}
-
-fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
-    let hash = blake3::hash(bytes);
-    std::array::from_fn(|index| hash.as_bytes()[index])
-}
-
-fn prefix_checksum(position: u64, len: u32) -> [u8; CHECKSUM_LEN] {
-    checksum(
-        (u128::from(len) << 64 | u128::from(position))
-            .to_le_bytes()
-            .as_slice(),
-    )
 }
 
 /// The runs of a producer as they are stored. The table at the start of a file lists all retained

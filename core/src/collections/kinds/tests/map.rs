@@ -1,4 +1,5 @@
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use smalti_collections::MapChange;
 
@@ -15,7 +16,16 @@ impl Model for MapModel {
     fn apply(&mut self, operation: Operation<String, u16>) -> Result<Reply, OperationFailure> {
         let before = self.0.len();
         Ok(match operation {
-            Operation::Insert(key, value) => reply(self.0.insert(key, value)),
+            // Time does not advance in these tests, so no key expires.
+            Operation::Insert(key, value) | Operation::InsertWithTtl(key, value, _) => {
+                reply(self.0.insert(key, value))
+            }
+            Operation::InsertIfAbsent(key, value, _) => {
+                let present = self.0.get(&key).copied();
+                self.0.insert(key, present.unwrap_or(value));
+                reply(present.map_or(Ok(()), Err))
+            }
+            Operation::SetTtl(key, _) => reply(self.0.contains_key(&key)),
             Operation::Extend(entries) => {
                 self.0.extend(entries);
                 reply((self.0.len() - before) as u64)
@@ -59,8 +69,16 @@ impl Model for MapModel {
     }
 
     fn expected(&self) -> Map<String, u16> {
-        from_items(&self.0).unwrap()
+        from_entries(&self.0)
     }
+}
+
+/// Builds a map whose keys have no TTL.
+fn from_entries<C: Collection>(
+    entries: impl IntoIterator<Item = (impl Serialize, impl Serialize)>,
+) -> C {
+    let entries = entries.into_iter();
+    from_items(entries.map(|(key, value)| (key, value, None::<()>))).unwrap()
 }
 
 fn operations() -> BoxedStrategy<Operation<String, u16>> {
@@ -68,7 +86,14 @@ fn operations() -> BoxedStrategy<Operation<String, u16>> {
     let maybe = prop::option::of(value.clone());
     let condition = (word(), maybe.clone());
     let entries = prop::collection::vec((word(), value.clone()), 0..5);
+    let ttl = (0..3_000_u64).prop_map(Duration::from_millis);
+    let maybe_ttl = prop::option::of(ttl.clone());
     prop_oneof![
+        3 => (word(), value.clone(), ttl)
+            .prop_map(|(key, value, ttl)| Operation::InsertWithTtl(key, value, ttl)),
+        2 => (word(), value.clone(), maybe_ttl.clone())
+            .prop_map(|(key, value, ttl)| Operation::InsertIfAbsent(key, value, ttl)),
+        2 => (word(), maybe_ttl).prop_map(|(key, ttl)| Operation::SetTtl(key, ttl)),
         6 => (word(), value).prop_map(|(key, value)| Operation::Insert(key, value)),
         2 => entries.prop_map(Operation::Extend),
         3 => (word(), maybe.clone(), maybe)
@@ -89,7 +114,7 @@ proptest! {
 
     #[test]
     fn ranges_match_btree_map(keys in prop::collection::btree_set(0..50_u8, 0..30), a in 0..50_u8, b in 0..50_u8) {
-        let map: Map<u8, ()> = from_items(keys.iter().map(|key| (key, ()))).unwrap();
+        let map: Map<u8, ()> = from_entries(keys.iter().map(|key| (key, ())));
         let in_range = |start, end| map.range((start, end)).map(|(key, ())| *key).collect::<Vec<_>>();
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let is_in = |key: &&u8, from: bool, to: bool| from && to && keys.contains(*key);
@@ -105,7 +130,7 @@ proptest! {
 
 #[test]
 fn reads_return_the_written_values() {
-    let map: Map<String, i32> = from_items([("a", 1), ("b", 2), ("c", 3)]).unwrap();
+    let map: Map<String, i32> = from_entries([("a", 1), ("b", 2), ("c", 3)]);
     assert_eq!((map.len(), map.is_empty()), (3, false));
     assert_eq!((map.get("b"), map.get("d")), (Some(&2), None));
     assert!(map.contains_key("a") && !map.contains_key("d"));

@@ -10,6 +10,7 @@ mod map;
 mod operations;
 mod queue;
 mod set;
+mod ttl;
 mod vec;
 mod versions;
 

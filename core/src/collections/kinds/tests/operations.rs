@@ -3,6 +3,7 @@
 //! The type-erased codec must decode these encodings and reproduce them exactly.
 
 use std::ops::Bound;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
@@ -70,6 +71,9 @@ pub(super) enum MapOperation<K, V> {
         key: K,
         expected: Option<V>,
     },
+    InsertWithTtl(K, V, Duration),
+    InsertIfAbsent(K, V, Option<Duration>),
+    SetTtl(K, Option<Duration>),
 }
 
 #[derive(Clone, Debug, Serialize)]

@@ -80,6 +80,7 @@ pub(crate) fn entry(index: u64) -> Entry {
                 session: SessionId(Index(2)),
                 first: Sequence(index),
                 acked_through: Sequence(0),
+                time: crate::LogTime::default(),
                 commands: commands.take(),
             })
         }

@@ -1,0 +1,83 @@
+//! Deduplicates the messages of a named producer, like the idempotent producer of Kafka.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+
+/// The maximum number of runs of consecutive offsets that a log remembers for each producer.
+const RUNS_MAX: usize = 128;
+
+/// A producer's name, and the sequence number of one of its messages.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProducerSequence {
+    /// The name of the producer.
+    pub producer: String,
+    /// The number of the producer's earlier messages.
+    pub sequence: u64,
+}
+
+/// The result of appending a message with a sequence number.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub use smalti_collections::log as logs; }
+/// use smalti::logs::Appended;
+///
+/// assert_eq!(Appended::Duplicate(Some(7)).offset(), Some(7));
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Appended {
+    /// The message was appended at this offset.
+    New(u64),
+    /// The log has ignored the message, because it has already seen the sequence number. The offset
+    /// of the original is known for at least the producer's last 128 messages.
+    Duplicate(Option<u64>),
+}
+
+impl Appended {
+    /// Returns the offset of the message, if it is known.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_collections::log as logs; }
+    /// use smalti::logs::Appended;
+    ///
+    /// assert_eq!(Appended::New(7).offset(), Some(7));
+    /// assert_eq!(Appended::Duplicate(None).offset(), None);
+    /// ```
+    #[must_use]
+    pub const fn offset(self) -> Option<u64> {
+        match self {
+            Self::New(offset) => Some(offset),
+            Self::Duplicate(offset) => offset,
+        }
+    }
+}
+
+/// The messages that a log has accepted from one producer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ProducerProgress {
+    /// The next sequence number.
+    pub(super) next: u64,
+    /// The sequence number and the offset at which each recent run starts.
+    runs: VecDeque<(u64, u64)>,
+}
+
+impl ProducerProgress {
+    /// Returns the offset that `sequence` has in its run.
+    pub(super) fn offset_of(&self, sequence: u64) -> Option<u64> {
+        let (first, offset) = self.runs.iter().rfind(|(first, _)| *first <= sequence)?;
+        Some(offset + (sequence - first))
+    }
+
+    /// Records the offset of the next message.
+    pub(super) fn push(&mut self, offset: u64) {
+        if self.offset_of(self.next) != Some(offset) {
+            if self.runs.len() == RUNS_MAX {
+                self.runs.pop_front();
+            }
+            self.runs.push_back((self.next, offset));
+        }
+        self.next += 1;
+    }
+}

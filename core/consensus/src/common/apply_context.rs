@@ -1,0 +1,192 @@
+//! The environment in which a state machine applies a command.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire;
+
+use super::effects::Effects;
+use super::types::{Index, Term};
+use crate::events::EVENT_LEN_MAX;
+
+/// The maximum number of timers of a group.
+pub(super) const TIMERS_MAX: usize = 1 << 20;
+
+/// The log position and the time at which a command is applied. Its methods emit events and set
+/// timers.
+///
+/// The context is identical on all members, so a state machine may use it without losing
+/// determinism, for example as a version number or a fencing token.
+///
+/// # Examples
+///
+/// ```
+/// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+/// use smalti::groups::ApplyContext;
+///
+/// fn deposit(balance: &mut u64, amount: u64, context: ApplyContext) {
+///     *balance += amount;
+///     context.emit(&(context.timestamp, *balance)).expect("the event is small");
+/// }
+/// ```
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ApplyContext<'a> {
+    /// The index of the entry that contains the command. Commands of one batch share an index.
+    pub index: Index,
+    /// The term of that entry.
+    pub term: Term,
+    /// The leader's wall-clock time when it appended the entry, or the previous timestamp if that
+    /// is later. The timestamp therefore never decreases.
+    pub timestamp: WallTime,
+    /// The time on the group's monotonic clock, which the leaders' wall clocks do not affect. Use
+    /// it to measure durations. It does not advance while all members are down. It decreases only
+    /// if a backup is restored, which also restores this clock.
+    pub elapsed: Duration,
+    /// The current release of the group's internal rules. Applications can ignore it.
+    pub release: u16,
+    pub(crate) effects: Option<&'a Effects>,
+}
+
+/// The error returned if an event cannot be emitted. The event has not used an offset.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum EmitError {
+    /// The event cannot be encoded.
+    #[error(transparent)]
+    Unencodable(wire::EncodeError),
+    /// The encoded event exceeds 8 MiB.
+    #[error("event of {len} bytes exceeds the maximum of {EVENT_LEN_MAX} bytes")]
+    TooLarge {
+        /// The encoded size in bytes.
+        len: usize,
+    },
+}
+
+/// The error returned if a group already has 1,048,576 timers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the number of timers exceeds the maximum of {TIMERS_MAX}")]
+pub struct TooManyTimers;
+
+impl ApplyContext<'_> {
+    /// Creates the context of the entry at `index`, for unit tests of a state machine.
+    ///
+    /// This context discards events and timers. To observe them, use [`Effects::context`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+    /// use smalti::groups::{ApplyContext, Index, Term};
+    ///
+    /// let context = ApplyContext::new(Index(17), Term(4));
+    /// assert_eq!(context.index, Index(17));
+    /// ```
+    #[must_use]
+    pub fn new(index: Index, term: Term) -> Self {
+        Self {
+            index,
+            term,
+            ..Self::default()
+        }
+    }
+
+    /// Appends `event` to the group's outputs, and returns its offset.
+    ///
+    /// All members must emit the same events, like any other effect of `apply`. Consumers decode
+    /// events by the names of their fields and variants, so the type may change between versions of
+    /// the application. Use one type for all events of a group.
+    ///
+    /// # Errors
+    ///
+    /// Fails without effect if the event cannot be encoded or exceeds 8 MiB.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+    /// # use smalti::groups::{Effects, Index, Term};
+    /// # let effects = Effects::default();
+    /// # let context = effects.context(Index(1), Term(1));
+    /// assert_eq!(context.emit(&"opened".to_owned()), Ok(0));
+    /// assert_eq!(context.emit(&"closed".to_owned()), Ok(1));
+    /// ```
+    pub fn emit<E>(&self, event: &E) -> Result<u64, EmitError>
+    where
+        E: Serialize + DeserializeOwned + 'static,
+    {
+        self.effects.map_or(Ok(0), |effects| effects.emit(event))
+    }
+
+    /// Returns the offset of the next event.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+    /// fn is_first_event(context: smalti::groups::ApplyContext) -> bool {
+    ///     context.next_offset() == 0
+    /// }
+    /// ```
+    #[must_use]
+    pub fn next_offset(&self) -> u64 {
+        let end = |effects: &Effects| effects.with_state(|state| state.lineage.end());
+        self.effects.map_or(0, end)
+    }
+
+    /// Prevents retention from removing the events from `offset` on, until the next call. `None`
+    /// lifts this restriction. Events that were already removed do not return.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+    /// fn confirm_archived(through: u64, context: smalti::groups::ApplyContext) {
+    ///     context.retain_from(Some(through + 1));
+    /// }
+    /// ```
+    pub fn retain_from(&self, offset: Option<u64>) {
+        if let Some(effects) = self.effects {
+            effects.set_hold(offset);
+        }
+    }
+
+    /// Sets the timer `id` to fire once [`elapsed`](Self::elapsed) has advanced by `delay`,
+    /// replacing any timer with that id.
+    ///
+    /// All members then call `StateMachine::on_timer` at the same log index. Timers fire in the
+    /// order of their deadlines, and at most 4,096 fire at one entry. They fire late if the group
+    /// has no leader.
+    ///
+    /// # Errors
+    ///
+    /// Fails without effect if the group has 1,048,576 other timers.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+    /// use std::time::Duration;
+    /// use smalti::groups::{ApplyContext, TooManyTimers};
+    ///
+    /// fn reserve(seat: u64, context: ApplyContext) -> Result<(), TooManyTimers> {
+    ///     context.set_timer(seat, Duration::from_secs(600))
+    /// }
+    /// ```
+    pub fn set_timer(&self, id: u64, delay: Duration) -> Result<(), TooManyTimers> {
+        self.effects.map_or(Ok(()), |it| it.set_timer(id, delay))
+    }
+
+    /// Cancels the timer `id`, and returns whether it was set.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+    /// fn pay(seat: u64, context: smalti::groups::ApplyContext) -> Result<(), &'static str> {
+    ///     context.cancel_timer(seat).then_some(()).ok_or("the reservation has expired")
+    /// }
+    /// ```
+    pub fn cancel_timer(&self, id: u64) -> bool {
+        self.effects.is_some_and(|effects| effects.cancel_timer(id))
+    }
+}

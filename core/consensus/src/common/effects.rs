@@ -1,0 +1,343 @@
+//! The time, the timers and the events of a state machine.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use smalti_base::schema::{self, Schema};
+use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire;
+
+use super::apply_context::{ApplyContext, EmitError, TIMERS_MAX, TooManyTimers};
+use super::entry::LogTime;
+use super::types::{Index, Term};
+use crate::events::{
+    EVENT_LEN_MAX, EncodedEvents, EventBatch, EventEpoch, EventLineage, EventType,
+};
+
+/// The size in bytes at which a batch takes no further event.
+const BATCH_LEN: usize = 64 << 10;
+
+/// The replicated part of the effects. Cloning is cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct EffectsState {
+    /// The latest time in the log.
+    pub(crate) time: LogTime,
+    pub(crate) lineage: EventLineage,
+    /// The state machine's clock in microseconds. It advances with `time`, but restoring a backup
+    /// also restores this clock, so that the deadlines in the backup remain meaningful.
+    elapsed: u64,
+    /// The deadline of each timer.
+    timers: im::OrdMap<u64, u64>,
+    /// The timers, ordered by deadline and id.
+    queue: im::OrdSet<(u64, u64)>,
+    /// The first offset that retention must not remove.
+    pub(crate) hold: Option<u64>,
+}
+
+/// The effects as a backup stores them.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct StoredEffects {
+    elapsed: u64,
+    timers: Vec<(u64, u64)>,
+    hold: Option<u64>,
+    end: u64,
+}
+
+impl EffectsState {
+    /// Encodes the parts that a backup contains.
+    pub(crate) fn encode(&self) -> Bytes {
+        let stored = StoredEffects {
+            elapsed: self.elapsed,
+            timers: self.timers.iter().map(|(id, at)| (*id, *at)).collect(),
+            hold: self.hold,
+            end: self.lineage.end(),
+        };
+        Bytes::from(wire::encode(&stored).expect("numbers can always be encoded"))
+    }
+
+    /// Replaces the parts that a backup contains. Offsets never decrease.
+    pub(crate) fn restore(&mut self, stored: &StoredEffects) {
+        (self.elapsed, self.hold) = (stored.elapsed, stored.hold);
+        self.timers = stored.timers.iter().copied().collect();
+        self.queue = self.timers.iter().map(|(id, at)| (*at, *id)).collect();
+        let skipped = stored.end.saturating_sub(self.lineage.end());
+        self.lineage.extend(EventEpoch::NONE, skipped);
+    }
+
+    /// Returns the [`LogTime::elapsed`] at which the next timer is due.
+    pub(crate) fn next_deadline(&self) -> Option<u64> {
+        let left = self.queue.get_min()?.0.saturating_sub(self.elapsed);
+        Some(self.time.elapsed.saturating_add(left))
+    }
+}
+
+/// The time, the timers and the events of a state machine, which can stand in for a group in unit
+/// tests.
+///
+/// # Examples
+///
+/// ```
+/// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+/// use std::time::Duration;
+/// use smalti::groups::{Effects, Index, Term};
+///
+/// let effects = Effects::default();
+/// // Pass this context to `apply`.
+/// let context = effects.context(Index(1), Term(1));
+/// context.emit(&"started".to_owned())?;
+/// context.set_timer(7, Duration::from_secs(5))?;
+///
+/// assert_eq!(effects.take_events::<String>()?, ["started"]);
+/// effects.advance(Duration::from_secs(5));
+/// // Pass each due timer to `on_timer`.
+/// assert_eq!(effects.pop_due_timer(), Some(7));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug, Default)]
+pub struct Effects(RefCell<EffectsInner>);
+
+#[derive(Debug, Default)]
+struct EffectsInner {
+    state: EffectsState,
+    /// The epoch of the current entry.
+    epoch: EventEpoch,
+    /// The batches that the driver has not taken yet.
+    batches: Vec<EventBatch>,
+    /// The events that are not in a batch yet, and their number.
+    buffer: BytesMut,
+    count: u32,
+    /// The type of the last event.
+    event_type: Option<(&'static Schema, Arc<EventType>)>,
+}
+
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos().div_ceil(1_000)).unwrap_or(u64::MAX)
+}
+
+impl EffectsInner {
+    /// Moves the buffered events into a batch.
+    fn seal(&mut self) {
+        let Some((_, event_type)) = self.event_type.as_ref().filter(|_| self.count > 0) else {
+            return;
+        };
+        let count = std::mem::take(&mut self.count);
+        let events = EncodedEvents {
+            first: self.state.lineage.end() - u64::from(count),
+            count,
+            epoch: self.epoch,
+            time: self.state.time,
+            bytes: self.buffer.split().freeze(),
+        };
+        let event_type = event_type.clone();
+        self.batches.push(EventBatch { event_type, events });
+    }
+
+    fn set_type(&mut self, schema: &'static Schema) {
+        let current = self.event_type.as_ref();
+        if current.is_none_or(|(current, _)| !std::ptr::eq(*current, schema)) {
+            self.seal();
+            let event_type = EventType {
+                digest: schema.digest(),
+                description: schema.to_bytes().map(Bytes::from),
+            };
+            self.event_type = Some((schema, Arc::new(event_type)));
+        }
+    }
+}
+
+impl Effects {
+    /// Returns the context of the entry at `index`, at the current time.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+    /// use smalti::groups::{Effects, Index, Term};
+    ///
+    /// let effects = Effects::default();
+    /// let context = effects.context(Index(17), Term(4));
+    /// assert_eq!((context.index, context.next_offset()), (Index(17), 0));
+    /// ```
+    #[must_use]
+    pub fn context(&self, index: Index, term: Term) -> ApplyContext<'_> {
+        let state = &self.0.borrow().state;
+        ApplyContext {
+            timestamp: state.time.wall,
+            elapsed: Duration::from_micros(state.elapsed),
+            effects: Some(self),
+            ..ApplyContext::new(index, term)
+        }
+    }
+
+    /// Advances the timestamp and the elapsed time, which both start at zero.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+    /// use std::time::Duration;
+    /// use smalti::groups::{Effects, Index, Term};
+    ///
+    /// let effects = Effects::default();
+    /// effects.advance(Duration::from_secs(5));
+    /// assert_eq!(effects.context(Index(1), Term(1)).elapsed, Duration::from_secs(5));
+    /// ```
+    pub fn advance(&self, duration: Duration) {
+        let (LogTime { wall, elapsed }, delta) = (self.time(), micros(duration));
+        let time = LogTime {
+            wall: WallTime::from_micros(wall.as_micros().saturating_add(delta)),
+            elapsed: elapsed.saturating_add(delta),
+        };
+        self.begin_entry(EventEpoch::NONE, time);
+    }
+
+    /// Removes the earliest timer that is due, and returns its id.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+    /// use std::time::Duration;
+    /// use smalti::groups::{Effects, Index, Term};
+    ///
+    /// let effects = Effects::default();
+    /// effects.context(Index(1), Term(1)).set_timer(7, Duration::from_secs(5))?;
+    /// assert_eq!(effects.pop_due_timer(), None);
+    /// effects.advance(Duration::from_secs(5));
+    /// assert_eq!(effects.pop_due_timer(), Some(7));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn pop_due_timer(&self) -> Option<u64> {
+        let state = &mut self.0.borrow_mut().state;
+        state.queue.get_min().filter(|it| it.0 <= state.elapsed)?;
+        let (_, id) = state.queue.remove_min()?;
+        state.timers.remove(&id);
+        Some(id)
+    }
+
+    /// Returns the events that were emitted since the last call.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an event cannot be decoded as `E`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+    /// use smalti::groups::{Effects, Index, Term};
+    ///
+    /// let effects = Effects::default();
+    /// effects.context(Index(1), Term(1)).emit(&42_u32)?;
+    /// assert_eq!(effects.take_events::<u32>()?, [42]);
+    /// assert!(effects.take_events::<u32>()?.is_empty());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn take_events<E: DeserializeOwned>(&self) -> Result<Vec<E>, wire::DecodeError> {
+        let batches = self.take_batches().into_iter();
+        let events = batches.flat_map(|batch| batch.events.iter());
+        events.map(|(_, it)| wire::decode_bounded(&it)).collect()
+    }
+
+    pub(crate) fn from_state(state: EffectsState) -> Self {
+        Self(RefCell::new(EffectsInner {
+            state,
+            ..EffectsInner::default()
+        }))
+    }
+
+    pub(crate) fn with_state<R>(&self, read: impl FnOnce(&EffectsState) -> R) -> R {
+        read(&self.0.borrow().state)
+    }
+
+    pub(crate) fn time(&self) -> LogTime {
+        self.with_state(|state| state.time)
+    }
+
+    /// Starts an entry of `epoch`, and advances the clocks to its `time`.
+    pub(crate) fn begin_entry(&self, epoch: EventEpoch, time: LogTime) {
+        let inner = &mut *self.0.borrow_mut();
+        inner.seal();
+        inner.epoch = epoch;
+        let state = &mut inner.state;
+        let delta = time.elapsed.saturating_sub(state.time.elapsed);
+        state.time = LogTime {
+            wall: time.wall,
+            elapsed: state.time.elapsed + delta,
+        };
+        state.elapsed = state.elapsed.saturating_add(delta);
+    }
+
+    pub(crate) fn take_batches(&self) -> Vec<EventBatch> {
+        let inner = &mut *self.0.borrow_mut();
+        inner.seal();
+        std::mem::take(&mut inner.batches)
+    }
+
+    pub(crate) fn restore_backup(&self, stored: &StoredEffects) {
+        let inner = &mut *self.0.borrow_mut();
+        inner.seal();
+        inner.state.restore(stored);
+    }
+
+    pub(super) fn emit<E>(&self, event: &E) -> Result<u64, EmitError>
+    where
+        E: Serialize + DeserializeOwned + 'static,
+    {
+        self.push(Schema::of::<E>(), &mut |out| {
+            schema::encode_into(event, out)
+        })
+    }
+
+    fn push(
+        &self,
+        schema: &'static Schema,
+        encode: &mut dyn FnMut(&mut BytesMut) -> Result<(), wire::EncodeError>,
+    ) -> Result<u64, EmitError> {
+        let inner = &mut *self.0.borrow_mut();
+        inner.set_type(schema);
+        if inner.buffer.len() >= BATCH_LEN {
+            inner.seal();
+        }
+        let start = inner.buffer.len();
+        inner.buffer.put_u32_le(0);
+        let encoded = encode(&mut inner.buffer).map_err(EmitError::Unencodable);
+        let len = inner.buffer.len() - start - 4;
+        let too_large = (len > EVENT_LEN_MAX).then_some(EmitError::TooLarge { len });
+        if let Some(error) = encoded.err().or(too_large) {
+            inner.buffer.truncate(start);
+            return Err(error);
+        }
+        inner.buffer[start..start + 4].copy_from_slice(&(len as u32).to_le_bytes());
+        inner.count += 1;
+        let offset = inner.state.lineage.end();
+        inner.state.lineage.extend(inner.epoch, 1);
+        Ok(offset)
+    }
+
+    pub(super) fn set_hold(&self, hold: Option<u64>) {
+        self.0.borrow_mut().state.hold = hold;
+    }
+
+    pub(super) fn set_timer(&self, id: u64, delay: Duration) -> Result<(), TooManyTimers> {
+        self.cancel_timer(id);
+        let state = &mut self.0.borrow_mut().state;
+        if state.timers.len() >= TIMERS_MAX {
+            return Err(TooManyTimers);
+        }
+        // A timer never fires at the entry that has set it, so that the entry ends.
+        let deadline = state.elapsed.saturating_add(micros(delay).max(1));
+        state.timers.insert(id, deadline);
+        state.queue.insert((deadline, id));
+        Ok(())
+    }
+
+    pub(super) fn cancel_timer(&self, id: u64) -> bool {
+        let state = &mut self.0.borrow_mut().state;
+        let deadline = state.timers.remove(&id);
+        deadline.is_some_and(|deadline| state.queue.remove(&(deadline, id)).is_some())
+    }
+}

@@ -1,0 +1,212 @@
+//! Identifies the history to which an offset belongs.
+//!
+//! A recovery or a restore can assign an offset to a second event. An offset is therefore always
+//! paired with the generation and the term of its log entry. By Raft's log matching property, two
+//! histories that agree on that pair also agree on all earlier events. Kafka's leader epochs
+//! (KIP-101 and KIP-320) detect log truncation in the same way.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::protocol::EventStart;
+use crate::{Generation, Term};
+
+/// The maximum number of epochs that a lineage lists. Positions in older epochs are assumed valid.
+const EPOCHS_MAX: usize = 1_024;
+
+/// The number of bytes of an epoch that identify the generation.
+const GENERATION_LEN: usize = 24;
+
+/// A generation and a term. The epochs of one generation are ordered by their terms.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct EventEpoch(pub [u8; 32]);
+
+impl EventEpoch {
+    /// The epoch of a position whose history is unknown, and of offsets that a restore has skipped.
+    pub const NONE: Self = Self([0; 32]);
+
+    /// Returns the epoch of the entries of `term`.
+    #[must_use]
+    pub fn new(generation: Generation, term: Term) -> Self {
+        let mut bytes = *generation.0.as_bytes();
+        bytes[GENERATION_LEN..].copy_from_slice(&term.0.to_be_bytes());
+        Self(bytes)
+    }
+
+    fn generation(&self) -> &[u8] {
+        &self.0[..GENERATION_LEN]
+    }
+}
+
+/// A position between two events.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventPosition {
+    /// The epoch of the previous event.
+    pub epoch: EventEpoch,
+    /// The offset of the next event.
+    pub next: u64,
+}
+
+/// The reason why a position is not part of a history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PositionError {
+    /// The offset has not been assigned yet.
+    BeyondEnd {
+        /// The requested offset.
+        offset: u64,
+        /// The offset of the next event.
+        end: u64,
+    },
+    /// The events that led to the position differ from this history, possibly from this offset on.
+    Reused(u64),
+}
+
+/// The number of events of a group, and their epochs. Cloning is cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventLineage {
+    end: u64,
+    /// Each epoch with the offset of its first event, in ascending order.
+    epochs: Arc<Vec<(EventEpoch, u64)>>,
+}
+
+impl EventLineage {
+    /// Returns the offset of the next event.
+    #[must_use]
+    pub const fn end(&self) -> u64 {
+        self.end
+    }
+
+    /// Assigns the next `count` offsets to `epoch`.
+    pub fn extend(&mut self, epoch: EventEpoch, count: u64) {
+        if count > 0 && self.epochs.last().is_none_or(|(last, _)| *last != epoch) {
+            let epochs = Arc::make_mut(&mut self.epochs);
+            epochs.push((epoch, self.end));
+            epochs.drain(..epochs.len().saturating_sub(EPOCHS_MAX));
+        }
+        self.end = self.end.saturating_add(count);
+    }
+
+    /// Returns the epoch of the event at `offset`, and the offset at which that epoch ends. The
+    /// epoch is `None` if it is no longer listed.
+    #[must_use]
+    pub fn epoch_at(&self, offset: u64) -> (Option<EventEpoch>, u64) {
+        let next = self.epochs.partition_point(|(_, first)| *first <= offset);
+        let epoch = next.checked_sub(1).map(|at| self.epochs[at].0);
+        (epoch, self.epochs.get(next).map_or(self.end, |it| it.1))
+    }
+
+    /// Returns the offset up to which the events of `epoch` that start at `first` belong to this
+    /// history. The result is at most `first` if none of them do.
+    #[must_use]
+    pub fn valid_until(&self, epoch: EventEpoch, first: u64) -> u64 {
+        match self.epoch_at(first) {
+            (Some(ours), _) if ours != epoch => first,
+            (_, end) => end,
+        }
+    }
+
+    /// Returns the position before the event at `next`.
+    #[must_use]
+    pub fn position(&self, next: u64) -> EventPosition {
+        let epoch = next.checked_sub(1).and_then(|last| self.epoch_at(last).0);
+        let epoch = epoch.unwrap_or(EventEpoch::NONE);
+        EventPosition { epoch, next }
+    }
+
+    /// Checks that the events before `position` belong to this history.
+    ///
+    /// # Errors
+    ///
+    /// Fails if they do not. The result is final only if the lineage is up to date.
+    pub fn check(&self, position: EventPosition) -> Result<(), PositionError> {
+        let EventPosition { epoch, next } = position;
+        let ours = self.position(next).epoch;
+        let is_same = ours == epoch || [ours, epoch].contains(&EventEpoch::NONE);
+        if next <= self.end && is_same {
+            return Ok(());
+        }
+        if epoch == EventEpoch::NONE {
+            let (offset, end) = (next, self.end);
+            return Err(PositionError::BeyondEnd { offset, end });
+        }
+        let mut epochs = self.epochs.iter();
+        let earlier = epochs.rfind(|(it, _)| it.generation() == epoch.generation() && *it <= epoch);
+        let common = match earlier {
+            Some((_, first)) => self.epoch_at(*first).1,
+            None => {
+                let first = self.epochs.iter().find(|it| it.0 != EventEpoch::NONE);
+                first.map_or(self.end, |it| it.1)
+            }
+        };
+        Err(PositionError::Reused(common.min(next)))
+    }
+
+    /// Returns the position at which a subscription starts. `oldest` is the first retained offset.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`check`](Self::check).
+    pub fn resolve(&self, start: EventStart, oldest: u64) -> Result<EventPosition, PositionError> {
+        Ok(self.position(match start {
+            EventStart::Last(count) => self.end.saturating_sub(count).max(oldest),
+            EventStart::Oldest => oldest,
+            EventStart::At(position) => self.check(position).map(|()| position.next)?,
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smalti_base::id::Digest;
+
+    use super::*;
+
+    fn epoch(generation: u8, term: u64) -> EventEpoch {
+        EventEpoch::new(Generation(Digest::from_bytes([generation; 32])), Term(term))
+    }
+
+    fn check(lineage: &EventLineage, epoch: EventEpoch, next: u64) -> Result<(), PositionError> {
+        lineage.check(EventPosition { epoch, next })
+    }
+
+    #[test]
+    fn a_recovery_invalidates_only_the_positions_after_the_lost_events() {
+        let mut lineage = EventLineage::default();
+        lineage.extend(epoch(1, 1), 10);
+        lineage.extend(epoch(1, 2), 5);
+        lineage.extend(epoch(2, 4), 10);
+        assert_eq!(check(&lineage, epoch(1, 1), 10), Ok(()));
+        assert_eq!(check(&lineage, epoch(1, 2), 15), Ok(()));
+        let reused = |offset| Err(PositionError::Reused(offset));
+        assert_eq!(check(&lineage, epoch(1, 2), 16), reused(15));
+        assert_eq!(check(&lineage, epoch(1, 2), 99), reused(15));
+        assert_eq!(check(&lineage, epoch(1, 1), 12), reused(10));
+        assert_eq!(check(&lineage, epoch(1, 3), 20), reused(15));
+        assert_eq!(check(&lineage, epoch(9, 1), 3), reused(0));
+        let beyond = PositionError::BeyondEnd {
+            offset: 26,
+            end: 25,
+        };
+        assert_eq!(check(&lineage, EventEpoch::NONE, 26), Err(beyond));
+    }
+
+    #[test]
+    fn offsets_that_a_restore_has_skipped_are_missing_but_not_reused() {
+        let mut lineage = EventLineage::default();
+        lineage.extend(EventEpoch::NONE, 100);
+        lineage.extend(epoch(2, 1), 10);
+        assert_eq!(check(&lineage, epoch(1, 1), 50), Ok(()));
+        let reused = Err(PositionError::Reused(100));
+        assert_eq!(check(&lineage, epoch(1, 1), 105), reused);
+        assert_eq!(lineage.valid_until(epoch(1, 1), 50), 50);
+    }
+
+    #[test]
+    fn the_number_of_epochs_is_bounded() {
+        let mut lineage = EventLineage::default();
+        (1..=2_000).for_each(|term| lineage.extend(epoch(1, term), 1));
+        assert_eq!(lineage.epochs.len(), EPOCHS_MAX);
+        assert_eq!(check(&lineage, epoch(1, 5), 5), Ok(()));
+    }
+}

@@ -1,0 +1,14 @@
+//! The events that state machines emit, and the protocol with which other nodes read them.
+//!
+//! Events are not replicated separately. Every member derives the same events from the Raft log,
+//! and stores them outside its snapshots. A snapshot contains only the [`EventLineage`].
+
+mod batch;
+mod follower;
+mod lineage;
+mod protocol;
+
+pub use self::batch::{EVENT_LEN_MAX, EncodedEvents, EventBatch, EventType};
+pub use self::follower::{EventFollower, FollowEnd, FollowStep};
+pub use self::lineage::{EventEpoch, EventLineage, EventPosition, PositionError};
+pub use self::protocol::{EventRefusal, EventReply, EventRequest, EventStart};

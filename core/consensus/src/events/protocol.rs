@@ -1,0 +1,75 @@
+//! The messages with which a node reads events from a member.
+//!
+//! The reader sends one [`EventRequest`]. The member proves that it is a writer, names the start
+//! position, and then sends [replies](EventReply) until either side closes the stream.
+
+use serde::{Deserialize, Serialize};
+use smalti_base::id::GroupId;
+
+use super::batch::{EncodedEvents, EventType};
+use super::lineage::{EventPosition, PositionError};
+use crate::keys::{MemberProof, OperatorProof};
+
+/// The first event of a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EventStart {
+    /// This many events before the end, according to a linearizable read.
+    Last(u64),
+    /// The oldest retained event.
+    Oldest,
+    /// The event at this position.
+    At(EventPosition),
+}
+
+/// A request for the events of a group.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct EventRequest {
+    /// The group.
+    pub group: GroupId,
+    /// The proof of the group key.
+    pub proof: OperatorProof,
+    /// The first event.
+    pub start: EventStart,
+    /// The position of the snapshot that the reader is about to install, if it is a member that
+    /// copies the events. The source must have reached that position.
+    pub required: Option<EventPosition>,
+}
+
+/// The reason why a member ends a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EventRefusal {
+    /// The reader lacks the group key or a ticket.
+    Unauthorized,
+    /// The member lacks the write key, so the reader cannot trust its events.
+    ReadOnly,
+    /// The member has stopped, is behind, or has no leader.
+    Unavailable,
+    /// The member should have the next events, but cannot read them.
+    Damaged {
+        /// The position at which the member can continue.
+        until: EventPosition,
+        /// The number of voters that should have the events.
+        voters: u32,
+    },
+    /// The start position is not part of the group's current history.
+    Invalid(PositionError),
+}
+
+/// A message from the member.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum EventReply {
+    /// The proof that the member is a writer. Only a refusal may precede it.
+    Proof(MemberProof),
+    /// The position at which the subscription starts.
+    Started(EventPosition),
+    /// The type of the following events.
+    Type(EventType),
+    /// The next events.
+    Events(EncodedEvents),
+    /// The events before this position are no longer retained.
+    Trimmed(EventPosition),
+    /// The reader has caught up for the first time.
+    Live,
+    /// The subscription has ended.
+    Refused(EventRefusal),
+}

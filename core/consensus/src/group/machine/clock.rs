@@ -1,0 +1,127 @@
+//! Assigns times to log entries, and appends ticks so that timers fire.
+//!
+//! The group's monotonic clock must not depend on any wall clock. Otherwise, one leader with a wrong
+//! clock could fire all timers at once, or stop them. Each member therefore remembers when it
+//! received the last time in its log, and a leader continues from there with its own monotonic
+//! clock. The result is never ahead of real time, apart from clock drift.
+
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant, WallTime};
+
+use super::GroupMachine;
+use crate::{Batch, Index, LogTime, Payload, Position, StateMachine};
+
+/// The minimum time between two ticks in microseconds, which batches the timers.
+const TICK_INTERVAL_MIN: u64 = 10_000;
+
+/// The maximum time between two ticks in microseconds, while a deadline is pending. A restart loses
+/// the time since the last entry, so repeated restarts could otherwise postpone a deadline forever.
+/// etcd checkpoints its leases for the same reason.
+const CHECKPOINT_INTERVAL: u64 = 30_000_000;
+
+/// A member's estimate of the group's time.
+#[derive(Default)]
+pub(super) struct LogClock {
+    /// A value of the group's monotonic clock, and the local time at which it was received.
+    anchor: Option<(u64, Instant)>,
+    /// The last entry of the log when the anchor was last updated.
+    seen: Position,
+    /// The last value that this member has assigned as the leader.
+    own: Option<u64>,
+    /// The position of the last tick that this member has appended.
+    tick: Position,
+    /// A deadline of the driver, such as the expiry of retained events.
+    requested: Option<u64>,
+    wall: WallTime,
+}
+
+impl LogClock {
+    /// Forgets the log of the previous generation.
+    pub(super) fn reset(&mut self) {
+        *self = Self {
+            wall: self.wall,
+            ..Self::default()
+        };
+    }
+}
+
+impl<S: StateMachine> GroupMachine<S> {
+    /// Sets the wall-clock time for the entries that this member appends from now on.
+    pub const fn set_wall_clock(&mut self, wall: WallTime) {
+        self.clock.wall = wall;
+    }
+
+    /// Makes the time of the log reach `elapsed` while this member leads, even without commands.
+    pub const fn request_tick(&mut self, elapsed: Option<u64>) {
+        self.clock.requested = elapsed;
+    }
+
+    /// Updates the anchor if the log has a new time from another leader, or has been truncated.
+    pub(super) fn observe_log_time(&mut self) {
+        let (clock, log) = (&mut self.clock, self.group.raft.log());
+        let seen = std::mem::replace(&mut clock.seen, log.last());
+        let known = log.has(seen).then_some(seen.index);
+        let added = (known.unwrap_or(log.base().index).0 + 1..=log.last().index.0).rev();
+        let mut times = added.filter_map(|index| log.entry(Index(index))?.payload.time());
+        let elapsed = match times.next() {
+            Some(time) if Some(time.elapsed) == clock.own => return,
+            Some(time) => time.elapsed,
+            None if known.is_some() && clock.anchor.is_some() => return,
+            None => self.replica.effects().time().elapsed,
+        };
+        (clock.anchor, clock.own) = (Some((elapsed, self.now)), None);
+    }
+
+    /// Returns the time for an entry that this leader is about to append.
+    fn next_time(&mut self) -> LogTime {
+        self.observe_log_time();
+        let (base, since) = self.clock.anchor.unwrap_or_default();
+        let passed = u64::try_from(self.now.since(since).as_micros()).unwrap_or(u64::MAX);
+        let wall = self.clock.wall;
+        let elapsed = if mutant!(self.group.config, TimersFollowWallClock) {
+            wall.as_micros()
+        } else {
+            base.saturating_add(passed)
+        };
+        self.clock.own = Some(elapsed);
+        LogTime { wall, elapsed }
+    }
+
+    /// Appends commands to this leader's log.
+    pub(super) fn append_commands(&mut self, batch: Batch) {
+        let time = self.next_time();
+        self.group
+            .append_own(Payload::Commands(Batch { time, ..batch }));
+    }
+
+    /// Returns when this member must append the next tick.
+    pub(super) fn tick_due_at(&self) -> Option<Instant> {
+        let (clock, effects) = (&self.clock, self.replica.effects());
+        let timer = effects.with_state(crate::EffectsState::next_deadline);
+        let deadline = timer.into_iter().chain(clock.requested).min()?;
+        // Wait for the previous tick, because it may already fire the timer.
+        let is_pending = clock.tick.index > self.replica.applied().index
+            && self.group.raft.log().has(clock.tick);
+        if is_pending || !self.group.accepts_commands() || self.is_full() {
+            return None;
+        }
+        let applied = effects.time().elapsed;
+        let mut due = deadline.max(applied.saturating_add(TICK_INTERVAL_MIN));
+        if !mutant!(self.group.config, TimeNotCheckpointed) {
+            due = due.min(applied.saturating_add(CHECKPOINT_INTERVAL));
+        }
+        let (base, since) = clock.anchor?;
+        Some(since + Duration::from_micros(due.saturating_sub(base)))
+    }
+
+    /// Appends a tick if one is due.
+    pub(super) fn tick(&mut self, now: Instant) {
+        self.observe_log_time();
+        if self.tick_due_at().is_some_and(|due| due <= now) {
+            let time = self.next_time();
+            self.group.raft.record_input(&self.group.ctx, now, true);
+            self.group.append_own(Payload::Tick(time));
+            self.clock.tick = self.group.raft.last();
+        }
+    }
+}

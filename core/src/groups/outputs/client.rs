@@ -1,0 +1,263 @@
+//! Reads a group's events from its members, and fails over between them.
+
+use smalti_base::id::{Digest, GroupId, PeerId};
+use smalti_base::liveness::Traffic;
+use smalti_base::time::Duration;
+use smalti_base::wire;
+use smalti_consensus::events::EventRefusal::{ReadOnly, Unauthorized, Unavailable};
+use smalti_consensus::events::{
+    EventFollower, EventPosition, EventReply, EventRequest, EventStart, FollowEnd, FollowStep,
+};
+use smalti_consensus::keys::{OperatorKeys, OperatorProof};
+
+use super::server::{EventProtocol, REPLY_LEN_MAX, session};
+use crate::connections::link::{LinkReceiver, LinkSender};
+use crate::connections::{LinkError, PeerWatch};
+use crate::groups::{GroupCredentials, Groups};
+use crate::task::warn_limited;
+use crate::tickets::Gate;
+
+/// The time within which a member must accept a request. The failure detector usually reports a
+/// failed member much earlier.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The time without a member after which a warning is logged.
+const SEARCH_WARNING: Duration = Duration::from_secs(10);
+
+/// The result of [`EventClient::next`].
+pub(crate) enum Followed {
+    Step(PeerId, FollowStep),
+    Ended(PeerId, FollowEnd),
+}
+
+/// An active subscription.
+struct EventSource {
+    peer: PeerId,
+    /// Dropping the sender would reset the stream.
+    _sender: LinkSender<EventProtocol>,
+    receiver: LinkReceiver<EventProtocol>,
+    _watch: Option<PeerWatch>,
+}
+
+/// The group to read from, and the credentials for it.
+struct EventTarget {
+    groups: Groups,
+    group: GroupId,
+    keys: OperatorKeys,
+    gate: Option<Gate>,
+    /// The position of the snapshot whose events this node copies as a member.
+    required: Option<EventPosition>,
+}
+
+/// The driver of an [`EventFollower`].
+pub(crate) struct EventClient {
+    target: EventTarget,
+    follower: EventFollower,
+    source: Option<EventSource>,
+    /// The member that has ended the last subscription.
+    previous: Option<PeerId>,
+}
+
+impl EventClient {
+    pub(crate) fn new(groups: Groups, credentials: GroupCredentials, start: EventStart) -> Self {
+        let group = credentials.group();
+        let (keys, gate) = groups.complete(credentials);
+        Self {
+            target: EventTarget {
+                groups,
+                group,
+                keys,
+                gate,
+                required: None,
+            },
+            follower: EventFollower::new(start),
+            source: None,
+            previous: None,
+        }
+    }
+
+    /// Uses only other members that have reached `position`.
+    pub(in crate::groups) const fn requiring(mut self, position: EventPosition) -> Self {
+        self.target.required = Some(position);
+        self
+    }
+
+    /// Waits for progress, or for the end of a subscription. Not cancel safe.
+    pub(crate) async fn next(&mut self) -> Followed {
+        loop {
+            let Some(mut source) = self.source.take() else {
+                match self.subscribe().await {
+                    Some(followed) => return followed,
+                    None => continue,
+                }
+            };
+            let (peer, receiver) = (source.peer, &mut source.receiver);
+            let reply = self.target.unless_suspected(peer, receive(receiver)).await;
+            let is_admitted = self
+                .target
+                .gate
+                .as_ref()
+                .is_none_or(|gate| gate.admits(&peer));
+            let reply = reply.and_then(Result::ok).filter(|_| is_admitted);
+            match reply.map_or(Err(FollowEnd::Lost), |it| self.follower.handle(it)) {
+                Ok(step) => {
+                    self.source = Some(source);
+                    if let Some(step) = step {
+                        return Followed::Step(peer, step);
+                    }
+                }
+                Err(end) => {
+                    if let FollowEnd::Violation(reason) = end {
+                        (source.receiver).violation(LinkError::Violation(reason.to_owned()));
+                    }
+                    return self.ended(peer, end);
+                }
+            }
+        }
+    }
+
+    fn ended(&mut self, peer: PeerId, end: FollowEnd) -> Followed {
+        self.follower.ended(peer, end);
+        self.previous = Some(peer);
+        Followed::Ended(peer, end)
+    }
+
+    /// Subscribes to the next member. Returns `None` if there is nothing to report.
+    async fn subscribe(&mut self) -> Option<Followed> {
+        let groups = self.target.groups.clone();
+        let (node, mut catalog) = (&groups.0, groups.0.discovery.catalog_watch());
+        let members = self.target.members();
+        if let Some((peer, step)) = self.previous.zip(self.follower.skip_damaged()) {
+            return Some(Followed::Step(peer, step));
+        }
+        let Some((peer, delay)) = self.follower.select(&members) else {
+            let changed = node.tasks.timeout(SEARCH_WARNING, "members of a group", catalog.changed());
+            match changed.await {
+                Some(Ok(_)) => {}
+                Some(Err(_)) => std::future::pending().await,
+                None => warn_limited!(
+                    node.tasks,
+                    group = %self.target.group.short(),
+                    "consumer found no member of the group; check the name and the keys"
+                ),
+            }
+            return None;
+        };
+        if !delay.is_zero() {
+            let runtime = node.tasks.runtime();
+            runtime
+                .sleep_until(runtime.now() + delay, "retry for events")
+                .await;
+        }
+        let watch = node.connections.liveness().watch(peer, Traffic::Probes);
+        let request = node.tasks.timeout(
+            REQUEST_TIMEOUT,
+            "request for events",
+            self.target.request(peer, self.follower.start(), watch),
+        );
+        match self.target.unless_suspected(peer, request).await.flatten() {
+            Some(Ok(Ok(source))) => self.source = Some(source),
+            Some(Ok(Err(end))) => return Some(self.ended(peer, end)),
+            Some(Err(_)) | None => return Some(self.ended(peer, FollowEnd::Lost)),
+        }
+        None
+    }
+}
+
+impl EventTarget {
+    /// Returns the members that hold the group's log, in order of preference.
+    fn members(&self) -> Vec<PeerId> {
+        let node = &self.groups.0;
+        let (catalog, suspects) = (
+            node.discovery.catalog(),
+            node.connections.liveness().suspects(),
+        );
+        let listed = catalog.iter().filter(|entry| {
+            let info = entry.groups().get(&self.group);
+            info.is_some_and(|info| info.generation.is_some())
+        });
+        let mut members: Vec<PeerId> = listed.map(|entry| *entry.id()).collect();
+        members.retain(|peer| self.required.is_none() || *peer != node.local);
+        members.sort_by_cached_key(|peer| {
+            // The digest spreads the readers over members at about the same distance.
+            let distance = catalog
+                .rtt(peer)
+                .map_or(0, |rtt| (rtt.as_millis() / 5 + 1).ilog2());
+            let spread = Digest::of("event source", &[node.local.as_bytes(), peer.as_bytes()]);
+            (
+                *peer != node.local,
+                suspects.contains(peer),
+                distance,
+                spread,
+            )
+        });
+        members
+    }
+
+    /// Runs `future`, unless `peer` becomes unresponsive while another member is available.
+    async fn unless_suspected<F: Future>(&self, peer: PeerId, future: F) -> Option<F::Output> {
+        let suspected = async {
+            let mut suspects = self.groups.0.connections.liveness().subscribe();
+            let mut catalog = self.groups.0.discovery.catalog_watch();
+            loop {
+                drop(suspects.wait_for(|it| it.contains(&peer)).await);
+                if self.members().iter().any(|member| *member != peer) {
+                    return;
+                }
+                if catalog.changed().await.is_err() {
+                    return std::future::pending().await;
+                }
+            }
+        };
+        crate::select! {
+            output = future => Some(output),
+            () = suspected => None,
+        }
+    }
+
+    /// Sends the request, and checks the credentials of `peer`.
+    async fn request(
+        &self,
+        peer: PeerId,
+        start: EventStart,
+        watch: Option<PeerWatch>,
+    ) -> Result<Result<EventSource, FollowEnd>, LinkError> {
+        let link = self
+            .groups
+            .0
+            .connections
+            .open::<EventProtocol>(peer)
+            .await?;
+        let (mut sender, mut receiver) = link.split();
+        let session = session(&**sender.connection(), self.group)?;
+        let request = EventRequest {
+            group: self.group,
+            proof: OperatorProof::new(&session, &self.keys),
+            start,
+            required: self.required,
+        };
+        sender.send(&request).await?;
+        let refusal = match receive(&mut receiver).await? {
+            // Safety: any node can claim to be a member, so only a proof makes its events authentic.
+            EventReply::Proof(proof) if proof.is_valid(&session, &self.keys) => {
+                if self.groups.has_tickets(self.gate.as_ref(), peer).await {
+                    return Ok(Ok(EventSource {
+                        peer,
+                        _sender: sender,
+                        receiver,
+                        _watch: watch,
+                    }));
+                }
+                Unauthorized
+            }
+            EventReply::Refused(refusal @ (ReadOnly | Unauthorized | Unavailable)) => refusal,
+            _ => return Ok(Err(FollowEnd::Violation("the peer has no valid proof"))),
+        };
+        Ok(Err(FollowEnd::Refused(refusal)))
+    }
+}
+
+async fn receive(receiver: &mut LinkReceiver<EventProtocol>) -> Result<EventReply, LinkError> {
+    let payload = receiver.recv_payload(REPLY_LEN_MAX).await?;
+    wire::decode(&payload.ok_or(LinkError::Truncated)?).map_err(|it| receiver.violation(it.into()))
+}

@@ -1,0 +1,416 @@
+//! The files that hold a group's events. All calls block.
+//!
+//! A file is named `events-GROUP-OFFSET-ELAPSED` after its first event, and is a sequence of
+//! [records](smalti_messaging::streams::history::framing). Files are never truncated or reopened
+//! for writing. Instead, a file's events end where the next file starts.
+//!
+//! The Raft log makes an event durable, so appends are not synced individually. The files are
+//! synced before a snapshot is stored. After a restart, the events after that snapshot are ignored
+//! and regenerated from the log, so a torn write needs no recovery.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+use smalti_base::id::GroupId;
+use smalti_base::wire;
+use smalti_consensus::events::{EncodedEvents, EventBatch, EventLineage, EventType};
+use smalti_consensus::group::EventStatus;
+use smalti_messaging::streams::history::framing;
+
+use super::retention::Retention;
+use crate::runtime::{Disk, DiskFile};
+
+/// The minimum number of bytes that one read fetches.
+const READ_LEN: u64 = 1 << 20;
+
+/// The number of unsynced bytes at which a file is synced. This bounds the time for which the sync
+/// before a snapshot delays the Raft log.
+const UNSYNCED_MAX: u64 = 4 << 20;
+
+#[derive(Serialize, Deserialize)]
+enum EventRecord {
+    /// The type of the following events.
+    Type(EventType),
+    Events(EncodedEvents),
+}
+
+/// The metadata of a file.
+#[derive(Clone, Debug)]
+pub(super) struct EventFile {
+    /// The name. A new file with the same name has another allocation.
+    pub(super) name: Arc<str>,
+    /// The offset of the first event.
+    pub(super) first: u64,
+    /// The number of bytes that readers may read.
+    len: u64,
+    /// The group's monotonic time at the first event, and an upper bound for the last event.
+    oldest: u64,
+    newest: u64,
+}
+
+/// Returns the prefix of the names of a group's files.
+fn prefix(group: GroupId) -> String {
+    format!("events-{group}-")
+}
+
+/// Returns the prefix of the files that hold the events of another generation until a switch.
+fn staged_prefix(prefix: &str) -> String {
+    format!("{prefix}staged-")
+}
+
+/// Removes all files of `group`, except for those that were set aside after a conflict.
+pub(super) fn remove_all(disk: &dyn Disk, group: GroupId) -> io::Result<()> {
+    let prefix = prefix(group);
+    remove_prefixed(disk, &staged_prefix(&prefix))?;
+    remove_prefixed(disk, &prefix)
+}
+
+fn remove_prefixed(disk: &dyn Disk, prefix: &str) -> io::Result<()> {
+    let mut names = disk.list()?;
+    names.retain(|name| parse_name(name, prefix).is_some());
+    names.iter().try_for_each(|name| disk.remove(name))
+}
+
+fn parse_name(name: &str, prefix: &str) -> Option<(u64, u64)> {
+    let (first, oldest) = name.strip_prefix(prefix)?.split_once('-')?;
+    Some((first.parse().ok()?, oldest.parse().ok()?))
+}
+
+/// Reads the batches of one file in order.
+pub(super) struct FileCursor {
+    pub(super) name: Arc<str>,
+    /// The offset after the last batch that was read.
+    pub(super) next: u64,
+    file: Arc<dyn DiskFile>,
+    /// The position of the next record, and the bytes that were read from there on.
+    position: u64,
+    buffer: Bytes,
+    event_type: Option<Arc<EventType>>,
+}
+
+impl FileCursor {
+    pub(super) fn open(disk: &dyn Disk, info: &EventFile) -> io::Result<Self> {
+        Ok(Self {
+            name: info.name.clone(),
+            next: info.first,
+            file: disk.open(&info.name)?,
+            position: 0,
+            buffer: Bytes::new(),
+            event_type: None,
+        })
+    }
+
+    /// Returns the next batch, or `None` at the end of the file and at damaged bytes.
+    pub(super) fn next_batch(&mut self, info: &EventFile) -> io::Result<Option<EventBatch>> {
+        loop {
+            let Some(payload) = self.next_record(info.len)? else {
+                return Ok(None);
+            };
+            match (wire::decode(&payload), self.event_type.clone()) {
+                (Ok(EventRecord::Type(it)), _) => self.event_type = Some(Arc::new(it)),
+                (Ok(EventRecord::Events(events)), Some(event_type))
+                    if events.first == self.next =>
+                {
+                    self.next = events.end();
+                    return Ok(Some(EventBatch { event_type, events }));
+                }
+                _ => return Ok(None),
+            }
+        }
+    }
+
+    fn next_record(&mut self, file_len: u64) -> io::Result<Option<Bytes>> {
+        self.fill(framing::PREFIX_LEN, file_len)?;
+        let Some(len) = framing::decode_len(self.position, &self.buffer) else {
+            return Ok(None);
+        };
+        self.fill(len, file_len)?;
+        if self.buffer.len() < len {
+            return Ok(None);
+        }
+        self.position += len as u64;
+        Ok(framing::payload(&self.buffer.split_to(len)))
+    }
+
+    /// Ensures that the buffer has `wanted` bytes, or the rest of the file.
+    fn fill(&mut self, wanted: usize, file_len: u64) -> io::Result<()> {
+        let left = file_len.saturating_sub(self.position);
+        if self.buffer.len() < wanted && (self.buffer.len() as u64) < left {
+            let mut bytes = vec![0; left.min(READ_LEN.max(wanted as u64)) as usize];
+            self.file.read_at(self.position, &mut bytes)?;
+            self.buffer = bytes.into();
+        }
+        Ok(())
+    }
+}
+
+/// The newest file, while events are appended to it.
+struct OpenFile {
+    file: Arc<dyn DiskFile>,
+    event_type: Option<Arc<EventType>>,
+    /// The records that have not been written yet.
+    buffer: BytesMut,
+    unsynced: u64,
+}
+
+/// The files of one group.
+pub(super) struct EventFiles {
+    disk: Arc<dyn Disk>,
+    prefix: String,
+    retention: Retention,
+    pub(super) files: im::Vector<EventFile>,
+    /// The offset after the last stored event.
+    end: u64,
+    /// The offset before which this run has removed events because of the retention limits.
+    pub(super) trimmed: u64,
+    open: Option<OpenFile>,
+    /// The events of the generation to which the member is about to switch. They are separate,
+    /// because the switch can still fail, and the member's own events must then be intact.
+    staged: Option<Box<Self>>,
+}
+
+impl EventFiles {
+    /// Lists the files of `group`. The caller must then [align](Self::align) them.
+    pub(super) fn open(
+        disk: Arc<dyn Disk>,
+        group: GroupId,
+        retention: Retention,
+    ) -> io::Result<Self> {
+        let (prefix, mut files) = (prefix(group), im::Vector::<EventFile>::new());
+        remove_prefixed(&*disk, &staged_prefix(&prefix))?;
+        for name in disk.list()? {
+            if let Some((first, oldest)) = parse_name(&name, &prefix) {
+                if let Some(previous) = files.back_mut() {
+                    previous.newest = oldest;
+                }
+                files.push_back(EventFile {
+                    len: disk.open(&name)?.len()?,
+                    name: name.into(),
+                    first,
+                    oldest,
+                    newest: u64::MAX,
+                });
+            }
+        }
+        Ok(Self {
+            disk,
+            prefix,
+            retention,
+            files,
+            end: u64::MAX,
+            trimmed: 0,
+            open: None,
+            staged: None,
+        })
+    }
+
+    /// Returns the offset at which the next [`append`](Self::append) continues.
+    pub(super) fn end(&self) -> u64 {
+        self.staged.as_ref().map_or(self.end, |staged| staged.end)
+    }
+
+    /// Returns the offset up to which the stored events belong to `lineage`, and the time of the
+    /// last of them.
+    fn common_end(&self, lineage: &EventLineage, is_switch: bool) -> io::Result<(u64, u64)> {
+        let mut limit = self.end.min(lineage.end());
+        for file in self.files.iter().rev() {
+            let mut cursor = FileCursor::open(&*self.disk, file)?;
+            let (mut end, mut newest) = (file.first, 0);
+            while end < limit
+                && end == cursor.next
+                && let Some(EventBatch { events, .. }) = cursor.next_batch(file)?
+                // An epoch that the lineage no longer lists may belong to an unrelated generation.
+                && !(is_switch && lineage.epoch_at(events.first).0.is_none())
+            {
+                let valid = lineage.valid_until(events.epoch, events.first);
+                (end, newest) = (events.end().min(valid), events.time.elapsed);
+            }
+            if end > file.first {
+                return Ok((end.min(limit), newest));
+            }
+            limit = limit.min(file.first);
+        }
+        Ok((0, 0))
+    }
+
+    /// Drops the newest events, until the remaining ones belong to `lineage`, and adds any staged
+    /// events.
+    ///
+    /// After a switch, the dropped events belong to a discarded generation and may have been
+    /// acknowledged. Their files are renamed instead of removed if `is_durable` is set.
+    pub(super) fn align(&mut self, lineage: &EventLineage, is_durable: bool) -> io::Result<()> {
+        self.close()?;
+        let staged = self.staged.take();
+        let (end, newest) = self.common_end(lineage, staged.is_some())?;
+        while let Some(last) = self.files.back().filter(|last| last.first >= end) {
+            if staged.is_some() && is_durable {
+                let name = format!("{}.discarded", last.name);
+                self.disk.rename(&last.name, &name)?;
+                tracing::warn!(file = name, "set aside the events of a discarded generation");
+            } else {
+                self.disk.remove(&last.name)?;
+            }
+            self.files.pop_back();
+        }
+        (self.end, self.trimmed) = (end, self.trimmed.min(end));
+        if let Some(last) = self.files.back_mut() {
+            last.newest = newest;
+            // An earlier run may have been killed before it synced the events that it had copied.
+            self.disk.open(&last.name)?.sync()?;
+        }
+        let Some(mut staged) = staged else {
+            return Ok(());
+        };
+        staged.close()?;
+        for mut file in std::mem::take(&mut staged.files) {
+            let name = file.name.replacen(&staged.prefix, &self.prefix, 1);
+            self.disk.rename(&file.name, &name)?;
+            file.name = name.into();
+            self.files.push_back(file);
+        }
+        self.end = staged.end;
+        Ok(())
+    }
+
+    /// Stages the following appends, which continue the events that belong to `lineage`.
+    pub(super) fn stage(&mut self, lineage: &EventLineage) -> io::Result<()> {
+        self.flush(false)?;
+        self.staged = Some(Box::new(Self {
+            disk: self.disk.clone(),
+            prefix: staged_prefix(&self.prefix),
+            retention: self.retention,
+            files: im::Vector::new(),
+            end: self.common_end(lineage, true)?.0,
+            trimmed: 0,
+            open: None,
+            staged: None,
+        }));
+        Ok(())
+    }
+
+    /// Removes the staged events, unless [`align`](Self::align) has added them.
+    pub(super) fn unstage(&mut self) -> io::Result<()> {
+        let staged = self.staged.take();
+        staged.map_or(Ok(()), |it| remove_prefixed(&*self.disk, &it.prefix))
+    }
+
+    /// Appends the events of `batch` that are not stored yet. They are readable after
+    /// [`flush`](Self::flush).
+    pub(super) fn append(&mut self, batch: &EventBatch) -> io::Result<()> {
+        if let Some(staged) = &mut self.staged {
+            return staged.append(batch);
+        }
+        let Some(EventBatch { event_type, events }) = batch.slice(self.end, u64::MAX) else {
+            return Ok(());
+        };
+        let (first, elapsed) = (events.first, events.time.elapsed);
+        let buffered = self.open.as_ref().map(|open| open.buffer.len() as u64);
+        let has_room = (self.files.back().zip(buffered)).is_some_and(|(last, buffered)| {
+            let age = elapsed.saturating_sub(last.oldest);
+            !(self.retention).is_full(last.len + buffered, first - last.first, age)
+        });
+        if !has_room || first > self.end {
+            self.begin_file(first, elapsed)?;
+        }
+        let (Some(open), Some(last)) = (&mut self.open, self.files.back_mut()) else {
+            return Err(io::ErrorKind::NotFound.into());
+        };
+        (self.end, last.newest) = (events.end(), elapsed);
+        let is_new_type = open.event_type.as_ref() != Some(&event_type);
+        let described = is_new_type.then(|| EventRecord::Type((*event_type).clone()));
+        open.event_type = Some(event_type);
+        for record in described.into_iter().chain([EventRecord::Events(events)]) {
+            framing::encode(last.len, &mut open.buffer, |out| {
+                wire::encode_into(&record, out).expect("numbers and bytes can always be encoded");
+            });
+        }
+        Ok(())
+    }
+
+    fn begin_file(&mut self, first: u64, elapsed: u64) -> io::Result<()> {
+        self.close()?;
+        let name = format!("{}{first:020}-{elapsed}", self.prefix);
+        self.open = Some(OpenFile {
+            file: self.disk.create(&name)?,
+            event_type: None,
+            buffer: BytesMut::new(),
+            unsynced: 0,
+        });
+        self.files.push_back(EventFile {
+            name: name.into(),
+            first,
+            len: 0,
+            oldest: elapsed,
+            newest: elapsed,
+        });
+        Ok(())
+    }
+
+    /// Writes the appended events. If `sync` is set, also makes all events durable.
+    pub(super) fn flush(&mut self, sync: bool) -> io::Result<()> {
+        if let Some(staged) = &mut self.staged {
+            staged.flush(sync)?;
+        }
+        let (Some(open), Some(last)) = (&mut self.open, self.files.back_mut()) else {
+            return Ok(());
+        };
+        if !open.buffer.is_empty() {
+            open.file.write_at(last.len, &open.buffer)?;
+            last.len += open.buffer.len() as u64;
+            open.unsynced += open.buffer.len() as u64;
+            open.buffer.clear();
+        }
+        if open.unsynced >= UNSYNCED_MAX || (sync && open.unsynced > 0) {
+            open.file.sync()?;
+            open.unsynced = 0;
+        }
+        Ok(())
+    }
+
+    fn close(&mut self) -> io::Result<()> {
+        self.flush(true)?;
+        self.open = None;
+        Ok(())
+    }
+
+    /// Returns the offset after the events of the oldest file.
+    fn end_of_oldest(&self) -> u64 {
+        self.files.get(1).map_or(self.end, |next| next.first)
+    }
+
+    /// Returns the group's time at which the oldest file expires, unless `hold` retains the file.
+    pub(super) fn next_expiry(&self, hold: Option<u64>) -> Option<u64> {
+        let is_held = hold.is_some_and(|hold| hold < self.end_of_oldest());
+        let oldest = self.files.front().filter(|_| !is_held)?;
+        Some(oldest.newest.saturating_add(self.retention.age?))
+    }
+
+    /// Removes the oldest files while they exceed the limits. The events must be flushed.
+    pub(super) fn trim(&mut self, status: &EventStatus) -> io::Result<()> {
+        let sizes = self.files.iter().map(|file| file.len);
+        let mut bytes: u64 = self.retention.bytes.map_or(0, |_| sizes.sum());
+        while let Some(oldest) = self.files.front()
+            && status.hold.is_none_or(|hold| hold >= self.end_of_oldest())
+        {
+            bytes = bytes.saturating_sub(oldest.len);
+            let is_excess = self.end_of_oldest()
+                <= self.retention.first_by_count(status.lineage.end())
+                || self.retention.bytes.is_some_and(|limit| bytes >= limit)
+                || self
+                    .next_expiry(None)
+                    .is_some_and(|at| at <= status.elapsed);
+            if !is_excess {
+                break;
+            }
+            self.trimmed = self.end_of_oldest();
+            match self.disk.remove(&oldest.name) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => self.files.pop_front(),
+            };
+            self.open.take_if(|_| self.files.is_empty());
+        }
+        Ok(())
+    }
+}

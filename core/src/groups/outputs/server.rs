@@ -1,0 +1,241 @@
+//! Sends a group's events to consumers and to new members.
+
+use std::sync::Arc;
+
+use smalti_base::id::GroupId;
+use smalti_base::mutant;
+use smalti_base::time::Duration;
+use smalti_base::wire::{self, Alpn};
+use smalti_consensus::events::{
+    EVENT_LEN_MAX, EventPosition, EventRefusal, EventReply, EventRequest, EventStart, EventType,
+};
+use smalti_consensus::group::EventStatus;
+use smalti_consensus::keys::{AdminSession, MemberProof};
+
+use super::store::{EventRead, EventReader, EventStore, StoreView};
+use crate::connections::link::{Access, Link, LinkSender, Protocol};
+use crate::connections::{LinkError, Listener, Permit};
+use crate::groups::{Groups, Keyring};
+use crate::runtime::Connection;
+use crate::tickets::while_admitted;
+
+/// The maximum size of a reply in bytes, which is a full batch plus an event of the maximum size.
+pub(super) const REPLY_LEN_MAX: usize = EVENT_LEN_MAX + (128 << 10);
+
+/// The time after which a member without a leader makes its readers try another member.
+const OFFLINE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The time for which the member waits until the reader has received a refusal.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The protocol with which nodes read the events of groups. Replies are sent as payloads.
+pub(crate) struct EventProtocol;
+
+impl Protocol for EventProtocol {
+    const ALPN: Alpn = Alpn::new("/smalti/events/1");
+    const ACCESS: Access = Access::GroupKeys;
+    const MESSAGE_LEN_MAX: usize = 4_096;
+    type Message = EventRequest;
+}
+
+/// Returns the session that binds the proofs for `group` to `connection`.
+pub(super) fn session(
+    connection: &dyn Connection,
+    group: GroupId,
+) -> Result<AdminSession, LinkError> {
+    let exporter = connection.export_keying_material(b"smalti events 1", b"")?;
+    Ok(AdminSession { group, exporter })
+}
+
+/// Serves requests until the node shuts down.
+pub(in crate::groups) async fn serve(groups: Groups, listener: Listener<EventProtocol>) {
+    let tasks = groups.0.tasks.clone();
+    let respond = |link, request, permit| async move {
+        if let Err(error) = respond(&groups, link, &request, permit).await {
+            tracing::debug!(%error, "failed to send events");
+        }
+    };
+    listener.serve(tasks, "send events", respond).await;
+}
+
+async fn respond(
+    groups: &Groups,
+    link: Link<EventProtocol>,
+    request: &EventRequest,
+    permit: Permit,
+) -> Result<(), LinkError> {
+    let (peer, (sender, mut receiver)) = (link.peer(), link.split());
+    let session = session(&**sender.connection(), request.group)?;
+    let mut replies = ReplySender {
+        sender,
+        event_type: None,
+    };
+    let refusal = match groups
+        .keyring(request.group)
+        .zip(groups.event_store(request.group))
+    {
+        None => EventRefusal::Unavailable,
+        Some((Keyring { key, access, gate }, store)) => {
+            let is_authorized = request.proof.proves_group_key(&session, &key)
+                && groups.has_tickets(gate.as_ref(), peer).await;
+            match MemberProof::new(&session, &key, &access) {
+                _ if !is_authorized => EventRefusal::Unauthorized,
+                None => EventRefusal::ReadOnly,
+                Some(proof) => {
+                    let _reservation = permit.without_deadline();
+                    replies.queue(&EventReply::Proof(proof))?;
+                    let sending = send_events(groups, store, request, &mut replies);
+                    crate::select! {
+                        // The reader sends nothing more, so this completes when it leaves.
+                        _ = receiver.recv() => return Ok(()),
+                        end = while_admitted(gate.as_ref(), &peer, sending) => {
+                            end.unwrap_or(Ok(EventRefusal::Unauthorized))?
+                        },
+                    }
+                }
+            }
+        }
+    };
+    replies.queue(&EventReply::Refused(refusal))?;
+    let close = async {
+        replies.sender.flush().await?;
+        replies.sender.finish();
+        replies.sender.stopped().await.map(drop)
+    };
+    let closed = groups
+        .0
+        .tasks
+        .timeout(CLOSE_TIMEOUT, "end of events", close);
+    closed.await.unwrap_or(Ok(()))
+}
+
+struct ReplySender {
+    sender: LinkSender<EventProtocol>,
+    /// The type that the reader expects.
+    event_type: Option<Arc<EventType>>,
+}
+
+impl ReplySender {
+    fn queue(&mut self, reply: &EventReply) -> Result<(), LinkError> {
+        let encoded = wire::encode(reply).expect("numbers and bytes can always be encoded");
+        self.sender.queue_payload(&encoded, REPLY_LEN_MAX)
+    }
+}
+
+/// Returns the position at which the subscription starts, and the status that it belongs to.
+async fn resolve(
+    groups: &Groups,
+    store: &EventStore,
+    request: &EventRequest,
+) -> Result<(EventPosition, EventStatus), EventRefusal> {
+    let mut start = request.start;
+    if let EventStart::At(position) = &mut start
+        && mutant!(groups.default_config(), EventEpochIgnored)
+    {
+        position.epoch = smalti_consensus::events::EventEpoch::NONE;
+    }
+    // A linearizable read ensures that this member is not merely behind the reader.
+    let mut is_confirmed = false;
+    loop {
+        let retained = store.retained().await.ok_or(EventRefusal::Unavailable)?;
+        let status = store.status();
+        let lacks = |position| status.lineage.check(position).is_err();
+        if status.generation.is_none() || request.required.is_some_and(lacks) {
+            return Err(EventRefusal::Unavailable);
+        }
+        match (status.lineage.resolve(start, retained.start), start) {
+            (Ok(position), EventStart::At(_) | EventStart::Oldest) => {
+                return Ok((position, status));
+            }
+            (resolved, _) if is_confirmed => {
+                return Ok((resolved.map_err(EventRefusal::Invalid)?, status));
+            }
+            _ => {}
+        }
+        let is_current = store.view.borrow().is_current;
+        is_confirmed = is_current && groups.catch_up(request.group).await;
+        if !is_confirmed {
+            return Err(EventRefusal::Unavailable);
+        }
+    }
+}
+
+/// Sends events until this member cannot continue, and returns the reason.
+async fn send_events(
+    groups: &Groups,
+    store: Arc<EventStore>,
+    request: &EventRequest,
+    replies: &mut ReplySender,
+) -> Result<EventRefusal, LinkError> {
+    replies.sender.flush().await?;
+    let (start, started) = match resolve(groups, &store, request).await {
+        Ok(resolved) => resolved,
+        Err(refusal) => return Ok(refusal),
+    };
+    replies.queue(&EventReply::Started(start))?;
+    let (mut reader, mut next, mut is_live) = (EventReader::new(store.clone()), start.next, false);
+    let mut view = store.view.subscribe();
+    loop {
+        replies.sender.flush().await?;
+        let read = reader.read(next).await;
+        // The position may be invalid in another generation, so the reader must subscribe again.
+        let status = store.status();
+        if status.generation != started.generation {
+            return Ok(EventRefusal::Unavailable);
+        }
+        match read {
+            EventRead::Events(batches) => {
+                for batch in batches {
+                    if replies.event_type.as_ref() != Some(&batch.event_type) {
+                        replies.queue(&EventReply::Type((*batch.event_type).clone()))?;
+                        replies.event_type = Some(batch.event_type);
+                    }
+                    next = batch.events.end();
+                    replies.queue(&EventReply::Events(batch.events))?;
+                }
+            }
+            EventRead::Trimmed(first) => {
+                next = first;
+                replies.queue(&EventReply::Trimmed(status.lineage.position(first)))?;
+            }
+            EventRead::Damaged(until) => {
+                // Only a current member knows how many members the reader must try.
+                let group = groups.status_and_access(request.group);
+                let Some((group, _)) = group.filter(|_| view.borrow().is_current) else {
+                    return Ok(EventRefusal::Unavailable);
+                };
+                let copier = request.required.map(|_| replies.sender.peer());
+                let voters = group.voters.iter().filter(|it| Some(**it) != copier);
+                return Ok(EventRefusal::Damaged {
+                    until: status.lineage.position(until),
+                    voters: voters.count() as u32,
+                });
+            }
+            EventRead::Stopped => return Ok(EventRefusal::Unavailable),
+            EventRead::End if !is_live && view.borrow().is_current => {
+                is_live = true;
+                replies.queue(&EventReply::Live)?;
+            }
+            EventRead::End => {
+                let was_current = view.borrow().is_current;
+                let has_changed = |it: &StoreView| {
+                    it.status.lineage.end() > next
+                        || it.status.generation != started.generation
+                        || it.is_current != was_current
+                        || it.is_stopped
+                };
+                let changed = async { drop(view.wait_for(has_changed).await) };
+                // A partitioned member would otherwise keep its readers waiting while the other
+                // members commit further events.
+                if was_current || mutant!(groups.default_config(), StaleSourceRetained) {
+                    changed.await;
+                } else {
+                    let changed = store.tasks.timeout(OFFLINE_TIMEOUT, "leader", changed);
+                    if changed.await.is_none() {
+                        return Ok(EventRefusal::Unavailable);
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Ends a group on this node, and fails its pending requests.
+
+use smalti_consensus as consensus;
+use smalti_consensus::{Outcome, Rejection, WriteId};
+
+use super::{GroupWorker, WorkerExit};
+use crate::groups::calls::Outcomes;
+use crate::groups::error::{QueryError, Stopped};
+use crate::groups::event::GroupEvent;
+use crate::groups::inbox::Event;
+use crate::observer;
+
+impl GroupWorker {
+    pub(super) fn end(&mut self, reason: Stopped) -> WorkerExit {
+        self.has_ended = true;
+        // A node leaves its in-memory groups when it shuts down. Report the shutdown as the reason
+        // in that case.
+        let is_volatile = self.config().storage == consensus::StorageClass::Volatile;
+        let reason = match reason {
+            Stopped::Left if is_volatile && self.parts.shutdown.is_cancelled() => Stopped::ShutDown,
+            reason => reason,
+        };
+        self.log.stopped(&reason);
+        self.leadership.end(observer::Outcome::Ok);
+        if !matches!(reason, Stopped::Storage(_)) {
+            // Some events are held until a write is durable. Release those whose writes were
+            // already submitted, because the store completes submitted writes before it closes.
+            for event in self.parts.machine.take_held_events(self.written) {
+                self.event(event);
+            }
+        }
+        self.publish_events();
+        self.parts.multiplexer.leave(self.parts.group);
+        // Publish the status first, so that callers that are rejected from now on can read the
+        // reason.
+        self.parts
+            .status
+            .set(self.published.after_stop(reason.clone()));
+        self.parts.status.end(reason.clone());
+        self.parts.budget.close();
+        self.parts.events.close();
+        while let Ok(event) = self.parts.events.try_recv() {
+            match event {
+                // These commands never reached the state machine.
+                Event::Execute {
+                    commands, reply, ..
+                } => {
+                    let rejected = Outcome::Rejected(Rejection::Stopped);
+                    let count = commands.count() as usize;
+                    let _ = reply.send(Outcomes::all(count, &rejected));
+                }
+                Event::Query { query, .. } => query(Err(QueryError::Stopped(reason.clone()))),
+                _ => {}
+            }
+        }
+        self.calls.end_all();
+        let reads = std::mem::take(&mut self.reads).into_values();
+        for query in reads.map(|it| it.1).chain(self.weak_reads.drain(..)) {
+            query(Err(QueryError::Stopped(reason.clone())));
+        }
+        self.notice(GroupEvent::Stopped(reason));
+        let is_permanent = self.parts.machine.ends_permanently();
+        let must_delete = self.parts.machine.must_delete_store();
+        let departed = || self.parts.machine.departed_member(self.parts.after_leaving);
+        WorkerExit {
+            events_removal: must_delete.then(|| self.parts.outputs.removal()),
+            departed: is_permanent.then(departed).flatten(),
+            store_to_delete: self.parts.store.take().filter(|_| must_delete),
+        }
+    }
+}
+
+impl Drop for GroupWorker {
+    /// Cleans up after a worker that ends early. This happens if the worker panics, or if a
+    /// shutdown cancels its task because leaving the group took too long. Pending callers must not
+    /// wait forever, and the other members must not consider the worker alive. The node may join
+    /// the group again.
+    fn drop(&mut self) {
+        if self.has_ended {
+            return;
+        }
+        // The store's task may have been cancelled too, so submitted writes may never complete.
+        self.written = WriteId::default();
+        self.end(if std::thread::panicking() {
+            Stopped::Panicked("the group's worker panicked".to_owned())
+        } else {
+            Stopped::ShutDown
+        });
+    }
+}

@@ -1,0 +1,88 @@
+//! The error type of logs.
+
+use smalti_collections::log::LogRefusal;
+
+use crate::groups::{CommandError, JoinError, QueryError, Stopped};
+use crate::streams::DecodeError;
+
+/// An error from an operation on a [`Log`](super::Log).
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(log: smalti::logs::Log<String>) {
+/// match log.read(7).await {
+///     Ok(message) => println!("{message}"),
+///     Err(smalti::logs::LogError::NotRetained { first, .. }) => println!("starts at {first}"),
+///     Err(error) => eprintln!("{error}"),
+/// }
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LogError {
+    /// The node could not join the log's group.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// The write was not committed, or its outcome is unknown.
+    /// [`is_rejected`](CommandError::is_rejected) distinguishes the two cases.
+    #[error(transparent)]
+    Command(CommandError<()>),
+    /// The log has rejected the write, which had no effect.
+    #[error(transparent)]
+    Refused(#[from] LogRefusal),
+    /// A linearizable read has failed.
+    #[error(transparent)]
+    Query(#[from] QueryError),
+    /// The log has stopped on this node.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+    /// A setting of a consumer group is zero.
+    #[error("`{0}` must be greater than zero")]
+    InvalidSetting(&'static str),
+    /// The position does not belong to this log or group.
+    #[error("the position belongs to another log or to a stream")]
+    ForeignPosition,
+    /// No message has this offset yet.
+    #[error("offset {offset} is beyond the end of the log, whose next offset is {end}")]
+    InvalidOffset {
+        /// The requested offset.
+        offset: u64,
+        /// The offset of the next message.
+        end: u64,
+    },
+    /// Retention has removed the message.
+    #[error("offset {offset} is no longer retained; the next retained offset is {first}")]
+    NotRetained {
+        /// The requested offset.
+        offset: u64,
+        /// The next offset that is retained.
+        first: u64,
+    },
+    /// A consumer group has skipped messages that retention had removed before the consumer group
+    /// was created or restored. The next call continues with the following messages.
+    #[error("the consumer group has missed {messages} messages that are no longer retained")]
+    Missed {
+        /// The number of skipped messages.
+        messages: u64,
+    },
+    /// This node cannot read the message from its disk. Other members may still have the message.
+    #[error("the message at offset {offset} is damaged on this node; use another member")]
+    Damaged {
+        /// The offset of the message.
+        offset: u64,
+    },
+    /// This node's type cannot decode the message.
+    #[error("failed to decode the message at offset {offset}: {error}")]
+    Undecodable {
+        /// The offset of the message.
+        offset: u64,
+        /// The cause.
+        error: DecodeError,
+    },
+}
+
+impl<C> From<CommandError<C>> for LogError {
+    fn from(error: CommandError<C>) -> Self {
+        Self::Command(error.map(drop))
+    }
+}

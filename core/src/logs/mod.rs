@@ -1,0 +1,47 @@
+//! Replicated logs, consumer groups and the outputs of groups.
+//!
+//! A [`Log`] is an append-only sequence of messages that a Raft group replicates. Unlike a
+//! [stream](crate::streams), a log survives the failure of its producer, and its consumers continue
+//! at another member without a gap or a duplicate.
+//!
+//! - [`LogBuilder::consumer`] reads a log from any node, without storing it.
+//! - [`Log::consumer_group`] shares the messages between workers, which acknowledge them.
+//! - [`GroupBuilder::outputs`](crate::groups::GroupBuilder::outputs) reads the events that a custom
+//!   state machine [emits](crate::groups::ApplyContext::emit).
+//!
+//! # Examples
+//! ```no_run
+//! # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
+//! use smalti::logs::Log;
+//!
+//! let log = Log::<String>::builder(&network, "audit").open().await?;
+//! let offset = log.append("alice logged in".to_owned()).await?;
+//!
+//! let mut consumer = log.consumer().start_at(offset).build()?;
+//! assert_eq!(consumer.recv().await.as_deref(), Some("alice logged in"));
+//! # Ok(()) }
+//! ```
+//!
+//! # Guarantees
+//! - **Total order:** all consumers receive the same message at the same offset, in order.
+//! - **Durability:** an append is acknowledged after a quorum has committed it. A new member copies
+//!   the retained messages before it votes.
+//! - **Gap detection:** a consumer is told how many messages it has missed, and stops if a recovery
+//!   or a restore has reused the offsets of messages that it has received.
+//! - **At-least-once delivery to consumer groups:** a message is retained and delivered until it is
+//!   acknowledged, either normally or as a dead letter.
+
+mod consumer_group;
+mod error;
+mod fetch;
+mod handle;
+mod machine;
+mod outputs;
+
+pub use consumer_group::{ConsumerGroupBuilder, GroupConsumer, LogDelivery};
+pub use error::LogError;
+pub use handle::{Log, LogBuilder};
+pub use outputs::OutputConsumerBuilder;
+pub use smalti_collections::log::{Appended, ConsumerStatus, LogRefusal};
+
+pub use crate::groups::Retention;

@@ -1,0 +1,308 @@
+//! Consumers of the events that a group emits.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use smalti_base::id::{Digest, PeerId, StreamId};
+use smalti_base::schema::{Compatibility, Schema};
+use smalti_consensus::events::{
+    EventBatch, EventEpoch, EventPosition, EventRefusal, EventStart, FollowEnd, FollowStep,
+    PositionError,
+};
+use smalti_messaging::datum::Datum;
+use smalti_messaging::streams::segment::{Header, Segment};
+use smalti_messaging::streams::{ProducerInstance, ProducerPosition};
+
+use super::error::LogError;
+use super::fetch::foreign_schema;
+use crate::groups::outputs::{EventClient, Followed};
+use crate::groups::{
+    Group, GroupBuilder, GroupCredentials, Groups, JoinError, StateMachine, Stopped,
+};
+use crate::streams::{
+    Consumer, ConsumerEvent, ConsumerFeed, Position, Start, Streams, SubscriptionRefusal,
+};
+use crate::task::warn_limited;
+
+/// A builder for a [`Consumer`] of a log or of a group's outputs.
+///
+/// The consumer reads from one member at a time, and prefers the local node. If that member fails
+/// or loses contact with the leader, the consumer continues at another member without a gap or a
+/// duplicate. [`Meta::sequence`](crate::streams::Meta::sequence) is the offset of a message.
+///
+/// If messages are no longer retained or cannot be decoded, the consumer skips them and reports
+/// [`ConsumerEvent::Lagged`]. The consumer stops with [`Stopped::OffsetsReused`] if the group has
+/// lost messages that the consumer has received, and with [`Stopped::InvalidOffset`] if it starts
+/// beyond the end.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+/// let mut consumer = log.consumer().start(smalti::streams::Start::Oldest).build()?;
+/// while let Some((message, meta)) = consumer.recv_with_meta().await {
+///     println!("{}: {message}", meta.sequence);
+/// }
+/// eprintln!("stopped: {:?}", consumer.stopped());
+/// # Ok(()) }
+/// ```
+#[must_use]
+pub struct OutputConsumerBuilder<E> {
+    target: Result<(Groups, Arc<str>, GroupCredentials), JoinError>,
+    start: Result<EventStart, Position>,
+    message: PhantomData<fn() -> E>,
+}
+
+impl<M: StateMachine> GroupBuilder<M> {
+    /// Returns a builder for a consumer of the group's [events](crate::groups::ApplyContext::emit),
+    /// without joining the group.
+    ///
+    /// The consumer uses the keys and the required tickets of this builder. It needs no write key,
+    /// but it needs the [write verifier](Self::with_write_verifier) if the group has one.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) -> Result<(), smalti::Error> {
+    /// let group = network.groups().with_key(smalti::GroupKey::named("sequencer"));
+    /// let blocks = group.outputs::<Vec<String>>().build()?;
+    /// # Ok(()) }
+    /// ```
+    pub fn outputs<E: Datum>(self) -> OutputConsumerBuilder<E> {
+        OutputConsumerBuilder::new(self.into_reader())
+    }
+}
+
+impl<M: StateMachine> Group<M> {
+    /// Returns a builder for a consumer of this group's [events](crate::groups::ApplyContext::emit).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) -> Result<(), smalti::Error> {
+    /// let blocks = group.outputs::<Vec<String>>().start_at(1_000).build()?;
+    /// # Ok(()) }
+    /// ```
+    pub fn outputs<E: Datum>(&self) -> OutputConsumerBuilder<E> {
+        let credentials = GroupCredentials::new(self.id());
+        OutputConsumerBuilder::new(Ok((
+            self.groups().clone(),
+            self.name().clone(),
+            credentials,
+        )))
+    }
+}
+
+impl<E: Datum> OutputConsumerBuilder<E> {
+    pub(super) const fn new(
+        target: Result<(Groups, Arc<str>, GroupCredentials), JoinError>,
+    ) -> Self {
+        Self {
+            target,
+            start: Ok(EventStart::Last(0)),
+            message: PhantomData,
+        }
+    }
+
+    /// Sets the first message. The default is [`Start::Now`], which starts after the messages that
+    /// are committed when the consumer [subscribes](crate::streams::StreamConditions::subscribed).
+    ///
+    /// With [`Start::After`], the consumer checks that the group still has the history that the
+    /// position belongs to. An empty position starts with the oldest retained message.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::streams::{Position, Start};
+    /// # fn example(log: smalti::logs::Log<String>, saved: Position) -> Result<(), smalti::Error> {
+    /// let consumer = log.consumer().start(Start::After(saved)).build()?;
+    /// # Ok(()) }
+    /// ```
+    pub fn start(mut self, start: Start) -> Self {
+        self.start = match start {
+            Start::Last(count) => Ok(EventStart::Last(count)),
+            Start::Oldest => Ok(EventStart::Oldest),
+            Start::After(position) if position == Position::default() => Ok(EventStart::Oldest),
+            Start::After(position) => Err(position),
+            _ => Ok(EventStart::Last(0)),
+        };
+        self
+    }
+
+    /// Starts with the message at `offset`.
+    ///
+    /// Unlike a [position](Consumer::position), an offset does not show whether a recovery or a
+    /// restore has replaced the earlier messages.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// let consumer = log.consumer().start_at(1_000).build()?;
+    /// # Ok(()) }
+    /// ```
+    pub fn start_at(mut self, offset: u64) -> Self {
+        let (epoch, next) = (EventEpoch::NONE, offset);
+        self.start = Ok(EventStart::At(EventPosition { epoch, next }));
+        self
+    }
+
+    /// Creates the consumer, which waits for a member of the group in the background.
+    ///
+    /// # Errors
+    /// - [`LogError::Join`] if a key is empty or does not match the write verifier, or if the node
+    ///   is shutting down.
+    /// - [`LogError::ForeignPosition`] if the start position belongs to another log.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// let consumer = log.consumer().build()?;
+    /// consumer.when().subscribed().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn build(self) -> Result<Consumer<E>, LogError> {
+        let (groups, name, credentials) = self.target?;
+        let stream = StreamId::from_bytes(*credentials.group().as_bytes());
+        let key = ConsumerFeed::position_key(stream);
+        let start = self.start.or_else(|position| {
+            let ProducerPosition { instance, next } =
+                position.get(&key).ok_or(LogError::ForeignPosition)?;
+            let epoch = EventEpoch(*instance.as_bytes());
+            Ok::<_, LogError>(EventStart::At(EventPosition { epoch, next }))
+        })?;
+        let mut position = Position::default();
+        if let EventStart::At(start) = start {
+            position.set(key, to_producer_position(start));
+        }
+        let (consumer, feed) = groups.streams::<Streams>().feed((stream, &name), position);
+        if feed.close.is_cancelled() {
+            return Err(JoinError::ShuttingDown.into());
+        }
+        let worker = OutputWorker {
+            client: EventClient::new(groups, credentials, start),
+            feed,
+            name,
+            own: (E::schema(), E::fit),
+            schema: None,
+            is_subscribed: false,
+        };
+        worker.spawn();
+        Ok(consumer)
+    }
+}
+
+impl<E> fmt::Debug for OutputConsumerBuilder<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OutputConsumerBuilder")
+            .finish_non_exhaustive()
+    }
+}
+
+const fn to_producer_position(position: EventPosition) -> ProducerPosition {
+    ProducerPosition {
+        instance: ProducerInstance::from_bytes(position.epoch.0),
+        next: position.next,
+    }
+}
+
+/// The task that passes a group's events to a consumer.
+struct OutputWorker {
+    client: EventClient,
+    feed: ConsumerFeed,
+    /// The group's name in logs.
+    name: Arc<str>,
+    /// The schema digest of the consumer's type, and its compatibility check.
+    own: (Digest, fn(&Schema) -> Compatibility),
+    /// The schema digest of the last events.
+    schema: Option<Digest>,
+    is_subscribed: bool,
+}
+
+impl OutputWorker {
+    fn spawn(mut self) {
+        let (tasks, close) = (self.feed.tasks().clone(), self.feed.close.clone());
+        tasks.spawn("consumer of outputs", async move {
+            self.feed.failure = crate::select! {
+                () = close.cancelled() => None,
+                reason = self.run() => Some(reason),
+            };
+            if let Some(reason) = &self.feed.failure {
+                tracing::warn!(group = %self.name, %reason, "consumer stopped");
+            }
+        });
+    }
+
+    async fn run(&mut self) -> Stopped {
+        loop {
+            match self.client.next().await {
+                Followed::Step(peer, step) => self.step(peer, step).await,
+                Followed::Ended(peer, end) => match end.position_error() {
+                    Some(PositionError::Reused(offset)) => {
+                        return Stopped::OffsetsReused { offset };
+                    }
+                    Some(PositionError::BeyondEnd { offset, end }) => {
+                        return Stopped::InvalidOffset { offset, end };
+                    }
+                    None => self.ended(peer, end),
+                },
+            }
+        }
+    }
+
+    async fn step(&mut self, peer: PeerId, step: FollowStep) {
+        let (position, segment) = match step {
+            FollowStep::Started(position) => {
+                self.is_subscribed = true;
+                self.feed.set_source(Some(peer));
+                self.feed.emit(ConsumerEvent::Subscribed { peer });
+                (position, None)
+            }
+            FollowStep::Events(batch) => {
+                (batch.events.position(), Some(self.segment(peer, &batch)))
+            }
+            FollowStep::Missed(messages, position) => {
+                let (tasks, group) = (self.feed.tasks(), &self.name);
+                warn_limited!(tasks, %group, messages, "consumer missed messages that are not retained");
+                self.feed.miss(peer, messages);
+                (position, None)
+            }
+            FollowStep::Live => return self.feed.emit(ConsumerEvent::Live { peer }),
+        };
+        let segment = segment.unwrap_or_else(|| Segment::empty(position.next));
+        self.feed
+            .push(peer, to_producer_position(position), segment)
+            .await;
+    }
+
+    fn segment(&mut self, peer: PeerId, EventBatch { event_type, events }: &EventBatch) -> Segment {
+        if self.schema.replace(event_type.digest) != Some(event_type.digest) {
+            let (own, fit) = self.own;
+            let writer = foreign_schema(event_type, own);
+            if let Some(difference) = writer.iter().flat_map(|it| fit(it).differences).next() {
+                let (tasks, group) = (self.feed.tasks(), &self.name);
+                warn_limited!(tasks, %group, %difference, "cannot decode some messages of a group");
+                self.feed
+                    .emit(ConsumerEvent::SchemaDiffers { peer, difference });
+            }
+            self.feed.set_schema(writer);
+        }
+        let header = Header {
+            first: events.first,
+            count: events.count,
+            at: events.time.wall,
+        };
+        Segment::from_parts(header, &events.bytes).expect("the follower has validated the events")
+    }
+
+    fn ended(&mut self, peer: PeerId, end: FollowEnd) {
+        if std::mem::take(&mut self.is_subscribed) {
+            self.feed.set_source(None);
+            self.feed
+                .emit(ConsumerEvent::Unsubscribed { peer, code: None });
+        }
+        let (tasks, group, member) = (self.feed.tasks(), &self.name, peer.short());
+        tracing::debug!(%group, %member, ?end, "subscription to outputs ended");
+        if end == FollowEnd::Refused(EventRefusal::Unauthorized) {
+            warn_limited!(tasks, %group, %member, "consumer or member lacks a valid ticket");
+            let refusal = SubscriptionRefusal::Rejected;
+            self.feed.emit(ConsumerEvent::Refused { peer, refusal });
+        }
+    }
+}

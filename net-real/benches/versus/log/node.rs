@@ -1,0 +1,94 @@
+//! The producer and the consumer of a Smalti log.
+
+use std::net::Ipv4Addr;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use smalti::logs::{Log, LogError};
+use smalti::streams::Start;
+use smalti::{Consumer, PeerId};
+
+use super::{Appender, Subscriber, serve_consumer, serve_producer};
+use crate::Result;
+use crate::connection::RETRY_DELAY;
+use crate::member::{self, NAME};
+use crate::protocol::{Commands, Report};
+use crate::workload::Reply;
+
+/// The maximum number of messages that a consumer receives per reading of the clock.
+const BATCH_LEN: usize = 256;
+
+pub(crate) async fn produce(log: Log<Bytes>, commands: Commands) -> Result<()> {
+    let pending = FuturesUnordered::new();
+    serve_producer(LogAppender { log, pending }, commands).await
+}
+
+struct LogAppender {
+    log: Log<Bytes>,
+    pending: FuturesUnordered<BoxFuture<'static, Result<Reply>>>,
+}
+
+impl Appender for LogAppender {
+    fn send(&mut self, id: u64, message: Bytes) {
+        let log = self.log.clone();
+        self.pending.push(Box::pin(async move {
+            let is_ok = log.append(message).await.is_ok();
+            Result::Ok(Reply { id, is_ok })
+        }));
+    }
+
+    fn send_once(&mut self, id: u64, message: Bytes) {
+        let log = self.log.clone();
+        self.pending.push(Box::pin(async move {
+            loop {
+                match log.append_once(NAME, id, message.clone()).await {
+                    Ok(_) => return Result::Ok(Reply { id, is_ok: true }),
+                    Err(LogError::Command(_)) => {}
+                    Err(error) => return Err(error.into()),
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }));
+    }
+
+    async fn receive(&mut self) -> Result<Reply> {
+        self.pending.next().await.ok_or("no append is pending")?
+    }
+}
+
+/// Runs a node that consumes the log without joining its group.
+pub(crate) async fn consume(bootstrap: String, commands: Commands) -> Result<()> {
+    let builder = member::network((Ipv4Addr::LOCALHOST, 0).into(), Some(bootstrap.as_str()))?;
+    let network = builder.build().await?;
+    let builder = Log::<Bytes>::builder(&network, NAME).consumer();
+    let consumer = builder.start(Start::Oldest).build()?;
+    let subscribed = consumer.when().subscribed();
+    subscribed.await?;
+    let source = consumer
+        .producers()
+        .pop()
+        .ok_or("the consumer has no source")?;
+    Report::Ready(source.to_string()).send();
+    serve_consumer(LogSubscriber { consumer, source }, commands).await
+}
+
+struct LogSubscriber {
+    consumer: Consumer<Bytes>,
+    source: PeerId,
+}
+
+impl Subscriber for LogSubscriber {
+    async fn receive(&mut self, batch: &mut Vec<Bytes>) -> Result<()> {
+        let Some((message, meta)) = self.consumer.recv_with_meta().await else {
+            return Err(format!("the consumer has stopped: {:?}", self.consumer.stopped()).into());
+        };
+        if meta.producer != self.source {
+            self.source = meta.producer;
+            Report::Ready(self.source.to_string()).send();
+        }
+        batch.push(message);
+        batch.extend((1..BATCH_LEN).map_while(|_| self.consumer.try_recv().ok()));
+        Ok(())
+    }
+}

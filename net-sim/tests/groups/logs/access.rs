@@ -1,0 +1,80 @@
+//! The credentials and the message types of consumers.
+
+use serde::{Deserialize, Serialize};
+use smalti_core::groups::WriteKey;
+use smalti_core::logs::Log;
+use smalti_sim::timeout;
+
+use super::cluster::{LOG, OUTSIDER, run};
+use super::{SECOND, append, in_memory, receive, soon, until};
+use crate::authorization::{Staff, add_ticket};
+
+const WRITE_KEY: WriteKey = WriteKey::from_bytes([2; 32]);
+
+#[test]
+fn a_consumer_receives_nothing_until_it_has_the_ticket() {
+    run(1, async |cluster| {
+        let config = in_memory().require_ticket(Staff);
+        add_ticket(&cluster.node("a"))?;
+        let [log] = cluster.open(["a"], &config).await;
+        append(&log, 0..3).await;
+        let mut consumer = cluster.consumer(config).start_at(0).build()?;
+        assert_eq!(timeout(20 * SECOND, consumer.recv()).await, None);
+        add_ticket(&cluster.node(OUTSIDER))?;
+        receive(&mut consumer, 0..3).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_consumer_needs_only_the_write_verifier_and_reads_only_from_writers() {
+    run(2, async |cluster| {
+        let writing = in_memory().with_write_secret(WRITE_KEY);
+        let reading = in_memory().with_write_verifier(WRITE_KEY.verifier());
+        let [writer] = cluster.open(["a"], &writing).await;
+        append(&writer, 0..3).await;
+        let [reader] = cluster.open(["b"], &reading).await;
+        assert_eq!(reader.read(2).await?, 2);
+        let consumers = || [cluster.consumer(reading.clone()), reader.consumer()];
+        for builder in consumers() {
+            let mut consumer = builder.start_at(0).build()?;
+            receive(&mut consumer, 0..3).await;
+            assert_eq!(consumer.producers(), [cluster.node("a").local().id()]);
+        }
+
+        cluster.control().crash("a");
+        until(|| !cluster.control().is_up("a")).await;
+        for builder in consumers() {
+            let mut consumer = builder.start_at(0).build()?;
+            assert_eq!(timeout(10 * SECOND, consumer.recv()).await, None);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_consumer_with_a_newer_type_decodes_older_messages() {
+    #[derive(Serialize, Deserialize)]
+    struct Trade {
+        price: u64,
+    }
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(rename = "Trade")]
+    struct NewerTrade {
+        #[serde(default)]
+        venue: Option<String>,
+        price: u64,
+    }
+
+    run(1, async |cluster| {
+        let (member, outsider) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let log = Log::<Trade>::builder(&member, LOG).open().await?;
+        log.append(Trade { price: 7 }).await?;
+        let builder = Log::<NewerTrade>::builder(&outsider, LOG).consumer();
+        let trade = soon(builder.start_at(0).build()?.recv()).await;
+        let (venue, price) = (None, 7);
+        assert_eq!(trade, Some(NewerTrade { venue, price }));
+        Ok(())
+    });
+}

@@ -1,0 +1,114 @@
+//! Named producers, and invalid requests.
+
+use std::time::Duration;
+
+use smalti_core::groups::{CommandError, ConsensusConfig, Stopped};
+use smalti_core::logs::Appended::{Duplicate, New};
+use smalti_core::logs::{Log, LogError, LogRefusal};
+use smalti_core::streams::Start;
+
+use super::cluster::{LOG, run, run_with};
+use super::{append, compacting, durable, in_memory, receive, soon};
+
+pub(super) fn assert_retries_are_deduplicated(config: ConsensusConfig) {
+    run_with(1, compacting(config), async |cluster| {
+        let [log] = cluster.open(["a"], &durable()).await;
+        append(&log, 0..3).await;
+        for (sequence, offset) in (0..20).zip(3..) {
+            let appended = log.append_once("importer", sequence, offset).await?;
+            assert_eq!(appended, New(offset));
+        }
+        cluster.reboot(&["a"]).await;
+        let [log] = cluster.open(["a"], &durable()).await;
+        assert_eq!(log.next_sequence("importer").await?, 20);
+        for sequence in [0, 19] {
+            let appended = log.append_once("importer", sequence, 0).await?;
+            assert_eq!(appended, Duplicate(Some(sequence + 3)));
+        }
+        let skips = LogRefusal::OutOfSequence { expected: 20 };
+        assert_eq!(log.append_once("importer", 21, 0).await, Err(skips.into()));
+        assert_eq!(log.append_once("importer", 20, 23).await?, New(23));
+        assert_eq!(log.append_once("another", 0, 24).await?, New(24));
+        log.forget_producer("importer").await?;
+        assert_eq!(log.append_once("importer", 0, 25).await?, New(25));
+        receive(&mut log.consumer().start_at(0).build()?, 0..26).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_named_producer_can_retry_after_a_restart() {
+    assert_retries_are_deduplicated(ConsensusConfig::default());
+}
+
+#[test]
+fn an_offset_beyond_the_end_is_an_error() {
+    run(1, async |cluster| {
+        let [log] = cluster.open(["a"], &in_memory()).await;
+        append(&log, 0..3).await;
+        let invalid = |offset| Some(LogError::InvalidOffset { offset, end: 3 });
+        assert_eq!(log.read(3).await.err(), invalid(3));
+        let workers = log.consumer_group("workers").start_at(4);
+        assert_eq!(workers.join().await.err(), invalid(4));
+
+        let mut consumer = cluster.consumer(in_memory()).start_at(4).build()?;
+        assert_eq!(soon(consumer.recv()).await, None);
+        let stopped = Stopped::InvalidOffset { offset: 4, end: 3 };
+        assert_eq!(consumer.stopped(), Some(stopped));
+        Ok(())
+    });
+}
+
+#[test]
+fn an_oversized_message_is_rejected_and_uses_no_offset() {
+    run(1, async |cluster| {
+        let node = cluster.node("a");
+        let log = Log::<String>::builder(&node, LOG).open().await?;
+        let error = log.append("x".repeat(8 << 20)).await.unwrap_err();
+        let is_too_long = matches!(error, LogError::Command(CommandError::TooLong { .. }));
+        assert!(is_too_long, "{error}");
+        assert_eq!(log.append(String::new()).await?, 0);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_position_resumes_only_the_log_that_it_belongs_to() {
+    run(1, async |cluster| {
+        let [log] = cluster.open(["a"], &in_memory()).await;
+        append(&log, 0..3).await;
+        let mut consumer = log.consumer().build()?;
+        soon(consumer.when().subscribed()).await?;
+        append(&log, 3..9).await;
+        receive(&mut consumer, 3..6).await;
+        let start = Start::After(consumer.position());
+
+        let node = cluster.node("a");
+        let other = Log::<u64>::builder(&node, "another").consumer();
+        let error = other.start(start.clone()).build().err();
+        assert_eq!(error, Some(LogError::ForeignPosition));
+        receive(&mut log.consumer().start(start).build()?, 6..9).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn invalid_settings_create_no_consumer_group() {
+    run(1, async |cluster| {
+        let [log] = cluster.open(["a"], &in_memory()).await;
+        let workers = || log.consumer_group("workers");
+        for (builder, setting) in [
+            (workers().with_ack_timeout(Duration::ZERO), "ack_timeout"),
+            (workers().with_max_deliveries(0), "max_deliveries"),
+            (workers().with_max_pending(0), "max_pending"),
+        ] {
+            let error = builder.join().await.err();
+            assert_eq!(error, Some(LogError::InvalidSetting(setting)));
+        }
+        let status = log.consumer_group_status("workers").await;
+        assert_eq!(status, Err(LogRefusal::UnknownConsumerGroup.into()));
+        let unnamed = log.consumer_group("").join().await;
+        assert_eq!(unnamed.err(), Some(LogRefusal::InvalidName.into()));
+        Ok(())
+    });
+}

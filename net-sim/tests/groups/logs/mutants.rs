@@ -1,0 +1,100 @@
+//! Checks that the other tests in this module detect the deliberate bugs.
+
+use smalti_base::{Mutant, assert_noticed};
+use smalti_core::groups::ConsensusConfig;
+
+use super::{appending, consumer_groups, failover, reused_offsets, storage, timers};
+
+fn assert_detected(mutant: Mutant, test: fn(ConsensusConfig)) {
+    assert_noticed(&[(mutant, test)], |mutant| {
+        ConsensusConfig::default().with_mutant(Some(mutant))
+    });
+}
+
+#[test]
+fn timestamp_decreases() {
+    assert_detected(
+        Mutant::TimestampDecreases,
+        timers::assert_tolerates_backward_jump,
+    );
+}
+
+#[test]
+fn timers_follow_wall_clock() {
+    assert_detected(
+        Mutant::TimersFollowWallClock,
+        timers::assert_tolerates_forward_jump,
+    );
+}
+
+#[test]
+fn time_not_checkpointed() {
+    assert_detected(
+        Mutant::TimeNotCheckpointed,
+        timers::assert_restarts_do_not_stop_timers,
+    );
+}
+
+#[test]
+fn timers_lost_in_snapshot() {
+    assert_detected(
+        Mutant::TimersLostInSnapshot,
+        timers::assert_snapshot_includes_timers,
+    );
+}
+
+#[test]
+fn snapshot_before_events_synced() {
+    assert_detected(
+        Mutant::SnapshotBeforeEventsSynced,
+        storage::assert_messages_survive_power_loss,
+    );
+}
+
+#[test]
+fn events_not_copied() {
+    assert_detected(
+        Mutant::EventsNotCopied,
+        storage::assert_new_member_copies_messages,
+    );
+}
+
+#[test]
+fn event_epoch_ignored() {
+    assert_detected(
+        Mutant::EventEpochIgnored,
+        reused_offsets::assert_recovery_is_reported,
+    );
+}
+
+#[test]
+fn stale_source_retained() {
+    assert_detected(
+        Mutant::StaleSourceRetained,
+        failover::assert_partitioned_source_is_replaced,
+    );
+}
+
+#[test]
+fn retention_ignores_hold() {
+    assert_detected(
+        Mutant::RetentionIgnoresHold,
+        consumer_groups::assert_unacknowledged_messages_are_retained,
+    );
+}
+
+#[test]
+fn producer_sequence_ignored() {
+    assert_detected(
+        Mutant::ProducerSequenceIgnored,
+        appending::assert_retries_are_deduplicated,
+    );
+}
+
+#[test]
+fn stale_retry_accepted() {
+    assert_detected(
+        Mutant::StaleRetryAccepted,
+        consumer_groups::assert_stale_delivery_is_refused,
+    );
+}

@@ -1,0 +1,91 @@
+//! The limits on the number, the size and the age of messages.
+
+use smalti_core::logs::{Log, LogError, Retention};
+use smalti_core::streams::{ConsumerEvent, Start};
+use smalti_sim::sleep;
+
+use super::cluster::{LOG, MEMBERS, run};
+use super::{SECOND, YEAR_MICROS, append, durable, in_memory, missed, receive, soon};
+
+#[test]
+fn the_limit_on_messages_is_exact() {
+    run(1, async |cluster| {
+        let retention = Retention::default().max_messages(10);
+        let [log] = cluster.open_with(["a"], &in_memory(), retention).await;
+        append(&log, 0..25).await;
+        assert_eq!(log.offsets().await?, 15..25);
+        let (offset, first) = (14, 15);
+        let error = Some(LogError::NotRetained { offset, first });
+        assert_eq!(log.read(offset).await.err(), error);
+        let workers = log.consumer_group("workers").start_at(offset);
+        assert_eq!(workers.join().await.err(), error);
+
+        let mut late = cluster.consumer(in_memory()).start_at(3).build()?;
+        let mut events = late.events();
+        receive(&mut late, 15..25).await;
+        assert_eq!(missed(&late), 12);
+        let (peer, messages) = (cluster.node("a").local().id(), 12);
+        let lagged = ConsumerEvent::Lagged { peer, messages };
+        while soon(events.recv()).await.unwrap()? != lagged {}
+
+        for (start, first) in [
+            (Start::Oldest, 15),
+            (Start::Last(3), 22),
+            (Start::Last(99), 15),
+        ] {
+            let mut consumer = log.consumer().start(start).build()?;
+            receive(&mut consumer, first..25).await;
+            assert_eq!(missed(&consumer), 0);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn the_limit_on_bytes_is_exceeded_by_at_most_one_file() {
+    run(1, async |cluster| {
+        let node = cluster.node("a");
+        let builder = Log::<String>::builder(&node, LOG).with_config(durable());
+        let retention = Retention::default().max_bytes(256 << 10);
+        let log = builder.with_retention(retention).open().await?;
+        for _ in 0..100 {
+            log.append("x".repeat(10_000)).await?;
+        }
+        sleep(SECOND).await;
+        // The limit corresponds to 26 messages, and a file is full after 7 messages.
+        let first = log.offsets().await?.start;
+        assert!((26..=33).contains(&(100 - first)), "{first}");
+
+        let mut consumer = log.consumer().start_at(0).build()?;
+        let (_, meta) = soon(consumer.recv_with_meta()).await.unwrap();
+        assert_eq!((meta.sequence, missed(&consumer)), (first, first));
+        assert_eq!(cluster.reboot_and_count_files("a").await, 5);
+        Ok(())
+    });
+}
+
+#[test]
+fn an_idle_log_expires_its_messages_on_time_despite_a_wrong_wall_clock() {
+    run(3, async |cluster| {
+        let retention = Retention::default().max_age(40 * SECOND);
+        let logs = cluster.open_with(MEMBERS, &durable(), retention).await;
+        append(&logs[0], 0..5).await;
+        sleep(20 * SECOND).await;
+        append(&logs[0], 5..10).await;
+        // The retained offsets are checked 35, 50 and 65 s after the first append.
+        for (jump, retained) in [(1, 0..10), (-2, 5..10), (1, 10..10)] {
+            cluster.control().jump(MEMBERS, jump * YEAR_MICROS);
+            sleep(15 * SECOND).await;
+            for log in &logs {
+                assert_eq!(log.offsets().await?, retained);
+            }
+        }
+        assert_eq!(cluster.reboot_and_count_files("c").await, 0);
+
+        let mut consumer = logs[0].consumer().start_at(2).build()?;
+        append(&logs[0], 10..11).await;
+        receive(&mut consumer, 10..11).await;
+        assert_eq!(missed(&consumer), 8);
+        Ok(())
+    });
+}

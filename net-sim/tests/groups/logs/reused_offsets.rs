@@ -1,0 +1,77 @@
+//! Recoveries and restores that assign offsets a second time.
+
+use smalti_core::Consumer;
+use smalti_core::groups::{ConsensusConfig, Stopped};
+use smalti_core::streams::Start;
+
+use super::cluster::{MEMBERS, run, run_with};
+use super::{append, durable, in_memory, missed, receive, soon, until};
+
+async fn assert_stops_at(mut consumer: Consumer<u64>, offset: u64) {
+    assert_eq!(soon(consumer.recv()).await, None);
+    assert_eq!(consumer.stopped(), Some(Stopped::OffsetsReused { offset }));
+}
+
+pub(super) fn assert_recovery_is_reported(config: ConsensusConfig) {
+    run_with(3, config, async |cluster| {
+        let [a, _b, c] = cluster.open(MEMBERS, &durable()).await;
+        append(&c, 0..5).await;
+        let mut behind = c.consumer().start_at(0).build()?;
+        receive(&mut behind, 0..5).await;
+        cluster.control().partition("c", ["a", "b"]);
+        soon(c.when().offline()).await?;
+        append(&a, 5..10).await;
+        let mut ahead = cluster.consumer(in_memory()).start_at(0).build()?;
+        receive(&mut ahead, 0..10).await;
+        let stored = Start::After(ahead.position());
+
+        cluster.control().crash(["a", "b"]);
+        soon(c.when().quorum_lost()).await?;
+        let recovered = c.when().generation_changed();
+        c.recover()?;
+        soon(recovered).await?;
+        append(&c, 5..12).await;
+
+        // The log has passed the stored offset again, so only the epoch reveals the loss.
+        assert_stops_at(c.consumer().start(stored).build()?, 5).await;
+        assert_stops_at(ahead, 5).await;
+        receive(&mut behind, 5..12).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_recovery_stops_only_the_consumers_that_have_received_lost_messages() {
+    assert_recovery_is_reported(ConsensusConfig::default());
+}
+
+#[test]
+fn a_restore_stops_only_the_consumers_that_have_received_lost_messages() {
+    run(1, async |cluster| {
+        let (node, [log]) = (cluster.node("a"), cluster.open(["a"], &durable()).await);
+        let mut consumer = cluster.consumer(in_memory()).start_at(0).build()?;
+        append(&log, 0..5).await;
+        receive(&mut consumer, 0..3).await;
+        let behind = Start::After(consumer.position());
+        let backup = node.groups().backup(log.group_id()).await?;
+
+        // A log that still exists retains its messages, and does not reuse their offsets.
+        append(&log, 5..8).await;
+        node.groups().restore(log.group_id(), &backup).await?;
+        append(&log, 8..10).await;
+        receive(&mut consumer, 3..10).await;
+        let ahead = Start::After(consumer.position());
+
+        log.delete().await?;
+        until(|| log.status().stopped.is_some()).await;
+        let [log] = cluster.open(["a"], &durable()).await;
+        node.groups().restore(log.group_id(), &backup).await?;
+        append(&log, 5..12).await;
+        assert_stops_at(log.consumer().start(ahead).build()?, 5).await;
+        // A backup does not contain the messages.
+        let mut behind = log.consumer().start(behind).build()?;
+        receive(&mut behind, 5..12).await;
+        assert_eq!(missed(&behind), 2);
+        Ok(())
+    });
+}

@@ -1,0 +1,144 @@
+//! Messages that are no longer in the Raft log.
+
+use std::ops::Range;
+
+use smalti_core::groups::ConsensusConfig;
+use smalti_core::logs::{Log, LogError};
+use smalti_sim::sleep;
+
+use super::cluster::{FileDamage, MEMBERS, run, run_with};
+use super::{SECOND, append, compacting, durable, in_memory, is_compacted, missed, receive, until};
+
+/// Checks that this member has exactly the messages at `offsets`, without help from other members.
+async fn assert_stores(log: &Log<u64>, offsets: Range<u64>) {
+    assert_eq!(log.offsets().await, Ok(offsets.clone()));
+    for offset in offsets {
+        assert_eq!(log.read(offset).await, Ok(offset));
+    }
+}
+
+pub(super) fn assert_new_member_copies_messages(config: ConsensusConfig) {
+    let config = compacting(config);
+    for storage in [in_memory(), durable()] {
+        run_with(4, config.clone(), async move |cluster| {
+            let founders = cluster.open(MEMBERS, &storage).await;
+            append(&founders[0], 0..40).await;
+            until(|| founders.iter().all(|it| is_compacted(&it.status()))).await;
+            let [successor] = cluster.open(["d"], &storage).await;
+            assert_stores(&successor, 0..40).await;
+
+            for founder in &founders {
+                founder.leave().await?;
+            }
+            append(&successor, 40..45).await;
+            let mut consumer = cluster.consumer(in_memory()).start_at(0).build()?;
+            receive(&mut consumer, 0..45).await;
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_new_member_copies_the_messages_and_serves_them_after_all_others_have_left() {
+    assert_new_member_copies_messages(ConsensusConfig::default());
+}
+
+pub(super) fn assert_messages_survive_power_loss(config: ConsensusConfig) {
+    run_with(3, compacting(config), async |cluster| {
+        let (mut logs, mut end) = (cluster.open(MEMBERS, &durable()).await, 0);
+        // Unsynced data may survive a power loss, so one round could pass by chance.
+        for _ in 0..3 {
+            append(&logs[0], end..end + 10).await;
+            end += 10;
+            // A member compacts its Raft log as soon as a snapshot is durable.
+            let first = logs[0].status().first_retained;
+            while logs[0].status().first_retained == first {
+                append(&logs[0], end..end + 1).await;
+                end += 1;
+            }
+            cluster.reboot(&MEMBERS).await;
+            logs = cluster.open(MEMBERS, &durable()).await;
+            for log in &logs {
+                assert_stores(log, 0..end).await;
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn messages_survive_a_power_loss_of_all_members_right_after_a_snapshot() {
+    assert_messages_survive_power_loss(ConsensusConfig::default());
+}
+
+/// Damages the files of a member, and checks that a consumer on that node misses no message.
+fn assert_other_member_serves(damage: FileDamage) {
+    let config = compacting(ConsensusConfig::default());
+    run_with(3, config, async move |cluster| {
+        let [mut log, _b, _c] = cluster.open(MEMBERS, &durable()).await;
+        // Each restart begins a new file.
+        for first in [0, 30] {
+            append(&log, first..first + 30).await;
+            cluster.reboot(&["a"]).await;
+            [log] = cluster.open(["a"], &durable()).await;
+        }
+        append(&log, 60..90).await;
+        cluster.reboot_with_damage("a", damage).await;
+        [log] = cluster.open(["a"], &durable()).await;
+
+        let mut consumer = log.consumer().start_at(0).build()?;
+        receive(&mut consumer, 0..90).await;
+        assert_eq!(missed(&consumer), 0);
+        let mut damaged = 0;
+        for offset in 0..90 {
+            match log.read(offset).await {
+                Err(LogError::Damaged { .. }) => damaged += 1,
+                read => assert_eq!(read, Ok(offset)),
+            }
+        }
+        assert!(damaged > 0);
+        Ok(())
+    });
+}
+
+#[test]
+fn another_member_serves_the_messages_of_a_damaged_file() {
+    assert_other_member_serves(|disk, files| {
+        let file = disk.open(&files[0])?;
+        file.write_at(file.len()? / 2, &[0xff; 8])?;
+        file.sync()
+    });
+}
+
+#[test]
+fn another_member_serves_the_messages_of_a_deleted_file() {
+    assert_other_member_serves(|disk, files| disk.remove(&files[1]));
+}
+
+#[test]
+fn the_loss_of_the_oldest_file_is_not_mistaken_for_retention() {
+    assert_other_member_serves(|disk, files| disk.remove(&files[0]));
+}
+
+#[test]
+fn leaving_and_deleting_remove_the_files() {
+    run(3, async |cluster| {
+        let [a, b, c] = cluster.open(MEMBERS, &durable()).await;
+        append(&a, 0..5).await;
+        sleep(SECOND).await;
+        assert_eq!(cluster.reboot_and_count_files("a").await, 1);
+        let [a] = cluster.open(["a"], &durable()).await;
+
+        c.leave().await?;
+        sleep(SECOND).await;
+        assert_eq!(cluster.reboot_and_count_files("c").await, 0);
+
+        a.delete().await?;
+        until(|| [&a, &b].iter().all(|it| it.status().stopped.is_some())).await;
+        sleep(SECOND).await;
+        for host in ["a", "b"] {
+            assert_eq!(cluster.reboot_and_count_files(host).await, 0);
+        }
+        Ok(())
+    });
+}
