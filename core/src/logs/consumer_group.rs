@@ -17,8 +17,8 @@ use super::fetch::MessageFetcher;
 use super::handle::Log;
 use super::machine::{LogCommand, LogReply};
 use crate::groups::{CommandError, Consistency, Executed, Generation, GroupStatus};
-use crate::task::watched::Edge;
 use crate::runtime::BoxFuture;
+use crate::task::watched::Edge;
 
 /// The maximum number of messages that one command claims or acknowledges.
 const BATCH_MAX: usize = 4_096;
@@ -379,7 +379,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
         &self,
         deliveries: &[LogDelivery<T>],
     ) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        let runs = deliveries.chunk_by(|one, next| (one.generation, &one.name) == (next.generation, &next.name));
+        let runs = deliveries
+            .chunk_by(|one, next| (one.generation, &one.name) == (next.generation, &next.name));
         let commands = runs.flat_map(|run| run.chunks(BATCH_MAX)).map(|batch| {
             let offsets = batch.iter().map(|delivery| delivery.offset).collect();
             batch[0].send(LogControl::Acknowledge(offsets))

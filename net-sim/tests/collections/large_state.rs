@@ -118,7 +118,10 @@ fn restore_from_reader(keys: u32, delay: Duration, linger: Duration) {
             control.wait_until(|| boots.get() == 2).await;
         }
     });
-    simulation.duration(120 * SECOND).run().expect("the reader should restore the state");
+    simulation
+        .duration(120 * SECOND)
+        .run()
+        .expect("the reader should restore the state");
 }
 
 #[test]

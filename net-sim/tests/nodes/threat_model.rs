@@ -14,7 +14,6 @@ use smalti_core::collections::{CollectionConfig, JsonEvent, Map};
 use smalti_core::declare::FunctionDef;
 use smalti_core::groups::{DeleteError, GroupCredentials, JoinError, WriteKey};
 use smalti_core::logs::Log;
-use smalti_core::logs::Log;
 use smalti_core::network::Access;
 use smalti_core::streams::Json;
 use smalti_core::tickets::{
@@ -29,7 +28,6 @@ const DOCUMENT: &str = include_str!("../../../SECURITY.md");
 const SECRET: &str = "the secret of the threat model's network";
 const GROUP_KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 const PRICES: StoreId = unique_id!("prices");
-const JOURNAL: StoreId = unique_id!("journal");
 const JOURNAL: StoreId = unique_id!("journal");
 /// A collection that the servers never create.
 const FRESH: StoreId = unique_id!("fresh");
@@ -170,9 +168,6 @@ async fn server(network: Network, shared: ObservationsHandle) -> AppResult {
     let journal = Log::<u8>::builder(&network, JOURNAL).with_config(config());
     let journal = journal.open().await?;
     journal.append(0).await?;
-    let journal = Log::<u8>::builder(&network, JOURNAL).with_config(config());
-    let journal = journal.open().await?;
-    journal.append(0).await?;
     let _pay = Pay::handler(&network).serve(async |amount, _| Ok(amount))?;
     let (mut orders, mut news) = (
         Orders::producer(&network).build()?,
@@ -288,12 +283,6 @@ async fn perform(
                 .reader()
                 .await?;
             until(|| prices.contains_key(&0)).await
-        }
-        "Consume the log" => {
-            let journal = Log::<u8>::builder(network, JOURNAL).with_config(party.config());
-            let mut journal = journal.consumer().start_at(0).build()?;
-            journal.recv().await.ok_or("the consumer has stopped")?;
-            Ok(())
         }
         "Write to the collection" => {
             let prices = Map::<u8, u8>::builder(network, PRICES)

@@ -191,13 +191,17 @@ impl ConsumerGroup {
         let before = self.status();
         for queue in &mut self.queues {
             queue.ready.retain(|offset, _| !offsets.contains(offset));
-            queue.in_flight.retain(|offset, _| !offsets.contains(offset));
+            queue
+                .in_flight
+                .retain(|offset, _| !offsets.contains(offset));
         }
         if offsets.contains(&self.next) {
             self.next = offsets.end;
         }
         let after = self.status();
-        (after.next - before.next) + (before.pending - after.pending) + (before.dead_letters - after.dead_letters)
+        (after.next - before.next)
+            + (before.pending - after.pending)
+            + (before.dead_letters - after.dead_letters)
     }
 
     /// Returns the delivery of the message at `offset` that is in flight, and its queue.

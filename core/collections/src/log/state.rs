@@ -94,7 +94,10 @@ fn check_name(name: &str) -> Result<(), LogRefusal> {
 /// Makes the timer of `group` fire at `deadline` at the latest.
 fn arm(group: &mut ConsumerGroup, deadline: Duration, context: ApplyContext) {
     // A deadline in the past means that the timer was dropped, because an operator skipped its entry.
-    if group.armed.is_none_or(|armed| deadline < armed || armed <= context.elapsed) {
+    if group
+        .armed
+        .is_none_or(|armed| deadline < armed || armed <= context.elapsed)
+    {
         group.armed = Some(deadline);
         let set = context.set_timer(group.timer, deadline.saturating_sub(context.elapsed));
         set.expect("a log has only one timer for each consumer group");
@@ -190,8 +193,16 @@ impl LogState {
     ///
     /// # Errors
     /// Fails if the consumer group does not exist.
-    pub fn skip(&mut self, name: &str, offsets: Range<u64>, context: ApplyContext) -> Result<u64, LogRefusal> {
-        let group = self.groups.get_mut(name).ok_or(LogRefusal::UnknownConsumerGroup)?;
+    pub fn skip(
+        &mut self,
+        name: &str,
+        offsets: Range<u64>,
+        context: ApplyContext,
+    ) -> Result<u64, LogRefusal> {
+        let group = self
+            .groups
+            .get_mut(name)
+            .ok_or(LogRefusal::UnknownConsumerGroup)?;
         let skipped = group.skip(&(offsets.start..offsets.end.min(context.next_offset())));
         self.update_hold(context);
         Ok(skipped)

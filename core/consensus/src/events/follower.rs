@@ -193,7 +193,10 @@ mod tests {
     fn report_damage(follower: &mut EventFollower, peer: PeerId, until: u64) {
         follower.handle(EventReply::Started(at(5))).unwrap();
         let (until, voters) = (at(until), 2);
-        follower.ended(peer, FollowEnd::Refused(EventRefusal::Damaged { until, voters }));
+        follower.ended(
+            peer,
+            FollowEnd::Refused(EventRefusal::Damaged { until, voters }),
+        );
     }
 
     #[test]

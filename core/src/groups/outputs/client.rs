@@ -131,7 +131,9 @@ impl EventClient {
             return Some(Followed::Step(peer, step));
         }
         let Some((peer, delay)) = self.follower.select(&members) else {
-            let changed = node.tasks.timeout(SEARCH_WARNING, "members of a group", catalog.changed());
+            let changed =
+                node.tasks
+                    .timeout(SEARCH_WARNING, "members of a group", catalog.changed());
             match changed.await {
                 Some(Ok(_)) => {}
                 Some(Err(_)) => std::future::pending().await,

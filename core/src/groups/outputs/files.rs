@@ -248,7 +248,10 @@ impl EventFiles {
             if staged.is_some() && is_durable {
                 let name = format!("{}.discarded", last.name);
                 self.disk.rename(&last.name, &name)?;
-                tracing::warn!(file = name, "set aside the events of a discarded generation");
+                tracing::warn!(
+                    file = name,
+                    "set aside the events of a discarded generation"
+                );
             } else {
                 self.disk.remove(&last.name)?;
             }

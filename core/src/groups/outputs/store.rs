@@ -72,7 +72,9 @@ impl StoreView {
         if retention.bytes.is_some() || retention.age.is_some() {
             first = first.max(stored);
         }
-        first = first.min(self.status.hold.unwrap_or(u64::MAX)).max(self.trimmed);
+        first = first
+            .min(self.status.hold.unwrap_or(u64::MAX))
+            .max(self.trimmed);
         if let (Some(EventEpoch::NONE), skipped_until) = lineage.epoch_at(first) {
             first = skipped_until;
         }

@@ -15,7 +15,10 @@ const CHUNKS: usize = 64;
 static THREADS: Mutex<Vec<ThreadId>> = Mutex::new(Vec::new());
 
 fn record_thread() {
-    THREADS.lock().expect("no thread panics").push(thread::current().id());
+    THREADS
+        .lock()
+        .expect("no thread panics")
+        .push(thread::current().id());
 }
 
 /// Counts its commands. The state is large after the first command.

@@ -50,8 +50,7 @@ fn concurrent_workers_receive_each_message_once() {
             while let Some(batch) = timeout(2 * ACK_TIMEOUT, worker.recv_many(4)).await {
                 let batch = batch.unwrap();
                 done.extend(batch.iter().map(|it| it.message));
-                let offsets = batch.iter().map(|it| it.offset);
-                worker.ack_all(offsets).await.unwrap();
+                worker.ack_all(&batch).await.unwrap();
             }
             done
         };
@@ -118,8 +117,10 @@ pub(super) fn assert_unacknowledged_messages_are_retained(config: ConsensusConfi
         let mut worker = join(&log).await;
         append(&log, 0..20).await;
         assert_eq!(log.offsets().await?, 0..20);
-        assert_eq!(soon(worker.recv_many(20)).await?.len(), 20);
-        worker.ack_all((0..20).filter(|it| *it != 7)).await?;
+        let mut batch = soon(worker.recv_many(20)).await?;
+        assert_eq!(batch.len(), 20);
+        batch.retain(|it| it.offset != 7);
+        worker.ack_all(&batch).await?;
         assert_eq!(log.offsets().await?, 7..20);
         drop(next(&mut worker, 7, 2).await);
 

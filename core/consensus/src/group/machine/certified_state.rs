@@ -187,7 +187,10 @@ impl<S: StateMachine> GroupMachine<S> {
             CertifiedMessage::RequestPoint { lacking } => {
                 let certifier = &mut self.certifier;
                 let is_idle = certifier.requested.is_none() && certifier.next_base.is_none();
-                if is_idle && now >= certifier.idle_until && certifier.ranges().last().map(LogSegment::start) == Some(lacking) {
+                if is_idle
+                    && now >= certifier.idle_until
+                    && certifier.ranges().last().map(LogSegment::start) == Some(lacking)
+                {
                     certifier.rebase_at = 0;
                 }
                 return;

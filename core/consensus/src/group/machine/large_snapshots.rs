@@ -187,7 +187,8 @@ impl<S: StateMachine> GroupMachine<S> {
         // Waiting for the previous part bounds the memory, and lets other writes go first.
         let disk = &self.group.ctx.disk;
         let is_ready = |encoding: &&mut Encoding| {
-            let is_idle = matches!(encoding.stage, EncodingStage::Idle(_, it) if disk.is_durable(it));
+            let is_idle =
+                matches!(encoding.stage, EncodingStage::Idle(_, it) if disk.is_durable(it));
             is_idle && encoding.start.is_none()
         };
         // Snapshots go first, because readers are not trusted and can request certificates.
