@@ -39,6 +39,7 @@ use smalti_base::tie_break;
 use smalti_base::tie_break::Resolution;
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode, HELLO_TIMEOUT, HelloError, PeerAddr};
+use smalti_consensus::events::EVENTS_ALPN;
 use smalti_discovery::BootstrapPeer;
 use smalti_messaging::functions::FUNCTIONS_ALPN;
 use smalti_messaging::streams::STREAMS_ALPN;
@@ -286,9 +287,9 @@ impl Connections {
         Err(LinkError::Unstable { peer })
     }
 
-    /// Returns the connection of this node to itself, which only streams and functions may use.
+    /// Returns the connection of this node to itself, for streams, functions and group events.
     fn loopback(&self, protocol: Alpn) -> Result<ConnectionGuard, LinkError> {
-        if ![STREAMS_ALPN, FUNCTIONS_ALPN].contains(&protocol) {
+        if ![STREAMS_ALPN, FUNCTIONS_ALPN, EVENTS_ALPN].contains(&protocol) {
             return Err(LinkError::LocalPeer);
         }
         let LocalIdentity {

@@ -11,4 +11,4 @@ mod protocol;
 pub use self::batch::{EVENT_LEN_MAX, EncodedEvents, EventBatch, EventType};
 pub use self::follower::{EventFollower, FollowEnd, FollowStep};
 pub use self::lineage::{EventEpoch, EventLineage, EventPosition, PositionError};
-pub use self::protocol::{EventRefusal, EventReply, EventRequest, EventStart};
+pub use self::protocol::{EVENTS_ALPN, EventRefusal, EventReply, EventRequest, EventStart};

@@ -5,10 +5,14 @@
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
+use smalti_base::wire::Alpn;
 
 use super::batch::{EncodedEvents, EventType};
 use super::lineage::{EventPosition, PositionError};
 use crate::keys::{MemberProof, OperatorProof};
+
+/// The ALPN of the protocol.
+pub const EVENTS_ALPN: Alpn = Alpn::new("/smalti/events/1");
 
 /// The first event of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

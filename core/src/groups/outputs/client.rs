@@ -126,6 +126,7 @@ impl EventClient {
     async fn subscribe(&mut self) -> Option<Followed> {
         let groups = self.target.groups.clone();
         let (node, mut catalog) = (&groups.0, groups.0.discovery.catalog_watch());
+        catalog.mark_seen();
         let members = self.target.members();
         if let Some((peer, step)) = self.previous.zip(self.follower.skip_damaged()) {
             return Some(Followed::Step(peer, step));
@@ -231,7 +232,7 @@ impl EventTarget {
             .open::<EventProtocol>(peer)
             .await?;
         let (mut sender, mut receiver) = link.split();
-        let session = session(&**sender.connection(), self.group)?;
+        let session = session(&self.groups, &**sender.connection(), self.group)?;
         let request = EventRequest {
             group: self.group,
             proof: OperatorProof::new(&session, &self.keys),

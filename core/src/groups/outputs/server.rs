@@ -7,7 +7,8 @@ use smalti_base::mutant;
 use smalti_base::time::Duration;
 use smalti_base::wire::{self, Alpn};
 use smalti_consensus::events::{
-    EVENT_LEN_MAX, EventPosition, EventRefusal, EventReply, EventRequest, EventStart, EventType,
+    EVENT_LEN_MAX, EVENTS_ALPN, EventPosition, EventRefusal, EventReply, EventRequest, EventStart,
+    EventType,
 };
 use smalti_consensus::group::EventStatus;
 use smalti_consensus::keys::{AdminSession, MemberProof};
@@ -32,7 +33,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct EventProtocol;
 
 impl Protocol for EventProtocol {
-    const ALPN: Alpn = Alpn::new("/smalti/events/1");
+    const ALPN: Alpn = EVENTS_ALPN;
     const ACCESS: Access = Access::GroupKeys;
     const MESSAGE_LEN_MAX: usize = 4_096;
     type Message = EventRequest;
@@ -40,10 +41,15 @@ impl Protocol for EventProtocol {
 
 /// Returns the session that binds the proofs for `group` to `connection`.
 pub(super) fn session(
+    groups: &Groups,
     connection: &dyn Connection,
     group: GroupId,
 ) -> Result<AdminSession, LinkError> {
-    let exporter = connection.export_keying_material(b"smalti events 1", b"")?;
+    // A node's connection to itself has no keys, and its proofs never leave the process.
+    let exporter = match connection.peer() == groups.0.local {
+        true => [0; 32],
+        false => connection.export_keying_material(b"smalti events 1", b"")?,
+    };
     Ok(AdminSession { group, exporter })
 }
 
@@ -65,7 +71,7 @@ async fn respond(
     permit: Permit,
 ) -> Result<(), LinkError> {
     let (peer, (sender, mut receiver)) = (link.peer(), link.split());
-    let session = session(&**sender.connection(), request.group)?;
+    let session = session(groups, &**sender.connection(), request.group)?;
     let mut replies = ReplySender {
         sender,
         event_type: None,
