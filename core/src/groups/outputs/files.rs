@@ -417,3 +417,80 @@ impl EventFiles {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use smalti_consensus::LogTime;
+    use smalti_consensus::events::EventEpoch;
+
+    use super::super::memory_disk::MemoryDisk;
+    use super::*;
+
+    /// Appends `count` events of `epoch` to the files and to the lineage.
+    fn append(files: &mut EventFiles, lineage: &mut EventLineage, epoch: u8, count: u32) {
+        let events = EncodedEvents {
+            first: lineage.end(),
+            count,
+            epoch: EventEpoch([epoch; 32]),
+            time: LogTime::default(),
+            bytes: vec![0; 4 * count as usize].into(),
+        };
+        lineage.extend(events.epoch, count.into());
+        let event_type = Arc::new(EventType {
+            digest: smalti_base::id::Digest::from_bytes([0; 32]),
+            description: None,
+        });
+        let appended = files.append(&EventBatch { event_type, events });
+        appended
+            .and_then(|()| files.flush(false))
+            .expect("memory does not fail");
+    }
+
+    fn open(disk: &Arc<MemoryDisk>, lineage: &EventLineage) -> EventFiles {
+        let group = GroupId::from_bytes([1; 32]);
+        let mut files = EventFiles::open(disk.clone(), group, Retention::default());
+        let aligned = files.as_mut().map(|files| files.align(lineage, true));
+        assert!(matches!(aligned, Ok(Ok(()))));
+        files.expect("memory does not fail")
+    }
+
+    /// Returns files with 10 events, in which 20 events of an unrelated generation are staged.
+    fn staged(disk: &Arc<MemoryDisk>) -> (EventFiles, EventLineage, EventLineage) {
+        let (mut own, mut other) = (EventLineage::default(), EventLineage::default());
+        let mut files = open(disk, &own);
+        append(&mut files, &mut own, 1, 10);
+        let mut target = EventLineage::default();
+        target.extend(EventEpoch([2; 32]), 20);
+        files.stage(&target).expect("memory does not fail");
+        assert_eq!(files.end(), 0);
+        append(&mut files, &mut other, 2, 20);
+        (files, own, other)
+    }
+
+    #[test]
+    fn a_failed_or_interrupted_switch_leaves_the_events_intact() {
+        for is_restart in [false, true] {
+            let disk = Arc::default();
+            let (mut files, own, _) = staged(&disk);
+            if is_restart {
+                files = open(&disk, &own);
+            }
+            files.unstage().unwrap();
+            assert_eq!(files.common_end(&own, false).unwrap().0, 10);
+            assert_eq!(disk.list().unwrap().len(), 1);
+        }
+    }
+
+    #[test]
+    fn a_switch_sets_the_old_events_aside() {
+        let disk = Arc::default();
+        let (mut files, _, other) = staged(&disk);
+        files.align(&other, true).unwrap();
+        assert_eq!(open(&disk, &other).end(), 20);
+        let names = disk.list().unwrap();
+        assert!(
+            names.len() == 2 && names[1].ends_with(".discarded"),
+            "{names:?}"
+        );
+    }
+}

@@ -1,7 +1,7 @@
 //! Recoveries and restores that assign offsets a second time.
 
 use smalti_core::Consumer;
-use smalti_core::groups::{ConsensusConfig, Stopped};
+use smalti_core::groups::{ConsensusConfig, GroupStatus, Stopped};
 use smalti_core::streams::Start;
 
 use super::cluster::{MEMBERS, run, run_with};
@@ -72,6 +72,44 @@ fn a_restore_stops_only_the_consumers_that_have_received_lost_messages() {
         let mut behind = log.consumer().start(behind).build()?;
         receive(&mut behind, 5..12).await;
         assert_eq!(missed(&behind), 2);
+        Ok(())
+    });
+}
+
+#[test]
+fn members_of_a_discarded_generation_copy_the_messages_of_the_kept_one() {
+    run(3, async |cluster| {
+        let [a, b, c] = cluster.open(MEMBERS, &durable()).await;
+        append(&c, 0..5).await;
+        cluster.control().partition("c", ["a", "b"]);
+        soon(c.when().quorum_lost()).await?;
+        for _ in 5..8 {
+            a.append(99).await?;
+        }
+        let mut ahead = a.consumer().start_at(7).build()?;
+        assert_eq!(soon(ahead.recv()).await, Some(99));
+        let recovered = c.when().generation_changed();
+        c.recover()?;
+        soon(recovered).await?;
+        append(&c, 5..12).await;
+
+        cluster.control().repair_all();
+        until(|| a.status().conflict.is_some() && a.status().is_sealed()).await;
+        let kept = c.status().generation;
+        a.resolve(kept.unwrap())?;
+        let has_switched = |it: GroupStatus| it.generation == kept && it.voters.len() == 3;
+        until(|| has_switched(a.status()) && has_switched(b.status())).await;
+        assert_stops_at(ahead, 5).await;
+        append(&a, 12..14).await;
+
+        // The copies must be complete and durable without the member that had the messages.
+        cluster.control().crash("c");
+        cluster.reboot(&["a", "b"]).await;
+        for log in cluster.open(["a", "b"], &durable()).await {
+            for offset in 0..14 {
+                assert_eq!(log.read(offset).await?, offset);
+            }
+        }
         Ok(())
     });
 }
