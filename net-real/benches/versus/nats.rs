@@ -84,8 +84,8 @@ pub(crate) async fn create(
 }
 
 pub(crate) struct Message {
-    /// The last token of the subject, which is the id of a request.
-    pub(crate) id: u64,
+    /// The id of the request to which this message replies. A message from a stream has none.
+    pub(crate) id: Option<u64>,
     /// The subject for an answer.
     pub(crate) reply: Option<String>,
     pub(crate) payload: Bytes,
@@ -177,7 +177,7 @@ impl NatsConnection {
             if input.len() < end {
                 break;
             }
-            let id = subject.rsplit('.').next().unwrap_or(subject).parse()?;
+            let id = subject.rsplit_once('.').and_then(|(_, id)| id.parse().ok());
             let reply = reply.first().copied().map(str::to_owned);
             let payload = input.split_to(end).freeze().slice(range);
             return Ok(Some(Message { id, reply, payload }));
@@ -217,7 +217,8 @@ impl Client for NatsClient {
     async fn receive(&mut self) -> Result<Reply> {
         loop {
             let message = self.connection.next_message().await?;
-            let (id, is_ok) = (message.id, message.is_ok());
+            let id = message.id.ok_or("the reply has no id")?;
+            let is_ok = message.is_ok();
             // The request is unknown if an earlier message of its batch has failed.
             let Some(missing) = self.pending.get_mut(&id) else {
                 continue;

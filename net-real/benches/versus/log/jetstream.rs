@@ -52,7 +52,7 @@ impl StreamAppender {
     async fn acknowledged(&mut self, id: u64) -> Result<()> {
         loop {
             let reply = self.connection.next_message().await?;
-            if reply.id == id && reply.is_ok() {
+            if reply.id == Some(id) && reply.is_ok() {
                 return Ok(());
             }
         }
@@ -71,7 +71,8 @@ impl Appender for StreamAppender {
     async fn receive(&mut self) -> Result<Reply> {
         let Some((id, message)) = self.unacknowledged.take() else {
             let reply = self.connection.next_message().await?;
-            let (id, is_ok) = (reply.id, reply.is_ok());
+            let id = reply.id.ok_or("the reply has no id")?;
+            let is_ok = reply.is_ok();
             return Ok(Reply { id, is_ok });
         };
         let headers = format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
