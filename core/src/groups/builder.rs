@@ -242,8 +242,8 @@ impl<M: StateMachine> GroupBuilder<M> {
         self
     }
 
-    /// Limits the [emitted events](super::ApplyContext::emit) that this member retains. By default,
-    /// it retains all of them.
+    /// Limits the [emitted events](super::ApplyContext::emit) that the group retains while this
+    /// member leads. By default, the group retains all of them.
     ///
     /// # Examples
     /// ```no_run

@@ -269,6 +269,7 @@ impl JoinOptions {
         };
         let machine = machine
             .map_err(|RestoreError(reason)| JoinError::Restore { group, reason })?
+            .with_max_events(self.retention.messages)
             .with_readiness_check()
             .with_durable_events();
         Ok(match access {

@@ -15,8 +15,7 @@ use smalti_collections::log::{
 use super::error::LogError;
 use super::fetch::MessageFetcher;
 use super::handle::Log;
-use super::machine::{LogCommand, LogReply};
-use crate::groups::{CommandError, Consistency, Executed, Generation, GroupStatus};
+use crate::groups::{Consistency, Executed, Generation, GroupStatus};
 use crate::runtime::BoxFuture;
 use crate::task::watched::Edge;
 
@@ -253,7 +252,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
             false if offset < first => return Err(LogError::NotRetained { offset, first }),
             false if offset > end => return Err(LogError::InvalidOffset { offset, end }),
             _ => {
-                log.control(&name, LogControl::Join(offset, settings))
+                log.control(&name, LogControl::Join(start, settings))
                     .await?
             }
         };
@@ -444,10 +443,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
                 }),
                 // Return the earlier messages first. The next call reports the error.
                 Err(_) if !self.fetched.is_empty() => break,
-                Err(LogError::NotRetained { first, .. }) => {
-                    self.skip(offset, first).await?;
-                    continue;
-                }
+                // The delivery has timed out, and another member has completed the message.
+                Err(LogError::NotRetained { .. }) => {}
                 Err(error) => {
                     self.claimed.pop_front();
                     return Err(self.log.explain(error));
@@ -456,20 +453,6 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
             self.claimed.pop_front();
         }
         Ok(())
-    }
-
-    /// Completes the messages from `offset` to `first`, which are no longer retained, and reports
-    /// them as an error.
-    async fn skip(&mut self, offset: u64, first: u64) -> Result<(), LogError> {
-        let command = LogCommand::Skip(self.name.to_string(), offset, first);
-        let reply = self.log.group.execute(command).await;
-        self.claimed.retain(|(_, it)| it.offset >= first);
-        match reply?.output? {
-            // Another member has completed the messages after this delivery had timed out.
-            LogReply::Skipped(0) => Ok(()),
-            LogReply::Skipped(messages) => Err(LogError::Missed { messages }),
-            _ => Err(CommandError::<()>::OutputLost.into()),
-        }
     }
 }
 

@@ -58,8 +58,8 @@ pub enum LogError {
         /// The next offset that is retained.
         first: u64,
     },
-    /// A consumer group has skipped messages that retention had removed before the consumer group
-    /// was created or restored. The next call continues with the following messages.
+    /// A consumer group has skipped messages that were already lost or removed when the consumer
+    /// group was created or restored. The next call continues with the following messages.
     #[error("the consumer group has missed {messages} messages that are no longer retained")]
     Missed {
         /// The number of skipped messages.

@@ -88,7 +88,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
         self
     }
 
-    /// Limits the messages that this node retains. By default, it retains all of them.
+    /// Limits the messages that the log retains while this node leads it. By default, the log
+    /// retains all of them.
     ///
     /// # Examples
     /// ```no_run
@@ -320,7 +321,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
             .map(drop)
     }
 
-    /// Returns the offsets of the retained messages. The end of the range is linearizable.
+    /// Returns the offsets of the retained messages. The read is linearizable.
     ///
     /// # Errors
     /// [`LogError::Query`] if no quorum responds in time.
@@ -334,8 +335,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// ```
     pub async fn offsets(&self) -> Result<Range<u64>, LogError> {
         self.query(Consistency::Strong, |_| ()).await?;
-        let retained = self.group.event_store().retained().await;
-        Ok(retained.ok_or_else(|| self.stop_reason())?)
+        let status = self.group.event_store().status();
+        Ok(status.first..status.lineage.end())
     }
 
     /// Returns the message at `offset` from this node's copy of the log.
@@ -495,7 +496,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
         let Executed { version, output } = self.group.execute(command).await?;
         match output? {
             LogReply::Claimed(output) => Ok(Executed { version, output }),
-            _ => Err(CommandError::<()>::OutputLost.into()),
+            LogReply::Missed(messages) => Err(LogError::Missed { messages }),
+            LogReply::Appended(_) => Err(CommandError::<()>::OutputLost.into()),
         }
     }
 

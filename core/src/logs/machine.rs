@@ -20,15 +20,14 @@ pub(super) enum LogCommand<T> {
     Append(T),
     AppendOnce(ProducerSequence, T),
     Control(String, LogControl),
-    /// Skips the offsets from the first to the second number in a consumer group.
-    Skip(String, u64, u64),
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum LogReply {
     Appended(Appended),
     Claimed(Vec<Claimed>),
-    Skipped(u64),
+    /// The consumer group has skipped this many messages instead of delivering any.
+    Missed(u64),
 }
 
 /// A function that reads the state.
@@ -71,10 +70,15 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> StateMachine for LogMachi
                 LogReply::Appended((self.state).append_once(&self.config, id, &|| emit(&message))?)
             }
             LogCommand::Control(name, control) => {
-                LogReply::Claimed(self.state.control(&self.config, (name, control), context)?)
-            }
-            LogCommand::Skip(name, from, until) => {
-                LogReply::Skipped(self.state.skip(&name, from..until, context)?)
+                let is_claim = matches!(control, LogControl::Claim(..));
+                match is_claim.then(|| self.state.skip_missing(&name, context)) {
+                    Some(missed @ 1..) => LogReply::Missed(missed),
+                    _ => LogReply::Claimed(self.state.control(
+                        &self.config,
+                        (name, control),
+                        context,
+                    )?),
+                }
             }
         })
     }

@@ -105,7 +105,8 @@ impl ConsumerFeed {
     /// Sets the current source, which the consumer's statistics and conditions show.
     pub(crate) fn set_source(&mut self, source: Option<PeerId>) {
         let catalog = self.streams.0.discovery.catalog();
-        (self.counters).retain(|peer, _| catalog.get(peer).is_some());
+        // The statistics must continue to show the missed messages of a source that has left.
+        (self.counters).retain(|peer, it| it.has_missed() || catalog.get(peer).is_some());
         source.map(|peer| self.counters(peer));
         let mut table = SubscriptionTable::default();
         for (peer, counters) in &self.counters {

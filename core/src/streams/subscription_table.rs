@@ -85,6 +85,10 @@ impl SubscriptionCounters {
         self.meter.record_missed(messages);
     }
 
+    pub(super) fn has_missed(&self) -> bool {
+        self.missing.load(Ordering::Relaxed) > 0
+    }
+
     /// Records the latency of `messages` messages.
     pub(super) fn delayed(&self, delay: Duration, messages: u64) {
         self.meter.record_delay(delay, messages);

@@ -67,7 +67,7 @@ pub async fn run(network: &Network, orders: &[Terms], pace: Duration) -> Result<
         };
         match timeout_at(wake_at, reports.recv()).await {
             Ok(Some(report)) if report.order.id.trader == trader => {
-                reported += 1;
+                reported = report.order.id.number as usize + 1;
                 sent = sent.max(reported);
                 retry_at = Instant::now() + RETRY_TIMEOUT;
             }

@@ -343,10 +343,16 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             },
             13 => Payload::Established,
             14 => Payload::SharedName(self.name()),
-            15 => Payload::Tick(smalti_consensus::LogTime {
-                wall: WallTime::from_micros(self.number(1)),
-                elapsed: self.number(1),
-            }),
+            15 => Payload::Tick(
+                smalti_consensus::LogTime {
+                    wall: WallTime::from_micros(self.number(1)),
+                    elapsed: self.number(1),
+                },
+                smalti_consensus::EventLimits {
+                    floor: self.number(0),
+                    max_count: self.chance(2).then(|| self.number(0)),
+                },
+            ),
             0 => Payload::Genesis(Box::new(self.genesis())),
             1 => Payload::Configuration(self.configuration()),
             2 => Payload::Open(SessionOwner {

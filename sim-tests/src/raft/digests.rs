@@ -208,7 +208,7 @@ fn payload(payload: &Payload, to: &mut TraceHasher) {
     std::mem::discriminant(payload).hash(to);
     match payload {
         Payload::Genesis(genesis) => genesis.hash(to),
-        Payload::Tick(time) => time.hash(to),
+        Payload::Tick(time, limits) => (time, limits).hash(to),
         Payload::Blank | Payload::Established | Payload::Confirmed | Payload::SnapshotPoint => {}
         Payload::Rules(rules) => rules.hash(to),
         Payload::Sealed { target } => target.hash(to),

@@ -8,10 +8,10 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::time::Duration;
+use smalti_consensus::ApplyContext;
 
 /// The number of dead letters at which a consumer group receives no new messages.
 const DEAD_LETTERS_MAX: usize = 65_536;
@@ -153,11 +153,13 @@ impl ConsumerGroup {
         &mut self,
         queue: Queue,
         limit: u32,
-        (end, now): (u64, Duration),
+        context: ApplyContext,
     ) -> (Vec<Claimed>, Duration) {
+        let (end, now) = (context.next_offset(), context.elapsed);
         let (mut claimed, deadline) = (Vec::new(), now.saturating_add(self.ack_timeout));
         while claimed.len() < limit as usize
             && let Some(next) = self.peek(queue, end)
+            && context.first_retained(next.offset) == next.offset
         {
             // The last redelivery of a message has a batch to itself. Otherwise, a message that
             // crashes its consumer would turn the rest of its batch into dead letters.
@@ -186,22 +188,20 @@ impl ConsumerGroup {
         }
     }
 
-    /// Completes the messages in `offsets` without delivering them, and returns their number.
-    pub(super) fn skip(&mut self, offsets: &Range<u64>) -> u64 {
-        let before = self.status();
+    /// Completes the next messages of each queue if they are not retained, and returns their number.
+    /// Such messages exist only after a restore, or if the group has started too early.
+    pub(super) fn skip_missing(&mut self, context: ApplyContext) -> u64 {
+        let next = context.first_retained(self.next).max(self.next);
+        let mut skipped = next - std::mem::replace(&mut self.next, next);
         for queue in &mut self.queues {
-            queue.ready.retain(|offset, _| !offsets.contains(offset));
-            queue
-                .in_flight
-                .retain(|offset, _| !offsets.contains(offset));
+            while let Some(first) = queue.ready.first_entry()
+                && context.first_retained(*first.key()) != *first.key()
+            {
+                first.remove();
+                skipped += 1;
+            }
         }
-        if offsets.contains(&self.next) {
-            self.next = offsets.end;
-        }
-        let after = self.status();
-        (after.next - before.next)
-            + (before.pending - after.pending)
-            + (before.dead_letters - after.dead_letters)
+        skipped
     }
 
     /// Returns the delivery of the message at `offset` that is in flight, and its queue.

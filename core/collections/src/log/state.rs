@@ -1,7 +1,6 @@
 //! Applies the commands of a log.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::mutant;
@@ -21,8 +20,9 @@ const CONSUMER_GROUPS_MAX: usize = 256;
 pub enum LogControl {
     /// Forgets the sequence numbers of the producer.
     ForgetProducer,
-    /// Creates the consumer group at this offset if it does not exist, and updates its settings.
-    Join(u64, ConsumerSettings),
+    /// Updates the settings of the consumer group. If it does not exist, creates it at this offset,
+    /// or at the oldest retained message.
+    Join(Option<u64>, ConsumerSettings),
     /// Deletes the consumer group.
     Delete,
     /// Delivers up to this many messages.
@@ -154,7 +154,8 @@ impl LogState {
                 return Err(LogRefusal::TooManyConsumerGroups);
             }
             (LogControl::Join(start, settings), None) => {
-                let mut group = ConsumerGroup::new(self.next_timer, start.min(end));
+                let start = start.map_or_else(|| context.first_retained(0), |it| it.min(end));
+                let mut group = ConsumerGroup::new(self.next_timer, start);
                 group.configure(settings);
                 self.next_timer += 1;
                 self.groups.insert(name, group);
@@ -165,7 +166,7 @@ impl LogState {
                 self.groups.remove(&name);
             }
             (LogControl::Claim(queue, limit), Some(group)) => {
-                let (claimed, deadline) = group.claim(queue, limit, (end, now));
+                let (claimed, deadline) = group.claim(queue, limit, context);
                 if !claimed.is_empty() {
                     arm(group, deadline, context);
                 }
@@ -188,24 +189,17 @@ impl LogState {
         Ok(Vec::new())
     }
 
-    /// Makes the consumer group `name` skip the messages in `offsets`, which are no longer
-    /// retained. Returns the number of them that were not completed yet.
-    ///
-    /// # Errors
-    /// Fails if the consumer group does not exist.
-    pub fn skip(
-        &mut self,
-        name: &str,
-        offsets: Range<u64>,
-        context: ApplyContext,
-    ) -> Result<u64, LogRefusal> {
-        let group = self
+    /// Makes the consumer group `name` skip its next messages if they are not retained, and returns
+    /// their number. This must precede each claim.
+    pub fn skip_missing(&mut self, name: &str, context: ApplyContext) -> u64 {
+        let skipped = self
             .groups
             .get_mut(name)
-            .ok_or(LogRefusal::UnknownConsumerGroup)?;
-        let skipped = group.skip(&(offsets.start..offsets.end.min(context.next_offset())));
-        self.update_hold(context);
-        Ok(skipped)
+            .map_or(0, |it| it.skip_missing(context));
+        if skipped > 0 {
+            self.update_hold(context);
+        }
+        skipped
     }
 
     fn update_hold(&self, context: ApplyContext) {

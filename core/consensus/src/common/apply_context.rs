@@ -133,6 +133,23 @@ impl ApplyContext<'_> {
         self.effects.map_or(0, end)
     }
 
+    /// Returns the offset of the first retained event at or after `from`, or the next offset if
+    /// there is none. Like the rest of the context, the result is identical on all members.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+    /// fn retained_events(context: smalti::groups::ApplyContext) -> u64 {
+    ///     context.next_offset() - context.first_retained(0)
+    /// }
+    /// ```
+    #[must_use]
+    pub fn first_retained(&self, from: u64) -> u64 {
+        let first = |effects: &Effects| effects.with_state(|state| state.first_retained(from));
+        self.effects.map_or(0, first)
+    }
+
     /// Prevents retention from removing the events from `offset` on, until the next call. `None`
     /// lifts this restriction. Events that were already removed do not return.
     ///

@@ -11,7 +11,7 @@ use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire;
 
 use super::apply_context::{ApplyContext, EmitError, TIMERS_MAX, TooManyTimers};
-use super::entry::LogTime;
+use super::entry::{EventLimits, LogTime};
 use super::types::{Index, Term};
 use crate::events::{
     EVENT_LEN_MAX, EncodedEvents, EventBatch, EventEpoch, EventLineage, EventType,
@@ -34,7 +34,10 @@ pub(crate) struct EffectsState {
     /// The timers, ordered by deadline and id.
     queue: im::OrdSet<(u64, u64)>,
     /// The first offset that retention must not remove.
-    pub(crate) hold: Option<u64>,
+    hold: Option<u64>,
+    pub(crate) limits: EventLimits,
+    /// The first retained offset when the hold or the limits last changed.
+    pub(crate) trimmed: u64,
 }
 
 /// The effects as a backup stores them.
@@ -47,6 +50,22 @@ pub(crate) struct StoredEffects {
 }
 
 impl EffectsState {
+    /// Returns the first retained offset at or after `from`, or the end.
+    pub(crate) fn first_retained(&self, from: u64) -> u64 {
+        let end = self.lineage.end();
+        let counted = end.saturating_sub(self.limits.max_count.unwrap_or(u64::MAX));
+        let excess = self
+            .limits
+            .floor
+            .max(counted)
+            .min(self.hold.unwrap_or(u64::MAX));
+        let first = from.max(self.trimmed).max(excess).min(end);
+        match self.lineage.epoch_at(first) {
+            (Some(EventEpoch::NONE), skipped_until) => skipped_until,
+            _ => first,
+        }
+    }
+
     /// Encodes the parts that a backup contains.
     pub(crate) fn encode(&self) -> Bytes {
         let stored = StoredEffects {
@@ -280,6 +299,7 @@ impl Effects {
     pub(crate) fn restore_backup(&self, stored: &StoredEffects) {
         let inner = &mut *self.0.borrow_mut();
         inner.seal();
+        inner.state.trimmed = inner.state.first_retained(0);
         inner.state.restore(stored);
     }
 
@@ -318,8 +338,24 @@ impl Effects {
         Ok(offset)
     }
 
-    pub(super) fn set_hold(&self, hold: Option<u64>) {
-        self.0.borrow_mut().state.hold = hold;
+    pub(crate) fn set_hold(&self, hold: Option<u64>) {
+        let state = &mut self.0.borrow_mut().state;
+        (state.trimmed, state.hold) = (state.first_retained(0), hold);
+    }
+
+    pub(crate) fn set_limits(&self, limits: EventLimits) {
+        let state = &mut self.0.borrow_mut().state;
+        let floor = limits
+            .floor
+            .min(state.lineage.end())
+            .max(state.limits.floor);
+        (state.trimmed, state.limits) = (state.first_retained(0), EventLimits { floor, ..limits });
+    }
+
+    /// Records that all events so far are lost.
+    pub(crate) fn discard_events(&self) {
+        let state = &mut self.0.borrow_mut().state;
+        state.trimmed = state.lineage.end();
     }
 
     pub(super) fn set_timer(&self, id: u64, delay: Duration) -> Result<(), TooManyTimers> {

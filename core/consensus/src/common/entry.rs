@@ -45,7 +45,7 @@ impl Entry {
                 | Payload::Confirmed
                 | Payload::Open(_)
                 | Payload::SnapshotPoint
-                | Payload::Tick(_)
+                | Payload::Tick(..)
                 | Payload::Rules(_)
                 | Payload::Sealed { .. }
                 | Payload::Resolved { .. }
@@ -100,8 +100,18 @@ pub enum Payload {
     SharedName(NodeName),
     /// Changes the rules, starting at the next entry.
     Rules(Rules),
-    /// Advances the time without a command, so that timers fire.
-    Tick(LogTime),
+    /// Advances the time without a command, so that timers fire, and sets the retention limits.
+    Tick(LogTime, EventLimits),
+}
+
+/// The retention limits of a leader. They are part of the log, so that all members retain the same
+/// events, and an event that a member lacks is known to be lost.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct EventLimits {
+    /// The offset before which the events exceed the leader's limits on size and age.
+    pub floor: u64,
+    /// The maximum number of retained events.
+    pub max_count: Option<u64>,
 }
 
 /// The time at which the leader has appended an entry.
@@ -119,7 +129,7 @@ impl Payload {
     #[must_use]
     pub const fn time(&self) -> Option<LogTime> {
         match self {
-            Self::Commands(Batch { time, .. }) | Self::Tick(time) => Some(*time),
+            Self::Commands(Batch { time, .. }) | Self::Tick(time, _) => Some(*time),
             _ => None,
         }
     }

@@ -37,8 +37,8 @@ pub use effects::Effects;
 pub(crate) use effects::{EffectsState, StoredEffects};
 pub(crate) use entry::SEQUENCE_MAX;
 pub use entry::{
-    Batch, COMMAND_LEN_MAX, Commands, CommandsBuilder, CommandsIter, Entry, LogTime, Payload,
-    SessionId, SessionOwner,
+    Batch, COMMAND_LEN_MAX, Commands, CommandsBuilder, CommandsIter, Entry, EventLimits, LogTime,
+    Payload, SessionId, SessionOwner,
 };
 pub use io::{
     CallId, Discarded, Event, Input, LeaveRefusal, Outcome, Output, ReadError, ReadId, Recovery,

@@ -101,16 +101,18 @@ impl EventFollower {
         Some((peer, delay.min(RETRY_DELAY_MAX)))
     }
 
-    /// Skips the next events if as many members as there are voters cannot read them.
+    /// Skips the next events if all `members` have failed, and if at least as many as there are
+    /// voters have reported the damage.
     ///
     /// Safety: one damaged file must not make the reader skip events that another member has. The
     /// catalog may be incomplete, so the members report the number of voters.
-    pub fn skip_damaged(&mut self) -> Option<FollowStep> {
+    pub fn skip_damaged(&mut self, members: &[PeerId]) -> Option<FollowStep> {
         let EventStart::At(from) = self.start else {
             return None;
         };
         let voters = self.lacking.values().map(|(_, voters)| *voters).max()?;
-        if self.lacking.len() < voters as usize {
+        let are_all_tried = members.iter().all(|it| self.failures.contains_key(it));
+        if !are_all_tried || self.lacking.len() < voters as usize {
             return None;
         }
         let reported = self.lacking.values().map(|(until, _)| *until);
@@ -203,11 +205,11 @@ mod tests {
     fn damaged_events_are_skipped_only_if_no_member_has_them() {
         let mut follower = EventFollower::new(EventStart::At(at(5)));
         report_damage(&mut follower, A, 20);
-        assert_eq!(follower.skip_damaged(), None);
+        assert_eq!(follower.skip_damaged(&[A, B]), None);
         assert_eq!(follower.select(&[A, B]), Some((B, Duration::ZERO)));
         report_damage(&mut follower, B, 12);
         let missed = FollowStep::Missed(7, at(12));
-        assert_eq!(follower.skip_damaged(), Some(missed));
+        assert_eq!(follower.skip_damaged(&[A, B]), Some(missed));
     }
 
     #[test]

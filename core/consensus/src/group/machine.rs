@@ -31,7 +31,7 @@ use self::background::Background;
 pub use self::background::{FinishedStateJob, StateJob};
 use self::clock::LogClock;
 use self::commands::TermBound;
-pub use self::events::EventStatus;
+pub use self::events::{EventStatus, ExcessEvents};
 use self::large_snapshots::LargeSnapshots;
 pub use self::large_snapshots::{ChunkRead, EncodeJob, EncodedPart};
 use self::leadership::TransferRequest;

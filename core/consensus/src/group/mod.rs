@@ -53,8 +53,8 @@ mod successors;
 
 pub use self::departed::{DepartedMember, DepartedReply};
 pub use self::machine::{
-    ChunkRead, EncodeJob, EncodedPart, EventStatus, FinishedStateJob, GroupMachine, RequiredEvents,
-    StateJob,
+    ChunkRead, EncodeJob, EncodedPart, EventStatus, ExcessEvents, FinishedStateJob, GroupMachine,
+    RequiredEvents, StateJob,
 };
 pub use self::schemas::{CommandType, Decoders};
 

@@ -139,7 +139,7 @@ impl Log {
             | Payload::Open(_)
             | Payload::Commands(_)
             | Payload::SnapshotPoint
-            | Payload::Tick(_)
+            | Payload::Tick(..)
             | Payload::Rules(_)
             | Payload::Sealed { .. }
             | Payload::Resolved { .. }

@@ -343,14 +343,17 @@ impl<S: StateMachine> Replica<S> {
             }
             // Members that have switched generations never see the entries after the seal. Callers
             // retry their commands if the generation is reopened.
-            Payload::Open(_) | Payload::Commands(_) | Payload::Tick(_)
+            Payload::Open(_) | Payload::Commands(_) | Payload::Tick(..)
                 if !self.conflict_state.is_open() && !mutant!(self.config, AppliedAfterSeal) => {}
             Payload::Open(owner) => self.open(SessionId(entry.index), *owner, report),
             Payload::Commands(batch) => {
                 self.advance_time(entry.position(), batch.time);
                 self.apply_batch(entry.position(), batch, report);
             }
-            Payload::Tick(time) => self.advance_time(entry.position(), *time),
+            Payload::Tick(time, limits) => {
+                self.advance_time(entry.position(), *time);
+                self.effects.set_limits(*limits);
+            }
             Payload::Sealed { .. }
             | Payload::Reopened { .. }
             | Payload::Resolved { .. }
@@ -432,6 +435,9 @@ impl<S: StateMachine> Replica<S> {
         // The clock of a new leader may be behind the clock of the previous one.
         if !mutant!(self.config, TimestampDecreases) {
             time.wall = time.wall.max(self.effects.time().wall);
+        }
+        if mutant!(self.config, RetentionIgnoresHold) {
+            self.effects.set_hold(None);
         }
         let epoch = self.generation.map(|it| EventEpoch::new(it, at.term));
         self.effects.begin_entry(epoch.unwrap_or_default(), time);

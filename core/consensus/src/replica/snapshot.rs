@@ -12,8 +12,8 @@ use super::restoring::PendingRestore;
 use super::sessions::Sessions;
 use crate::events::EventLineage;
 use crate::{
-    Ancestor, ChunkStream, Configuration, EffectsState, FrozenState, Generation, Index, LogTime,
-    Manifest, Position, RestoreError, Rules, Snapshot, Summary, chunk_digest,
+    Ancestor, ChunkStream, Configuration, EffectsState, EventLimits, FrozenState, Generation,
+    Index, LogTime, Manifest, Position, RestoreError, Rules, Snapshot, Summary, chunk_digest,
 };
 
 /// The state at a log position at which all members can take a snapshot. Cloning is cheap.
@@ -98,6 +98,8 @@ pub(super) struct SnapshotHeader {
     pub(super) log_bytes: u64,
     time: LogTime,
     lineage: EventLineage,
+    limits: EventLimits,
+    trimmed: u64,
     /// The number of chunks, including the first, that hold the sessions, the timers and any
     /// partial backup.
     session_chunks: u32,
@@ -149,6 +151,8 @@ impl<F: FrozenState> Frozen<F> {
             rules: self.rules,
             log_bytes: self.log_bytes,
             time: self.effects.time,
+            limits: self.effects.limits,
+            trimmed: self.effects.trimmed,
             lineage: self.effects.lineage.clone(),
             session_chunks: parts.len() as u32,
         };
@@ -243,6 +247,7 @@ pub(super) fn parse(snapshot: &Snapshot) -> Result<ParsedSnapshot<'_>, RestoreEr
     let stored = values.next::<Bytes>().and_then(|it| wire::decode(&it));
     let mut effects = EffectsState::default();
     (effects.time, effects.lineage) = (header.time, header.lineage.clone());
+    (effects.limits, effects.trimmed) = (header.limits, header.trimmed);
     effects.restore(&stored.map_err(|error| unreadable(&error))?);
     let restoring = PendingRestore::decode(values.rest()).map_err(|error| unreadable(&error))?;
     Ok(ParsedSnapshot {

@@ -249,7 +249,7 @@ impl GenerationHistory {
             | Payload::Confirmed
             | Payload::Open(_)
             | Payload::SnapshotPoint
-            | Payload::Tick(_)
+            | Payload::Tick(..)
             | Payload::Rules(_) => {}
         }
         true

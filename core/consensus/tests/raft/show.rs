@@ -367,7 +367,7 @@ impl Names {
                 let commands = commands(batch.commands.iter());
                 format!("s{} from {} {commands}", batch.session.0, batch.first)
             }
-            Payload::Tick(_) => "tick".to_owned(),
+            Payload::Tick(..) => "tick".to_owned(),
             Payload::SnapshotPoint => "snapshot point".to_owned(),
             Payload::Rules(rules) => format!("rules of release {}", rules.release),
             Payload::Sealed { target } => format!("sealed for {}", self.summary(target)),

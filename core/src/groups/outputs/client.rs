@@ -128,7 +128,7 @@ impl EventClient {
         let (node, mut catalog) = (&groups.0, groups.0.discovery.catalog_watch());
         catalog.mark_seen();
         let members = self.target.members();
-        if let Some((peer, step)) = self.previous.zip(self.follower.skip_damaged()) {
+        if let Some((peer, step)) = self.previous.zip(self.follower.skip_damaged(&members)) {
             return Some(Followed::Step(peer, step));
         }
         let Some((peer, delay)) = self.follower.select(&members) else {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
 use smalti_base::wire;
 use smalti_consensus::events::{EncodedEvents, EventBatch, EventLineage, EventType};
-use smalti_consensus::group::EventStatus;
+use smalti_consensus::group::{EventStatus, ExcessEvents};
 use smalti_messaging::streams::history::framing;
 
 use super::retention::Retention;
@@ -163,8 +163,6 @@ pub(super) struct EventFiles {
     pub(super) files: im::Vector<EventFile>,
     /// The offset after the last stored event.
     end: u64,
-    /// The offset before which this run has removed events because of the retention limits.
-    pub(super) trimmed: u64,
     open: Option<OpenFile>,
     /// The events of the generation to which the member is about to switch. They are separate,
     /// because the switch can still fail, and the member's own events must then be intact.
@@ -200,7 +198,6 @@ impl EventFiles {
             retention,
             files,
             end: u64::MAX,
-            trimmed: 0,
             open: None,
             staged: None,
         })
@@ -257,7 +254,7 @@ impl EventFiles {
             }
             self.files.pop_back();
         }
-        (self.end, self.trimmed) = (end, self.trimmed.min(end));
+        self.end = end;
         if let Some(last) = self.files.back_mut() {
             last.newest = newest;
             // An earlier run may have been killed before it synced the events that it had copied.
@@ -286,7 +283,6 @@ impl EventFiles {
             retention: self.retention,
             files: im::Vector::new(),
             end: self.common_end(lineage, true)?.0,
-            trimmed: 0,
             open: None,
             staged: None,
         }));
@@ -378,36 +374,41 @@ impl EventFiles {
         Ok(())
     }
 
-    /// Returns the offset after the events of the oldest file.
-    fn end_of_oldest(&self) -> u64 {
-        self.files.get(1).map_or(self.end, |next| next.first)
+    /// Returns the offset after the events of the file at `index`.
+    fn end_of(&self, index: usize) -> u64 {
+        self.files.get(index + 1).map_or(self.end, |it| it.first)
     }
 
-    /// Returns the group's time at which the oldest file expires, unless `hold` retains the file.
-    pub(super) fn next_expiry(&self, hold: Option<u64>) -> Option<u64> {
-        let is_held = hold.is_some_and(|hold| hold < self.end_of_oldest());
-        let oldest = self.files.front().filter(|_| !is_held)?;
-        Some(oldest.newest.saturating_add(self.retention.age?))
-    }
-
-    /// Removes the oldest files while they exceed the limits. The events must be flushed.
-    pub(super) fn trim(&mut self, status: &EventStatus) -> io::Result<()> {
+    /// Returns the events that exceed the limits on size and age. The events must be flushed.
+    pub(super) fn excess(&self, status: &EventStatus) -> ExcessEvents {
+        let mut excess = ExcessEvents {
+            generation: status.generation,
+            ..ExcessEvents::default()
+        };
+        let Retention {
+            bytes: bytes_max,
+            age,
+            ..
+        } = self.retention;
         let sizes = self.files.iter().map(|file| file.len);
-        let mut bytes: u64 = self.retention.bytes.map_or(0, |_| sizes.sum());
-        while let Some(oldest) = self.files.front()
-            && status.hold.is_none_or(|hold| hold >= self.end_of_oldest())
-        {
-            bytes = bytes.saturating_sub(oldest.len);
-            let is_excess = self.end_of_oldest()
-                <= self.retention.first_by_count(status.lineage.end())
-                || self.retention.bytes.is_some_and(|limit| bytes >= limit)
-                || self
-                    .next_expiry(None)
-                    .is_some_and(|at| at <= status.elapsed);
+        let mut bytes: u64 = bytes_max.map_or(0, |_| sizes.sum());
+        for (index, file) in self.files.iter().enumerate() {
+            bytes = bytes.saturating_sub(file.len);
+            let expiry = age.map(|age| file.newest.saturating_add(age));
+            let is_excess = bytes_max.is_some_and(|limit| bytes >= limit)
+                || expiry.is_some_and(|at| at <= status.elapsed);
             if !is_excess {
+                excess.next_expiry = expiry;
                 break;
             }
-            self.trimmed = self.end_of_oldest();
+            excess.floor = self.end_of(index).min(status.lineage.end());
+        }
+        excess
+    }
+
+    /// Removes the files whose events are all before the offset `first`.
+    pub(super) fn trim(&mut self, first: u64) -> io::Result<()> {
+        while let Some(oldest) = self.files.front().filter(|_| self.end_of(0) <= first) {
             match self.disk.remove(&oldest.name) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => self.files.pop_front(),

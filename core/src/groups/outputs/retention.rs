@@ -8,9 +8,9 @@ const FILE_LEN_MAX: u64 = 16 << 20;
 
 /// The limits on the messages of a log, or on the outputs of a group. By default, there are none.
 ///
-/// A member removes its oldest messages if any limit is exceeded. It never removes messages that a
-/// consumer group has not acknowledged. Each member applies its own limits, so use the same limits
-/// on all members.
+/// The oldest messages are removed if any limit is exceeded, unless a consumer group has not
+/// acknowledged them. The limits of the current leader apply to all members, so use the same limits
+/// on all voters.
 ///
 /// # Examples
 /// ```
@@ -22,7 +22,7 @@ const FILE_LEN_MAX: u64 = 16 << 20;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct Retention {
-    pub(super) messages: Option<u64>,
+    pub(in crate::groups) messages: Option<u64>,
     pub(super) bytes: Option<u64>,
     /// The age limit in microseconds.
     pub(super) age: Option<u64>,
@@ -45,7 +45,7 @@ impl Retention {
     /// Removes the oldest file if the newer files hold at least `bytes` bytes, including overhead.
     ///
     /// A file holds a quarter of the limit, but between 64 KiB and 16 MiB. The size on disk can
-    /// exceed the limit by one file.
+    /// exceed the limit by two files.
     ///
     /// # Examples
     /// ```
@@ -78,10 +78,5 @@ impl Retention {
         len >= len_max.clamp(FILE_LEN_MIN, FILE_LEN_MAX)
             || self.age.is_some_and(|limit| age > limit / 8)
             || (len >= FILE_LEN_MIN && self.messages.is_some_and(|limit| events > limit / 4))
-    }
-
-    /// Returns the first offset within the limit on messages, if the next offset is `end`.
-    pub(super) fn first_by_count(&self, end: u64) -> u64 {
-        self.messages.map_or(0, |limit| end.saturating_sub(limit))
     }
 }

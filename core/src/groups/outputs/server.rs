@@ -143,13 +143,12 @@ async fn resolve(
     // A linearizable read ensures that this member is not merely behind the reader.
     let mut is_confirmed = false;
     loop {
-        let retained = store.retained().await.ok_or(EventRefusal::Unavailable)?;
         let status = store.status();
         let lacks = |position| status.lineage.check(position).is_err();
         if status.generation.is_none() || request.required.is_some_and(lacks) {
             return Err(EventRefusal::Unavailable);
         }
-        match (status.lineage.resolve(start, retained.start), start) {
+        match (status.lineage.resolve(start, status.first), start) {
             (Ok(position), EventStart::At(_) | EventStart::Oldest) => {
                 return Ok((position, status));
             }

@@ -9,7 +9,6 @@ use smalti_consensus::events::{EventBatch, EventEpoch, EventLineage};
 use smalti_consensus::group::EventStatus;
 
 use super::files::{EventFile, FileCursor};
-use super::retention::Retention;
 use crate::runtime::{Disk, run_blocking};
 use crate::task::{Tasks, warn_limited};
 use crate::watch;
@@ -35,8 +34,6 @@ pub(super) struct StoreView {
     pub(super) files: im::Vector<EventFile>,
     /// The offset up to which the files are complete, or `None` while they are being aligned.
     pub(super) written: Option<u64>,
-    /// The offset before which this run has removed events because of the retention limits.
-    pub(super) trimmed: u64,
     /// Whether the member has a leader and applies its entries.
     pub(super) is_current: bool,
     pub(super) is_stopped: bool,
@@ -61,26 +58,6 @@ impl StoreView {
         (self.tail, self.tail_len, self.written) = (VecDeque::new(), 0, None);
     }
 
-    /// Returns the offsets that this member should have, once they are known.
-    ///
-    /// Safety: only the retention limits justify the absence of an event. Otherwise, the event is
-    /// damaged on this member, and readers must try the other members.
-    fn retained(&self, retention: &Retention) -> Option<Range<u64>> {
-        let (written, lineage) = (self.written?, &self.status.lineage);
-        let stored = self.files.front().map_or(written, |file| file.first);
-        let mut first = retention.first_by_count(lineage.end());
-        if retention.bytes.is_some() || retention.age.is_some() {
-            first = first.max(stored);
-        }
-        first = first
-            .min(self.status.hold.unwrap_or(u64::MAX))
-            .max(self.trimmed);
-        if let (Some(EventEpoch::NONE), skipped_until) = lineage.epoch_at(first) {
-            first = skipped_until;
-        }
-        Some(first.min(lineage.end())..lineage.end())
-    }
-
     /// Returns the contiguous events from `offset` on that are in memory.
     fn read_tail(&self, offset: u64) -> Vec<EventBatch> {
         let at = self.tail.partition_point(|it| it.events.end() <= offset);
@@ -100,7 +77,6 @@ pub(crate) struct EventStore {
     pub(super) tasks: Tasks,
     /// The group's name in logs.
     pub(super) name: Arc<str>,
-    pub(super) retention: Retention,
     /// The directory, which readers must not keep open after the group has stopped.
     pub(super) disk: Weak<dyn Disk>,
     pub(super) view: watch::Sender<StoreView>,
@@ -124,14 +100,6 @@ impl EventStore {
     /// Returns the status of the applied events.
     pub(crate) fn status(&self) -> EventStatus {
         self.view.borrow().status.clone()
-    }
-
-    /// Returns the retained offsets, or `None` if the group has stopped.
-    pub(crate) async fn retained(&self) -> Option<Range<u64>> {
-        let mut view = self.view.subscribe();
-        let view = view.wait_for(|it| it.written.is_some() || it.is_stopped);
-        let view = view.await.ok().filter(|it| !it.is_stopped)?;
-        view.retained(&self.retention)
     }
 }
 
@@ -201,7 +169,7 @@ impl EventReader {
     async fn plan(&self, offset: u64) -> ReadPlan {
         let mut view = self.store.view.subscribe();
         loop {
-            if let Some(plan) = plan(&view.borrow_and_update(), &self.store.retention, offset) {
+            if let Some(plan) = plan(&view.borrow_and_update(), offset) {
                 return plan;
             }
             if view.changed().await.is_err() {
@@ -211,16 +179,18 @@ impl EventReader {
     }
 }
 
-fn plan(view: &StoreView, retention: &Retention, offset: u64) -> Option<ReadPlan> {
+fn plan(view: &StoreView, offset: u64) -> Option<ReadPlan> {
     let done = |read| Some(ReadPlan::Done(read));
     if view.is_stopped {
         return done(EventRead::Stopped);
     }
-    let (retained, lineage) = (view.retained(retention)?, &view.status.lineage);
-    if offset < retained.start {
-        return done(EventRead::Trimmed(retained.start));
+    let lineage = &view.status.lineage;
+    // Safety: only the replicated limits justify the absence of an event. Any other missing event
+    // is damaged on this member, and readers must try the other members.
+    if offset < view.status.first {
+        return done(EventRead::Trimmed(view.status.first));
     }
-    if offset >= retained.end {
+    if offset >= lineage.end() {
         return done(EventRead::End);
     }
     if let (Some(EventEpoch::NONE), end) = lineage.epoch_at(offset) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use smalti_base::id::GroupId;
 use smalti_consensus::events::{EventBatch, EventLineage};
-use smalti_consensus::group::EventStatus;
+use smalti_consensus::group::{EventStatus, ExcessEvents};
 use smalti_consensus::{StorageError, Write, WriteId};
 
 use super::files::{EventFiles, remove_all};
@@ -43,6 +43,7 @@ struct WriteJob {
 /// The side of an [`EventStore`] that the group's worker owns.
 pub(in crate::groups) struct EventWriter {
     store: Arc<EventStore>,
+    retention: Retention,
     group: GroupId,
     disk: Arc<dyn Disk>,
     is_durable: bool,
@@ -59,7 +60,7 @@ pub(in crate::groups) struct EventWriter {
     /// Whether the member copies the events of a snapshot, which its status does not cover yet.
     is_copying: bool,
     held: VecDeque<HeldWrite>,
-    next_expiry: Option<u64>,
+    excess: ExcessEvents,
 }
 
 impl EventStore {
@@ -77,12 +78,12 @@ impl EventStore {
         let store = Arc::new(Self {
             tasks: tasks.clone(),
             name,
-            retention,
             disk: Arc::downgrade(&disk),
             view: watch::Sender::new(view),
         });
         let writer = EventWriter {
             store: store.clone(),
+            retention,
             group,
             disk,
             is_durable,
@@ -95,7 +96,7 @@ impl EventStore {
             is_dirty: false,
             is_copying: false,
             held: VecDeque::new(),
-            next_expiry: None,
+            excess: ExcessEvents::default(),
         };
         (store, writer)
     }
@@ -107,10 +108,13 @@ impl EventWriter {
     pub(in crate::groups) fn record(&mut self, status: EventStatus, batches: Vec<EventBatch>) {
         let (before, end) = (&self.status, status.lineage.end());
         let is_new_generation = status.generation != before.generation;
-        let has_expired = self.next_expiry.is_some_and(|at| at <= status.elapsed);
+        let has_expired = self
+            .excess
+            .next_expiry
+            .is_some_and(|at| at <= status.elapsed);
         if !(is_new_generation
             || has_expired
-            || (end, status.hold) != (before.lineage.end(), before.hold))
+            || (end, status.first) != (before.lineage.end(), before.first))
         {
             return;
         }
@@ -150,9 +154,9 @@ impl EventWriter {
         self.files.as_ref().map_or(0, EventFiles::end)
     }
 
-    /// Returns the group's time at which retention removes the next file.
-    pub(in crate::groups) const fn next_expiry(&self) -> Option<u64> {
-        self.next_expiry
+    /// Returns the events that exceed this member's limits.
+    pub(in crate::groups) const fn excess(&self) -> ExcessEvents {
+        self.excess
     }
 
     /// Sets whether readers that have caught up can expect further events from this member.
@@ -205,9 +209,14 @@ impl EventWriter {
             return self.job.is_some();
         }
         let (files, queue) = (self.files.take(), std::mem::take(&mut self.queue));
-        let (disk, group, retention) = (self.disk.clone(), self.group, self.store.retention);
+        let (disk, group, retention) = (self.disk.clone(), self.group, self.retention);
         let (is_durable, sync) = (self.is_durable, !self.held.is_empty());
-        let limits = (!self.is_copying).then(|| self.status.clone());
+        // During a switch, the offset belongs to the old generation.
+        let first = if self.is_copying {
+            0
+        } else {
+            self.status.first
+        };
         let work = move || {
             let mut files = files.map_or_else(|| EventFiles::open(disk, group, retention), Ok)?;
             for operation in queue {
@@ -219,7 +228,7 @@ impl EventWriter {
                 }
             }
             files.flush(sync)?;
-            limits.map_or(Ok(()), |status| files.trim(&status))?;
+            files.trim(first)?;
             Ok(files)
         };
         (self.queued_len, self.is_dirty) = (0, false);
@@ -252,10 +261,10 @@ impl EventWriter {
         if !self.queue.iter().any(is_aligning) {
             self.store.view.send_modify(|view| {
                 view.files.clone_from(&files.files);
-                (view.written, view.trimmed) = (Some(end), files.trimmed);
+                view.written = Some(end);
             });
+            self.excess = files.excess(&self.status);
         }
-        self.next_expiry = files.next_expiry(self.status.hold);
         (self.files, self.job) = (Some(files), None);
         let mut released: Vec<_> = self.held.drain(..releases).collect();
         while self.held.front().is_some_and(|it| !self.must_hold(&it.1)) {

@@ -28,17 +28,14 @@ impl GroupWorker {
             return;
         }
         let machine = &mut self.parts.machine;
-        let (mut status, batches) = (machine.event_status(), machine.take_events());
-        if mutant!(machine.config(), RetentionIgnoresHold) {
-            status.hold = None;
-        }
+        let (status, batches) = (machine.event_status(), machine.take_events());
         self.parts.outputs.record(status, batches);
     }
 
     /// Handles the result of a job of the event store. Returns whether the job has succeeded.
     pub(super) fn events_written(&mut self, result: Result<Vec<HeldWrite>, StorageError>) -> bool {
         let parts = &mut self.parts;
-        parts.machine.request_tick(parts.outputs.next_expiry());
+        parts.machine.set_excess_events(parts.outputs.excess());
         let is_ok = result.is_ok();
         match result {
             Ok(released) => released

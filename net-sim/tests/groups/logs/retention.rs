@@ -89,3 +89,39 @@ fn an_idle_log_expires_its_messages_on_time_despite_a_wrong_wall_clock() {
         Ok(())
     });
 }
+
+#[test]
+fn removed_messages_stay_removed_if_the_limit_is_lifted() {
+    run(2, async |cluster| {
+        let retention = Retention::default().max_messages(10);
+        let [log] = cluster.open_with(["a"], &durable(), retention).await;
+        append(&log, 0..25).await;
+        cluster.reboot(&["a"]).await;
+        let [a] = cluster.open(["a"], &durable()).await;
+        let [b] = cluster.open(["b"], &durable()).await;
+        append(&a, 25..30).await;
+        assert_eq!((a.offsets().await?, b.offsets().await?), (15..30, 15..30));
+        let mut worker = b.consumer_group("workers").join().await?;
+        assert_eq!(soon(worker.recv()).await?.offset, 15);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_restored_consumer_group_reports_the_messages_that_the_backup_lacks() {
+    run(1, async |cluster| {
+        let (node, [log]) = (cluster.node("a"), cluster.open(["a"], &durable()).await);
+        log.consumer_group("workers").join().await?;
+        append(&log, 0..25).await;
+        let backup = node.groups().backup(log.group_id()).await?;
+        log.delete().await?;
+        let [log] = cluster.open(["a"], &durable()).await;
+        node.groups().restore(log.group_id(), &backup).await?;
+        append(&log, 25..26).await;
+        let mut worker = log.consumer_group("workers").join().await?;
+        let missed = LogError::Missed { messages: 25 };
+        assert_eq!(soon(worker.recv()).await.err(), Some(missed));
+        assert_eq!(soon(worker.recv()).await?.offset, 25);
+        Ok(())
+    });
+}

@@ -210,7 +210,7 @@ impl<S: StateMachine> GroupMachine<S> {
                 |it| RestoreStep::is_restore(it) && self.replica.is_restore_large();
             let needs_job = match &entry.payload {
                 Payload::Commands(batch) => !is_inline || is_slow_restore(&batch.commands),
-                Payload::Tick(_) => !is_inline,
+                Payload::Tick(..) => !is_inline,
                 _ => false,
             };
             if needs_job {

@@ -269,6 +269,8 @@ impl<S: StateMachine> GroupMachine<S> {
             self.group.stop(StopReason::Snapshot(error.0));
             return;
         }
+        // The certificate does not cover the events before the snapshot, so they are not restored.
+        self.replica.effects().discard_events();
         let mut entries = verified.entries.iter();
         if let Some(difference) =
             entries.find_map(|entry| self.group.capabilities.difference_from(entry))

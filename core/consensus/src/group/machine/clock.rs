@@ -8,8 +8,8 @@
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant, WallTime};
 
-use super::GroupMachine;
-use crate::{Batch, Index, LogTime, Payload, Position, StateMachine};
+use super::{ExcessEvents, GroupMachine};
+use crate::{Batch, EventLimits, Index, LogTime, Payload, Position, StateMachine};
 
 /// The minimum time between two ticks in microseconds, which batches the timers.
 const TICK_INTERVAL_MIN: u64 = 10_000;
@@ -30,8 +30,11 @@ pub(super) struct LogClock {
     own: Option<u64>,
     /// The position of the last tick that this member has appended.
     tick: Position,
-    /// A deadline of the driver, such as the expiry of retained events.
-    requested: Option<u64>,
+    /// The monotonic time of that tick.
+    ticked_at: u64,
+    /// The retention limits that this member applies to the group while it leads.
+    excess: ExcessEvents,
+    max_events: Option<u64>,
     wall: WallTime,
 }
 
@@ -40,6 +43,7 @@ impl LogClock {
     pub(super) fn reset(&mut self) {
         *self = Self {
             wall: self.wall,
+            max_events: self.max_events,
             ..Self::default()
         };
     }
@@ -51,9 +55,31 @@ impl<S: StateMachine> GroupMachine<S> {
         self.clock.wall = wall;
     }
 
-    /// Makes the time of the log reach `elapsed` while this member leads, even without commands.
-    pub const fn request_tick(&mut self, elapsed: Option<u64>) {
-        self.clock.requested = elapsed;
+    /// Limits the number of retained events while this member leads.
+    #[must_use]
+    pub const fn with_max_events(mut self, count: Option<u64>) -> Self {
+        self.clock.max_events = count;
+        self
+    }
+
+    /// Sets the events that the group removes while this member leads.
+    pub const fn set_excess_events(&mut self, excess: ExcessEvents) {
+        self.clock.excess = excess;
+    }
+
+    /// Returns this member's retention limits, and the time at which further events expire.
+    fn event_limits(&self) -> (EventLimits, Option<u64>) {
+        // An offset of another generation could remove events that are within the limits.
+        let is_current = |it: &ExcessEvents| it.generation == self.replica.generation();
+        let excess = Some(self.clock.excess)
+            .filter(is_current)
+            .unwrap_or_default();
+        let floor = self.replica.effects().with_state(|it| it.limits.floor);
+        let limits = EventLimits {
+            floor: floor.max(excess.floor),
+            max_count: self.clock.max_events,
+        };
+        (limits, excess.next_expiry)
     }
 
     /// Updates the anchor if the log has a new time from another leader, or has been truncated.
@@ -98,7 +124,9 @@ impl<S: StateMachine> GroupMachine<S> {
     pub(super) fn tick_due_at(&self) -> Option<Instant> {
         let (clock, effects) = (&self.clock, self.replica.effects());
         let timer = effects.with_state(crate::EffectsState::next_deadline);
-        let deadline = timer.into_iter().chain(clock.requested).min()?;
+        let (limits, expiry) = self.event_limits();
+        let new_limits = effects.with_state(|it| it.limits != limits).then_some(0);
+        let deadline = [timer, expiry, new_limits].into_iter().flatten().min()?;
         // Wait for the previous tick, because it may already fire the timer.
         let is_pending = clock.tick.index > self.replica.applied().index
             && self.group.raft.log().has(clock.tick);
@@ -106,7 +134,7 @@ impl<S: StateMachine> GroupMachine<S> {
             return None;
         }
         let applied = effects.time().elapsed;
-        let mut due = deadline.max(applied.saturating_add(TICK_INTERVAL_MIN));
+        let mut due = deadline.max(clock.ticked_at.saturating_add(TICK_INTERVAL_MIN));
         if !mutant!(self.group.config, TimeNotCheckpointed) {
             due = due.min(applied.saturating_add(CHECKPOINT_INTERVAL));
         }
@@ -120,7 +148,9 @@ impl<S: StateMachine> GroupMachine<S> {
         if self.tick_due_at().is_some_and(|due| due <= now) {
             let time = self.next_time();
             self.group.raft.record_input(&self.group.ctx, now, true);
-            self.group.append_own(Payload::Tick(time));
+            self.group
+                .append_own(Payload::Tick(time, self.event_limits().0));
+            self.clock.ticked_at = time.elapsed;
             self.clock.tick = self.group.raft.last();
         }
     }

@@ -13,10 +13,21 @@ pub struct EventStatus {
     pub generation: Option<Generation>,
     /// The offsets and epochs of the events.
     pub lineage: EventLineage,
-    /// The first offset that retention must not remove.
-    pub hold: Option<u64>,
+    /// The first retained offset. The driver may remove the earlier events.
+    pub first: u64,
     /// The [`LogTime::elapsed`](crate::LogTime::elapsed) of the last applied entry.
     pub elapsed: u64,
+}
+
+/// The events that exceed a member's limits on size and age, according to its files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ExcessEvents {
+    /// The generation to which the other fields refer.
+    pub generation: Option<Generation>,
+    /// The offset after the events that exceed the limits.
+    pub floor: u64,
+    /// The [`LogTime::elapsed`](crate::LogTime::elapsed) at which further events expire.
+    pub next_expiry: Option<u64>,
 }
 
 impl<S: StateMachine> GroupMachine<S> {
@@ -26,7 +37,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.replica.effects().with_state(|state| EventStatus {
             generation: self.replica.generation(),
             lineage: state.lineage.clone(),
-            hold: state.hold,
+            first: state.first_retained(0),
             elapsed: state.time.elapsed,
         })
     }

@@ -286,7 +286,7 @@ impl CatchUp {
                 | Payload::Confirmed
                 | Payload::Open(_)
                 | Payload::SnapshotPoint
-                | Payload::Tick(_)
+                | Payload::Tick(..)
                 | Payload::Rules(_)
                 | Payload::Sealed { .. }
                 | Payload::Resolved { .. }
