@@ -73,7 +73,7 @@ impl<M: StateMachine> GroupBuilder<M> {
 }
 
 impl<M: StateMachine> Group<M> {
-    /// Returns a builder for a consumer of this group's [events](crate::groups::ApplyContext::emit).
+    /// Returns a builder for a consumer of the group's [events](crate::groups::ApplyContext::emit).
     ///
     /// # Examples
     /// ```no_run

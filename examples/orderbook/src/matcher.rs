@@ -16,7 +16,8 @@ fn key() -> GroupKey {
 /// Joins the group that runs the exchange.
 ///
 /// The group retains all reports in memory, because an auditor checks them from the first one. A
-/// long-running exchange would use `with_storage` and `with_retention`, and audit from a checkpoint.
+/// long-running exchange would use `with_storage` and `with_retention`, and audit from a
+/// checkpoint.
 ///
 /// # Errors
 /// Returns [`JoinError`] if the node cannot join the group.

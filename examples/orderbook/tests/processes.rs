@@ -147,7 +147,7 @@ async fn no_report_is_lost_or_duplicated_when_the_leader_and_the_source_are_kill
     let third = trader(4);
     for mut trader in [first, second, third] {
         audit(&mut auditor, &trader, ORDERS, &mut fills).await;
-        // The output ends when the trader exits, after it has received all of its own reports.
+        // The output ends when the trader exits, after it has received all reports on its orders.
         let end = trader.lines.recv_timeout(TIMEOUT);
         assert_eq!(end, Err(RecvTimeoutError::Disconnected));
         assert!(trader.child.wait().unwrap().success());

@@ -1,8 +1,9 @@
 //! `log-chaos`: producers, consumers and a consumer group use a replicated log during faults and
 //! deployments.
 //!
-//! The script injects one fault at a time, and waits until all members are ready before the next
-//! one. No fault may therefore lose an acknowledged append, even if the log is stored in memory.
+//! The script waits until all members are ready before it injects a fault, so at most one member
+//! has lost its state at any time. If the log is durable, a second fault that preserves all disks
+//! may interrupt the catch-up after the first one. No run may lose an acknowledged append.
 
 mod app;
 mod ledger;
@@ -33,7 +34,7 @@ const READERS: &str = "reader";
 const READER: &str = "reader-0";
 
 const SECOND: Duration = Duration::from_secs(1);
-/// The number of faults per run.
+/// The number of faults per run, without those that interrupt a catch-up.
 const FAULTS: usize = 3;
 /// The time limit for each liveness check.
 const LIVENESS_LIMIT: Duration = Duration::from_secs(30);
@@ -214,12 +215,18 @@ impl LogRun {
             let rng = &mut Streams::new(self.seed).stream(&format!("fault {number}"));
             control.sleep(between(rng, SECOND, 3 * SECOND)).await;
             let fault = self.random_fault(rng, &members.replicas());
-            let longest = pick(rng, &[1, 4, 8]) * SECOND;
-            let duration = between(rng, SECOND / 10, longest);
-            if operation_enabled(format_args!("{fault:?} ({duration:.1?})")) {
-                self.inject(&control, fault, duration).await;
-                members.ready().await.expect("the members should recover");
+            self.inject_if_enabled(&control, fault, rng).await;
+            if self.setup.storage == Storage::Durable && chance(rng, 600_000) {
+                control.sleep(between(rng, SECOND / 10, SECOND)).await;
+                let member = pick(rng, &members.replicas());
+                let fault = match below(rng, 4) {
+                    0 => LogFault::Crash(member),
+                    1 => LogFault::Partition(member),
+                    _ => LogFault::PowerCut,
+                };
+                self.inject_if_enabled(&control, fault, rng).await;
             }
+            members.ready().await.expect("the members should recover");
         }
         self.check_liveness(&control, &members.replicas()).await;
     }
@@ -241,6 +248,15 @@ impl LogRun {
             8 => LogFault::Replace { calls_leave: true },
             9 => LogFault::LoseDisk(member),
             _ => LogFault::PowerCut,
+        }
+    }
+
+    /// Injects `fault` for a random duration, unless shrinking has disabled it.
+    async fn inject_if_enabled(&self, control: &Control, fault: LogFault, rng: &mut ChaCha8Rng) {
+        let longest = pick(rng, &[1, 4, 8]) * SECOND;
+        let duration = between(rng, SECOND / 10, longest);
+        if operation_enabled(format_args!("{fault:?} ({duration:.1?})")) {
+            self.inject(control, fault, duration).await;
         }
     }
 

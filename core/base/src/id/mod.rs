@@ -140,7 +140,7 @@ pub trait Kind: kind::Sealed + 'static {
 /// ```
 ///
 /// # Guarantees
-/// - Using an id of one kind in place of another kind is a compile error.
+/// - Passing an id of the wrong kind is a compile error.
 /// - Ids of different kinds that are hashed from the same name have different bytes.
 pub mod kind {
     /// Prevents other crates from defining kinds.

@@ -4,7 +4,7 @@
 //!  new --claim--> in flight --ack--> done
 //!                  ^     | timeout or retry
 //!            claim |     v
-//!                   ready  (after the last delivery: a dead letter, in a queue with the same cycle)
+//!                   ready  (after the last delivery: a dead letter, with the same cycle)
 //! ```
 
 use std::collections::BTreeMap;
@@ -188,7 +188,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// Completes the next messages of each queue if they are not retained, and returns their number.
+    /// Skips the next messages of each queue if they are not retained, and returns their number.
     /// Such messages exist only after a restore, or if the group has started too early.
     pub(super) fn skip_missing(&mut self, context: ApplyContext) -> u64 {
         let next = context.first_retained(self.next).max(self.next);

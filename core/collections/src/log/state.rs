@@ -93,7 +93,7 @@ fn check_name(name: &str) -> Result<(), LogRefusal> {
 
 /// Makes the timer of `group` fire at `deadline` at the latest.
 fn arm(group: &mut ConsumerGroup, deadline: Duration, context: ApplyContext) {
-    // A deadline in the past means that the timer was dropped, because an operator skipped its entry.
+    // If the deadline is in the past, an operator has skipped the entry that fired the timer.
     if group
         .armed
         .is_none_or(|armed| deadline < armed || armed <= context.elapsed)

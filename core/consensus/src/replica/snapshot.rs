@@ -191,8 +191,8 @@ impl SnapshotOrigin {
     }
 }
 
-/// Returns the lineage of the events before `snapshot`. The lineage of an invalid snapshot is empty,
-/// and installing that snapshot fails.
+/// Returns the lineage of the events before `snapshot`. The lineage of an invalid snapshot is
+/// empty, and installing that snapshot fails.
 pub(crate) fn lineage_of(snapshot: &Snapshot) -> EventLineage {
     let first = snapshot.chunks.first();
     let header = first.and_then(|it| postcard::take_from_bytes::<SnapshotHeader>(it).ok());

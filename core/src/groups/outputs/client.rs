@@ -241,7 +241,7 @@ impl EventTarget {
         };
         sender.send(&request).await?;
         let refusal = match receive(&mut receiver).await? {
-            // Safety: any node can claim to be a member, so only a proof makes its events authentic.
+            // Safety: any node can claim to be a member, so events are accepted only after a proof.
             EventReply::Proof(proof) if proof.is_valid(&session, &self.keys) => {
                 if self.groups.has_tickets(self.gate.as_ref(), peer).await {
                     return Ok(Ok(EventSource {

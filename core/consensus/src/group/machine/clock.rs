@@ -1,7 +1,7 @@
 //! Assigns times to log entries, and appends ticks so that timers fire.
 //!
-//! The group's monotonic clock must not depend on any wall clock. Otherwise, one leader with a wrong
-//! clock could fire all timers at once, or stop them. Each member therefore remembers when it
+//! The group's monotonic clock must not depend on any wall clock. Otherwise, one leader with a
+//! wrong clock could fire all timers at once, or stop them. Each member therefore remembers when it
 //! received the last time in its log, and a leader continues from there with its own monotonic
 //! clock. The result is never ahead of real time, apart from clock drift.
 
