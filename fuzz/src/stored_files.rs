@@ -166,7 +166,7 @@ fn forged_history(input: &[u8]) {
 /// Returns a backup file with the given contents and a valid digest.
 fn sealed(contents: &[u8]) -> Vec<u8> {
     let digest = Digest::of("smalti backup", &[contents]);
-    [&b"smalti backup 1\n"[..], contents, digest.as_bytes()].concat()
+    [&b"smalti backup 2\n"[..], contents, digest.as_bytes()].concat()
 }
 
 fn backup(input: &[u8]) {

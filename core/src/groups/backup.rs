@@ -159,6 +159,22 @@ impl Backup {
         self.header.taken
     }
 
+    /// Returns whether the group had emitted events, such as the messages of a log. **A backup does
+    /// not contain these events.**
+    ///
+    /// # Examples
+    /// ```
+    /// # fn example(backup: smalti::groups::Backup) {
+    /// if backup.omits_events() {
+    ///     eprintln!("the messages of {} must be archived separately", backup.name());
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn omits_events(&self) -> bool {
+        smalti_consensus::emitted_events(&self.header.effects).is_ok_and(|count| count > 0)
+    }
+
     /// Encodes the backup in its file format.
     ///
     /// # Panics

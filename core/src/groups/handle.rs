@@ -334,8 +334,8 @@ impl<M: StateMachine> Group<M> {
         command: M::Command,
     ) -> Result<Executed<M::Output>, CommandError<M::Command>> {
         let span = tracing::debug_span!("execute", group = %self.membership.name);
-        let executed = async { self.feed(command).await?.await };
-        executed.instrument(span).await
+        let pending = Pending::<M>::feed(&self.membership, command, None);
+        async { pending.await?.await }.instrument(span).await
     }
 
     /// Executes a command only if this node is the leader of `term`.
@@ -411,8 +411,8 @@ impl<M: StateMachine> Group<M> {
         commands: impl IntoIterator<Item = M::Command>,
     ) -> Vec<Result<Executed<M::Output>, CommandError<M::Command>>> {
         let span = tracing::debug_span!("execute", group = %self.membership.name);
-        let executed = async { self.feed_many(commands).await.await };
-        executed.instrument(span).await
+        let pending = PendingMany::<M>::feed(&self.membership, commands);
+        async { pending.await.await }.instrument(span).await
     }
 
     /// Submits a command, and returns a future for its result.
@@ -442,6 +442,8 @@ impl<M: StateMachine> Group<M> {
     /// # Ok(()) }
     /// ```
     pub async fn feed(&self, command: M::Command) -> Result<Pending<M>, CommandError<M::Command>> {
+        // A loop that only feeds commands must not starve the other tasks.
+        self.membership.cooperate().await;
         Pending::feed(&self.membership, command, None).await
     }
 
@@ -471,6 +473,7 @@ impl<M: StateMachine> Group<M> {
         &self,
         commands: impl IntoIterator<Item = M::Command>,
     ) -> PendingMany<M> {
+        self.membership.cooperate().await;
         PendingMany::feed(&self.membership, commands).await
     }
 

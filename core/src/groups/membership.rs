@@ -117,9 +117,20 @@ impl Membership {
         cost: usize,
     ) -> Option<oneshot::Receiver<Outcomes>> {
         let permits = u32::try_from(cost).unwrap_or(u32::MAX);
+        // `acquire_many` yields if the task has exhausted tokio's cooperative budget. Concurrent
+        // commands of the same task could then overtake this one.
+        let permit = match self.budget.try_acquire_many(permits) {
+            Ok(permit) => permit,
+            Err(_) => self.budget.acquire_many(permits).await.ok()?,
+        };
         // The worker returns the permits when it answers the request.
-        self.budget.acquire_many(permits).await.ok()?.forget();
+        permit.forget();
         self.submit(commands, term, cost)
+    }
+
+    /// Yields if the task has exhausted tokio's cooperative budget.
+    pub(super) async fn cooperate(&self) {
+        drop(self.budget.acquire_many(0).await);
     }
 
     /// The synchronous part of [`send`](Self::send). It is a separate function so that it is

@@ -95,7 +95,7 @@ pub enum OperationRefused {
         "no quorum of the bootstrap peers has confirmed the deletion in time; the group may still be deleted"
     )]
     Unconfirmed,
-    /// The group has a custom state machine, whose state has no schema.
-    #[error("the group is not a collection")]
+    /// The group is a log, or has a custom state machine, whose state has no schema.
+    #[error("the group has no entries to show, because it is a log or a custom state machine")]
     NotACollection,
 }

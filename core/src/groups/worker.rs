@@ -515,6 +515,7 @@ impl GroupWorker {
                 Index::ZERO
             };
         }
+        self.parts.outputs.set_current(status.is_online);
         if status != self.published {
             let (leader, meter) = (&mut self.leader, &self.parts.meter);
             leader.update(now, status.leader.is_some(), meter);
@@ -529,7 +530,6 @@ impl GroupWorker {
             self.published.clone_from(&status);
             self.parts.status.set(status);
         }
-        self.parts.outputs.set_current(self.published.is_online);
         self.log.progress(now, &self.parts.machine.status());
         self.publish_events();
     }

@@ -85,18 +85,20 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
         loop {
             // Claiming is a write, so wait until the local state shows a message.
             let mut changes = Edge::new(self.group.watched().clone());
-            let progress = |it: &GroupStatus| (it.generation, it.applied);
+            let progress = |it: &GroupStatus| (it.generation, it.applied, it.is_online);
             let seen = progress(&changes.get());
             let (group, end) = (
                 name.clone(),
                 self.group.event_store().status().lineage.end(),
             );
             let status = self.query(Consistency::Weak, move |it| it.status(&group, queue, end));
-            if !status.await?.ok_or(LogRefusal::UnknownConsumerGroup)?.1 {
+            let (_, available) = status.await?.ok_or(LogRefusal::UnknownConsumerGroup)?;
+            if !(self.claims).admit(seen, (name.clone(), queue), available, limit) {
                 poll_fn(|cx| changes.poll(cx, |it| progress(it) != seen)).await?;
                 continue;
             }
-            let claimed = self.control(&name, LogControl::Claim(queue, limit)).await?;
+            let claimed = self.control(&name, LogControl::Claim(queue, limit)).await;
+            let claimed = claimed.inspect_err(|_| self.claims.reset())?;
             if !claimed.is_empty() {
                 return Ok(claimed);
             }
@@ -210,7 +212,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
     /// Joins the consumer group as a dead-letter handler, which receives the messages that were not
     /// acknowledged after their last delivery.
     ///
-    /// A dead letter is delivered again, without a limit, until a handler acknowledges it.
+    /// A dead letter is delivered again, without a limit, until a handler acknowledges it. Like
+    /// [`join`](Self::join), this method creates the consumer group if it does not exist, so pass
+    /// the same [`start_at`](Self::start_at) to both.
     ///
     /// # Errors
     /// Fails under the same conditions as [`join`](Self::join).
@@ -257,7 +261,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
             }
         };
         Ok(GroupConsumer {
-            fetcher: MessageFetcher::new(log.group.event_store().clone()),
+            fetcher: MessageFetcher::new(&log.group),
             log,
             name,
             queue,
@@ -305,8 +309,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
     /// The member can continue after all errors except the last two:
     /// - [`LogError::Command`] if no quorum commits the request in time.
     /// - [`LogError::Missed`] if messages are no longer retained.
-    /// - [`LogError::Damaged`] or [`LogError::Undecodable`] if this node cannot read a message. The
-    ///   message is delivered again after the timeout, unless you [discard](Self::discard) it.
+    /// - [`LogError::Damaged`] if no member can read a message, and [`LogError::Undecodable`] if
+    ///   this node cannot decode it. The message is delivered again after the timeout, unless you
+    ///   [discard](Self::discard) it.
     /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group has been deleted.
     /// - [`LogError::Stopped`] or [`LogError::Query`] if the log has stopped on this node.
     ///
@@ -491,7 +496,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogDelivery<T> {
     /// Acknowledges the message, so that it is not delivered again.
     ///
     /// An acknowledgement after the timeout also counts, but another member may already have
-    /// received the message.
+    /// received the message. If the consumer group was deleted and created again, the
+    /// acknowledgement applies to the new consumer group.
     ///
     /// # Errors
     /// - [`LogError::Command`] if no quorum commits the acknowledgement in time.

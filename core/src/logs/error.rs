@@ -65,8 +65,8 @@ pub enum LogError {
         /// The number of skipped messages.
         messages: u64,
     },
-    /// This node cannot read the message from its disk. Other members may still have the message.
-    #[error("the message at offset {offset} is damaged on this node; use another member")]
+    /// This node cannot read the message from its disk, and no other member has provided it.
+    #[error("the message at offset {offset} is damaged, and no other member has provided it")]
     Damaged {
         /// The offset of the message.
         offset: u64,

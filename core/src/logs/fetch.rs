@@ -1,10 +1,10 @@
-//! Reads single messages from this node's copy of a log.
+//! Reads single messages from this node's copy of a log, or from another member if it is damaged.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use smalti_base::id::Digest;
+use smalti_base::id::{Digest, GroupId};
 use smalti_base::schema::Schema;
 use smalti_base::time::WallTime;
 use smalti_consensus::Generation;
@@ -12,8 +12,8 @@ use smalti_consensus::events::{EventBatch, EventType};
 use smalti_messaging::datum::{Datum, decode_with_schema};
 
 use super::error::LogError;
-use crate::groups::Stopped;
-use crate::groups::outputs::{EventRead, EventReader, EventStore};
+use crate::groups::outputs::{EventClient, EventRead, EventReader, EventStore};
+use crate::groups::{Group, Groups, StateMachine, Stopped};
 
 /// Returns the schema of `event_type`, or `None` if its digest is `own`.
 pub(super) fn foreign_schema(event_type: &EventType, own: Digest) -> Option<Schema> {
@@ -23,6 +23,8 @@ pub(super) fn foreign_schema(event_type: &EventType, own: Digest) -> Option<Sche
 
 /// A reader that is efficient for ascending offsets.
 pub(super) struct MessageFetcher {
+    groups: Groups,
+    group: GroupId,
     store: Arc<EventStore>,
     reader: EventReader,
     /// The generation to which the buffered messages belong.
@@ -32,8 +34,11 @@ pub(super) struct MessageFetcher {
 }
 
 impl MessageFetcher {
-    pub(super) fn new(store: Arc<EventStore>) -> Self {
+    pub(super) fn new<M: StateMachine>(group: &Group<M>) -> Self {
+        let store = group.event_store().clone();
         Self {
+            groups: group.groups().clone(),
+            group: group.id(),
             reader: EventReader::new(store.clone()),
             store,
             generation: None,
@@ -63,7 +68,12 @@ impl MessageFetcher {
             match self.reader.read(offset).await {
                 EventRead::Events(batches) => self.buffer(batches, T::schema()),
                 EventRead::Trimmed(first) => return Err(LogError::NotRetained { offset, first }),
-                EventRead::Damaged(_) => return Err(LogError::Damaged { offset }),
+                EventRead::Damaged(_) => {
+                    let copy =
+                        EventClient::fetch(&self.groups, self.group, &status.lineage, offset);
+                    let batch = Box::pin(copy).await.ok_or(LogError::Damaged { offset })?;
+                    self.buffer(vec![batch], T::schema());
+                }
                 EventRead::End => return Err(LogError::InvalidOffset { offset, end }),
                 EventRead::Stopped => return Err(Stopped::Closed.into()),
             }

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Range;
+use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -12,6 +13,7 @@ use smalti_collections::log::{
 };
 use tokio::sync::oneshot;
 
+use super::claims::ClaimLimiter;
 use super::error::LogError;
 use super::fetch::MessageFetcher;
 use super::machine::{LogCommand, LogMachine, LogReply};
@@ -41,6 +43,7 @@ use crate::groups::{
 #[doc(alias("topic", "jetstream", "kafka"))]
 pub struct Log<T: Serialize + DeserializeOwned + Send + 'static> {
     pub(super) group: Group<LogMachine<T>>,
+    pub(super) claims: Arc<ClaimLimiter>,
 }
 
 /// A builder that opens a [`Log`], or consumes it without opening it.
@@ -133,7 +136,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
         let machine = LogMachine::new(consensus, preference);
         let group = group.with_state_machine(machine).join().await?;
         group.when().online().await?;
-        Ok(Log { group })
+        let claims = Arc::default();
+        Ok(Log { group, claims })
     }
 
     /// Returns a builder for a consumer, which neither joins the log's group nor stores the log.
@@ -253,7 +257,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// A producer numbers its messages consecutively, starting at 0. It can then retry after any
     /// error, and after a restart, without creating duplicates. The producer may run on any node,
     /// and [`next_sequence`](Self::next_sequence) returns the number at which it continues. If it
-    /// runs several appends concurrently, it must start them in order.
+    /// runs several appends concurrently, one task must start them in order, for example with
+    /// `StreamExt::buffered`. Separately spawned tasks run in any order.
     ///
     /// # Errors
     /// - [`LogRefusal::OutOfSequence`] if an earlier message of the producer is not in the log.
@@ -347,7 +352,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// - [`LogError::InvalidOffset`] if no message has this offset, according to a linearizable
     ///   read, and [`LogError::Query`] if that read fails.
     /// - [`LogError::NotRetained`] if retention has removed the message.
-    /// - [`LogError::Damaged`] or [`LogError::Undecodable`] if this node cannot read the message.
+    /// - [`LogError::Damaged`] if this node's copy is damaged, and no other member provides the
+    ///   message within 15 s.
+    /// - [`LogError::Undecodable`] if this node cannot decode the message.
     ///
     /// # Examples
     /// ```no_run
@@ -362,7 +369,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
         if offset >= store.status().lineage.end() {
             self.query(Consistency::Strong, |_| ()).await?;
         }
-        let fetched = MessageFetcher::new(store.clone()).fetch(offset).await;
+        let fetched = MessageFetcher::new(&self.group).fetch(offset).await;
         Ok(fetched.map_err(|error| self.explain(error))?.0)
     }
 
@@ -527,8 +534,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> Clone for Log<T> {
     fn clone(&self) -> Self {
-        let group = self.group.clone();
-        Self { group }
+        let (group, claims) = (self.group.clone(), self.claims.clone());
+        Self { group, claims }
     }
 }
 

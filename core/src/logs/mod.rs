@@ -31,6 +31,7 @@
 //! - **At-least-once delivery to consumer groups:** a message is retained and delivered until it is
 //!   acknowledged, either normally or as a dead letter.
 
+mod claims;
 mod consumer_group;
 mod error;
 mod fetch;

@@ -16,7 +16,7 @@ use smalti_messaging::streams::{ProducerInstance, ProducerPosition};
 
 use super::error::LogError;
 use super::fetch::foreign_schema;
-use crate::groups::outputs::{EventClient, Followed};
+use crate::groups::outputs::{EventClient, EventStore, Followed};
 use crate::groups::{
     Group, GroupBuilder, GroupCredentials, Groups, JoinError, StateMachine, Stopped,
 };
@@ -50,6 +50,8 @@ use crate::task::warn_limited;
 pub struct OutputConsumerBuilder<E> {
     target: Result<(Groups, Arc<str>, GroupCredentials), JoinError>,
     start: Result<EventStart, Position>,
+    /// This node's events, if the builder was created by a member.
+    local: Option<Arc<EventStore>>,
     message: PhantomData<fn() -> E>,
 }
 
@@ -83,11 +85,11 @@ impl<M: StateMachine> Group<M> {
     /// ```
     pub fn outputs<E: Datum>(&self) -> OutputConsumerBuilder<E> {
         let credentials = GroupCredentials::new(self.id());
-        OutputConsumerBuilder::new(Ok((
-            self.groups().clone(),
-            self.name().clone(),
-            credentials,
-        )))
+        let target = (self.groups().clone(), self.name().clone(), credentials);
+        OutputConsumerBuilder {
+            local: Some(self.event_store().clone()),
+            ..OutputConsumerBuilder::new(Ok(target))
+        }
     }
 }
 
@@ -98,12 +100,17 @@ impl<E: Datum> OutputConsumerBuilder<E> {
         Self {
             target,
             start: Ok(EventStart::Last(0)),
+            local: None,
             message: PhantomData,
         }
     }
 
-    /// Sets the first message. The default is [`Start::Now`], which starts after the messages that
-    /// are committed when the consumer [subscribes](crate::streams::StreamConditions::subscribed).
+    /// Sets the first message. The default is [`Start::Now`].
+    ///
+    /// If the builder comes from an open log, or from a group that has been online, `Start::Now`
+    /// includes every message that is appended after [`build`](Self::build). Otherwise, the
+    /// consumer starts when it has [subscribed](crate::streams::StreamConditions::subscribed) to a
+    /// member, and its position is empty until then.
     ///
     /// With [`Start::After`], the consumer checks that the group still has the history that the
     /// position belongs to. An empty position starts with the oldest retained message.
@@ -167,6 +174,9 @@ impl<E: Datum> OutputConsumerBuilder<E> {
             let epoch = EventEpoch(*instance.as_bytes());
             Ok::<_, LogError>(EventStart::At(EventPosition { epoch, next }))
         })?;
+        let local = self.local.filter(|_| matches!(start, EventStart::Last(_)));
+        let resolved = local.and_then(|store| store.resolve(start));
+        let start = resolved.map_or(start, EventStart::At);
         let mut position = Position::default();
         if let EventStart::At(start) = start {
             position.set(key, to_producer_position(start));
@@ -249,26 +259,28 @@ impl OutputWorker {
     async fn step(&mut self, peer: PeerId, step: FollowStep) {
         let (position, segment) = match step {
             FollowStep::Started(position) => {
+                // The consumer must know its position when the application sees the subscription.
+                self.push(peer, position, Segment::empty(position.next))
+                    .await;
                 self.is_subscribed = true;
                 self.feed.set_source(Some(peer));
-                self.feed.emit(ConsumerEvent::Subscribed { peer });
-                (position, None)
+                return self.feed.emit(ConsumerEvent::Subscribed { peer });
             }
-            FollowStep::Events(batch) => {
-                (batch.events.position(), Some(self.segment(peer, &batch)))
-            }
+            FollowStep::Events(batch) => (batch.events.position(), self.segment(peer, &batch)),
             FollowStep::Missed(messages, position) => {
                 let (tasks, group) = (self.feed.tasks(), &self.name);
-                warn_limited!(tasks, %group, messages, "consumer missed messages that are not retained");
+                warn_limited!(tasks, %group, messages, "consumer missed removed or damaged messages");
                 self.feed.miss(peer, messages);
-                (position, None)
+                (position, Segment::empty(position.next))
             }
             FollowStep::Live => return self.feed.emit(ConsumerEvent::Live { peer }),
         };
-        let segment = segment.unwrap_or_else(|| Segment::empty(position.next));
-        self.feed
-            .push(peer, to_producer_position(position), segment)
-            .await;
+        self.push(peer, position, segment).await;
+    }
+
+    async fn push(&mut self, peer: PeerId, position: EventPosition, segment: Segment) {
+        let position = to_producer_position(position);
+        self.feed.push(peer, position, segment).await;
     }
 
     fn segment(&mut self, peer: PeerId, EventBatch { event_type, events }: &EventBatch) -> Segment {

@@ -273,6 +273,12 @@ impl<D> Consumer<D> {
         {
             position.set(producer, producer_position);
         }
+        // Before the first message, the position is the start of the first subscription.
+        if position == Position::default()
+            && let Some((producer, start)) = self.inbox.first_position()
+        {
+            position.set(producer, start);
+        }
         position
     }
 

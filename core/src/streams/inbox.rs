@@ -106,6 +106,11 @@ impl ConsumerInbox {
         self.state.lock().ignore_poison()
     }
 
+    /// Returns the position of the first queued segment.
+    pub(super) fn first_position(&self) -> Option<(PeerId, ProducerPosition)> {
+        self.lock().deliveries.front()?.position()
+    }
+
     /// Returns the approximate size of the queued segments in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.lock().bytes

@@ -85,8 +85,8 @@ pub enum Stopped {
     /// A consumer of a log or of a group's outputs has received messages that a recovery or a
     /// restore has since lost. The group assigns their offsets to other messages.
     #[error(
-        "the messages from offset {offset} on were lost in a recovery or a restore, and their \
-         offsets are reused; start a new consumer at that offset"
+        "the messages from offset {offset} on were lost when the group was recovered, restored or \
+         created again, and their offsets are reused; start a new consumer at that offset"
     )]
     OffsetsReused {
         /// The offset from which the group's history may differ from the consumer's.

@@ -78,9 +78,8 @@ async fn run_member(
                     }
                 }
                 GroupEvent::QuorumLost { missing, .. } => {
-                    // The group may have recovered since the event.
-                    let status = group.status();
-                    assert!(status.quorum_lost.is_some() || status.generation_changes > 0);
+                    // An in-memory group recovers automatically, possibly before this check.
+                    assert!(storage == Storage::InMemory || group.status().quorum_lost.is_some());
                     assert!(!missing.is_empty());
                     shared.quorum_lost.borrow_mut().push(name);
                 }

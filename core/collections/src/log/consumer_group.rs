@@ -28,7 +28,7 @@ pub struct ConsumerSettings {
 }
 
 /// One of the two queues of a consumer group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Queue {
     /// The messages of the log.
     Messages,
@@ -133,13 +133,18 @@ impl ConsumerGroup {
         firsts.fold(self.next, u64::min)
     }
 
-    /// Returns the message that `queue` delivers next, if the log's next offset is `end`.
-    pub(super) fn peek(&self, queue: Queue, end: u64) -> Option<Claimed> {
+    /// Returns the number of messages that `queue` can deliver, if the log's next offset is `end`.
+    pub(super) fn available(&self, queue: Queue, end: u64) -> u64 {
         let [messages, dead_letters] = &self.queues;
-        let has_new = queue == Queue::Messages
-            && self.next < end
-            && messages.len() < self.max_pending as usize
-            && dead_letters.len() < DEAD_LETTERS_MAX;
+        let accepts_new = queue == Queue::Messages && dead_letters.len() < DEAD_LETTERS_MAX;
+        let room = u64::from(self.max_pending).saturating_sub(messages.len() as u64);
+        let new = end.saturating_sub(self.next).min(room);
+        self.queues[queue as usize].ready.len() as u64 + if accepts_new { new } else { 0 }
+    }
+
+    /// Returns the message that `queue` delivers next.
+    fn peek(&self, queue: Queue, end: u64) -> Option<Claimed> {
+        let has_new = self.available(queue, end) > 0;
         let ready = self.queues[queue as usize].ready.first_key_value();
         let (offset, deliveries) = ready.or(has_new.then_some((&self.next, &0)))?;
         Some(Claimed {

@@ -232,12 +232,12 @@ impl LogState {
         self.producers.get(producer).map_or(0, |it| it.next)
     }
 
-    /// Returns the progress of the consumer group `name`, and whether `queue` has a message to
-    /// deliver if the log's next offset is `end`.
+    /// Returns the progress of the consumer group `name`, and the number of messages that `queue`
+    /// can deliver if the log's next offset is `end`.
     #[must_use]
-    pub fn status(&self, name: &str, queue: Queue, end: u64) -> Option<(ConsumerStatus, bool)> {
+    pub fn status(&self, name: &str, queue: Queue, end: u64) -> Option<(ConsumerStatus, u64)> {
         let group = self.groups.get(name)?;
-        Some((group.status(), group.peek(queue, end).is_some()))
+        Some((group.status(), group.available(queue, end)))
     }
 }
 

@@ -49,6 +49,14 @@ pub(crate) struct StoredEffects {
     end: u64,
 }
 
+/// Returns the number of events that the group had emitted, according to the `effects` of a backup.
+///
+/// # Errors
+/// Fails if `effects` cannot be decoded.
+pub fn emitted_events(effects: &[u8]) -> Result<u64, wire::DecodeError> {
+    wire::decode(effects).map(|stored: StoredEffects| stored.end)
+}
+
 impl EffectsState {
     /// Returns the first retained offset at or after `from`, or the end.
     pub(crate) fn first_retained(&self, from: u64) -> u64 {

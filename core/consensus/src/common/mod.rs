@@ -33,7 +33,7 @@ pub use conflict::{
     Ancestor, Conflict, GenerationPhase, LastWrite, SEALS, Seal, Seals, Summary, Winner,
 };
 pub use creation::{Claim, Creation, Registration, Unconfirmed};
-pub use effects::Effects;
+pub use effects::{Effects, emitted_events};
 pub(crate) use effects::{EffectsState, StoredEffects};
 pub(crate) use entry::SEQUENCE_MAX;
 pub use entry::{

@@ -6,7 +6,8 @@ use smalti_base::time::Duration;
 use smalti_base::wire;
 use smalti_consensus::events::EventRefusal::{ReadOnly, Unauthorized, Unavailable};
 use smalti_consensus::events::{
-    EventFollower, EventPosition, EventReply, EventRequest, EventStart, FollowEnd, FollowStep,
+    EventBatch, EventEpoch, EventFollower, EventLineage, EventPosition, EventReply, EventRequest,
+    EventStart, FollowEnd, FollowStep,
 };
 use smalti_consensus::keys::{OperatorKeys, OperatorProof};
 
@@ -31,7 +32,7 @@ pub(crate) enum Followed {
 }
 
 /// An active subscription.
-struct EventSource {
+struct EventSubscription {
     peer: PeerId,
     /// Dropping the sender would reset the stream.
     _sender: LinkSender<EventProtocol>,
@@ -45,7 +46,7 @@ struct EventTarget {
     group: GroupId,
     keys: OperatorKeys,
     gate: Option<Gate>,
-    /// The position of the snapshot whose events this node copies as a member.
+    /// The position up to which this node needs the events as a member.
     required: Option<EventPosition>,
 }
 
@@ -53,7 +54,7 @@ struct EventTarget {
 pub(crate) struct EventClient {
     target: EventTarget,
     follower: EventFollower,
-    source: Option<EventSource>,
+    source: Option<EventSubscription>,
     /// The member that has ended the last subscription.
     previous: Option<PeerId>,
 }
@@ -80,6 +81,38 @@ impl EventClient {
     pub(in crate::groups) const fn requiring(mut self, position: EventPosition) -> Self {
         self.target.required = Some(position);
         self
+    }
+
+    /// Reads the batch that starts at `offset` from another member, because this member's copy is
+    /// damaged. `lineage` is this member's history. Returns `None` if no member provides the batch.
+    pub(crate) async fn fetch(
+        groups: &Groups,
+        group: GroupId,
+        lineage: &EventLineage,
+        offset: u64,
+    ) -> Option<EventBatch> {
+        let (epoch, next) = (EventEpoch::NONE, offset);
+        let start = EventStart::At(EventPosition { epoch, next });
+        let client = Self::new(groups.clone(), GroupCredentials::new(group), start);
+        let mut client = client.requiring(lineage.position(offset + 1));
+        let fetch = async {
+            while !client.target.members().is_empty() {
+                match client.next().await {
+                    // The later events of the batch may belong to another history.
+                    Followed::Step(_, FollowStep::Events(batch)) => {
+                        return batch
+                            .slice(offset, lineage.valid_until(batch.events.epoch, offset));
+                    }
+                    Followed::Step(_, FollowStep::Missed(..)) => break,
+                    _ => {}
+                }
+            }
+            None
+        };
+        let tasks = &groups.0.tasks;
+        tasks
+            .timeout(REQUEST_TIMEOUT, "damaged events", fetch)
+            .await?
     }
 
     /// Waits for progress, or for the end of a subscription. Not cancel safe.
@@ -224,7 +257,7 @@ impl EventTarget {
         peer: PeerId,
         start: EventStart,
         watch: Option<PeerWatch>,
-    ) -> Result<Result<EventSource, FollowEnd>, LinkError> {
+    ) -> Result<Result<EventSubscription, FollowEnd>, LinkError> {
         let link = self
             .groups
             .0
@@ -244,7 +277,7 @@ impl EventTarget {
             // Safety: any node can claim to be a member, so events are accepted only after a proof.
             EventReply::Proof(proof) if proof.is_valid(&session, &self.keys) => {
                 if self.groups.has_tickets(self.gate.as_ref(), peer).await {
-                    return Ok(Ok(EventSource {
+                    return Ok(Ok(EventSubscription {
                         peer,
                         _sender: sender,
                         receiver,

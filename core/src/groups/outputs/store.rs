@@ -5,7 +5,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-use smalti_consensus::events::{EventBatch, EventEpoch, EventLineage};
+use smalti_consensus::events::{EventBatch, EventEpoch, EventLineage, EventPosition, EventStart};
 use smalti_consensus::group::EventStatus;
 
 use super::files::{EventFile, FileCursor};
@@ -36,6 +36,8 @@ pub(super) struct StoreView {
     pub(super) written: Option<u64>,
     /// Whether the member has a leader and applies its entries.
     pub(super) is_current: bool,
+    /// Whether the member has been current at any time.
+    pub(super) has_caught_up: bool,
     pub(super) is_stopped: bool,
     tail: VecDeque<EventBatch>,
     tail_len: usize,
@@ -101,6 +103,14 @@ impl EventStore {
     pub(crate) fn status(&self) -> EventStatus {
         self.view.borrow().status.clone()
     }
+
+    /// Returns the position of `start` in the applied events, or `None` if this member has not
+    /// caught up since it joined.
+    pub(crate) fn resolve(&self, start: EventStart) -> Option<EventPosition> {
+        let view = self.view.borrow();
+        let position = view.status.lineage.resolve(start, view.status.first);
+        position.ok().filter(|_| view.has_caught_up)
+    }
 }
 
 /// Reads a store. Reading ascending offsets is fastest, because a file has no index.
@@ -132,7 +142,7 @@ impl EventReader {
                 group = %self.store.name,
                 offset,
                 %error,
-                "failed to read stored events; consumers use another member"
+                "failed to read stored events; readers use another member"
             );
         }
         read

@@ -162,7 +162,10 @@ impl EventWriter {
     /// Sets whether readers that have caught up can expect further events from this member.
     pub(in crate::groups) fn set_current(&self, is_current: bool) {
         let view = &self.store.view;
-        view.send_if_modified(|it| std::mem::replace(&mut it.is_current, is_current) != is_current);
+        view.send_if_modified(|it| {
+            it.has_caught_up |= is_current;
+            std::mem::replace(&mut it.is_current, is_current) != is_current
+        });
     }
 
     /// Prepares the files for copying the events of a snapshot with `lineage`.

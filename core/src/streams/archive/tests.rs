@@ -18,22 +18,22 @@ use crate::runtime::DiskFile;
 
 /// An in-memory disk that loses unsynced data in a crash.
 #[derive(Clone, Debug, Default)]
-struct MemoryDisk(Arc<Mutex<BTreeMap<String, MemoryFile>>>, Arc<AtomicBool>);
+struct CrashableDisk(Arc<Mutex<BTreeMap<String, CrashableFile>>>, Arc<AtomicBool>);
 
 #[derive(Clone, Debug, Default)]
-struct MemoryFile {
+struct CrashableFile {
     bytes: Vec<u8>,
     synced: Vec<u8>,
 }
 
 #[derive(Debug)]
-struct OpenMemoryFile(MemoryDisk, String);
+struct OpenCrashableFile(CrashableDisk, String);
 
-impl MemoryDisk {
+impl CrashableDisk {
     fn with<T>(
         &self,
         name: &str,
-        then: impl FnOnce(&mut MemoryFile) -> io::Result<T>,
+        then: impl FnOnce(&mut CrashableFile) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut files = self.0.lock().ignore_poison();
         then(files.get_mut(name).ok_or(io::ErrorKind::NotFound)?)
@@ -59,17 +59,17 @@ impl MemoryDisk {
     }
 }
 
-impl Disk for MemoryDisk {
+impl Disk for CrashableDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.with(name, |_| Ok(()))?;
-        Ok(Arc::new(OpenMemoryFile(self.clone(), name.to_owned())))
+        Ok(Arc::new(OpenCrashableFile(self.clone(), name.to_owned())))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut files = self.0.lock().unwrap();
-        let previous = files.insert(name.to_owned(), MemoryFile::default());
+        let previous = files.insert(name.to_owned(), CrashableFile::default());
         assert!(previous.is_none(), "{name} already exists");
-        Ok(Arc::new(OpenMemoryFile(self.clone(), name.to_owned())))
+        Ok(Arc::new(OpenCrashableFile(self.clone(), name.to_owned())))
     }
 
     fn rename(&self, _: &str, _: &str) -> io::Result<()> {
@@ -90,7 +90,7 @@ impl Disk for MemoryDisk {
     }
 }
 
-impl DiskFile for OpenMemoryFile {
+impl DiskFile for OpenCrashableFile {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         self.0.with(&self.1, |file| {
             let from = offset as usize;
@@ -167,7 +167,7 @@ fn padded_segment(run_id: u8, first: u64, count: u64, padding: usize) -> Vec<Byt
 }
 
 /// Returns the offset, run and sequence number of each message from `offset` on.
-fn read(disk: &MemoryDisk, index: &Index, offset: u64, limit: usize) -> Vec<(u64, u8, u8)> {
+fn read(disk: &CrashableDisk, index: &Index, offset: u64, limit: usize) -> Vec<(u64, u8, u8)> {
     let (mut reader, mut offset, mut messages) = (ArchiveReader::default(), offset, Vec::new());
     while offset < index.end() {
         let batch = match reader
@@ -219,7 +219,7 @@ proptest! {
         limit in 1..300_000usize,
     ) {
         let limits = History::durable("test").max_messages(300).max_bytes(400_000);
-        let disk = MemoryDisk::default();
+        let disk = CrashableDisk::default();
         let now = WallTime::default();
         let open = |number: u8| {
             let mut files = HistoryFiles::open(Arc::new(disk.clone()), "test").unwrap();
@@ -274,7 +274,7 @@ proptest! {
 
 #[test]
 fn a_corrupt_record_does_not_affect_other_records() {
-    let (disk, limits) = (MemoryDisk::default(), History::durable("test"));
+    let (disk, limits) = (CrashableDisk::default(), History::durable("test"));
     let now = WallTime::default();
     let open = |number: u8| {
         let mut files = HistoryFiles::open(Arc::new(disk.clone()), "test").unwrap();
@@ -304,7 +304,7 @@ fn a_corrupt_record_does_not_affect_other_records() {
     assert_eq!(files.index.end(), 3);
 }
 
-fn begin(disk: &MemoryDisk, run: u8) -> HistoryFiles {
+fn begin(disk: &CrashableDisk, run: u8) -> HistoryFiles {
     let (limits, now) = (History::durable("test"), WallTime::default());
     let mut files = HistoryFiles::open(Arc::new(disk.clone()), "test").unwrap();
     files
@@ -325,16 +325,16 @@ fn append(files: &mut HistoryFiles, run: u8, sequences: std::ops::Range<u64>) ->
 }
 
 /// Returns a copy of `disk` in which `damage` has changed the file `name`.
-fn damaged(disk: &MemoryDisk, name: &str, damage: impl FnOnce(&mut Vec<u8>)) -> MemoryDisk {
+fn damaged(disk: &CrashableDisk, name: &str, damage: impl FnOnce(&mut Vec<u8>)) -> CrashableDisk {
     let mut files = disk.0.lock().unwrap().clone();
     damage(&mut files.get_mut(name).unwrap().bytes);
-    MemoryDisk(Arc::new(Mutex::new(files)), Arc::default())
+    CrashableDisk(Arc::new(Mutex::new(files)), Arc::default())
 }
 
 /// Returns a history of eight messages in two files. Run 0 is in file 0, run 1 spans both files,
 /// and run 2 is in file 1.
-fn two_files() -> MemoryDisk {
-    let disk = MemoryDisk::default();
+fn two_files() -> CrashableDisk {
+    let disk = CrashableDisk::default();
     append(&mut begin(&disk, 0), 0, 0..2).unwrap();
     let mut files = begin(&disk, 1);
     append(&mut files, 1, 0..1).unwrap();
@@ -400,7 +400,7 @@ fn the_runs_of_a_file_without_a_table_are_recovered_from_the_previous_file() {
 
 #[test]
 fn a_torn_write_is_dropped_from_its_first_hole_on() {
-    let intact = MemoryDisk::default();
+    let intact = CrashableDisk::default();
     let mut files = begin(&intact, 0);
     append(&mut files, 0, 0..1).unwrap();
     let synced = files.index.bytes() as usize;
@@ -415,7 +415,7 @@ fn a_torn_write_is_dropped_from_its_first_hole_on() {
 
 #[test]
 fn expired_messages_are_removed_with_their_files() {
-    let disk = MemoryDisk::default();
+    let disk = CrashableDisk::default();
     let limits = History::durable("test").within(Duration::from_secs(80));
     let at = |seconds| WallTime::default() + Duration::from_secs(seconds);
     let mut files = HistoryFiles::open(Arc::new(disk.clone()), "test").unwrap();

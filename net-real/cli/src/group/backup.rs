@@ -17,6 +17,9 @@ use crate::Failure;
 use crate::inspect::table::human_duration;
 use crate::observer::Observer;
 
+const OMITTED_EVENTS: &str = "warning: the backup contains no log messages or emitted events; a \
+                              restore neither recovers nor removes them";
+
 /// The options of a backup or a restore.
 #[derive(Clone, Copy)]
 pub(super) struct BackupOptions<'a> {
@@ -71,6 +74,9 @@ pub(super) async fn create(
         "done: wrote {len} bytes, up to log index {}",
         version.index
     ))?;
+    if backup.omits_events() {
+        print_line(OMITTED_EVENTS)?;
+    }
     Ok(true)
 }
 
@@ -134,6 +140,9 @@ pub(super) async fn restore(
         (leader, _) => leader.map_err(Failure::Impossible)?,
     };
     print_line(&effect(name, &backup, observer.wall()))?;
+    if backup.omits_events() {
+        print_line(OMITTED_EVENTS)?;
+    }
     if dry_run {
         print_line("dry run: nothing was changed")?;
         return Ok(true);

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use smalti_core::groups::{CommandError, ConsensusConfig, Stopped};
 use smalti_core::logs::Appended::{Duplicate, New};
 use smalti_core::logs::{Log, LogError, LogRefusal};
 use smalti_core::streams::Start;
 
-use super::cluster::{LOG, run, run_with};
+use super::cluster::{LOG, MEMBERS, run, run_with};
 use super::{append, compacting, durable, in_memory, receive, soon};
 
 pub(super) fn assert_retries_are_deduplicated(config: ConsensusConfig) {
@@ -109,6 +110,45 @@ fn invalid_settings_create_no_consumer_group() {
         assert_eq!(status, Err(LogRefusal::UnknownConsumerGroup.into()));
         let unnamed = log.consumer_group("").join().await;
         assert_eq!(unnamed.err(), Some(LogRefusal::InvalidName.into()));
+        Ok(())
+    });
+}
+
+#[test]
+fn the_concurrent_appends_of_one_task_are_ordered() {
+    run(3, async |cluster| {
+        let [_a, _b, log] = cluster.open(MEMBERS, &in_memory()).await;
+        let appends = (0..1_000).map(|number| log.append_once("importer", number, number));
+        let expected: Vec<_> = (0..1_000).map(|offset| Ok(New(offset))).collect();
+        assert_eq!(join_all(appends).await, expected);
+        Ok(())
+    });
+}
+
+#[test]
+fn the_default_consumer_of_a_member_receives_the_next_append() {
+    run(3, async |cluster| {
+        for (offset, log) in (0..).zip(&cluster.open(MEMBERS, &in_memory()).await) {
+            log.offsets().await?;
+            let mut consumer = log.consumer().build()?;
+            append(log, offset..offset + 1).await;
+            receive(&mut consumer, offset..offset + 1).await;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_subscribed_consumer_has_a_position_before_its_first_message() {
+    run(1, async |cluster| {
+        let [log] = cluster.open(["a"], &in_memory()).await;
+        append(&log, 0..10).await;
+        let consumer = cluster.consumer(in_memory()).build()?;
+        soon(consumer.when().subscribed()).await?;
+        let start = Start::After(consumer.position());
+        append(&log, 10..15).await;
+        let mut resumed = cluster.consumer(in_memory()).start(start).build()?;
+        receive(&mut resumed, 10..15).await;
         Ok(())
     });
 }

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use smalti_core::groups::ConsensusConfig;
 use smalti_core::logs::{GroupConsumer, Log, LogDelivery, LogRefusal, Retention};
-use smalti_sim::timeout;
+use smalti_sim::{sleep, timeout};
 
 use super::cancel::at_every_poll;
 use super::cluster::{MEMBERS, run, run_with};
@@ -54,7 +55,7 @@ fn concurrent_workers_receive_each_message_once() {
             }
             done
         };
-        let shares = futures_util::future::join_all(logs.iter().map(work)).await;
+        let shares = join_all(logs.iter().map(work)).await;
         assert!(shares.iter().all(|it| !it.is_empty()), "{shares:?}");
         let mut all = shares.concat();
         all.sort_unstable();
@@ -190,5 +191,29 @@ fn a_cancelled_recv_loses_no_delivery() {
             Ok(delivery.ack().await?)
         })
         .await
+    });
+}
+
+#[test]
+fn only_one_idle_worker_of_a_node_claims_a_new_message() {
+    const MESSAGES: u64 = 20;
+    run(3, async |cluster| {
+        let [log, _b, _c] = cluster.open(MEMBERS, &in_memory()).await;
+        let mut workers = join_all((0..MESSAGES).map(|_| join(&log))).await;
+        let before = log.status().commands;
+        let work = join_all(workers.iter_mut().map(async |worker| {
+            worker.recv().await.unwrap().ack().await.unwrap();
+        }));
+        let produce = async {
+            for offset in 0..MESSAGES {
+                sleep(SECOND / 2).await;
+                append(&log, offset..offset + 1).await;
+            }
+        };
+        soon(futures_util::future::join(work, produce)).await;
+        // Each message requires an append, a claim and an acknowledgement.
+        let commands = log.status().commands - before;
+        assert!(commands <= 4 * MESSAGES, "{commands} commands");
+        Ok(())
     });
 }

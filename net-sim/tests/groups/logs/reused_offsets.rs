@@ -94,9 +94,9 @@ fn members_of_a_discarded_generation_copy_the_messages_of_the_kept_one() {
         append(&c, 5..12).await;
 
         cluster.control().repair_all();
-        until(|| a.status().conflict.is_some() && a.status().is_sealed()).await;
+        until(|| c.status().conflict.is_some() && a.status().is_sealed()).await;
         let kept = c.status().generation;
-        a.resolve(kept.unwrap())?;
+        c.resolve(kept.unwrap())?;
         let has_switched = |it: GroupStatus| it.generation == kept && it.voters.len() == 3;
         until(|| has_switched(a.status()) && has_switched(b.status())).await;
         assert_stops_at(ahead, 5).await;

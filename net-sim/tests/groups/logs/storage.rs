@@ -89,14 +89,19 @@ fn assert_other_member_serves(damage: FileDamage) {
         let mut consumer = log.consumer().start_at(0).build()?;
         receive(&mut consumer, 0..90).await;
         assert_eq!(missed(&consumer), 0);
-        let mut damaged = 0;
+        let mut worker = log.consumer_group("workers").join().await?;
         for offset in 0..90 {
-            match log.read(offset).await {
-                Err(LogError::Damaged { .. }) => damaged += 1,
-                read => assert_eq!(read, Ok(offset)),
-            }
+            assert_eq!(log.read(offset).await, Ok(offset));
+            let delivery = worker.recv().await?;
+            assert_eq!((delivery.message, delivery.attempt), (offset, 1));
         }
-        assert!(damaged > 0);
+
+        cluster.control().partition("a", ["b", "c"]);
+        let mut offset = 0;
+        while log.read(offset).await == Ok(offset) {
+            offset += 1;
+        }
+        assert_eq!(log.read(offset).await, Err(LogError::Damaged { offset }));
         Ok(())
     });
 }
