@@ -78,9 +78,11 @@ async fn run_member(
                     }
                 }
                 GroupEvent::QuorumLost { missing, .. } => {
-                    // An in-memory group recovers automatically, possibly before this check.
-                    assert!(storage == Storage::InMemory || group.status().quorum_lost.is_some());
-                    assert!(!missing.is_empty());
+                    // An in-memory group may have recovered since the event, and a restarted member
+                    // has no log that lists the voters.
+                    if storage == Storage::Durable {
+                        assert!(group.status().quorum_lost.is_some() && !missing.is_empty());
+                    }
                     shared.quorum_lost.borrow_mut().push(name);
                 }
                 _ => {}
