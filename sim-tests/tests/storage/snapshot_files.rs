@@ -1,5 +1,8 @@
 //! Snapshots in their own files, and the disk space of the store.
 
+use std::io;
+use std::sync::Arc;
+
 use bytes::Bytes;
 use smalti::backend::RedbStorage;
 use smalti_base::id::{Digest, GroupId};
@@ -7,11 +10,11 @@ use smalti_consensus::{
     Batch, CommandsBuilder, Configuration, Entry, Generation, Index, Manifest, Payload, Position,
     Sequence, SessionId, StagedChunk, Storage, StorageError, Term, Write,
 };
-use smalti_core::runtime::Disk;
+use smalti_core::runtime::{Disk, DiskFile};
 
 use crate::crashes::StoreRun;
 use crate::script::Change;
-use crate::{FILE, read};
+use crate::{FILE, key, read};
 
 const CHUNK_LEN: usize = 50_000;
 
@@ -118,6 +121,81 @@ fn power_loss_at_any_point_of_replacing_a_snapshot_loses_nothing() {
                 break;
             }
         }
+    }
+}
+
+/// A deliberate bug: the store commits a snapshot whose file has not been synced.
+#[test]
+#[should_panic(expected = "node.snapshot")]
+fn power_loss_detects_a_snapshot_file_that_was_not_synced() {
+    for seed in 0..4 {
+        let (mut run, store) = with_log(seed, 9, 100);
+        store.close().unwrap();
+        let disk = Arc::new(SkipsSnapshotSyncs(run.disk.mount()));
+        let mut store = RedbStorage::open(disk, None, key).unwrap();
+        save(&mut run, &mut store, 3, 4);
+        run.disk.crash();
+        drop(store);
+        run.recover().unwrap();
+    }
+}
+
+/// A disk whose new snapshot files ignore `sync`.
+#[derive(Debug)]
+struct SkipsSnapshotSyncs(Arc<dyn Disk>);
+
+impl Disk for SkipsSnapshotSyncs {
+    fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        let file = self.0.create(name)?;
+        if name.contains("snapshot") {
+            return Ok(Arc::new(SkipsSyncs(file)));
+        }
+        Ok(file)
+    }
+
+    fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        self.0.open(name)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.0.rename(from, to)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.0.remove(name)
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        self.0.list()
+    }
+
+    fn describe(&self) -> String {
+        self.0.describe()
+    }
+}
+
+#[derive(Debug)]
+struct SkipsSyncs(Arc<dyn DiskFile>);
+
+impl DiskFile for SkipsSyncs {
+    fn sync(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
+        self.0.read_at(offset, into)
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_at(offset, bytes)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(len)
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.0.len()
     }
 }
 
