@@ -26,7 +26,7 @@
 //! - **Total order:** all consumers receive the same message at the same offset, in order.
 //! - **Durability:** an append is acknowledged after a quorum has committed it. A new member copies
 //!   the retained messages before it votes.
-//! - **Gap detection:** a consumer is told how many messages it has missed, and stops if a recovery
+//! - **Gap detection:** a consumer receives the number of missed messages, and stops if a recovery
 //!   or a restore has reused the offsets of messages that it has received.
 //! - **At-least-once delivery to consumer groups:** a message is retained and delivered until it is
 //!   acknowledged, either normally or as a dead letter.
