@@ -24,8 +24,8 @@ use crate::task::tasks::TaskGuard;
 /// indefinitely.
 const ROUND_MAX: usize = 1_024;
 
-/// The size in bytes of the snapshot chunks at which a round takes no more writes of their group. A
-/// downloaded snapshot is queued all at once, and must not delay the writes of other groups.
+/// The approximate limit on the snapshot bytes that one group writes per round. A downloaded
+/// snapshot is queued as a whole, and would otherwise delay the writes of other groups.
 const STAGED_PER_ROUND_MAX: usize = 1 << 20;
 
 /// A request to the store.

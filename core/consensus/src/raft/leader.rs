@@ -109,7 +109,8 @@ pub(crate) struct LeaderState {
     pub(crate) backlog: Backlog,
     /// Whether the voters must be reviewed in this turn.
     pub(crate) is_review_due: bool,
-    /// The target voters that the leader is about to propose, and the round that confirms them.
+    /// The next voter set and a heartbeat round. The leader proposes the set only after a majority
+    /// of the set, including all new voters, has replied to that round.
     pub(crate) proposal: Option<(BTreeSet<Member>, u64)>,
     /// The members to which `Message::Cleared` was sent since the last heartbeat.
     pub(crate) notified: BTreeSet<(Member, Intent)>,

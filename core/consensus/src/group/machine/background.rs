@@ -77,7 +77,7 @@ pub(super) struct Background {
     /// The downloaded snapshot that the next or the running job installs.
     pub(super) installing: Option<Arc<Snapshot>>,
     pub(super) slow_step: Option<SlowStep>,
-    /// Whether the committed entries are left to the next job.
+    /// Whether committed entries are waiting for a job to apply them.
     has_entries: bool,
     /// The start time of the latest job.
     lent_at: Instant,

@@ -93,8 +93,10 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// Moves the base of a small state to the latest snapshot point. For a large state, starts to
-    /// hash the `explicit` point if this leader has requested it.
+    /// Updates the *base*, which is the snapshot at which the certified log starts.
+    ///
+    /// A small state uses its latest snapshot. A large state must first be hashed in the
+    /// background, which starts if `explicit` is the snapshot point that this leader has requested.
     fn update_base(&mut self, explicit: Option<&SnapshotPoint<S::Frozen>>) {
         let (certifier, raft) = (&mut self.certifier, &self.group.raft);
         let applied = self.replica.applied().index;
