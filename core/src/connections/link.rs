@@ -324,6 +324,11 @@ impl<P: Protocol> LinkReceiver<P> {
         payload
     }
 
+    /// Returns the number of bytes that were received but not returned yet.
+    pub(crate) fn buffered(&self) -> usize {
+        self.frames.buffered()
+    }
+
     /// Asks the peer to stop sending.
     pub fn stop(&mut self, code: CloseCode) {
         self.frames.stop(code);

@@ -4,6 +4,7 @@ mod backups;
 mod events;
 mod jobs;
 mod observed;
+mod paused;
 mod shutdown;
 mod validation;
 
@@ -27,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(super) use self::backups::Backups;
 use self::jobs::Jobs;
+use self::paused::HeldEvents;
 use super::announcement::Announcement;
 use super::backup::Backup;
 use super::calls::{Outcomes, PendingCalls};
@@ -111,6 +113,7 @@ pub(super) struct GroupWorker {
     parts: GroupWorkerParts,
     calls: PendingCalls,
     jobs: Jobs,
+    held: HeldEvents,
     /// The pending strong reads, each with its start time.
     reads: BTreeMap<ReadId, (Instant, Query)>,
     next_read_id: u64,
@@ -147,6 +150,7 @@ impl GroupWorker {
         Self {
             calls: PendingCalls::new(parts.command_timeout, parts.budget.clone()),
             jobs: Jobs::default(),
+            held: HeldEvents::default(),
             reads: BTreeMap::new(),
             next_read_id: 0,
             weak_reads: Vec::new(),
@@ -199,10 +203,12 @@ impl GroupWorker {
                 }
                 continue;
             }
+            if self.release_held() {
+                continue;
+            }
             self.start_jobs();
             let deadline = self.deadline();
             let parts = &mut self.parts;
-            let is_paused = parts.machine.is_paused();
             let events = parts.events.recv_many(&mut batch, EVENTS_PER_TURN_MAX);
             crate::select! {
                 () = only_if(!is_closing, closing.as_mut()) => {
@@ -215,7 +221,7 @@ impl GroupWorker {
                     self.events_written(result);
                 },
                 job = self.jobs.finished() => self.job_finished(job),
-                taken = only_if(!is_paused, events) => {
+                taken = events => {
                     // The queue has no senders left. The handles and the bonds drop their senders
                     // only after `closing` is cancelled, so the group is already stopping.
                     if taken == 0 {
@@ -223,7 +229,7 @@ impl GroupWorker {
                     }
                     let now = self.read_clocks();
                     for event in batch.drain(..) {
-                        self.handle(now, event);
+                        self.receive(now, event);
                     }
                 },
             }
@@ -252,7 +258,11 @@ impl GroupWorker {
             .wait
             .poll_timeout()
             .map(|at| (at, "long wait for a group"));
-        [machine, calls, waiting].into_iter().flatten().min()
+        let paused = self.paused_deadline().map(|at| (at, "paused request"));
+        [machine, calls, waiting, paused]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn handle_timeout(&mut self) {
@@ -260,14 +270,12 @@ impl GroupWorker {
         // Handle queued events before the timeout. On an overloaded node, the message that would
         // prevent the timeout may already be in the queue.
         for _ in 0..EVENTS_PER_TURN_MAX {
-            if self.parts.machine.is_paused() {
-                break;
-            }
             let Ok(event) = self.parts.events.try_recv() else {
                 break;
             };
-            self.handle(now, event);
+            self.receive(now, event);
         }
+        self.expire_paused_requests(now);
         self.parts.machine.handle_timeout(now);
         for call in self.calls.handle_timeout(now) {
             self.parts.machine.handle(now, Input::Cancel(call));

@@ -22,6 +22,9 @@ use crate::tickets::Gate;
 /// failed member much earlier.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The time without a received byte after which a member stops copying events from other members.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The time without a member after which a warning is logged.
 const SEARCH_WARNING: Duration = Duration::from_secs(10);
 
@@ -95,30 +98,46 @@ impl EventClient {
         let start = EventStart::At(EventPosition { epoch, next });
         let client = Self::new(groups.clone(), GroupCredentials::new(group), start);
         let mut client = client.requiring(lineage.position(offset + 1));
-        let fetch = async {
-            while !client.target.members().is_empty() {
-                match client.next().await {
-                    // The later events of the batch may belong to another history.
-                    Followed::Step(_, FollowStep::Events(batch)) => {
-                        return batch
-                            .slice(offset, lineage.valid_until(batch.events.epoch, offset));
-                    }
-                    Followed::Step(_, FollowStep::Missed(..)) => break,
-                    _ => {}
-                }
-            }
-            None
+        if client.target.members().is_empty() {
+            return None;
+        }
+        let FollowStep::Events(batch) = client.next_unless_stalled().await? else {
+            return None;
         };
-        let tasks = &groups.0.tasks;
-        tasks
-            .timeout(REQUEST_TIMEOUT, "damaged events", fetch)
-            .await?
+        // The later events of the batch may belong to another history.
+        batch.slice(offset, lineage.valid_until(batch.events.epoch, offset))
     }
 
-    /// Waits for progress, or for the end of a subscription. Not cancel safe.
+    /// Waits for the next received or missed events. Returns `None` if the transfer has stalled.
+    ///
+    /// A partly received batch counts as progress, because one large event can take longer than
+    /// any fixed timeout on a slow link.
+    pub(in crate::groups) async fn next_unless_stalled(&mut self) -> Option<FollowStep> {
+        let tasks = self.target.groups.0.tasks.clone();
+        let mut received = 0;
+        loop {
+            let step = async {
+                loop {
+                    if let Followed::Step(_, step) = self.next().await
+                        && matches!(step, FollowStep::Events(_) | FollowStep::Missed(..))
+                    {
+                        return step;
+                    }
+                }
+            };
+            let step = tasks.timeout(STALL_TIMEOUT, "copy of events", step).await;
+            let buffered = self.source.as_ref().map_or(0, |it| it.receiver.buffered());
+            if step.is_some() || buffered <= received {
+                return step;
+            }
+            received = buffered;
+        }
+    }
+
+    /// Waits for progress, or for the end of a subscription. Cancel safe while subscribed.
     pub(crate) async fn next(&mut self) -> Followed {
         loop {
-            let Some(mut source) = self.source.take() else {
+            let Some(source) = &mut self.source else {
                 match self.subscribe().await {
                     Some(followed) => return followed,
                     None => continue,
@@ -133,12 +152,8 @@ impl EventClient {
                 .is_none_or(|gate| gate.admits(&peer));
             let reply = reply.and_then(Result::ok).filter(|_| is_admitted);
             match reply.map_or(Err(FollowEnd::Lost), |it| self.follower.handle(it)) {
-                Ok(step) => {
-                    self.source = Some(source);
-                    if let Some(step) = step {
-                        return Followed::Step(peer, step);
-                    }
-                }
+                Ok(Some(step)) => return Followed::Step(peer, step),
+                Ok(None) => {}
                 Err(end) => {
                     if let FollowEnd::Violation(reason) = end {
                         (source.receiver).violation(LinkError::Violation(reason.to_owned()));
@@ -151,7 +166,7 @@ impl EventClient {
 
     fn ended(&mut self, peer: PeerId, end: FollowEnd) -> Followed {
         self.follower.ended(peer, end);
-        self.previous = Some(peer);
+        (self.source, self.previous) = (None, Some(peer));
         Followed::Ended(peer, end)
     }
 

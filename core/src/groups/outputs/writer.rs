@@ -161,7 +161,7 @@ impl EventWriter {
 
     /// Sets whether readers that have caught up can expect further events from this member.
     pub(in crate::groups) fn set_current(&self, is_current: bool) {
-        let view = &self.store.view;
+        let (view, is_current) = (&self.store.view, is_current && !self.is_copying);
         view.send_if_modified(|it| {
             it.has_caught_up |= is_current;
             std::mem::replace(&mut it.is_current, is_current) != is_current

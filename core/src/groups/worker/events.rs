@@ -9,11 +9,9 @@ use smalti_consensus::group::RequiredEvents;
 use super::GroupWorker;
 use crate::groups::GroupCredentials;
 use crate::groups::inbox::Event;
-use crate::groups::outputs::{EventClient, Followed, HeldWrite};
+use crate::groups::outputs::{EventClient, HeldWrite};
+use crate::task::timer::Timer;
 use crate::task::warn_limited;
-
-/// The time without progress after which the member stops copying events, and resumes consensus.
-const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The size in bytes at which copied events are written.
 const COPY_BATCH_LEN: usize = 4 << 20;
@@ -86,27 +84,26 @@ impl GroupWorker {
         let credentials = GroupCredentials::new(self.parts.group);
         let client = EventClient::new(self.parts.groups.clone(), credentials, start);
         let mut client = client.requiring(lineage.position(end));
-        let (mut progressed_at, mut log_at) = (self.now(), self.now());
+        let (mut timer, mut log_at) = (Timer::new(tasks.runtime().clone()), self.now());
         while next < end {
             if self.now() >= log_at {
                 log_at = self.now() + PROGRESS_INTERVAL;
                 tracing::info!(%group, offset = next, end, "copying events");
             }
-            let left = (progressed_at + COPY_TIMEOUT).since(self.now());
-            next = match tasks
-                .timeout(left, "events of a snapshot", client.next())
-                .await
-            {
-                Some(Followed::Step(_, FollowStep::Events(batch))) => {
+            let step = crate::select! {
+                () = self.serve_while_paused(&mut timer) => return false,
+                step = client.next_unless_stalled() => step,
+            };
+            next = match step {
+                Some(FollowStep::Events(batch)) => {
                     let copied = batch.slice(0, end);
                     copied
                         .into_iter()
                         .for_each(|it| self.parts.outputs.append(it));
                     batch.events.end()
                 }
-                Some(Followed::Step(_, FollowStep::Missed(_, position))) => position.next,
-                Some(_) => continue,
-                None => {
+                Some(FollowStep::Missed(_, position)) => position.next,
+                _ => {
                     warn_limited!(tasks, %group, offset = next, "failed to copy events; retrying");
                     return false;
                 }
@@ -114,7 +111,6 @@ impl GroupWorker {
             if self.parts.outputs.queued_len() >= COPY_BATCH_LEN && !self.write_events().await {
                 return false;
             }
-            progressed_at = self.now();
         }
         self.write_events().await
     }

@@ -4,10 +4,8 @@ use smalti_consensus as consensus;
 use smalti_consensus::{Outcome, Rejection, WriteId};
 
 use super::{GroupWorker, WorkerExit};
-use crate::groups::calls::Outcomes;
 use crate::groups::error::{QueryError, Stopped};
 use crate::groups::event::GroupEvent;
-use crate::groups::inbox::Event;
 use crate::observer;
 
 impl GroupWorker {
@@ -39,19 +37,9 @@ impl GroupWorker {
         self.parts.status.end(reason.clone());
         self.parts.budget.close();
         self.parts.events.close();
-        while let Ok(event) = self.parts.events.try_recv() {
-            match event {
-                // These commands never reached the state machine.
-                Event::Execute {
-                    commands, reply, ..
-                } => {
-                    let rejected = Outcome::Rejected(Rejection::Stopped);
-                    let count = commands.count() as usize;
-                    let _ = reply.send(Outcomes::all(count, &rejected));
-                }
-                Event::Query { query, .. } => query(Err(QueryError::Stopped(reason.clone()))),
-                _ => {}
-            }
+        let (mut held, rejected) = (self.held.take(), Outcome::Rejected(Rejection::Stopped));
+        while let Some(event) = held.next().or_else(|| self.parts.events.try_recv().ok()) {
+            self.reject(event, &rejected, QueryError::Stopped(reason.clone()));
         }
         self.calls.end_all();
         let reads = std::mem::take(&mut self.reads).into_values();

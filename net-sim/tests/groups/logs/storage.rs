@@ -2,11 +2,12 @@
 
 use std::ops::Range;
 
-use smalti_core::groups::ConsensusConfig;
+use smalti_core::groups::{CommandError, ConsensusConfig, QueryError};
 use smalti_core::logs::{Log, LogError};
+use smalti_sim::faults::LinkFaults;
 use smalti_sim::sleep;
 
-use super::cluster::{FileDamage, MEMBERS, run, run_with};
+use super::cluster::{FileDamage, MEMBERS, OUTSIDER, run, run_with};
 use super::{SECOND, append, compacting, durable, in_memory, is_compacted, missed, receive, until};
 
 /// Checks that this member has exactly the messages at `offsets`, without help from other members.
@@ -41,6 +42,41 @@ pub(super) fn assert_new_member_copies_messages(config: ConsensusConfig) {
 #[test]
 fn a_new_member_copies_the_messages_and_serves_them_after_all_others_have_left() {
     assert_new_member_copies_messages(ConsensusConfig::default());
+}
+
+#[test]
+fn a_member_copies_a_large_message_over_a_slow_link_while_its_requests_time_out() {
+    run_with(3, compacting(ConsensusConfig::default()), async |cluster| {
+        let open = async |node| Log::<String>::builder(&node, "large").open().await.unwrap();
+        let [a, b, c] = cluster.on_each(MEMBERS, open).await;
+        let control = cluster.control();
+        control.partition("c", ["a", "b", OUTSIDER]);
+        // The connections must close, or they would deliver the queued entries later.
+        sleep(40 * SECOND).await;
+        a.append("x".repeat(4 << 20)).await?;
+        for _ in 0..40 {
+            a.append(String::new()).await?;
+        }
+        until(|| [&a, &b].iter().all(|it| is_compacted(&it.status()))).await;
+        // The large message takes 84 s.
+        control.links(LinkFaults::constant(SECOND / 100).with_bandwidth(50_000));
+        let sent = || control.bytes_sent("a") + control.bytes_sent("b");
+        let before = sent();
+        control.repair_all();
+        until(|| sent() > before + 500_000).await;
+
+        let started = cluster.now();
+        assert_eq!(c.offsets().await, Err(QueryError::TimedOut.into()));
+        let late = c.append("late".to_owned()).await;
+        assert_eq!(late, Err(CommandError::TimedOut(()).into()));
+        assert!(cluster.now() - started < 35 * SECOND);
+
+        sleep(40 * SECOND).await;
+        until(|| c.status().is_online).await;
+        assert_eq!(c.append("next".to_owned()).await, Ok(41));
+        assert_eq!(c.read(0).await?.len(), 4 << 20);
+        Ok(())
+    });
 }
 
 pub(super) fn assert_messages_survive_power_loss(config: ConsensusConfig) {

@@ -81,7 +81,7 @@ pub(super) struct Background {
     has_entries: bool,
     /// The start time of the latest job.
     lent_at: Instant,
-    /// The inputs that arrived during a pause. The driver stops reading inputs when the member
+    /// The inputs that arrived during a pause. The driver stops passing inputs when the member
     /// pauses, which bounds this queue.
     deferred: Vec<Input>,
     /// The latest request of each peer for a snapshot to switch to, which may require the state.
@@ -99,7 +99,7 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     /// Returns whether the member cannot make progress until its [`StateJob`] or its [slow
-    /// step](Self::has_slow_step) has finished. The driver should not read further inputs in the
+    /// step](Self::has_slow_step) has finished. The driver should not pass further inputs in the
     /// meantime.
     #[must_use]
     pub fn is_paused(&self) -> bool {
