@@ -164,6 +164,8 @@ pub enum Mutant {
     EventsNotCopied,
     EventEpochIgnored,
     StaleSourceRetained,
+    ReadErrorIsDamage,
+    MessageEncodedAgain,
     RetentionIgnoresHold,
     ProducerSequenceIgnored,
     StaleRetryAccepted,
@@ -723,6 +725,14 @@ impl Mutant {
         (
             Self::StaleSourceRetained,
             "a member without a leader makes its consumers switch to another member",
+        ),
+        (
+            Self::ReadErrorIsDamage,
+            "a read error that may be transient does not count as damage",
+        ),
+        (
+            Self::MessageEncodedAgain,
+            "a log stores each message in the encoding of its producer",
         ),
         (
             Self::RetentionIgnoresHold,

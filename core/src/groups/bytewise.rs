@@ -136,7 +136,7 @@ impl<M: StateMachine> Bytewise for TypedMachine<M> {
     ) {
         self.latest = Some(context.index);
         let reader = &mut self.commands;
-        let mut read = || commands.next().map(|bytes| reader.read(bytes));
+        let mut read = || commands.next().map(|bytes| reader.read::<M>(bytes));
         let mut next = read();
         while let Some(decoded) = next.take() {
             let first = match decoded {

@@ -18,7 +18,7 @@ use super::event::GroupEvent;
 use super::generation_changes::GenerationChange;
 use super::inbox::Event;
 use super::machine::{NoOp, StateMachine};
-use super::membership::Membership;
+use super::membership::{Membership, SendMode};
 use super::operation::OperationRefused;
 use super::pending::{Executed, Pending, PendingMany};
 use super::query::{self, Consistency, Queried};
@@ -334,7 +334,7 @@ impl<M: StateMachine> Group<M> {
         command: M::Command,
     ) -> Result<Executed<M::Output>, CommandError<M::Command>> {
         let span = tracing::debug_span!("execute", group = %self.membership.name);
-        let pending = Pending::<M>::feed(&self.membership, command, None);
+        let pending = Pending::<M>::feed(&self.membership, command, None, SendMode::Ordered);
         async { pending.await?.await }.instrument(span).await
     }
 
@@ -377,7 +377,7 @@ impl<M: StateMachine> Group<M> {
         command: M::Command,
     ) -> Result<Executed<M::Output>, CommandError<M::Command>> {
         let span = tracing::debug_span!("execute", group = %self.membership.name);
-        let pending = Pending::<M>::feed(&self.membership, command, Some(term));
+        let pending = Pending::<M>::feed(&self.membership, command, Some(term), SendMode::Ordered);
         async { pending.await?.await }.instrument(span).await
     }
 
@@ -444,7 +444,7 @@ impl<M: StateMachine> Group<M> {
     pub async fn feed(&self, command: M::Command) -> Result<Pending<M>, CommandError<M::Command>> {
         // A loop that only feeds commands must not starve the other tasks.
         self.membership.cooperate().await;
-        Pending::feed(&self.membership, command, None).await
+        Pending::feed(&self.membership, command, None, SendMode::CancelSafe).await
     }
 
     /// Submits commands in order, and returns a future for their results.

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::announcement::Announcement;
 use super::authorization::Keyring;
+use super::backlog::CommandBacklog;
 use super::erased::ErasedMachine;
 use super::error::JoinError;
 use super::inbox::{Event, Mailbox, MessageBytes};
@@ -297,6 +298,7 @@ impl JoinOptions {
             events: registration.events.clone(),
             status: registration.status.clone(),
             budget: parts.budget.clone(),
+            backlog: CommandBacklog::new(),
             notices: parts.notices.downgrade(),
             generation_changes: parts.generation_changes.clone(),
             multiplexer: parts.multiplexer.clone(),

@@ -1,5 +1,7 @@
 //! The traits that an application implements to replicate its state.
 
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -88,6 +90,13 @@ pub trait StateMachine: Send + 'static {
     /// other.
     #[doc(hidden)]
     fn values(&self) -> Option<TypeInfo> {
+        None
+    }
+
+    /// Returns a replacement for a command that was `encoded` with another version's `schema`. The
+    /// decoded command lacks the fields that this version does not know.
+    #[doc(hidden)]
+    fn foreign_command(_encoded: &[u8], _schema: &Arc<Schema>) -> Option<Self::Command> {
         None
     }
 

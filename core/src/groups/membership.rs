@@ -10,6 +10,7 @@ use smalti_consensus::{Commands, Config, LeaveRefusal, StorageClass, Term};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use super::backlog::CommandBacklog;
 use super::calls::Outcomes;
 use super::commands::CommandWriter;
 use super::creation::{AfterDelete, Creation};
@@ -30,6 +31,15 @@ use crate::watch;
 /// rounded up.
 pub(super) const BUDGET: usize = 65_536;
 
+/// The guarantee for commands that have to wait for the budget.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SendMode {
+    /// Concurrent commands are submitted in the order in which they were first polled.
+    Ordered,
+    /// The commands are not submitted if the future is dropped before completion.
+    CancelSafe,
+}
+
 /// The handles' side of a joined group. Dropping it stops the worker.
 pub(super) struct Membership {
     pub(super) group: GroupId,
@@ -42,6 +52,7 @@ pub(super) struct Membership {
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) status: Arc<Watched<GroupStatus>>,
     pub(super) budget: Arc<Semaphore>,
+    pub(super) backlog: Arc<CommandBacklog<Option<oneshot::Receiver<Outcomes>>>>,
     pub(super) notices: broadcast::WeakSender<GroupEvent>,
     pub(super) generation_changes: Arc<GenerationChanges>,
     pub(super) multiplexer: BondMultiplexer,
@@ -115,17 +126,26 @@ impl Membership {
         commands: Commands,
         term: Option<Term>,
         cost: usize,
+        mode: SendMode,
     ) -> Option<oneshot::Receiver<Outcomes>> {
         let permits = u32::try_from(cost).unwrap_or(u32::MAX);
-        // `acquire_many` yields if the task has exhausted tokio's cooperative budget. Concurrent
-        // commands of the same task could then overtake this one.
-        let permit = match self.budget.try_acquire_many(permits) {
-            Ok(permit) => permit,
-            Err(_) => self.budget.acquire_many(permits).await.ok()?,
+        let permit = if self.backlog.is_empty()
+            && let Ok(permit) = self.budget.try_acquire_many(permits)
+        {
+            permit
+        } else if mode == SendMode::CancelSafe {
+            self.budget.acquire_many(permits).await.ok()?
+        } else {
+            let (events, tasks) = (self.events.clone(), self.tasks.clone());
+            let submit = Box::new(move || Self::submit(&events, &tasks, commands, term, cost));
+            let submitted = self
+                .backlog
+                .push(&self.tasks, &self.budget, permits, submit);
+            return submitted.await.ok()?;
         };
         // The worker returns the permits when it answers the request.
         permit.forget();
-        self.submit(commands, term, cost)
+        Self::submit(&self.events, &self.tasks, commands, term, cost)
     }
 
     /// Yields if the task has exhausted tokio's cooperative budget.
@@ -136,7 +156,8 @@ impl Membership {
     /// The synchronous part of [`send`](Self::send). It is a separate function so that it is
     /// compiled once, whereas an `async fn` is compiled in each crate that awaits it.
     fn submit(
-        &self,
+        events: &mpsc::UnboundedSender<Event>,
+        tasks: &Tasks,
         commands: Commands,
         term: Option<Term>,
         cost: usize,
@@ -147,9 +168,9 @@ impl Membership {
             term,
             cost,
             reply,
-            sent: self.tasks.runtime().now(),
+            sent: tasks.runtime().now(),
         };
-        self.send_event(event).then_some(answer)
+        events.send(event).is_ok().then_some(answer)
     }
 
     /// See [`Group::leave`](super::Group::leave).

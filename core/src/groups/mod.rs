@@ -66,6 +66,7 @@
 
 mod announcement;
 mod authorization;
+mod backlog;
 mod backup;
 mod builder;
 mod bytewise;

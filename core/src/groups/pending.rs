@@ -20,7 +20,7 @@ use super::calls::{CallResult, Outcomes};
 use super::commands::{CommandWriteError, CommandWriter};
 use super::error::CommandError;
 use super::machine::StateMachine;
-use super::membership::{BUDGET, Membership};
+use super::membership::{BUDGET, Membership, SendMode};
 use crate::observer::{self, Activity, Span};
 
 /// The number of command bytes per permit of the backpressure budget.
@@ -198,6 +198,7 @@ impl<M: StateMachine> Pending<M> {
         group: &Arc<Membership>,
         command: M::Command,
         term: Option<Term>,
+        mode: SendMode,
     ) -> Result<Self, CommandError<M::Command>> {
         let mut span = Span::start(Activity::Command(&group.name));
         let ready = group.wait_for_voters().await;
@@ -209,7 +210,7 @@ impl<M: StateMachine> Pending<M> {
                 return Err(error.map(|()| command));
             }
         };
-        match group.send(commands.take(), term, cost).await {
+        match group.send(commands.take(), term, cost, mode).await {
             Some(answer) => Ok(Self {
                 answer,
                 command: Some(command),
@@ -335,7 +336,9 @@ impl<M: StateMachine> PendingMany<M> {
             let _ = reply.send(Outcomes::default());
             Some(answer)
         } else {
-            self.group.send(encoded, None, cost).await
+            self.group
+                .send(encoded, None, cost, SendMode::Ordered)
+                .await
         };
         self.requests.push_back(SentBatch { request, answer });
     }

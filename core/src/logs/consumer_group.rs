@@ -1,6 +1,6 @@
 //! Consumer groups, whose members share the messages of a log and acknowledge them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -316,8 +316,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
     /// - [`LogError::Stopped`] or [`LogError::Query`] if the log has stopped on this node.
     ///
     /// # Cancel safety
-    /// This method is cancel safe. The next call returns a message that was already requested, but
-    /// the timeout of that message is running in the meantime.
+    /// This method is cancel safe. The next call returns a message that was already requested, unless
+    /// the delivery has timed out in the meantime.
     ///
     /// # Examples
     /// ```no_run
@@ -329,14 +329,13 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
     /// # Ok(()) }
     /// ```
     pub async fn recv(&mut self) -> Result<LogDelivery<T>, LogError> {
-        while self.fetched.is_empty() {
-            self.fill(1).await?;
-        }
+        self.wait_for_messages(1).await?;
         Ok(self.fetched.remove(0))
     }
 
     /// Waits for at least one message, and returns up to `limit` of them in ascending order. The
-    /// limit is clamped to between 1 and 4,096.
+    /// limit is clamped to between 1 and 4,096. All returned messages are held in memory, so use a
+    /// small limit for large messages.
     ///
     /// # Errors
     /// Fails under the same conditions as [`recv`](Self::recv).
@@ -357,9 +356,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
     /// ```
     pub async fn recv_many(&mut self, limit: usize) -> Result<Vec<LogDelivery<T>>, LogError> {
         let limit = limit.clamp(1, BATCH_MAX);
-        while self.fetched.is_empty() {
-            self.fill(limit).await?;
-        }
+        self.wait_for_messages(limit).await?;
         Ok(self
             .fetched
             .drain(..limit.min(self.fetched.len()))
@@ -417,6 +414,36 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
     pub async fn discard(&mut self, offset: u64) -> Result<(), LogError> {
         let control = LogControl::Acknowledge(vec![offset]);
         self.log.control(&self.name, control).await.map(drop)
+    }
+
+    /// Waits until `fetched` has a message. Cancel safe.
+    async fn wait_for_messages(&mut self, limit: usize) -> Result<(), LogError> {
+        loop {
+            let is_resumed =
+                self.claiming.is_some() || !self.claimed.is_empty() || !self.fetched.is_empty();
+            self.fill(limit).await?;
+            if is_resumed {
+                self.drop_ended().await?;
+            }
+            if !self.fetched.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Drops the deliveries that have ended since an earlier call requested them. Another member
+    /// may already have processed those messages and their successors.
+    async fn drop_ended(&mut self) -> Result<(), LogError> {
+        let deliveries = self.fetched.iter().map(LogDelivery::claimed);
+        let (name, mut ended) = (self.name.clone(), deliveries.collect::<BTreeSet<_>>());
+        let ended = self.log.query(Consistency::Weak, move |state| {
+            ended.retain(|it| !state.is_in_flight(&name, *it));
+            ended
+        });
+        let (ended, generation) = (ended.await?, self.log.status().generation);
+        self.fetched
+            .retain(|it| Some(it.generation) == generation && !ended.contains(&it.claimed()));
+        Ok(())
     }
 
     /// Claims messages if necessary, and reads up to `limit` of them.
@@ -533,10 +560,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogDelivery<T> {
     /// # Ok(()) }
     /// ```
     pub fn retry(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        let Self {
-            offset, attempt, ..
-        } = *self;
-        self.send(LogControl::Retry(Claimed { offset, attempt }))
+        self.send(LogControl::Retry(self.claimed()))
     }
 
     /// Restarts the timeout of this delivery.
@@ -557,10 +581,12 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogDelivery<T> {
     /// # Ok(()) }
     /// ```
     pub fn extend(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        let Self {
-            offset, attempt, ..
-        } = *self;
-        self.send(LogControl::Extend(Claimed { offset, attempt }))
+        self.send(LogControl::Extend(self.claimed()))
+    }
+
+    const fn claimed(&self) -> Claimed {
+        let (offset, attempt) = (self.offset, self.attempt);
+        Claimed { offset, attempt }
     }
 
     fn send(

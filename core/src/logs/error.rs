@@ -66,7 +66,7 @@ pub enum LogError {
         messages: u64,
     },
     /// This node cannot read the message from its disk, and no other member has provided it.
-    #[error("the message at offset {offset} is damaged, and no other member has provided it")]
+    #[error("failed to read the message at offset {offset}, and no other member has provided it")]
     Damaged {
         /// The offset of the message.
         offset: u64,

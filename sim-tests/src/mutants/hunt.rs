@@ -125,6 +125,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::TimersLostInSnapshot
         | Mutant::EventEpochIgnored
         | Mutant::StaleSourceRetained
+        | Mutant::ReadErrorIsDamage
+        | Mutant::MessageEncodedAgain
         | Mutant::StaleRetryAccepted
         // The sans-IO campaigns have no bootstrap peers, readers or members with other options.
         | Mutant::DifferencesIgnored

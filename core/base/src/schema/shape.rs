@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::UNFOLD_DEPTH;
+use super::content::Content;
 use crate::id::{Digest, StreamId};
 use crate::wire::{self, DEPTH_MAX, DecodeError, Values};
 
@@ -261,6 +262,17 @@ impl Schema {
             return Err(DecodeError::Unbounded);
         }
         Ok(Self::new(root, types))
+    }
+
+    /// Returns the schema of the field of the newtype variant `name`, if this enum has one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_variant(&self, name: &str) -> Option<Self> {
+        let (Content::Enum(variants), _) = self.content(&self.root, 0).ok()? else {
+            return None;
+        };
+        let (_, shape) = variants.iter().find(|(it, _)| it == name)?;
+        Some(Self::new(self.newtype(shape)?.clone(), self.types.clone()))
     }
 
     /// Returns whether every shape in the schema is known.

@@ -37,7 +37,7 @@ pub enum Queue {
 }
 
 /// A delivery of a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Claimed {
     /// The offset of the message.
     pub offset: u64,

@@ -226,6 +226,16 @@ impl LogState {
         }
     }
 
+    /// Returns whether a delivery to the consumer group `name` has neither timed out nor completed.
+    #[must_use]
+    pub fn is_in_flight(&self, name: &str, claimed: Claimed) -> bool {
+        let current = self
+            .groups
+            .get(name)
+            .and_then(|it| it.in_flight(claimed.offset));
+        current.is_some_and(|(_, attempt)| attempt == claimed.attempt)
+    }
+
     /// Returns the next sequence number of `producer`.
     #[must_use]
     pub fn next_sequence(&self, producer: &str) -> u64 {

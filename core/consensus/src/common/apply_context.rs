@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::schema::Schema;
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire;
 
@@ -115,6 +116,17 @@ impl ApplyContext<'_> {
         E: Serialize + DeserializeOwned + 'static,
     {
         self.effects.map_or(Ok(0), |effects| effects.emit(event))
+    }
+
+    /// Emits an event that is already encoded with `schema`.
+    #[doc(hidden)]
+    pub fn emit_encoded(&self, schema: &Schema, event: &[u8]) -> Result<u64, EmitError> {
+        self.effects.map_or(Ok(0), |effects| {
+            effects.push(schema, &mut |out| {
+                out.extend_from_slice(event);
+                Ok(())
+            })
+        })
     }
 
     /// Returns the offset of the next event.

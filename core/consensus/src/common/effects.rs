@@ -20,6 +20,9 @@ use crate::events::{
 /// The size in bytes at which a batch takes no further event.
 const BATCH_LEN: usize = 64 << 10;
 
+/// The size in bytes of the events that a member emits before the driver must take them.
+const UNTAKEN_MAX: usize = 16 << 20;
+
 /// The replicated part of the effects. Cloning is cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EffectsState {
@@ -131,13 +134,14 @@ struct EffectsInner {
     state: EffectsState,
     /// The epoch of the current entry.
     epoch: EventEpoch,
-    /// The batches that the driver has not taken yet.
+    /// The batches that the driver has not taken yet, and their size in bytes.
     batches: Vec<EventBatch>,
+    batches_len: usize,
     /// The events that are not in a batch yet, and their number.
     buffer: BytesMut,
     count: u32,
     /// The type of the last event.
-    event_type: Option<(&'static Schema, Arc<EventType>)>,
+    event_type: Option<Arc<EventType>>,
 }
 
 fn micros(duration: Duration) -> u64 {
@@ -147,7 +151,7 @@ fn micros(duration: Duration) -> u64 {
 impl EffectsInner {
     /// Moves the buffered events into a batch.
     fn seal(&mut self) {
-        let Some((_, event_type)) = self.event_type.as_ref().filter(|_| self.count > 0) else {
+        let Some(event_type) = self.event_type.as_ref().filter(|_| self.count > 0) else {
             return;
         };
         let count = std::mem::take(&mut self.count);
@@ -159,18 +163,19 @@ impl EffectsInner {
             bytes: self.buffer.split().freeze(),
         };
         let event_type = event_type.clone();
+        self.batches_len += events.bytes.len();
         self.batches.push(EventBatch { event_type, events });
     }
 
-    fn set_type(&mut self, schema: &'static Schema) {
+    fn set_type(&mut self, schema: &Schema) {
         let current = self.event_type.as_ref();
-        if current.is_none_or(|(current, _)| !std::ptr::eq(*current, schema)) {
+        if current.is_none_or(|current| current.digest != schema.digest()) {
             self.seal();
             let event_type = EventType {
                 digest: schema.digest(),
                 description: schema.to_bytes().map(Bytes::from),
             };
-            self.event_type = Some((schema, Arc::new(event_type)));
+            self.event_type = Some(Arc::new(event_type));
         }
     }
 }
@@ -301,7 +306,14 @@ impl Effects {
     pub(crate) fn take_batches(&self) -> Vec<EventBatch> {
         let inner = &mut *self.0.borrow_mut();
         inner.seal();
+        inner.batches_len = 0;
         std::mem::take(&mut inner.batches)
+    }
+
+    /// Returns whether the driver should take the events before further entries are applied. Small
+    /// commands can emit large events, so the size of the entries does not bound the memory.
+    pub(crate) fn is_full(&self) -> bool {
+        self.0.borrow().batches_len >= UNTAKEN_MAX
     }
 
     pub(crate) fn restore_backup(&self, stored: &StoredEffects) {
@@ -320,9 +332,9 @@ impl Effects {
         })
     }
 
-    fn push(
+    pub(super) fn push(
         &self,
-        schema: &'static Schema,
+        schema: &Schema,
         encode: &mut dyn FnMut(&mut BytesMut) -> Result<(), wire::EncodeError>,
     ) -> Result<u64, EmitError> {
         let inner = &mut *self.0.borrow_mut();

@@ -10,6 +10,7 @@ use smalti_base::{text, wire};
 use smalti_consensus::RestoreError;
 
 use super::{CommandWriter, Label, SCHEMAS_MAX};
+use crate::groups::machine::StateMachine;
 
 /// A command decoder that tracks the schemas in the log, most recently used first.
 ///
@@ -80,15 +81,18 @@ impl CommandReader {
     /// # Errors
     /// Returns a [`CommandReadError`] that specifies which members cannot decode the command.
     #[inline]
-    pub(in crate::groups) fn read<C: DeserializeOwned>(
+    pub(in crate::groups) fn read<M: StateMachine>(
         &mut self,
         bytes: &[u8],
-    ) -> Result<C, CommandReadError> {
+    ) -> Result<M::Command, CommandReadError> {
         let body = match self.is_plain {
             true => bytes,
             false => match self.find_body(bytes)? {
                 (body, None) => body,
-                (body, Some(schema)) => return read_as(body, &schema),
+                (body, Some(schema)) => {
+                    let decoded = read_as(body, &schema)?;
+                    return Ok(M::foreign_command(body, &schema).unwrap_or(decoded));
+                }
             },
         };
         wire::decode_bounded(body).map_err(|error| self.classify_error(body, &error))

@@ -158,9 +158,7 @@ fn write_for<C: Serialize + serde::de::DeserializeOwned + 'static>(
 /// Returns whether a new state machine of type `M` can decode a command.
 pub(super) fn read_by<M: StateMachine>(command: &[u8]) -> bool {
     let writer = Arc::new(CommandWriter::of::<M>());
-    CommandReader::new(writer)
-        .read::<M::Command>(command)
-        .is_ok()
+    CommandReader::new(writer).read::<M>(command).is_ok()
 }
 
 /// Configures `writer` as if the group had one other voter, with the command type of `voter`.

@@ -78,6 +78,17 @@ fn parse_name(name: &str, prefix: &str) -> Option<(u64, u64)> {
     Some((first.parse().ok()?, oldest.parse().ok()?))
 }
 
+/// Returns the time of the event before the offset `end`, if `file` contains that event.
+fn time_before(disk: &dyn Disk, file: &EventFile, end: u64) -> io::Result<Option<u64>> {
+    let mut cursor = FileCursor::open(disk, file)?;
+    while let Some(EventBatch { events, .. }) = cursor.next_batch(file)? {
+        if events.end() >= end {
+            return Ok(Some(events.time.elapsed));
+        }
+    }
+    Ok(None)
+}
+
 /// Reads the batches of one file in order.
 pub(super) struct FileCursor {
     pub(super) name: Arc<str>,
@@ -182,6 +193,13 @@ impl EventFiles {
             if let Some((first, oldest)) = parse_name(&name, &prefix) {
                 if let Some(previous) = files.back_mut() {
                     previous.newest = oldest;
+                    // After an idle period, this bound would retain the file for much too long.
+                    if retention
+                        .age
+                        .is_some_and(|age| oldest.saturating_sub(previous.oldest) > age / 4)
+                    {
+                        previous.newest = time_before(&*disk, previous, first)?.unwrap_or(oldest);
+                    }
                 }
                 files.push_back(EventFile {
                     len: disk.open(&name)?.len()?,

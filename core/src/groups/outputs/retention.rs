@@ -44,8 +44,9 @@ impl Retention {
 
     /// Removes the oldest file if the newer files hold at least `bytes` bytes, including overhead.
     ///
-    /// A file holds a quarter of the limit, but between 64 KiB and 16 MiB. The size on disk can
-    /// exceed the limit by two files.
+    /// A file holds a quarter of the limit, but between 64 KiB and 16 MiB. Up to two more files can
+    /// exist. The limit does not include the Raft log, which takes up to about 400 MB
+    /// in a busy group.
     ///
     /// # Examples
     /// ```

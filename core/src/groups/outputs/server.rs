@@ -203,9 +203,14 @@ async fn send_events(
                 next = first;
                 replies.queue(&EventReply::Trimmed(status.lineage.position(first)))?;
             }
-            EventRead::Damaged(until) => {
-                // Only a current member knows how many members the reader must try.
+            EventRead::Failed(_) if !mutant!(groups.default_config(), ReadErrorIsDamage) => {
+                return Ok(EventRefusal::Unavailable);
+            }
+            EventRead::Damaged(until) | EventRead::Failed(until) => {
+                // The reader compares the number of reports with the number of voters, so only a
+                // voter with a current configuration may report damage.
                 let group = groups.status_and_access(request.group);
+                let group = group.filter(|(it, _)| it.voters.contains(&groups.0.local));
                 let Some((group, _)) = group.filter(|_| view.borrow().is_current) else {
                     return Ok(EventRefusal::Unavailable);
                 };

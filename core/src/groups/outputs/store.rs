@@ -92,6 +92,8 @@ pub(crate) enum EventRead {
     Trimmed(u64),
     /// The events before this offset are damaged or missing on this node.
     Damaged(u64),
+    /// The read has failed, but the events before this offset may be intact.
+    Failed(u64),
     /// This node has not applied the event yet.
     End,
     /// The group has stopped on this node.
@@ -135,7 +137,7 @@ impl EventReader {
     /// Reads the events from `offset` on. Cancel safe.
     pub(crate) async fn read(&mut self, offset: u64) -> EventRead {
         let (read, error) = self.try_read(offset).await;
-        if matches!(read, EventRead::Damaged(_)) {
+        if matches!(read, EventRead::Damaged(_) | EventRead::Failed(_)) {
             let error = error.map_or("the file is missing or damaged".into(), |it| it.to_string());
             warn_limited!(
                 self.store.tasks,
@@ -168,10 +170,21 @@ impl EventReader {
             }
             Some((_, result)) => result.err(),
         };
+        // Safety: readers and new members skip events that are damaged on all voters. An error that
+        // may be transient, such as a lack of file descriptors, must not count as damage.
+        let is_lost = error.as_ref().is_none_or(|it| {
+            matches!(
+                it.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof
+            )
+        });
         // Retention may have removed the file during the read.
         match self.plan(offset).await {
             ReadPlan::Done(read) => (read, error),
-            ReadPlan::File(..) => (EventRead::Damaged(until), error),
+            ReadPlan::File(info, ..) if is_lost && Arc::ptr_eq(&info.name, &name) => {
+                (EventRead::Damaged(until), error)
+            }
+            ReadPlan::File(..) => (EventRead::Failed(until), error),
         }
     }
 

@@ -202,7 +202,12 @@ impl EventWriter {
     }
 
     const fn must_hold(&self, write: &Write) -> bool {
-        (self.is_active && write.snapshot.is_some()) || self.queued_len > QUEUED_MAX
+        (self.is_active && write.snapshot.is_some()) || self.is_backlogged()
+    }
+
+    /// Returns whether the member must write its events before it stores or replays more entries.
+    pub(in crate::groups) const fn is_backlogged(&self) -> bool {
+        self.queued_len > QUEUED_MAX
     }
 
     /// Starts a job unless one is running. Returns whether a job is running afterwards.

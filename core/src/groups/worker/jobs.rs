@@ -83,7 +83,9 @@ impl GroupWorker {
     pub(super) fn start_jobs(&mut self) {
         self.parts.outputs.start_job();
         let (machine, runtime) = (&mut self.parts.machine, &**self.parts.tasks.runtime());
-        if let Some(job) = machine.poll_state_job() {
+        if !self.parts.outputs.is_backlogged()
+            && let Some(job) = machine.poll_state_job()
+        {
             job.state().prepare_for_job();
             self.jobs.state_started_at = runtime.now();
             let run = || Box::new(job.run());

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use smalti_core::groups::ConsensusConfig;
 use smalti_core::logs::{GroupConsumer, Log, LogDelivery, LogRefusal, Retention};
@@ -214,6 +215,23 @@ fn only_one_idle_worker_of_a_node_claims_a_new_message() {
         // Each message requires an append, a claim and an acknowledgement.
         let commands = log.status().commands - before;
         assert!(commands <= 4 * MESSAGES, "{commands} commands");
+        Ok(())
+    });
+}
+
+#[test]
+fn the_delivery_of_a_cancelled_call_is_dropped_after_its_timeout() {
+    run(3, async |cluster| {
+        let [log, _b, _c] = cluster.open(MEMBERS, &in_memory()).await;
+        let (mut slow, mut other) = (join(&log).await, join(&log).await);
+        append(&log, 0..1).await;
+        while log.consumer_group_status(WORKERS).await?.pending == 0 {
+            assert!(slow.recv().now_or_never().is_none());
+            sleep(SECOND).await;
+        }
+        soon(other.recv()).await?.ack().await?;
+        append(&log, 1..2).await;
+        assert_eq!(soon(slow.recv()).await?.offset, 1);
         Ok(())
     });
 }

@@ -98,3 +98,19 @@ fn stale_retry_accepted() {
         consumer_groups::assert_stale_delivery_is_refused,
     );
 }
+
+#[test]
+fn read_error_is_damage() {
+    assert_detected(
+        Mutant::ReadErrorIsDamage,
+        storage::assert_read_errors_are_retried,
+    );
+}
+
+#[test]
+fn message_encoded_again() {
+    assert_detected(
+        Mutant::MessageEncodedAgain,
+        appending::assert_unknown_fields_are_retained,
+    );
+}

@@ -1,11 +1,12 @@
 //! The limits on the number, the size and the age of messages.
 
+use smalti_core::groups::ConsensusConfig;
 use smalti_core::logs::{Log, LogError, Retention};
 use smalti_core::streams::{ConsumerEvent, Start};
 use smalti_sim::sleep;
 
-use super::cluster::{LOG, MEMBERS, run};
-use super::{SECOND, YEAR_MICROS, append, durable, in_memory, missed, receive, soon};
+use super::cluster::{LOG, MEMBERS, run, run_with};
+use super::{SECOND, YEAR_MICROS, append, compacting, durable, in_memory, missed, receive, soon};
 
 #[test]
 fn the_limit_on_messages_is_exact() {
@@ -122,6 +123,23 @@ fn a_restored_consumer_group_reports_the_messages_that_the_backup_lacks() {
         let missed = LogError::Missed { messages: 25 };
         assert_eq!(soon(worker.recv()).await.err(), Some(missed));
         assert_eq!(soon(worker.recv()).await?.offset, 25);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_restart_does_not_extend_the_age_limit() {
+    run_with(1, compacting(ConsensusConfig::default()), async |cluster| {
+        let retention = Retention::default().max_age(80 * SECOND);
+        let [log] = cluster.open_with(["a"], &durable(), retention).await;
+        append(&log, 0..20).await;
+        sleep(70 * SECOND).await;
+        append(&log, 20..60).await;
+        cluster.reboot(&["a"]).await;
+        let [log] = cluster.open_with(["a"], &durable(), retention).await;
+        assert_eq!(log.offsets().await?, 0..60);
+        sleep(15 * SECOND).await;
+        assert_eq!(log.offsets().await?, 20..60);
         Ok(())
     });
 }

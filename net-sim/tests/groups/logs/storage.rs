@@ -1,13 +1,18 @@
 //! Messages that are no longer in the Raft log.
 
+use std::cell::Cell;
 use std::ops::Range;
 
-use smalti_core::groups::{CommandError, ConsensusConfig, QueryError};
+use smalti_core::groups::{
+    ApplyContext, CommandError, ConsensusConfig, QueryError, Serialized, StateMachine, Storage,
+    Version,
+};
 use smalti_core::logs::{Log, LogError};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::sleep;
 
 use super::cluster::{FileDamage, MEMBERS, OUTSIDER, run, run_with};
+use super::sequencer::KEY;
 use super::{SECOND, append, compacting, durable, in_memory, is_compacted, missed, receive, until};
 
 /// Checks that this member has exactly the messages at `offsets`, without help from other members.
@@ -179,6 +184,81 @@ fn leaving_and_deleting_remove_the_files() {
         sleep(SECOND).await;
         for host in ["a", "b"] {
             assert_eq!(cluster.reboot_and_count_files(host).await, 0);
+        }
+        Ok(())
+    });
+}
+
+pub(super) fn assert_read_errors_are_retried(config: ConsensusConfig) {
+    run_with(2, compacting(config), async |cluster| {
+        let [founder] = cluster.open(["a"], &durable()).await;
+        append(&founder, 0..40).await;
+        // After a restart, the messages are no longer cached in memory.
+        cluster.reboot(&["a"]).await;
+        let [founder] = cluster.open(["a"], &durable()).await;
+        sleep(SECOND).await;
+        cluster.control().fail_read("a");
+        let [successor] = cluster.open(["b"], &durable()).await;
+        assert_eq!(cluster.control().disk_failures("a"), 1);
+        founder.leave().await?;
+        assert_stores(&successor, 0..40).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_new_member_misses_no_message_after_a_transient_read_error() {
+    assert_read_errors_are_retried(ConsensusConfig::default());
+}
+
+/// A state machine that emits 1 MiB for each command, and panics if too many events accumulate.
+#[derive(Default)]
+struct Amplifier {
+    unpublished: Cell<u32>,
+}
+
+impl StateMachine for Amplifier {
+    type Command = ();
+    type Output = ();
+    type Query = ();
+    type QueryResult = ();
+    type Snapshot = Serialized<()>;
+
+    fn signature(&self) -> smalti_core::UniqueId {
+        "amplifier".into()
+    }
+    fn apply(&mut self, (): (), context: ApplyContext) {
+        assert!(context.emit(&"x".repeat(1 << 20)).is_ok());
+        assert!(self.unpublished.replace(self.unpublished.get() + 1) < 20);
+    }
+    fn publish(&self, _: Option<Version>) {
+        self.unpublished.set(0);
+    }
+    fn query(&self, (): ()) {}
+    fn snapshot(&self) -> Serialized<()> {
+        Serialized(())
+    }
+    fn restore(&mut self, _: Serialized<()>) {}
+}
+
+#[test]
+fn a_restart_regenerates_large_events_in_bounded_steps() {
+    run(1, async |cluster| {
+        for commands in [50, 1] {
+            cluster.reboot(&["a"]).await;
+            let builder = cluster
+                .node("a")
+                .groups()
+                .with_key(KEY)
+                .with_storage(Storage::Durable);
+            let group = builder
+                .with_state_machine(Amplifier::default())
+                .join()
+                .await?;
+            group.when().online().await?;
+            for _ in 0..commands {
+                group.execute(()).await?;
+            }
         }
         Ok(())
     });

@@ -60,6 +60,9 @@ impl<S: StateMachine> StateJob<S> {
             StateWork::Apply(entries, reports) => {
                 for entry in entries.drain(..) {
                     self.replica.apply(&entry, &mut |it| reports.push(it));
+                    if self.replica.effects().is_full() {
+                        break;
+                    }
                 }
             }
             StateWork::Install(snapshot, result) => *result = self.replica.install(snapshot),
@@ -192,9 +195,10 @@ impl<S: StateMachine> GroupMachine<S> {
             self.group.raft.step_down(&mut self.group.ctx, now);
         }
         let inline_max = self.replica.small_len_max();
-        let is_inline = !self.group.config.blocking_apply
+        // The driver delays a job to apply backpressure, so the entries must wait for that job.
+        let is_inline = !std::mem::take(&mut self.background.has_entries)
+            && !self.group.config.blocking_apply
             && self.backlog() <= inline_max.saturating_mul(INLINE_BACKLOG_FACTOR);
-        self.background.has_entries = false;
         let before = self.replica.applied().index;
         let mut next = before.next();
         while next <= self.group.raft.commit() && !self.replica.is_lent() {
@@ -213,7 +217,7 @@ impl<S: StateMachine> GroupMachine<S> {
                 Payload::Tick(..) => !is_inline,
                 _ => false,
             };
-            if needs_job {
+            if needs_job || self.replica.effects().is_full() {
                 self.background.has_entries = true;
                 break;
             }
