@@ -253,6 +253,7 @@ impl Pair {
                     self.handle(other, Input::LinkClosed { link, code: None });
                 }
             }
+            Output::Receiving(..) => {}
             Output::Message { group, payload, .. } => {
                 if let Ok(number) = payload[..].try_into().map(u64::from_le_bytes) {
                     let before = node.last_received.insert(group, number);

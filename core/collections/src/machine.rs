@@ -262,6 +262,12 @@ impl CollectionMachine {
         }
     }
 
+    /// See [`Contents::item_count`].
+    #[must_use]
+    pub fn item_count(&self) -> usize {
+        self.contents.item_count()
+    }
+
     /// Returns the replicated state for a snapshot, even if it is [hidden](Self::is_hidden).
     #[must_use]
     pub fn freeze(&self) -> FrozenContents {

@@ -165,6 +165,10 @@ impl StateMachine for CollectionMember {
         self.read(|machine| ErasedView::of(machine, None))
     }
 
+    fn size_hint(&self) -> usize {
+        self.read(CollectionMachine::item_count)
+    }
+
     fn snapshot(&self) -> CollectionSnapshot {
         CollectionSnapshot::Taken(self.read(CollectionMachine::freeze))
     }

@@ -73,6 +73,7 @@ pub(super) trait Bytewise: Any + Send {
     fn restore_backup(&mut self, state: &[Bytes]) -> Result<(), RestoreError>;
     /// Checks that [`restore_backup`](Self::restore_backup) would succeed.
     fn can_restore_backup(&self, state: &[Bytes]) -> Result<(), RestoreError>;
+    fn size_hint(&self) -> usize;
     fn is_canonical(&self) -> bool;
     fn needs_validation(&self) -> bool;
     fn validate(&self);
@@ -226,6 +227,10 @@ impl<M: StateMachine> Bytewise for TypedMachine<M> {
 
     fn can_restore_backup(&self, state: &[Bytes]) -> Result<(), RestoreError> {
         self.machine.can_restore(&M::Snapshot::from_chunks(state)?)
+    }
+
+    fn size_hint(&self) -> usize {
+        self.machine.size_hint()
     }
 
     fn is_canonical(&self) -> bool {

@@ -289,6 +289,10 @@ impl consensus::StateMachine for ErasedMachine {
         Ok(())
     }
 
+    fn size_hint(&self) -> usize {
+        guard(&self.failed, || self.machine.size_hint()).unwrap_or(usize::MAX)
+    }
+
     fn is_canonical(&self) -> bool {
         self.machine.is_canonical()
     }

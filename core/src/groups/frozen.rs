@@ -153,10 +153,11 @@ impl<S: Snapshot> FrozenState for FrozenSnapshot<S> {
     }
 
     fn is_restorable(&self, len: usize) -> bool {
-        if let Some(is_large) = self.exceeds(len, self.sizes.small_len_max) {
-            self.is_large.store(is_large, Ordering::Relaxed);
-        }
-        self.is_large() || self.chunks(len).is_some()
+        let limit = self.sizes.small_len_max;
+        let is_known_large = || self.is_large() || self.state.lock().ignore_poison().exceeds(limit);
+        let is_large = self.exceeds(len, limit).unwrap_or_else(is_known_large);
+        self.is_large.store(is_large, Ordering::Relaxed);
+        is_large || self.chunks(len).is_some()
     }
 
     fn large_chunks(&self, len: usize) -> Option<ChunkStream> {
@@ -193,4 +194,28 @@ pub(super) fn digest(state: &[Bytes]) -> Digest {
 
 fn extend_digest(sum: Digest, chunk: &[u8]) -> Digest {
     Digest::of("state of a group", &[sum.as_bytes(), chunk])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::groups::Serialized;
+
+    #[test]
+    fn the_first_large_serialized_state_is_not_encoded_at_its_snapshot_point() {
+        for (len, is_large) in [(1_000_000, false), (1_100_000, true)] {
+            let digests = Arc::<PendingDigests>::default();
+            let frozen = FrozenSnapshot {
+                commands: Bytes::new(),
+                state: Arc::new(Mutex::new(Serialized("x".repeat(len)))),
+                is_large: Arc::default(),
+                sizes: SnapshotSizes::new(&Variation::default()),
+                digests: Some((Index(1), digests.clone())),
+            };
+            assert!(frozen.is_restorable(64 << 10));
+            assert_eq!(frozen.is_large(), is_large);
+            // Encoding the state records its digest.
+            assert_eq!(digests.take().is_empty(), is_large);
+        }
+    }
 }

@@ -38,6 +38,7 @@ pub(super) enum Event {
     },
     Unbonded(PeerId),
     Reachable(PeerId, bool),
+    Receiving(PeerId),
     Refused(PeerId, BondRefusal),
     Message {
         peer: PeerId,
@@ -153,6 +154,10 @@ impl BondInbox for Mailbox {
 
     fn reachable(&self, peer: PeerId, is_reachable: bool) {
         self.push(Event::Reachable(peer, is_reachable));
+    }
+
+    fn receiving(&self, peer: PeerId) {
+        self.push(Event::Receiving(peer));
     }
 
     fn refused(&self, peer: PeerId, reason: BondRefusal) {

@@ -168,6 +168,25 @@ pub trait StateMachine: Send + 'static {
         self.restore(backup);
     }
 
+    /// Returns the approximate size of the state in any unit, such as the number of entries. The
+    /// default is zero. This method is called frequently, and must be cheap.
+    ///
+    /// If the size falls below half of that of the last saved snapshot, a durable group with more
+    /// than 1 MiB of state saves another snapshot, which returns the disk space.
+    ///
+    /// # Examples
+    /// ```
+    /// # struct Accounts(std::collections::BTreeMap<u64, u64>);
+    /// # impl Accounts {
+    /// fn size_hint(&self) -> usize {
+    ///     self.0.len()
+    /// }
+    /// # }
+    /// ```
+    fn size_hint(&self) -> usize {
+        0
+    }
+
     /// Checks that a decoded snapshot [can be restored](Self::restore), if that requires more than
     /// decoding it.
     #[doc(hidden)]
@@ -246,13 +265,22 @@ pub trait Snapshot: Send + Sized + 'static {
     /// Returns an iterator that encodes the same chunks as [`chunks`](Self::chunks) one at a time.
     /// The default returns `None`.
     ///
-    /// Implement this method for a large state. A state of more than 1 MiB is always encoded on a
-    /// blocking thread. With an iterator, the state is also written to disk without a complete
-    /// encoded copy in memory. In that case, the chunks are not test-decoded before the log is
-    /// compacted. Creating the iterator must be cheap.
+    /// Implement this method for a large state. A state of more than 1 MiB is then always encoded
+    /// on a blocking thread, and is written to disk without a complete encoded copy in memory. The
+    /// chunks are not test-decoded before the log is compacted. Creating the iterator must be cheap.
+    ///
+    /// Without an iterator, the size is unknown in advance, so the first snapshot above 1 MiB is
+    /// encoded on the group's task. This does not apply to [`Serialized`].
     fn lazy_chunks(&self, len: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
         let _ = len;
         None
+    }
+
+    /// Returns whether the encoded state is known to exceed `limit` bytes, without encoding all of
+    /// the state.
+    #[doc(hidden)]
+    fn exceeds(&self, _limit: usize) -> bool {
+        false
     }
 
     /// Decodes a state from its chunks.
@@ -289,6 +317,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Snapshot for Serialized<T
             .collect()
     }
 
+    fn exceeds(&self, limit: usize) -> bool {
+        postcard::serialize_with_flavor(&self.0, SizeLimit(limit))
+            == Err(postcard::Error::SerializeBufferFull)
+    }
+
     fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
         let refused = |error: &dyn std::fmt::Display| RestoreError(error.to_string());
         let whole = chunks.concat();
@@ -303,6 +336,27 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Snapshot for Serialized<T
             schema::decode_as(values.rest(), &schema).map_err(|error| refused(&error))?
         };
         Ok(Self(state))
+    }
+}
+
+/// An encoder output that discards its bytes, and fails if they exceed the remaining number.
+struct SizeLimit(usize);
+
+impl postcard::ser_flavors::Flavor for SizeLimit {
+    type Output = ();
+
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        let left = self.0.checked_sub(bytes.len());
+        self.0 = left.ok_or(postcard::Error::SerializeBufferFull)?;
+        Ok(())
+    }
+
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.try_extend(&[byte])
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
     }
 }
 

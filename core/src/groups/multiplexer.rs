@@ -59,6 +59,8 @@ pub(super) trait BondInbox: Send + Sync + 'static {
     fn unbonded(&self, peer: PeerId);
     /// Called when a bonded peer becomes reachable or unreachable.
     fn reachable(&self, peer: PeerId, is_reachable: bool);
+    /// Called periodically while long messages from a bonded peer are arriving.
+    fn receiving(&self, peer: PeerId);
     /// Called with a message from a bonded peer.
     fn message(&self, peer: PeerId, may_write: bool, payload: Bytes);
     /// Called when a bond with `peer` is refused, possibly only temporarily.
@@ -502,6 +504,11 @@ impl Turn<'_> {
                 Some(link_handle) => link_handle.finish(code),
                 None => {}
             },
+            Output::Receiving(group, peer) => {
+                if let Some(inbox) = self.state.inboxes.get(&group) {
+                    inbox.receiving(peer);
+                }
+            }
             Output::Message {
                 group,
                 peer,

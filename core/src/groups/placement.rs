@@ -38,6 +38,7 @@ pub(super) async fn run(groups: Groups, connections: Connections) {
         statuses.retain(|_, status| status.stopped.is_none() && status.voters.contains(&local));
         let voters = statuses.values().flat_map(|status| status.voters.iter());
         let voters: BTreeSet<PeerId> = voters.copied().collect();
+        let is_queueing = voters.iter().any(|peer| connections.is_queueing(*peer));
         let rtt = |peer| Some((peer, connections.rtt(peer)?));
         let rtts = Arc::new(voters.into_iter().filter_map(rtt).collect());
         let leads_too_many = leads_too_many(&statuses);
@@ -47,6 +48,7 @@ pub(super) async fn run(groups: Groups, connections: Connections) {
         for group in statuses.into_keys() {
             let survey = Survey {
                 rtts: Arc::clone(&rtts),
+                is_queueing,
                 leads_too_many,
                 may_move: permitted.contains(&group),
             };

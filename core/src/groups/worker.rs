@@ -356,6 +356,7 @@ impl GroupWorker {
             }
             Event::Reachable(peer, true) => Input::Reachable(peer),
             Event::Reachable(peer, false) => Input::Unreachable(peer),
+            Event::Receiving(peer) => Input::Receiving(peer),
             Event::Refused(peer, reason) => {
                 self.notice(GroupEvent::Refused(peer, reason));
                 return;

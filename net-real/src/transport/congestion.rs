@@ -1,4 +1,5 @@
-//! A wrapper that bypasses congestion control when a connection closes.
+//! A wrapper that [limits the queueing delay](QueueLimit) of congestion control, and bypasses
+//! congestion control when a connection closes.
 //!
 //! Quinn holds back even the `CONNECTION_CLOSE` frame while the congestion window is full and data
 //! is queued. Once a connection is closed, acknowledgements no longer open the window. A sender at
@@ -9,7 +10,7 @@
 use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn_proto::RttEstimator;
@@ -17,6 +18,49 @@ use quinn_proto::RttEstimator;
 /// The window of a closing connection, in bytes. It exceeds any amount that can be in flight, and
 /// is large enough to disable quinn's pacing.
 const OPEN_WINDOW: u64 = 1 << 40;
+
+/// The queueing delay above which the window shrinks. It is well below the election timeout, and
+/// above the delay at which a typical router drops packets.
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(400);
+
+/// The size in bytes below which the queueing delay does not reduce the window.
+const LIMITED_WINDOW_MIN: u64 = 64 << 10;
+
+/// An upper limit of the congestion window, based on the queueing delay.
+///
+/// CUBIC fills the buffer of a path until packets are lost. A slow link can buffer many seconds of
+/// data (bufferbloat), and a stream would then delay Raft messages by that time. With this limit,
+/// the backlog stays in quinn, which serves all streams in turn.
+#[derive(Clone, Copy)]
+struct QueueLimit {
+    window: u64,
+    /// The size of the packets in the current acknowledgement that were delayed for too long.
+    late_bytes: u64,
+}
+
+impl QueueLimit {
+    const OPEN: Self = Self {
+        window: OPEN_WINDOW,
+        late_bytes: 0,
+    };
+
+    /// Doubles the limit in each round trip if the queue is short.
+    fn on_ack(&mut self, bytes: u64, delay: Duration) {
+        if delay > QUEUE_DELAY_MAX {
+            self.late_bytes += bytes;
+        } else if delay < QUEUE_DELAY_MAX / 2 {
+            self.window = (self.window + bytes).min(OPEN_WINDOW);
+        }
+    }
+
+    /// Halves the data in flight in each round trip if the queue is too long.
+    fn on_end_acks(&mut self, in_flight: u64) {
+        if self.late_bytes > 0 {
+            let reduced = in_flight + std::mem::take(&mut self.late_bytes) / 2;
+            self.window = self.window.min(reduced).max(LIMITED_WINDOW_MIN);
+        }
+    }
+}
 
 /// Creates the congestion controllers of an endpoint's connections.
 pub(super) struct YieldingFactory {
@@ -29,6 +73,7 @@ impl ControllerFactory for YieldingFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         Box::new(YieldingController {
             inner: self.inner.clone().build(now, current_mtu),
+            limit: QueueLimit::OPEN,
             closes: Arc::default(),
             endpoint_closes: self.endpoint_closes.clone(),
         })
@@ -38,6 +83,7 @@ impl ControllerFactory for YieldingFactory {
 /// The congestion controller of one path of a connection. Clones share the closing flags.
 struct YieldingController {
     inner: Box<dyn Controller>,
+    limit: QueueLimit,
     closes: Arc<AtomicBool>,
     endpoint_closes: Arc<AtomicBool>,
 }
@@ -66,6 +112,8 @@ impl Controller for YieldingController {
         app_limited: bool,
         rtt: &RttEstimator,
     ) {
+        let delay = now.duration_since(sent).saturating_sub(rtt.min());
+        self.limit.on_ack(bytes, delay);
         self.inner.on_ack(now, sent, bytes, app_limited, rtt);
     }
 
@@ -76,6 +124,7 @@ impl Controller for YieldingController {
         app_limited: bool,
         largest_packet_num_acked: Option<u64>,
     ) {
+        self.limit.on_end_acks(in_flight);
         self.inner
             .on_end_acks(now, in_flight, app_limited, largest_packet_num_acked);
     }
@@ -99,13 +148,14 @@ impl Controller for YieldingController {
         if self.closes.load(Ordering::Relaxed) || self.endpoint_closes.load(Ordering::Relaxed) {
             OPEN_WINDOW
         } else {
-            self.inner.window()
+            self.inner.window().min(self.limit.window)
         }
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
         Box::new(Self {
             inner: self.inner.clone_box(),
+            limit: self.limit,
             closes: self.closes.clone(),
             endpoint_closes: self.endpoint_closes.clone(),
         })

@@ -33,3 +33,4 @@ mod slow_links;
 mod split_brain;
 mod successors;
 mod voters;
+mod wide_area;

@@ -74,6 +74,9 @@ fn simulation(seed: u64) -> Simulation {
     let mut simulation = Simulation::new(seed)
         .without_tokio_timers()
         .duration(600 * SECOND);
+    if seed % 4 < 2 {
+        simulation = simulation.with_production_settings();
+    }
     for (host, name) in HOSTS.into_iter().enumerate() {
         let run = run.clone();
         simulation = simulation.service_with(
@@ -181,7 +184,7 @@ impl SlowLinksRun {
 
     async fn script(self, control: Control) {
         let rng = &mut Streams::new(self.seed).stream("faults");
-        let bandwidth = [250_000, 500_000, 1_250_000, 2_500_000][below(rng, 4) as usize];
+        let bandwidth = [125_000, 250_000, 500_000, 1_250_000, 2_500_000][below(rng, 5) as usize];
         let rtt = Duration::from_millis([2, 40, 150, 300][below(rng, 4) as usize]);
         control.note(&format!("{bandwidth} B/s, round-trip time {rtt:?}"));
         control.links(LinkFaults::constant(rtt / 2).with_bandwidth(bandwidth));

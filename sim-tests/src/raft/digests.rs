@@ -45,6 +45,7 @@ pub(super) fn of_input(input: &Input) -> u64 {
         Input::Depart => digest(&16u8),
         Input::RequestStop => digest(&17u8),
         Input::Remove(peer) => digest(&(18u8, peer)),
+        Input::Receiving(peer) => digest(&(41u8, peer)),
         Input::Reachable(peer) => digest(&(19u8, peer)),
         Input::Unreachable(peer) => digest(&(20u8, peer)),
         Input::LeaveBy(deadline) => digest(&(21u8, deadline.as_nanos())),

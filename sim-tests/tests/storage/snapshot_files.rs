@@ -86,6 +86,15 @@ fn snapshot(index: u64, chunks: u32) -> Vec<Write> {
     (0..chunks).map(stage).chain([complete]).collect()
 }
 
+/// Returns the writes that save a snapshot within the log, or install one beyond its end.
+fn replacement(is_install: bool) -> Vec<Write> {
+    let mut steps = snapshot(if is_install { 12 } else { 7 }, 5);
+    if let Some(last) = steps.last_mut().filter(|_| is_install) {
+        (last.drop_log, last.compact_through) = (true, None);
+    }
+    steps
+}
+
 fn chunk(index: u64, number: u32) -> Bytes {
     vec![(index * 16 + u64::from(number)) as u8; CHUNK_LEN].into()
 }
@@ -105,12 +114,12 @@ fn snapshot_files(run: &StoreRun) -> Vec<String> {
 /// `recover` asserts that the contents are a prefix of the writes that includes all synced ones.
 #[test]
 fn power_loss_at_any_point_of_replacing_a_snapshot_loses_nothing() {
-    for seed in 0..4 {
+    for seed in 0..8 {
         for operations in 0.. {
             let (mut run, mut store) = with_log(seed, 9, 100);
             save(&mut run, &mut store, 3, 4);
             run.disk.lose_power_after(operations);
-            let mut steps = snapshot(7, 5).into_iter();
+            let mut steps = replacement(seed >= 4).into_iter();
             let saved = steps.try_for_each(|step| write(&mut run, &mut store, step));
             run.disk.crash();
             drop(store);
@@ -201,10 +210,11 @@ impl DiskFile for SkipsSyncs {
 
 #[test]
 fn a_kill_at_any_step_of_replacing_a_snapshot_loses_nothing() {
-    for (steps, is_synced) in (1..=6).flat_map(|steps| [(steps, false), (steps, true)]) {
+    let modes = [(false, false), (false, true), (true, false), (true, true)];
+    for (steps, (is_synced, is_install)) in (1..=6).flat_map(|steps| modes.map(|it| (steps, it))) {
         let (mut run, mut store) = with_log(0, 9, 100);
         save(&mut run, &mut store, 3, 4);
-        for step in snapshot(7, 5).into_iter().take(steps) {
+        for step in replacement(is_install).into_iter().take(steps) {
             let change = Change::Write(group(), Box::new(step));
             run.apply(&mut store, change).unwrap();
         }

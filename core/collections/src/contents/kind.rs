@@ -39,6 +39,9 @@ pub trait Contents: Any + Send + Sync {
         changes: &mut ChangeCollector<AnyChange>,
     ) -> Result<Outcome, ReadError>;
 
+    /// Returns the number of elements, or zero for a kind that is never large.
+    fn item_count(&self) -> usize;
+
     /// Returns a cursor over the current snapshot items, whose order depends only on the contents.
     fn item_cursor(&self) -> ItemCursor;
 
@@ -95,6 +98,11 @@ pub(crate) trait ContentsKind: Clone + Send + Sync + 'static {
         <Self::Operation as Decode>::Types,
         <Self::Item as Decode>::Types,
     );
+
+    /// See [`Contents::item_count`].
+    fn element_count(&self) -> usize {
+        0
+    }
 
     /// See [`Contents::lowest`]. The default is for kinds without keys.
     fn lowest_key(&self, key_type: u8) -> Option<&AnyKey> {
@@ -178,6 +186,10 @@ impl<K: ContentsKind> Contents for K {
             *self = before;
         }
         Ok(Outcome::PendingComparison(caller.pending_comparisons))
+    }
+
+    fn item_count(&self) -> usize {
+        self.element_count()
     }
 
     fn item_cursor(&self) -> ItemCursor {

@@ -312,6 +312,10 @@ impl ContentsKind for Map {
         })
     }
 
+    fn element_count(&self) -> usize {
+        self.entries.len()
+    }
+
     fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static {
         let deadlines = self.deadlines;
         self.entries.into_iter().map(move |(key, value)| {

@@ -499,6 +499,10 @@ impl ContentsKind for PriorityQueue {
         })
     }
 
+    fn element_count(&self) -> usize {
+        self.entries.len()
+    }
+
     fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static {
         let capacity = self.capacity.map(QueueItem::Capacity);
         let entries = self.order.into_iter().filter_map(move |(priority, key)| {

@@ -230,6 +230,10 @@ impl ContentsKind for Vec {
         })
     }
 
+    fn element_count(&self) -> usize {
+        self.items.len()
+    }
+
     fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static {
         self.items.into_iter()
     }

@@ -232,6 +232,9 @@ pub enum Output {
         /// The encoded message.
         payload: Bytes,
     },
+    /// Notify a group that fragments from a bonded member are arriving. This is repeated at most
+    /// once per heartbeat interval.
+    Receiving(GroupId, PeerId),
     /// Report an event.
     Event(Event),
 }

@@ -338,6 +338,14 @@ impl BondLink {
             }
             Item::Fragment(group, fragment) => {
                 if self.accepts_messages(group, shared)? {
+                    if self
+                        .reassembly
+                        .is_progress_due(now, group, shared.config.heartbeat_interval)
+                    {
+                        shared
+                            .outputs
+                            .push_back(Output::Receiving(group, self.peer));
+                    }
                     let message = self.reassembly.push(group, &fragment);
                     if let Some(payload) = message.map_err(LinkClosure::violation)? {
                         self.deliver(group, payload, shared);

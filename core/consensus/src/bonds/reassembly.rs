@@ -1,9 +1,10 @@
 //! Reassembles the fragmented messages of one link.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use smalti_base::id::GroupId;
+use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 
 use super::messages::{Fragment, PAYLOAD_LEN_MAX};
@@ -16,9 +17,24 @@ pub(super) struct Reassembly {
     partial: BTreeMap<GroupId, (usize, Vec<u8>)>,
     /// The sum of the announced lengths.
     reserved: usize,
+    /// The start of the current interval, and the groups whose progress was reported in it.
+    reported: (Instant, BTreeSet<GroupId>),
 }
 
 impl Reassembly {
+    /// Returns whether a fragment of `group` is the group's first one in the current `interval`.
+    pub(super) fn is_progress_due(
+        &mut self,
+        now: Instant,
+        group: GroupId,
+        interval: Duration,
+    ) -> bool {
+        if now.since(self.reported.0) >= interval {
+            self.reported = (now, BTreeSet::new());
+        }
+        self.reported.1.insert(group)
+    }
+
     /// Adds a fragment, and returns the message if it is complete.
     ///
     /// A fragment that does not continue the group's incomplete message is ignored. This happens if

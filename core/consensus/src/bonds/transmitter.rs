@@ -135,7 +135,7 @@ impl Transmitter {
     pub(super) fn flush(&mut self, now: Instant, shared: &mut BondsContext) {
         self.window.expire(now, self.horizon(&shared.config));
         while self.is_urgent && self.can_send() {
-            self.send_frame(now, self.window.room(), shared);
+            self.send_frame(now, self.window.frame_room(), shared);
         }
     }
 

@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 
 use smalti_base::time::{Duration, Instant};
 
-use super::messages::Ack;
+use super::messages::{Ack, FRAGMENT_LEN};
 
 /// The window of an idle link, in bytes. The window of a busy link is this size plus the bytes that
 /// arrived within the last horizon.
@@ -56,6 +56,13 @@ impl SendWindow {
     /// Returns the number of bytes that may be sent.
     pub(super) fn room(&self) -> usize {
         usize::try_from(self.limit().saturating_sub(self.sent)).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the size at which the next frame is full. A frame is processed only once it is
+    /// complete, so long frames on a slow link would delay heartbeats and inflate the measured rate.
+    pub(super) fn frame_room(&self) -> usize {
+        let share = usize::try_from(self.ack.0.recent / 4).unwrap_or(usize::MAX);
+        self.room().min(share.max(FRAGMENT_LEN))
     }
 
     /// Returns whether a short message may be sent even if there is no room.

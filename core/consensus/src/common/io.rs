@@ -33,6 +33,8 @@ pub enum Input {
     Reachable(PeerId),
     /// The failure detector reports a bonded peer as unreachable. The peer may have failed.
     Unreachable(PeerId),
+    /// A part of a long message from a bonded peer has arrived.
+    Receiving(PeerId),
     /// A message from a bonded peer.
     Message(PeerId, Envelope),
     /// All writes up to this one are durable.

@@ -14,6 +14,8 @@ use smalti_base::time::Duration;
 pub struct Survey {
     /// The round-trip times to the connected voters. The map may contain other peers too.
     pub rtts: Arc<BTreeMap<PeerId, Duration>>,
+    /// Whether queues inflate any of those times.
+    pub is_queueing: bool,
     /// Whether the node leads clearly more than its share of its groups.
     pub leads_too_many: bool,
     /// Whether the node's rate limit allows this group to move its leader now.

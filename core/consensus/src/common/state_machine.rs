@@ -82,6 +82,12 @@ pub trait StateMachine {
         false
     }
 
+    /// Returns the approximate size of the state in any unit. A large snapshot is replaced early if
+    /// this size has halved.
+    fn size_hint(&self) -> usize {
+        0
+    }
+
     /// Returns the size in bytes above which a snapshot is *large*. The driver of a state machine
     /// with large snapshots must run [background jobs](crate::group::StateJob). By default, no
     /// snapshot is large.

@@ -525,7 +525,7 @@ impl<S: StateMachine> GroupMachine<S> {
     fn wake_on_input(&mut self, now: Instant, input: &Input) {
         let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
         let wakes = match input {
-            Input::Persisted(_) | Input::Survey(_) => false,
+            Input::Persisted(_) | Input::Survey(_) | Input::Receiving(_) => false,
             Input::Message(_, envelope) => !envelope.message.is_append_ack(),
             _ => true,
         };
@@ -599,6 +599,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
                 let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
                 raft.on_reachable(ctx, now, peer);
             }
+            Input::Receiving(peer) => self.on_receiving(now, peer),
             Input::Unreachable(peer) => self.on_peer_unresponsive(now, peer),
             Input::Message(peer, envelope) => self.message(now, peer, envelope),
             Input::Persisted(write) => self.persisted(now, write),

@@ -156,7 +156,7 @@ impl Raft {
         survey: &Survey,
     ) {
         let streak = self.placement.streak.take();
-        let Some((target, reason)) = self.better_leader(ctx, now, group) else {
+        let Some((target, reason)) = self.better_leader(ctx, now, group, survey) else {
             return;
         };
         let before = streak.filter(|(selected, _)| *selected == (target, reason));
@@ -182,6 +182,7 @@ impl Raft {
         ctx: &Context,
         now: Instant,
         group: GroupId,
+        survey: &Survey,
     ) -> Option<(Member, MoveReason)> {
         let may_move = self.config.auto_leader_placement
             && !self.placement.is_pinned
@@ -192,7 +193,7 @@ impl Raft {
             // A leader that fills its links inflates its own round-trip times. Its successor would
             // do the same, so the leadership would never settle.
             && self.leader_state().is_some_and(|leading| {
-                !leading.progress.values().any(Progress::has_backlog)
+                !(survey.is_queueing && leading.progress.values().any(Progress::has_backlog))
             });
         if !may_move {
             return None;

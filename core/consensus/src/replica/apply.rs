@@ -573,6 +573,7 @@ impl<S: StateMachine> Replica<S> {
             rules: self.rules,
             log_bytes: self.log_bytes,
             effects: self.effects.with_state(EffectsState::clone),
+            size_hint: self.state().size_hint(),
             state: self.state().freeze(),
         }
     }

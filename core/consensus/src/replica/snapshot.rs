@@ -82,6 +82,7 @@ pub(crate) struct Frozen<F> {
     pub(super) conflict_state: ConflictState,
     pub(super) rules: Rules,
     pub(crate) log_bytes: u64,
+    pub(crate) size_hint: usize,
     pub(super) effects: EffectsState,
     pub(super) state: F,
 }

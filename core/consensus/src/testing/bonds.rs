@@ -124,7 +124,7 @@ impl Machine for BondsNode {
         let output = self.machine.poll_output()?;
         match &output {
             Output::Send { link, frame } => self.check_frame(*link, &frame.body()),
-            Output::Message { group, peer, .. } => {
+            Output::Message { group, peer, .. } | Output::Receiving(group, peer) => {
                 assert!(self.has_bond(*group, *peer), "a message without a bond");
             }
             Output::Event(event) => self.check_event(event),

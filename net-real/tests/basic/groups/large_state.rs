@@ -4,6 +4,7 @@ use std::sync::Mutex;
 use std::thread::{self, ThreadId};
 
 use bytes::Bytes;
+use smalti::collections::{CollectionConfig, Map};
 use smalti::groups::{RestoreError, Snapshot, WriteKey};
 
 use super::*;
@@ -118,4 +119,36 @@ async fn a_writer_is_restored_from_a_reader_without_blocking_the_executor() {
     let threads = THREADS.lock().unwrap();
     assert!(threads.len() >= 4, "{threads:?}");
     assert!(!threads.contains(&thread::current().id()));
+}
+
+#[tokio::test]
+async fn deleting_most_entries_replaces_the_snapshot_of_an_idle_map() {
+    let scratch = GroupScratchDir::new("deletions");
+    let snapshot_bytes = || -> u64 {
+        let files = std::fs::read_dir(&scratch.0).unwrap().flatten();
+        let files = files.filter(|it| it.file_name().to_string_lossy().contains("snapshot"));
+        files.flat_map(|it| it.metadata()).map(|it| it.len()).sum()
+    };
+    bounded(async {
+        let node = builder(None)
+            .with_data_dir(&scratch.0)
+            .build()
+            .await
+            .unwrap();
+        let config = CollectionConfig::default().with_storage(Storage::Durable);
+        let map = Map::<u32, String>::builder(&node, "map").with_config(config);
+        let map = map.online_writer().await.unwrap();
+        for key in 0..70 {
+            map.insert(key, "x".repeat(1_000_000)).await.unwrap();
+        }
+        while snapshot_bytes() < 60_000_000 {
+            tokio::task::yield_now().await;
+        }
+        map.remove_many(3..70).await.unwrap();
+        while snapshot_bytes() > 4_000_000 {
+            tokio::task::yield_now().await;
+        }
+        node.shutdown().await;
+    })
+    .await;
 }

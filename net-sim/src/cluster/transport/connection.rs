@@ -110,6 +110,10 @@ impl Connection for SimConnection {
         self.0.shared.lock().machine.rtt(self.0.handle)
     }
 
+    fn min_rtt(&self) -> Duration {
+        self.0.shared.lock().machine.min_rtt(self.0.handle)
+    }
+
     fn received(&self) -> u64 {
         self.0.shared.lock().machine.received(self.0.handle)
     }

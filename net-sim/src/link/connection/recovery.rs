@@ -50,7 +50,7 @@ impl Connection {
         self.rtt.map_or(RTT_INITIAL, |(smoothed, _)| smoothed)
     }
 
-    pub(super) fn round_trip(&self) -> RoundTrip {
+    pub(in crate::link) fn round_trip(&self) -> RoundTrip {
         let smoothed = self.rtt();
         let min = self.min_rtt.min(smoothed);
         RoundTrip { min, smoothed }

@@ -218,6 +218,12 @@ impl Endpoint {
             .map_or(Duration::ZERO, Connection::rtt)
     }
 
+    /// Returns the lowest round-trip time, or zero if the connection is unknown.
+    pub(crate) fn min_rtt(&self, handle: Handle) -> Duration {
+        let connection = self.connections.get(&handle);
+        connection.map_or(Duration::ZERO, |it| it.round_trip().min)
+    }
+
     /// Returns one more than the highest packet number received from the peer, or zero if the
     /// connection is unknown.
     #[must_use]

@@ -641,6 +641,7 @@ impl BondNetwork {
                     self.schedule(at, NetworkEvent::Closed { wire, end, code });
                 }
             }
+            Output::Receiving(..) => {}
             Output::Message {
                 group,
                 peer,

@@ -12,7 +12,7 @@ use smalti_base::time::{Duration, Instant};
 
 use super::GroupMachine;
 use crate::{
-    ChunkStream, Config, ConflictDecision, Index, Manifest, Message, Position, Snapshot,
+    ChunkStream, Config, ConflictDecision, Index, Manifest, Message, Payload, Position, Snapshot,
     StagedChunk, StateMachine, Summary, WriteId, chunk_digest,
 };
 
@@ -24,7 +24,7 @@ const STEP_BYTES: u64 = 1 << 20;
 const BYTES_PER_MILLISECOND: u64 = 100_000;
 
 /// The maximum number of pending chunk reads for one peer. An honest peer requests fewer.
-const READS_PER_PEER_MAX: usize = 64;
+const READS_PER_PEER_MAX: usize = 192;
 
 /// Encodes the next part of a large snapshot.
 ///
@@ -83,6 +83,7 @@ struct Encoding {
     /// The total size of the log at the snapshot's position.
     log_bytes: u64,
     len: u64,
+    size_hint: usize,
     stage: EncodingStage,
     /// The chunks so far, or `None` if they are staged in the store.
     retained: Option<Vec<Bytes>>,
@@ -106,13 +107,25 @@ enum EncodePurpose {
     Certificate,
 }
 
+/// The sizes that determine when a saved snapshot is replaced.
+#[derive(Clone, Copy)]
+pub(super) struct SavedSnapshot {
+    /// The total size of the log at the snapshot's position.
+    pub(super) log_bytes: u64,
+    /// The encoded size in bytes.
+    pub(super) len: u64,
+    /// See [`StateMachine::size_hint`].
+    pub(super) size_hint: usize,
+}
+
 /// The state of a member's large snapshots.
 #[derive(Default)]
 pub(super) struct LargeSnapshots {
     encoding: Option<Encoding>,
-    /// If the saved snapshot is large: the total size of the log at its position, and the size of
-    /// the snapshot itself.
-    saved: Option<(u64, u64)>,
+    /// The saved snapshot, if it is large.
+    saved: Option<SavedSnapshot>,
+    /// Whether this member has requested a snapshot point to replace `saved` after deletions.
+    has_requested_point: bool,
     /// The last snapshot that was encoded completely.
     encoded: Option<(Position, Summary)>,
     /// The peers that wait for a manifest, each with the lowest position that it accepts.
@@ -128,8 +141,8 @@ pub(super) struct LargeSnapshots {
 impl LargeSnapshots {
     /// Abandons the current encoding, because a newer snapshot replaces it. `saved` describes
     /// that snapshot if it is large.
-    pub(super) fn replace_saved(&mut self, saved: Option<(u64, u64)>) {
-        (self.encoding, self.saved) = (None, saved);
+    pub(super) fn replace_saved(&mut self, saved: Option<SavedSnapshot>) {
+        (self.encoding, self.saved, self.has_requested_point) = (None, saved, false);
     }
 
     /// Forgets the snapshots and the requests of the previous generation.
@@ -165,7 +178,7 @@ impl LargeSnapshots {
     /// Rounding to a power of two makes the members save the same snapshot points, so that they can
     /// compare their states and serve a transfer together.
     fn period(&self) -> u64 {
-        self.saved.map_or(1, |(_, len)| 1 << len.max(1).ilog2())
+        self.saved.map_or(1, |it| 1 << it.len.max(1).ilog2())
     }
 
     /// Returns whether the log has grown enough to save another snapshot. `log_bytes` is the total
@@ -173,11 +186,32 @@ impl LargeSnapshots {
     fn is_due(&self, log_bytes: u64) -> bool {
         let period = self.period();
         self.saved
-            .is_none_or(|(saved, _)| log_bytes / period > saved / period)
+            .is_none_or(|saved| log_bytes / period > saved.log_bytes / period)
+    }
+
+    /// Returns whether a state of `size_hint` is less than half as large as the saved snapshot.
+    /// Saving a snapshot after each halving at most doubles the total cost of snapshots.
+    fn has_shrunk(&self, size_hint: usize) -> bool {
+        self.saved
+            .is_some_and(|saved| size_hint < saved.size_hint.div_ceil(2))
     }
 }
 
 impl<S: StateMachine> GroupMachine<S> {
+    /// Appends a snapshot point if most of a large state was deleted. An idle group would otherwise
+    /// never return the disk space.
+    pub(super) fn request_point_after_deletions(&mut self) {
+        if self.large.saved.is_some()
+            && !self.large.has_requested_point
+            && !self.replica.is_lent()
+            && self.group.accepts_commands()
+            && self.large.has_shrunk(self.replica.state().size_hint())
+        {
+            self.large.has_requested_point = true;
+            self.group.append_own(Payload::SnapshotPoint);
+        }
+    }
+
     /// Returns the next job that encodes a part of a snapshot.
     pub fn poll_encode_job(&mut self) -> Option<EncodeJob> {
         if self.large.job.is_some() || self.group.is_stopped() {
@@ -358,7 +392,11 @@ impl<S: StateMachine> GroupMachine<S> {
         }
         self.saving.complete(&manifest, false, &mut self.group.ctx);
         self.snapshot_cache.put_stored(now, manifest, encoding.len);
-        self.large.saved = Some((encoding.log_bytes, encoding.len));
+        self.large.replace_saved(Some(SavedSnapshot {
+            log_bytes: encoding.log_bytes,
+            len: encoding.len,
+            size_hint: encoding.size_hint,
+        }));
         false
     }
 
@@ -366,7 +404,8 @@ impl<S: StateMachine> GroupMachine<S> {
     fn next_encoding(&self, now: Instant) -> Option<Encoding> {
         let point = self.replica.large_point()?;
         let is_saved = self.saving.should_save(point.position.index);
-        if self.large.waiting.is_empty() && !(is_saved && self.large.is_due(point.log_bytes)) {
+        let is_due = self.large.is_due(point.log_bytes) || self.large.has_shrunk(point.size_hint);
+        if self.large.waiting.is_empty() && !(is_saved && is_due) {
             return None;
         }
         let (manifest, stream) = point.to_stream()?;
@@ -376,7 +415,7 @@ impl<S: StateMachine> GroupMachine<S> {
             .iter()
             .filter(|it| **it < self.group.raft.me())
             .count() as u64;
-        let len = self.large.saved.map_or(0, |(_, len)| len);
+        let len = self.large.saved.map_or(0, |it| it.len);
         let delay = Duration::from_millis(turn * len / BYTES_PER_MILLISECOND);
         let growth = turn * self.large.period() / (2 * voters.len().max(1) as u64);
         Some(Encoding {
@@ -384,6 +423,7 @@ impl<S: StateMachine> GroupMachine<S> {
             summary: point.summary(),
             log_bytes: point.log_bytes,
             len: 0,
+            size_hint: point.size_hint,
             stage: EncodingStage::Idle(stream, WriteId(0)),
             retained: (!is_saved).then(Vec::new),
             start: Some((now + delay, point.log_bytes.saturating_add(growth))),

@@ -6,6 +6,7 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
+use super::large_snapshots::SavedSnapshot;
 use super::slow_steps::SlowStep;
 use crate::replica::lineage_of;
 use crate::{Entry, Event, RestoreError, Snapshot, StateMachine, StopReason};
@@ -66,8 +67,11 @@ impl<S: StateMachine> GroupMachine<S> {
             return self.snapshot_cache.put(now, Arc::clone(snapshot));
         }
         self.replica.freeze_now();
-        self.large
-            .replace_saved(Some((self.replica.log_bytes(), len)));
+        self.large.replace_saved(Some(SavedSnapshot {
+            log_bytes: self.replica.log_bytes(),
+            len,
+            size_hint: self.replica.state().size_hint(),
+        }));
         if self.group.ctx.disk.is_persistent() {
             let manifest = snapshot.manifest.clone();
             self.snapshot_cache.put_stored(now, manifest, len);

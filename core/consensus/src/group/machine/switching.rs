@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use smalti_base::id::Incarnation;
+use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
@@ -71,6 +71,14 @@ impl<S: StateMachine> GroupMachine<S> {
                 catch_up.chunk(now, from.peer, position, number, bytes);
             }
             _ => {}
+        }
+    }
+
+    /// Postpones the timeouts of the downloads from `peer`, whose data is arriving.
+    pub(super) fn on_receiving(&mut self, now: Instant, peer: PeerId) {
+        let switch = self.switch.as_mut().map(|it| &mut it.catch_up);
+        for catch_up in self.catch_up.iter_mut().chain(switch) {
+            catch_up.receiving(now, peer);
         }
     }
 

@@ -41,6 +41,7 @@ impl<S: StateMachine> GroupMachine<S> {
             self.request_read_indexes(now);
             let last = self.group.raft.last();
             self.request_certified_base();
+            self.request_point_after_deletions();
             self.tick(now);
             self.group.advance_stop_request(now);
             self.group.raft.review_voters(&mut self.group.ctx, now);

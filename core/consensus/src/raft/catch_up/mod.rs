@@ -13,6 +13,7 @@ mod serve;
 mod snapshot_cache;
 mod sources;
 mod transfer;
+mod window;
 
 #[cfg(test)]
 mod tests;
@@ -24,9 +25,10 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
 use self::ranges::FetchWindow;
+use self::serve::REPLY_BYTES;
 pub(crate) use self::serve::{LogView, fetch};
 pub(crate) use self::snapshot_cache::SnapshotCache;
-use self::sources::{FetchTarget, Pick, REQUESTS_MAX, Sources};
+use self::sources::{FetchTarget, Pick, Sources};
 use self::transfer::{DownloadStep, SnapshotDownload};
 use crate::{
     Config, Entry, Generation, Index, Manifest, Member, Message, Payload, Position, Snapshot, Term,
@@ -137,6 +139,11 @@ impl CatchUp {
         self.sources.is_any_trusted()
     }
 
+    /// Records that a long message from `peer` is arriving.
+    pub(crate) fn receiving(&mut self, now: Instant, peer: PeerId) {
+        self.sources.record_progress(now, peer);
+    }
+
     /// Handles entries from a peer.
     pub(crate) fn fetched(
         &mut self,
@@ -146,7 +153,8 @@ impl CatchUp {
         entries: Vec<Entry>,
         commit: Index,
     ) {
-        let Some(last) = self.complete_request(from, first) else {
+        let len = entries.iter().map(Entry::size).sum();
+        let Some(last) = self.complete_request(now, from, len, first) else {
             return;
         };
         if entries.is_empty() && commit < first {
@@ -169,7 +177,7 @@ impl CatchUp {
         first_retained: Index,
         commit: Index,
     ) {
-        if self.complete_request(from, first).is_none() {
+        if self.complete_request(now, from, 0, first).is_none() {
             return;
         }
         if commit < first {
@@ -184,9 +192,9 @@ impl CatchUp {
 
     /// Handles the manifest of a peer's snapshot.
     pub(crate) fn manifest(&mut self, now: Instant, from: PeerId, manifest: Option<Manifest>) {
-        let completed = self
-            .sources
-            .complete_request(from, |requested| *requested == FetchTarget::Manifest);
+        let completed = self.sources.complete_request(now, from, 0, |requested| {
+            *requested == FetchTarget::Manifest
+        });
         if completed.is_none() {
             return;
         }
@@ -213,9 +221,10 @@ impl CatchUp {
         bytes: Option<Bytes>,
     ) {
         let fetch_target = FetchTarget::Chunk { position, number };
+        let len = bytes.as_ref().map_or(0, Bytes::len);
         let completed = self
             .sources
-            .complete_request(from, |requested| *requested == fetch_target);
+            .complete_request(now, from, len, |requested| *requested == fetch_target);
         if completed.is_none() {
             return;
         }
@@ -260,9 +269,17 @@ impl CatchUp {
     }
 
     /// Completes the request to `from` that starts at `first`, and returns its last index.
-    fn complete_request(&mut self, from: PeerId, first: Index) -> Option<Index> {
-        let is_match = |requested: &FetchTarget| matches!(requested, FetchTarget::Entries { first: of, .. } if *of == first);
-        match self.sources.complete_request(from, is_match)? {
+    fn complete_request(
+        &mut self,
+        now: Instant,
+        from: PeerId,
+        len: usize,
+        first: Index,
+    ) -> Option<Index> {
+        match self
+            .sources
+            .complete_request(now, from, len, |it| it.starts_at(first))?
+        {
             FetchTarget::Entries { last, .. } => Some(last),
             FetchTarget::Manifest | FetchTarget::Chunk { .. } => None,
         }
@@ -335,15 +352,15 @@ impl CatchUp {
     /// Requests entries from all sources that have capacity. Returns whether the first missing
     /// entry was compacted and no source can serve it.
     fn request_entries(&mut self, now: Instant) -> bool {
+        self.ranges.split(|first| self.sources.is_requested(first));
         self.ranges.plan(self.target);
         let next = self.ranges.have().next();
         for (first, last) in self.ranges.wanted() {
-            let is_first = |requested: &FetchTarget| matches!(requested, FetchTarget::Entries { first: of, .. } if *of == first);
-            if self.sources.is_pending(is_first) {
+            if self.sources.is_pending(|it| it.starts_at(first)) {
                 continue;
             }
             let pick = self.sources.pick(
-                REQUESTS_MAX,
+                REPLY_BYTES,
                 |_, source| source.may_have(first),
                 |_, source| source.has_committed(last),
             );

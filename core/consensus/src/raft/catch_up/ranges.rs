@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use smalti_base::id::PeerId;
 
+use super::serve::REPLY_BYTES;
 use crate::{Entry, Index, Term};
 
 /// The maximum number of ranges that are requested or buffered at a time.
@@ -32,8 +33,10 @@ struct FetchRange {
 /// A window of contiguous ranges, which starts after the last yielded entry.
 #[derive(Debug)]
 pub(crate) struct FetchWindow {
-    /// The number of entries per range.
+    /// The maximum number of entries per range.
     len: u64,
+    /// The number of entries that fill a response, according to the last response.
+    entries_per_response: u64,
     /// The last yielded index.
     have: Index,
     /// The highest yielded term.
@@ -47,6 +50,7 @@ impl FetchWindow {
     pub(crate) const fn new(have: Index, len: u64) -> Self {
         Self {
             len,
+            entries_per_response: len,
             have,
             term: Term::ZERO,
             ranges: VecDeque::new(),
@@ -70,6 +74,31 @@ impl FetchWindow {
                 last: Index(planned.0.saturating_add(self.len)).min(target),
                 fragments: Vec::new(),
             });
+        }
+    }
+
+    /// Splits the ranges that need several responses, because each range has only one request in
+    /// flight. A range that `is_requested` stays intact, so that its response still fits.
+    pub(crate) fn split(&mut self, is_requested: impl Fn(Index) -> bool) {
+        for at in 0..RANGES_MAX {
+            let Some(range) = self.ranges.get_mut(at) else {
+                return;
+            };
+            let next = Index(range.next.0.saturating_add(self.entries_per_response));
+            // The margin prevents small changes of the estimate from splitting off tiny ranges.
+            let is_long = next.0.saturating_add(self.entries_per_response / 2) <= range.last.0;
+            if is_long && !is_requested(range.next) {
+                let last = std::mem::replace(&mut range.last, next.previous());
+                let fragments = Vec::new();
+                self.ranges.insert(
+                    at + 1,
+                    FetchRange {
+                        next,
+                        last,
+                        fragments,
+                    },
+                );
+            }
         }
     }
 
@@ -100,7 +129,10 @@ impl FetchWindow {
             .find(|range| range.next == first && last <= range.last);
         if let Some(range) = range {
             range.next = last.next();
-            self.held_bytes += entries.iter().map(Entry::size).sum::<usize>();
+            let len: usize = entries.iter().map(Entry::size).sum();
+            self.held_bytes += len;
+            self.entries_per_response =
+                (REPLY_BYTES / len.div_ceil(entries.len()).max(1)).max(1) as u64;
             range.fragments.push(FetchedEntries { from, entries });
         }
     }

@@ -5,7 +5,7 @@ use smalti_base::mutant;
 use crate::{Config, Entry, Index, Message};
 
 /// The size in bytes at which a response is full.
-const REPLY_BYTES: usize = 256 << 10;
+pub(super) const REPLY_BYTES: usize = 256 << 10;
 
 /// Read access to a log.
 pub(crate) trait LogView {

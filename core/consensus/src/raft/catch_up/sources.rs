@@ -6,20 +6,18 @@ use smalti_base::backoff::Backoff;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
+use super::serve::REPLY_BYTES;
+use super::window::{RequestWindow, WINDOW_MAX};
 use crate::{Config, Index, Member, Position};
 
-/// The maximum number of concurrent entry requests per source.
-pub(crate) const REQUESTS_MAX: usize = 2;
-
-/// The maximum number of concurrent chunk requests per source. Chunks are smaller than batches of
-/// entries.
-pub(crate) const CHUNK_REQUESTS_MAX: usize = 8;
+/// The usual size of a snapshot chunk in bytes.
+pub(super) const CHUNK_BYTES: usize = 64 << 10;
 
 /// The number of consecutive timeouts after which a source is only used as a last resort.
 const FAILURES_MAX: u32 = 3;
 
 /// The maximum number of timed-out requests per source whose late responses are still accepted.
-const OVERDUE_MAX: usize = CHUNK_REQUESTS_MAX;
+const OVERDUE_MAX: usize = WINDOW_MAX / CHUNK_BYTES;
 
 /// The subject of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,12 +27,20 @@ pub(crate) enum FetchTarget {
     Chunk { position: Position, number: u32 },
 }
 
+impl FetchTarget {
+    /// Returns whether this is a request for the entries from `index` on.
+    pub(crate) fn starts_at(self, index: Index) -> bool {
+        matches!(self, Self::Entries { first, .. } if first == index)
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 struct PendingFetch {
     target: FetchTarget,
     /// The deadline, or `None` after it has passed. The request may then be sent to another source,
     /// but a late response is still accepted.
     deadline: Option<Instant>,
+    sent_at: Instant,
 }
 
 /// The known state of one source.
@@ -56,6 +62,7 @@ pub(crate) struct Source {
     /// The end of the backoff after a timeout.
     backoff_until: Option<Instant>,
     requests: Vec<PendingFetch>,
+    window: RequestWindow,
 }
 
 impl Source {
@@ -70,6 +77,7 @@ impl Source {
             failures: 0,
             backoff_until: None,
             requests: Vec::new(),
+            window: RequestWindow::new(),
         }
     }
 
@@ -219,6 +227,12 @@ impl Sources {
             .any(|request| is_match(&request.target))
     }
 
+    /// Returns whether a response with the entries from `first` on may still arrive, even late.
+    pub(crate) fn is_requested(&self, first: Index) -> bool {
+        let mut requests = self.sources.values().flat_map(|it| &it.requests);
+        requests.any(|request| request.target.starts_at(first))
+    }
+
     /// Returns whether this request is pending at `peer`.
     pub(crate) fn is_pending_at(&self, peer: PeerId, target: &FetchTarget) -> bool {
         self.sources
@@ -239,7 +253,12 @@ impl Sources {
         self.sources
             .iter()
             .filter(move |(peer, source)| source.is_usable() && (**peer == self.leader) == leader)
-            .map(|(peer, source)| (*peer, source.live().count() < REQUESTS_MAX))
+            .map(|(peer, source)| {
+                (
+                    *peer,
+                    source.live().count() < source.window.requests(REPLY_BYTES),
+                )
+            })
     }
 
     /// Returns whether a source that satisfies `eligible` can be used now or later.
@@ -249,14 +268,14 @@ impl Sources {
         })
     }
 
-    /// Selects a source that satisfies `eligible` and has fewer than `max_requests` pending
-    /// requests.
+    /// Selects a source that satisfies `eligible` and has capacity for a response of about
+    /// `response_len` bytes.
     ///
     /// The leader is the last resort. Other sources are ranked by their timeouts, then by `prefer`,
     /// and then by their load.
     pub(crate) fn pick(
         &self,
-        max_requests: usize,
+        response_len: usize,
         eligible: impl Fn(PeerId, &Source) -> bool,
         prefer: impl Fn(PeerId, &Source) -> bool,
     ) -> Pick {
@@ -271,7 +290,7 @@ impl Sources {
         let only_last = eligible.iter().all(|(peer, source)| is_last(peer, source));
         let room = |source: &Source| {
             if source.failures == 0 {
-                max_requests
+                source.window.requests(response_len)
             } else {
                 1
             }
@@ -306,14 +325,26 @@ impl Sources {
         source.requests.push(PendingFetch {
             target,
             deadline: Some(now + extended),
+            sent_at: now,
         });
     }
 
-    /// Completes and returns the matching request to `peer`. Returns `None` if the response is
-    /// unsolicited or a duplicate.
+    /// Postpones the timeouts of `peer`, whose data is arriving. On a slow link, repeating the
+    /// requests would only send the same bytes again.
+    pub(crate) fn record_progress(&mut self, now: Instant, peer: PeerId) {
+        let requests = self.sources.get_mut(&peer).map(|it| &mut it.requests);
+        for request in requests.into_iter().flatten() {
+            request.deadline = request.deadline.map(|at| at.max(now + self.fetch_timeout));
+        }
+    }
+
+    /// Completes and returns the matching request to `peer`, whose response has `len` bytes of
+    /// entries or state. Returns `None` if the response is unsolicited or a duplicate.
     pub(crate) fn complete_request(
         &mut self,
+        now: Instant,
         peer: PeerId,
+        len: usize,
         is_match: impl Fn(&FetchTarget) -> bool,
     ) -> Option<FetchTarget> {
         let source = self.sources.get_mut(&peer)?;
@@ -322,6 +353,9 @@ impl Sources {
             .iter()
             .position(|request| is_match(&request.target))?;
         let request = source.requests.remove(at);
+        if len > 0 {
+            source.window.record(len, now.since(request.sent_at));
+        }
         source.backoff_until = None;
         source.failures = match request.deadline {
             Some(_) => 0,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::Instant;
 
-use super::sources::{CHUNK_REQUESTS_MAX, FetchTarget, Pick, Sources};
+use super::sources::{CHUNK_BYTES, FetchTarget, Pick, Sources};
 use crate::{CHUNKS_MAX, Generation, Index, Manifest, Position, Snapshot, chunk_digest};
 
 /// The maximum size of a chunk in bytes. Most chunks are much smaller, but a state machine need not
@@ -202,7 +202,7 @@ impl SnapshotDownload {
             }
             let is_canonical = self.is_canonical;
             let pick = sources.pick(
-                CHUNK_REQUESTS_MAX,
+                CHUNK_BYTES,
                 |peer, source| {
                     source.may_have_snapshot(position) && (is_canonical || holders.contains(&peer))
                 },

@@ -9,7 +9,7 @@ use smalti_base::time::Duration;
 use self::world::{
     CatchUpSim, Faults, Lie, SimSource, at, committed_log, config, entry, member, millis, peer,
 };
-use super::sources::{FetchTarget, REQUESTS_MAX, Sources};
+use super::sources::{FetchTarget, Sources};
 use super::{CatchUp, CatchUpOutput, Gap};
 use crate::{Config, Entry, Index, Message, Payload, Term};
 
@@ -32,7 +32,7 @@ fn snapshot_requests_have_their_own_timeout() {
         sources.record_request(at(100), peer(1), requested);
         assert_eq!(sources.deadline(), Some(at(100 + timeout)));
         assert_eq!(
-            sources.complete_request(peer(1), |it| *it == requested),
+            sources.complete_request(at(200), peer(1), 0, |it| *it == requested),
             Some(requested)
         );
         assert_eq!(sources.deadline(), None);
@@ -54,7 +54,7 @@ fn followers_serve_the_gap_instead_of_the_leader() {
         let served = world.source(number).firsts().len();
         assert!(served >= 8, "{number} served {served} of 40 ranges");
     }
-    assert!(world.peak_requests <= REQUESTS_MAX);
+    assert!(world.peak_requests <= super::ranges::RANGES_MAX / 2);
     assert_eq!(world.restored, []);
     // No request was duplicated. The total may exceed the 40 ranges, because a range that does not
     // fit in one response needs further requests.
@@ -80,7 +80,7 @@ fn leader_serves_everything_if_it_is_the_only_source() {
     );
     assert!(world.run(LIMIT));
     assert_eq!(world.have, 3_000);
-    assert!(world.peak_requests <= REQUESTS_MAX);
+    assert!(world.peak_requests <= super::ranges::RANGES_MAX / 2);
 }
 
 #[test]

@@ -1,0 +1,151 @@
+//! Tests catch-up, leader placement and competing streams on slow or long paths, over QUIC.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::SinkExt;
+use futures_util::future::try_join_all;
+use smalti_core::Network;
+use smalti_core::collections::{CollectionConfig, Map, MapWriter};
+use smalti_core::groups::ConsensusConfig;
+use smalti_sim::faults::LinkFaults;
+use smalti_sim::{AppResult, Control, Simulation};
+
+use crate::many::{HOSTS, SECOND};
+
+/// Runs `test` on three nodes. The paths of `a` have `rtt_ms` and `kbit`, and the other is a LAN.
+fn run(rtt_ms: u64, kbit: u64, test: impl AsyncFn(&Control, [Network; 3]) -> AppResult + 'static) {
+    let (nodes, test) = (Rc::new(RefCell::new(BTreeMap::new())), Rc::new(test));
+    let mut simulation = Simulation::new(1).over_quic().with_production_settings();
+    for host in HOSTS {
+        let nodes = nodes.clone();
+        simulation = simulation.service(host, move |node| {
+            nodes.borrow_mut().insert(host, node);
+            std::future::pending()
+        });
+    }
+    let simulation = simulation.script(move |control| {
+        let (nodes, test) = (nodes.clone(), test.clone());
+        async move {
+            let path = LinkFaults::constant(Duration::from_millis(rtt_ms / 2));
+            control.links(LinkFaults::constant(Duration::from_millis(1)));
+            control.path("a", ["b", "c"], path.with_bandwidth(kbit * 125));
+            control.path(["b", "c"], "a", path.with_bandwidth(kbit * 125));
+            control.sleep(3 * SECOND).await;
+            let nodes = HOSTS.map(|host| nodes.borrow()[host].clone());
+            test(&control, nodes).await.expect("all operations succeed");
+        }
+    });
+    simulation
+        .duration(300 * SECOND)
+        .run()
+        .expect("the script ends");
+}
+
+async fn open(node: &Network, config: ConsensusConfig) -> MapWriter<u64, String> {
+    let config = CollectionConfig::default().with_consensus_config(config);
+    let map = Map::builder(node, "map").with_config(config);
+    map.online_writer().await.expect("the settings are valid")
+}
+
+/// Opens the map on all nodes, so that `a` leads.
+async fn open_all(nodes: &[Network]) -> Vec<MapWriter<u64, String>> {
+    let mut maps = Vec::new();
+    for node in nodes {
+        maps.push(open(node, ConsensusConfig::default()).await);
+    }
+    assert!(maps[0].status().is_leader());
+    maps
+}
+
+#[test]
+fn catch_up_fills_a_long_path_with_entries_and_with_chunks() {
+    let compacting = ConsensusConfig::default()
+        .with_snapshot_interval(1_100)
+        .with_log_window(2);
+    for config in [ConsensusConfig::default(), compacting] {
+        run(300, 1_000_000, async move |control, [a, b, _]| {
+            let source = open(&b, config.clone()).await;
+            for key in 0..1_100 {
+                source.insert(key, "x".repeat(30_000)).await?;
+            }
+            let started = control.elapsed();
+            assert_eq!(open(&a, config.clone()).await.len(), 1_100);
+            // A fixed window of 512 KiB requires 19 s.
+            let took = control.elapsed() - started;
+            assert!(took < 12 * SECOND, "{took:?}");
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn catch_up_fetches_a_large_entry_only_once() {
+    run(40, 1_000, async |control, [a, b, _]| {
+        let source = open(&b, ConsensusConfig::default()).await;
+        source.insert(0, "x".repeat(2_000_000)).await?;
+        for _ in 0..1_100 {
+            source.insert(1, String::new()).await?;
+        }
+        let _member = open(&a, ConsensusConfig::default()).await;
+        control.sleep(10 * SECOND).await;
+        let sent = control.bytes_sent("b");
+        assert!(sent < 2_600_000, "{sent}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_large_write_at_512_kbit_causes_no_election() {
+    run(40, 512, async |_, nodes| {
+        let maps = open_all(&nodes).await;
+        maps[0].insert(0, "x".repeat(1_000_000)).await?;
+        assert_eq!(maps[0].status().term.0, 1);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_stream_that_fills_the_path_delays_writes_only_briefly() {
+    run(40, 2_000, async |control, nodes| {
+        let maps = open_all(&nodes[..2]).await;
+        let mut producer = nodes[0].streams().produce::<String>();
+        let mut consumer = nodes[1].streams().consume::<String>();
+        producer.when().subscribed().await?;
+        let produce = async { while producer.send("x".repeat(60_000)).await.is_ok() {} };
+        let consume = async { while consumer.recv().await.is_some() {} };
+        let write = async {
+            while control.bytes_sent("a") < 6_000_000 {
+                let started = control.elapsed();
+                maps[1].insert(0, String::new()).await?;
+                let took = control.elapsed() - started;
+                assert!(took < 2 * SECOND, "{took:?}");
+            }
+            Ok(())
+        };
+        smalti_core::select! {
+            result = write => result,
+            () = produce => Err("the producer has stopped".into()),
+            () = consume => Err("the consumer has stopped".into()),
+        }
+    });
+}
+
+#[test]
+fn a_busy_distant_leader_moves_if_its_paths_have_capacity() {
+    run(600, 1_000_000, async |control, nodes| {
+        let maps = open_all(&nodes).await;
+        let write = async |delay| {
+            control.sleep(delay).await;
+            while maps[0].status().is_leader() {
+                assert!(control.elapsed() < 130 * SECOND);
+                maps[0].insert(0, "x".repeat(66_000)).await?;
+            }
+            AppResult::Ok(())
+        };
+        try_join_all([Duration::ZERO, SECOND / 3].map(write)).await?;
+        Ok(())
+    });
+}
