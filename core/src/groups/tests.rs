@@ -42,9 +42,7 @@ fn pending_operations_complete_if_the_worker_is_dropped() {
     assert!(poll(offline.as_mut()).is_pending());
     // Simulate a worker that panics, or that is dropped with its node.
     drop(runtime.tasks(|name| name == "group"));
-    let Poll::Ready(Err(error)) = poll(late) else {
-        panic!("the command is still pending");
-    };
+    let error = runtime.run(late).unwrap_err();
     let reason = Stopped::ShutDown;
     assert_eq!(
         error,
