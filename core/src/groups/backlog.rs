@@ -3,17 +3,20 @@
 //! If each caller waited for the budget itself, the commands would be submitted in the order in
 //! which the callers are polled afterwards. A task therefore submits the waiting commands for them.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use smalti_base::sync::IgnorePoison;
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::task::Tasks;
+
+type Submit<T> = Box<dyn FnOnce() -> T + Send>;
 
 /// A request that waits for permits from the budget.
 struct WaitingRequest<T> {
     permits: u32,
-    submit: Box<dyn FnOnce() -> T + Send>,
+    /// The caller owns the commands, so that cancelling a request frees them immediately.
+    submit: Weak<Mutex<Option<Submit<T>>>>,
     submitted: oneshot::Sender<T>,
 }
 
@@ -31,14 +34,15 @@ impl<T: Send + 'static> CommandBacklog<T> {
 
     /// Queues a request, which consumes `permits` from `budget` and then calls `submit`.
     ///
-    /// Dropping the receiver cancels the request. The receiver fails if the budget is closed.
+    /// Dropping the future cancels the request. The future returns `None` if the budget is closed.
     pub(super) fn push(
         self: &Arc<Self>,
         tasks: &Tasks,
         budget: &Arc<Semaphore>,
         permits: u32,
-        submit: Box<dyn FnOnce() -> T + Send>,
-    ) -> oneshot::Receiver<T> {
+        submit: Submit<T>,
+    ) -> impl Future<Output = Option<T>> + use<T> {
+        let submit = Arc::new(Mutex::new(Some(submit)));
         let (submitted, result) = oneshot::channel();
         let mut queue = self.0.lock().ignore_poison();
         let queue = queue.get_or_insert_with(|| {
@@ -49,13 +53,16 @@ impl<T: Send + 'static> CommandBacklog<T> {
             );
             queue
         });
-        // Sending fails only after a shutdown, which the receiver then reports.
+        // Sending fails only after a shutdown, which the future then reports.
         let _ = queue.send(WaitingRequest {
             permits,
-            submit,
+            submit: Arc::downgrade(&submit),
             submitted,
         });
-        result
+        async move {
+            let _submit = submit;
+            result.await.ok()
+        }
     }
 
     async fn drain(
@@ -72,9 +79,14 @@ impl<T: Send + 'static> CommandBacklog<T> {
                 () = request.submitted.closed() => continue,
                 permit = budget.acquire_many(request.permits) => permit,
             };
-            if permit.map(SemaphorePermit::forget).is_ok() {
+            let submit = request
+                .submit
+                .upgrade()
+                .and_then(|it| it.lock().ignore_poison().take());
+            if let (Ok(permit), Some(submit)) = (permit, submit) {
+                permit.forget();
                 // The caller may have dropped its future.
-                let _ = request.submitted.send((request.submit)());
+                let _ = request.submitted.send(submit());
             }
         }
     }

@@ -298,14 +298,14 @@ impl<M: StateMachine> Group<M> {
     /// once, even if it is retried internally.
     ///
     /// The commands of one handle are applied in the order in which their futures were first
-    /// polled. The exception is a command that must wait before it is sent, for example because of
-    /// backpressure. Such a command is sent when its future is polled again, so later commands may
-    /// overtake it. To guarantee the order, use [`feed`](Self::feed). Once `feed` has returned, its
+    /// polled, even under backpressure. The exception is the first commands of a handle, if they
+    /// must wait for the group to come online. Once [`feed`](Self::feed) has returned, its
     /// command precedes all commands that are submitted later.
     ///
     /// The method applies backpressure while 65,536 commands or 64 MiB are pending on this node. It
     /// then waits for at most twice the [command
-    /// timeout](super::GroupBuilder::with_command_timeout).
+    /// timeout](super::GroupBuilder::with_command_timeout). If the member is installing a snapshot,
+    /// the command first waits for up to one further timeout.
     ///
     /// # Errors
     /// - If the command is invalid, is rejected or times out, it is never applied.
@@ -480,8 +480,8 @@ impl<M: StateMachine> Group<M> {
     /// Runs a read-only query on this node's replica of the state machine.
     ///
     /// A [`Strong`](Consistency::Strong) query is linearizable, and waits for at most
-    /// [`query_timeout`](Config::query_timeout). A [`Weak`](Consistency::Weak) query may return
-    /// stale data.
+    /// [`query_timeout`](Config::query_timeout), or twice as long if the member is installing a
+    /// snapshot. A [`Weak`](Consistency::Weak) query may return stale data.
     ///
     /// # Errors
     /// [`QueryError::Stopped`] if the group has stopped on this node. A strong query also fails if

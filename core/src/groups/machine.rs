@@ -267,7 +267,8 @@ pub trait Snapshot: Send + Sized + 'static {
     ///
     /// Implement this method for a large state. A state of more than 1 MiB is then always encoded
     /// on a blocking thread, and is written to disk without a complete encoded copy in memory. The
-    /// chunks are not test-decoded before the log is compacted. Creating the iterator must be cheap.
+    /// chunks are not test-decoded before the log is compacted. Creating the iterator must be
+    /// cheap.
     ///
     /// Without an iterator, the size is unknown in advance, so the first snapshot above 1 MiB is
     /// encoded on the group's task. This does not apply to [`Serialized`].

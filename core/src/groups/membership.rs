@@ -141,7 +141,7 @@ impl Membership {
             let submitted = self
                 .backlog
                 .push(&self.tasks, &self.budget, permits, submit);
-            return submitted.await.ok()?;
+            return submitted.await?;
         };
         // The worker returns the permits when it answers the request.
         permit.forget();

@@ -266,6 +266,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
             name,
             queue,
             claiming: None,
+            checking: None,
             claimed: VecDeque::new(),
             fetched: Vec::new(),
         })
@@ -294,6 +295,8 @@ pub struct GroupConsumer<T: Serialize + DeserializeOwned + Send + 'static> {
     fetcher: MessageFetcher,
     /// The pending claim, which survives the cancellation of a call.
     claiming: Option<BoxFuture<'static, ClaimResult>>,
+    /// The pending query for the fetched deliveries that have ended.
+    checking: Option<BoxFuture<'static, Result<BTreeSet<Claimed>, LogError>>>,
     /// The claimed messages that have not been read yet.
     claimed: VecDeque<(Generation, Claimed)>,
     /// The messages that have been read but not returned.
@@ -316,8 +319,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
     /// - [`LogError::Stopped`] or [`LogError::Query`] if the log has stopped on this node.
     ///
     /// # Cancel safety
-    /// This method is cancel safe. The next call returns a message that was already requested, unless
-    /// the delivery has timed out in the meantime.
+    /// This method is cancel safe. The next call returns a message that was already requested,
+    /// unless the delivery has timed out in the meantime.
     ///
     /// # Examples
     /// ```no_run
@@ -421,8 +424,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
         loop {
             let is_resumed =
                 self.claiming.is_some() || !self.claimed.is_empty() || !self.fetched.is_empty();
-            self.fill(limit).await?;
-            if is_resumed {
+            if self.fetched.is_empty() {
+                self.fill(limit).await?;
+            }
+            if is_resumed && !self.fetched.is_empty() {
                 self.drop_ended().await?;
             }
             if !self.fetched.is_empty() {
@@ -434,13 +439,20 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
     /// Drops the deliveries that have ended since an earlier call requested them. Another member
     /// may already have processed those messages and their successors.
     async fn drop_ended(&mut self) -> Result<(), LogError> {
-        let deliveries = self.fetched.iter().map(LogDelivery::claimed);
-        let (name, mut ended) = (self.name.clone(), deliveries.collect::<BTreeSet<_>>());
-        let ended = self.log.query(Consistency::Weak, move |state| {
-            ended.retain(|it| !state.is_in_flight(&name, *it));
-            ended
+        let checking = self.checking.get_or_insert_with(|| {
+            let mut ended: BTreeSet<_> = self.fetched.iter().map(LogDelivery::claimed).collect();
+            let (log, name) = (self.log.clone(), self.name.clone());
+            Box::pin(async move {
+                let query = log.query(Consistency::Weak, move |state| {
+                    ended.retain(|it| !state.is_in_flight(&name, *it));
+                    ended
+                });
+                query.await
+            })
         });
-        let (ended, generation) = (ended.await?, self.log.status().generation);
+        let ended = checking.await;
+        self.checking = None;
+        let (ended, generation) = (ended?, self.log.status().generation);
         self.fetched
             .retain(|it| Some(it.generation) == generation && !ended.contains(&it.claimed()));
         Ok(())

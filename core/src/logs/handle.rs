@@ -136,6 +136,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
         let machine = LogMachine::new(consensus, preference);
         let group = group.with_state_machine(machine).join().await?;
         group.when().online().await?;
+        // Otherwise, the first appends would wait for this, and could overtake each other.
+        group.wait_for_voters().await?;
         let claims = Arc::default();
         Ok(Log { group, claims })
     }

@@ -23,6 +23,9 @@ const OPEN_WINDOW: u64 = 1 << 40;
 /// above the delay at which a typical router drops packets.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(400);
 
+/// The time after which a delay that a smaller window has not reduced counts as part of the path.
+const ROUTE_CHANGE_TIME: Duration = Duration::from_secs(10);
+
 /// The size in bytes below which the queueing delay does not reduce the window.
 const LIMITED_WINDOW_MIN: u64 = 64 << 10;
 
@@ -36,20 +39,40 @@ struct QueueLimit {
     window: u64,
     /// The size of the packets in the current acknowledgement that were delayed for too long.
     late_bytes: u64,
+    /// The lowest round-trip time since the last route change.
+    base_rtt: Duration,
+    /// The time since which all packets have been late.
+    late_since: Option<Instant>,
 }
 
 impl QueueLimit {
     const OPEN: Self = Self {
         window: OPEN_WINDOW,
         late_bytes: 0,
+        base_rtt: Duration::MAX,
+        late_since: None,
     };
 
-    /// Doubles the limit in each round trip if the queue is short.
-    fn on_ack(&mut self, bytes: u64, delay: Duration) {
+    /// Raises the limit unless the queue is too long. A short queue doubles it in each round trip.
+    fn on_ack(&mut self, now: Instant, bytes: u64, rtt: Duration) {
+        let is_new_route = self
+            .late_since
+            .is_some_and(|at| now - at > ROUTE_CHANGE_TIME);
+        if rtt < self.base_rtt || is_new_route {
+            self.base_rtt = rtt;
+        }
+        let delay = rtt.saturating_sub(self.base_rtt);
         if delay > QUEUE_DELAY_MAX {
             self.late_bytes += bytes;
-        } else if delay < QUEUE_DELAY_MAX / 2 {
-            self.window = (self.window + bytes).min(OPEN_WINDOW);
+            self.late_since.get_or_insert(now);
+        } else {
+            let growth = if delay < QUEUE_DELAY_MAX / 2 {
+                bytes
+            } else {
+                bytes / 8
+            };
+            self.window = (self.window + growth).min(OPEN_WINDOW);
+            self.late_since = None;
         }
     }
 
@@ -112,8 +135,7 @@ impl Controller for YieldingController {
         app_limited: bool,
         rtt: &RttEstimator,
     ) {
-        let delay = now.duration_since(sent).saturating_sub(rtt.min());
-        self.limit.on_ack(bytes, delay);
+        self.limit.on_ack(now, bytes, now - sent);
         self.inner.on_ack(now, sent, bytes, app_limited, rtt);
     }
 
@@ -167,5 +189,24 @@ impl Controller for YieldingController {
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_recovers_after_the_route_has_become_longer() {
+        let (mut limit, start) = (QueueLimit::OPEN, Instant::now());
+        limit.on_ack(start, 1_000, Duration::from_millis(10));
+        let mut round_trip = |number: u32| {
+            let rtt = Duration::from_secs(1);
+            limit.on_ack(start + number * rtt, limit.window.min(1 << 20), rtt);
+            limit.on_end_acks(0);
+            limit.window
+        };
+        assert_eq!((1..8).map(&mut round_trip).min(), Some(LIMITED_WINDOW_MIN));
+        assert!((8..20).map(round_trip).max() > Some(1 << 20));
     }
 }

@@ -59,7 +59,7 @@ impl SendWindow {
     }
 
     /// Returns the size at which the next frame is full. A frame is processed only once it is
-    /// complete, so long frames on a slow link would delay heartbeats and inflate the measured rate.
+    /// complete, so long frames on a slow link would delay heartbeats and inflate the rate.
     pub(super) fn frame_room(&self) -> usize {
         let share = usize::try_from(self.ack.0.recent / 4).unwrap_or(usize::MAX);
         self.room().min(share.max(FRAGMENT_LEN))

@@ -1,5 +1,6 @@
 //! Log replication, on the leader and on followers.
 
+use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
@@ -264,6 +265,14 @@ impl Raft {
             // The reply waits for the disk like an acknowledgement. Otherwise, the leader would
             // never replace a voter whose disk is stuck.
             self.send_durably(ctx, from.peer, Message::HeartbeatReply { term, round });
+        }
+    }
+
+    /// Counts a part of a long message from `peer` as a heartbeat if `peer` is the leader.
+    pub(crate) fn on_receiving(&mut self, ctx: &mut Context, now: Instant, peer: PeerId) {
+        if self.leader.is_some_and(|it| it.peer == peer) && self.has_live_leader(now) {
+            self.last_leader_contact = Some(now);
+            self.reset_election_timer(ctx, now);
         }
     }
 

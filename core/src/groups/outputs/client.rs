@@ -127,7 +127,7 @@ impl EventClient {
             };
             let step = tasks.timeout(STALL_TIMEOUT, "copy of events", step).await;
             let buffered = self.source.as_ref().map_or(0, |it| it.receiver.buffered());
-            if step.is_some() || buffered <= received {
+            if step.is_some() || buffered == 0 || buffered == received {
                 return step;
             }
             received = buffered;

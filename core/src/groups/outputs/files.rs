@@ -78,15 +78,17 @@ fn parse_name(name: &str, prefix: &str) -> Option<(u64, u64)> {
     Some((first.parse().ok()?, oldest.parse().ok()?))
 }
 
-/// Returns the time of the event before the offset `end`, if `file` contains that event.
-fn time_before(disk: &dyn Disk, file: &EventFile, end: u64) -> io::Result<Option<u64>> {
-    let mut cursor = FileCursor::open(disk, file)?;
-    while let Some(EventBatch { events, .. }) = cursor.next_batch(file)? {
-        if events.end() >= end {
-            return Ok(Some(events.time.elapsed));
-        }
-    }
-    Ok(None)
+/// Returns the time of the event before the offset `end`, if that event is readable in `file`.
+fn time_before(disk: &dyn Disk, file: &EventFile, end: u64) -> Option<u64> {
+    let mut cursor = FileCursor::open(disk, file).ok()?;
+    let mut batches = std::iter::from_fn(|| cursor.next_batch(file).ok()?);
+    Some(
+        batches
+            .find(|it| it.events.end() >= end)?
+            .events
+            .time
+            .elapsed,
+    )
 }
 
 /// Reads the batches of one file in order.
@@ -198,7 +200,7 @@ impl EventFiles {
                         .age
                         .is_some_and(|age| oldest.saturating_sub(previous.oldest) > age / 4)
                     {
-                        previous.newest = time_before(&*disk, previous, first)?.unwrap_or(oldest);
+                        previous.newest = time_before(&*disk, previous, first).unwrap_or(oldest);
                     }
                 }
                 files.push_back(EventFile {

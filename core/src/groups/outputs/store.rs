@@ -168,7 +168,9 @@ impl EventReader {
                 self.cursor = cursor;
                 return (EventRead::Events(batches), None);
             }
-            Some((_, result)) => result.err(),
+            Some((_, result)) => result
+                .err()
+                .map(|it| io::Error::new(it.kind(), format!("{name}: {it}"))),
         };
         // Safety: readers and new members skip events that are damaged on all voters. An error that
         // may be transient, such as a lack of file descriptors, must not count as damage.

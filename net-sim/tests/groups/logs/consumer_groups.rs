@@ -231,7 +231,14 @@ fn the_delivery_of_a_cancelled_call_is_dropped_after_its_timeout() {
         }
         soon(other.recv()).await?.ack().await?;
         append(&log, 1..2).await;
-        assert_eq!(soon(slow.recv()).await?.offset, 1);
+        // A worker also makes progress if each of its calls is cancelled.
+        let mut received = None;
+        super::until(|| {
+            received = slow.recv().now_or_never();
+            received.is_some()
+        })
+        .await;
+        assert_eq!(received.unwrap()?.offset, 1);
         Ok(())
     });
 }

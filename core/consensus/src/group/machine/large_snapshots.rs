@@ -201,13 +201,12 @@ impl<S: StateMachine> GroupMachine<S> {
     /// Appends a snapshot point if most of a large state was deleted. An idle group would otherwise
     /// never return the disk space.
     pub(super) fn request_point_after_deletions(&mut self) {
-        if self.large.saved.is_some()
-            && !self.large.has_requested_point
-            && !self.replica.is_lent()
-            && self.group.accepts_commands()
-            && self.large.has_shrunk(self.replica.state().size_hint())
-        {
-            self.large.has_requested_point = true;
+        if self.large.saved.is_none() || self.replica.is_lent() {
+            return;
+        }
+        let is_due = self.group.accepts_commands()
+            && self.large.has_shrunk(self.replica.state().size_hint());
+        if !std::mem::replace(&mut self.large.has_requested_point, is_due) && is_due {
             self.group.append_own(Payload::SnapshotPoint);
         }
     }

@@ -74,8 +74,12 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// Postpones the timeouts of the downloads from `peer`, whose data is arriving.
+    /// Postpones the timeouts that wait for `peer`, whose data is arriving.
     pub(super) fn on_receiving(&mut self, now: Instant, peer: PeerId) {
+        // A deposed leader still serves a catch-up, which must not delay the next election.
+        if self.catch_up.is_none() {
+            self.group.raft.on_receiving(&mut self.group.ctx, now, peer);
+        }
         let switch = self.switch.as_mut().map(|it| &mut it.catch_up);
         for catch_up in self.catch_up.iter_mut().chain(switch) {
             catch_up.receiving(now, peer);
