@@ -17,8 +17,8 @@ use smalti_base::time::{Duration, Instant};
 
 use super::messages::{Ack, FRAGMENT_LEN};
 
-/// The window of an idle link, in bytes. The window of a busy link is this size plus the bytes that
-/// arrived within the last horizon.
+/// The window of an idle link, in bytes. The window of a busy link covers the bytes that arrived
+/// within the last horizon, plus those that the receiver may not have acknowledged yet.
 pub(super) const WINDOW_MIN: u64 = 64 << 10;
 
 /// The number of received bytes at which an acknowledgement is sent immediately.
@@ -48,9 +48,9 @@ pub(super) struct SendWindow {
 
 impl SendWindow {
     /// Returns the value that the total of sent bytes may reach before the window is full.
-    const fn limit(&self) -> u64 {
+    fn limit(&self) -> u64 {
         let (ack, _) = self.ack;
-        ack.received + ack.recent + WINDOW_MIN
+        ack.received + (ack.recent + ACK_BYTES).max(WINDOW_MIN)
     }
 
     /// Returns the number of bytes that may be sent.
@@ -66,7 +66,7 @@ impl SendWindow {
     }
 
     /// Returns whether a short message may be sent even if there is no room.
-    pub(super) const fn allows_overdraft(&self) -> bool {
+    pub(super) fn allows_overdraft(&self) -> bool {
         self.sent < self.limit() + OVERDRAFT
     }
 
@@ -192,10 +192,10 @@ mod tests {
     #[test]
     fn acknowledgement_of_unsent_bytes_does_not_enlarge_the_window() {
         let mut window = SendWindow::default();
-        window.sent(Instant::ZERO, 100);
+        window.sent(Instant::ZERO, 100_000);
         for (received, recent) in [(u64::MAX, u64::MAX), (0, 0)] {
             window.on_ack(Instant::ZERO, Ack { received, recent });
-            assert_eq!(window.room() as u64, WINDOW_MIN + 100);
+            assert_eq!(window.room() as u64, ACK_BYTES + 100_000);
         }
         let second = Duration::from_secs(1);
         window.expire(Instant::ZERO + 5 * second, second);
