@@ -33,7 +33,7 @@ fn bulk_data_waits_for_acknowledgements_and_control_messages_do_not() {
     case.receive(&[offer(2, 2)]);
     let (received, recent) = (WINDOW_MIN, WINDOW_MIN);
     case.receive(&[Item::Ack(Ack { received, recent })]);
-    assert_eq!(fragment_bytes(&mut case), 2 * WINDOW_MIN);
+    assert_eq!(fragment_bytes(&mut case), recent + (16 << 10));
     // Only a group without a backlog may send a short message beyond the window.
     for number in [1, 2] {
         case.input(Input::Send {
