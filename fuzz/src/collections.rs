@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_collections::{Collection, CollectionMachine, Command};
-use smalti_consensus::Index;
+use smalti_consensus::{ChunkReader, Index};
 use smalti_core::collections::{Cell, Map, Once, PriorityQueue, Set, Vec as List};
 
 use crate::Seed;
@@ -61,16 +61,16 @@ fn act<C: Collection>(script: &mut Script<'_>) {
             1 => {
                 let chunks = one.freeze().chunks(script.below(CHUNK_LEN_MAX));
                 other
-                    .restore(&chunks)
+                    .restore(ChunkReader::new(&chunks))
                     .expect("a replica restores the snapshot of another");
             }
             2 => {
                 let chunk = Bytes::copy_from_slice(script.take(CHUNK_LEN_MAX));
                 let mut third = CollectionMachine::new::<C>();
-                if third.restore(&[chunk]).is_ok() {
+                if third.restore(ChunkReader::new(&[chunk])).is_ok() {
                     let chunks = third.freeze().chunks(CHUNK_LEN_MAX);
                     third
-                        .restore(&chunks)
+                        .restore(ChunkReader::new(&chunks))
                         .expect("a restored state produces a valid snapshot");
                 }
             }

@@ -182,14 +182,17 @@ fn write(round: u64) -> Write {
     let chunk = StagedChunk {
         position,
         number: 0,
-        bytes: Bytes::from(vec![5; 5_000]),
+        bytes: Bytes::from(vec![5; 5_000]).into(),
     };
     let manifest = Manifest {
         generation: Generation(Digest::of("fuzz", &[])),
         position,
         configuration: Configuration::default(),
         configured_at: Index(1),
-        chunks: vec![Digest::of("fuzz", &[&chunk.bytes])],
+        chunks: vec![Digest::of(
+            "fuzz",
+            &[&chunk.bytes.read().expect("in memory")],
+        )],
     };
     let has_snapshot = round == 5;
     Write {

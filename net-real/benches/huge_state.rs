@@ -3,8 +3,9 @@
 //!
 //! `cargo bench -p smalti --bench huge_state [-- MIB]`
 //!
-//! The default is 4,400 MiB. Both nodes store the state on disk, and the new member holds all
-//! chunks in memory while it restores them.
+//! The default is 4,400 MiB. Both nodes store the state on disk, and the new member is restarted
+//! once. The state itself requires no memory, so the benchmark fails on Linux if the peak memory
+//! shows that a node has held the encoded state.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -13,12 +14,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use smalti::groups::{
-    ApplyContext, ConsensusConfig, Group, GroupKey, RestoreError, Snapshot, StateMachine, Storage,
+    ApplyContext, ChunkReader, ConsensusConfig, Group, GroupKey, RestoreError, Snapshot,
+    StateMachine, Storage,
 };
 use smalti::{Consistency, Digest, Network, UniqueId, unique_id};
 
 const CHUNK_LEN: usize = 64 << 10;
 const CHUNKS_PER_MIB: u64 = (1 << 20) / CHUNK_LEN as u64;
+const PEAK_MIB_MAX: u64 = 256;
 const TIMEOUT: Duration = Duration::from_secs(1_200);
 
 /// The pseudo-random bytes that all chunks share.
@@ -55,11 +58,15 @@ impl Snapshot for Synthetic {
         Some(Box::new(self.generate()))
     }
 
-    /// Compares every byte. The stamped size also reveals missing chunks at the end.
     fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
+        Self::from_lazy_chunks(ChunkReader::new(chunks))
+    }
+
+    /// Compares every byte. The stamped size also reveals missing chunks at the end.
+    fn from_lazy_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
         let mib = chunks.len() as u64 / CHUNKS_PER_MIB;
         let state = Self { mib };
-        let is_intact = state.generate().eq(chunks.iter().cloned());
+        let is_intact = state.generate().map(Ok).eq(chunks);
         assert!(is_intact, "the snapshot is corrupt");
         Ok(state)
     }
@@ -134,17 +141,29 @@ async fn run(mib: u64, directory: &Path) {
     }
     println!("saved a snapshot of {mib} MiB in {:.1?}", start.elapsed());
 
-    let (committed, start) = (leader.committed(), Instant::now());
-    let (second, joiner) = member(Some(&first), directory.join("second")).await;
-    let caught_up = joiner.when().committed().reaches(committed);
-    caught_up.await.expect("the new member has stopped");
-    println!("a new member joined in {:.1?}", start.elapsed());
-    for group in [&leader, &joiner] {
-        let state = group.query((), Consistency::Weak).await;
+    for action in ["joined", "restarted"] {
+        let (committed, start) = (leader.committed(), Instant::now());
+        let (second, joiner) = member(Some(&first), directory.join("second")).await;
+        let caught_up = joiner.when().committed().reaches(committed);
+        caught_up.await.expect("the new member has stopped");
+        println!("a new member {action} in {:.1?}", start.elapsed());
+        let state = joiner.query((), Consistency::Weak).await;
         assert_eq!(state.expect("failed to query").result, Synthetic { mib });
+        second.shutdown().await;
     }
-    second.shutdown().await;
     first.shutdown().await;
+    if cfg!(target_os = "linux") {
+        let peak = peak_mib().expect("failed to read the peak memory");
+        println!("peak memory of both nodes: {peak} MiB");
+        assert!(peak <= PEAK_MIB_MAX, "a node has held the encoded state");
+    }
+}
+
+/// Returns the peak resident memory of this process.
+fn peak_mib() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.split_once("VmHWM:")?.1.split_whitespace().next()?;
+    Some(kib.parse::<u64>().ok()? >> 10)
 }
 
 #[tokio::main]

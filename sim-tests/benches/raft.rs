@@ -15,8 +15,8 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Instant;
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::{
-    ApplyContext, CallId, Config, Envelope, FrozenState, Identity, Input, LeadershipPreference,
-    Output, RestoreError, Role, StateMachine,
+    ApplyContext, CallId, ChunkReader, Config, Envelope, FrozenState, Identity, Input,
+    LeadershipPreference, Output, RestoreError, Role, StateMachine,
 };
 
 const COMMAND: [u8; 64] = [7; 64];
@@ -40,7 +40,8 @@ impl StateMachine for Counter {
         self.clone()
     }
 
-    fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+    fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
+        let chunks = chunks.read_to_end()?;
         let bytes: Option<[u8; 8]> = chunks.first().and_then(|it| it[..].try_into().ok());
         let bytes = bytes.ok_or_else(|| RestoreError("expected eight bytes".to_owned()))?;
         self.0 = u64::from_le_bytes(bytes);

@@ -4,9 +4,8 @@ use std::any::Any;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use smalti_base::schema::ReadError;
-use smalti_consensus::{ApplyContext, Index, RestoreError, Term};
+use smalti_consensus::{ApplyContext, ChunkReader, Index, RestoreError, Term};
 
 use super::codec::{EncodePurpose, Encoder};
 use super::collection::Collection;
@@ -282,7 +281,7 @@ impl CollectionMachine {
     ///
     /// # Errors
     /// Fails if the chunks are malformed or incompatible with the local types.
-    pub fn can_restore(&self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+    pub fn can_restore(&self, chunks: ChunkReader) -> Result<(), RestoreError> {
         let (_, conflict) = snapshot::read(chunks, &mut *(self.empty)(), &self.types, false)?;
         conflict.map_or(Ok(()), |conflict| Err(RestoreError(conflict.to_string())))
     }
@@ -291,12 +290,13 @@ impl CollectionMachine {
     ///
     /// # Errors
     /// Fails without a change if the chunks are malformed.
-    pub fn restore_backup(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+    pub fn restore_backup(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
         let Some(table) = (&mut *self.contents as &mut dyn Any).downcast_mut::<LeaseTable>() else {
             return self.restore(chunks);
         };
         let mut backup = LeaseTable::new(table.element_types());
-        let (schemas, None) = snapshot::read(chunks, &mut backup, &self.types, true)? else {
+        let (schemas, None) = snapshot::read(chunks.clone(), &mut backup, &self.types, true)?
+        else {
             // The backup has different key types. `restore` records this conflict.
             return self.restore(chunks);
         };
@@ -313,10 +313,10 @@ impl CollectionMachine {
     ///
     /// # Errors
     /// Fails without a change if the chunks are malformed.
-    pub fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+    pub fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
         let mut contents = (self.empty)();
         let (mut schemas, mut conflict) =
-            snapshot::read(chunks, &mut *contents, &self.types, false)?;
+            snapshot::read(chunks.clone(), &mut *contents, &self.types, false)?;
         let is_hidden = matches!(conflict, Some(SchemaConflict::IncompatibleSchema(_)));
         if is_hidden {
             contents = (self.empty)();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use smalti_base::wire;
-use smalti_consensus::{COMMAND_LEN_MAX, RestoreError};
+use smalti_consensus::{COMMAND_LEN_MAX, ChunkReader, RestoreError};
 
 use super::codec::{Decoder, EncodePurpose, Encoder};
 use super::collection::Collection;
@@ -94,7 +94,7 @@ impl FrozenContents {
 /// Fails if the chunks are malformed or incompatible with the types of `C`.
 pub fn collection<C: Collection>(chunks: &[Bytes]) -> Result<C, RestoreError> {
     let mut contents = C::empty();
-    match read(chunks, &mut *contents, &C::types(), false)? {
+    match read(ChunkReader::new(chunks), &mut *contents, &C::types(), false)? {
         (_, None) => Ok(C::of(contents.into())),
         (_, Some(conflict)) => Err(RestoreError(conflict.to_string())),
     }
@@ -108,24 +108,24 @@ pub fn collection<C: Collection>(chunks: &[Bytes]) -> Result<C, RestoreError> {
 /// # Errors
 /// Fails if the chunks are malformed.
 pub(super) fn read(
-    chunks: &[Bytes],
+    mut chunks: ChunkReader,
     contents: &mut dyn Contents,
     types: &ElementTypes,
     is_lenient: bool,
 ) -> Result<(Schemas, Option<SchemaConflict>), RestoreError> {
-    let (schemas, chunks) = chunks
-        .split_first()
+    let schemas = chunks
+        .next()
         .ok_or_else(|| malformed("the snapshot is empty"))?;
-    let schemas = wire::decode(schemas).map_err(|error| malformed(&error))?;
+    let schemas = wire::decode(&schemas?).map_err(|error| malformed(&error))?;
     let schemas = Schemas::decoded(schemas, types)?;
-    if !schemas.has_key_types() && !chunks.is_empty() {
+    if !schemas.has_key_types() && chunks.len() > 0 {
         return Err(malformed("the snapshot has items but no key schemas"));
     }
     if let Some(conflict) = keys_conflict(&schemas, types) {
         return Ok((schemas, Some(conflict)));
     }
     for chunk in chunks {
-        match restore_chunk(contents, chunk, &schemas, is_lenient) {
+        match restore_chunk(contents, &chunk?, &schemas, is_lenient) {
             Ok(()) => {}
             Err(RestoreItemError::Malformed(error)) => return Err(error),
             Err(RestoreItemError::Refused(error)) => {

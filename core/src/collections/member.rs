@@ -8,7 +8,7 @@ use smalti_base::id::UniqueId;
 use smalti_base::schema::TypeInfo;
 use smalti_base::sync::IgnorePoison;
 use smalti_collections::{CollectionMachine, Command, FrozenContents, Outcome, SchemaConflict};
-use smalti_consensus::{ApplyContext, LeadershipPreference, RestoreError, Version};
+use smalti_consensus::{ApplyContext, ChunkReader, LeadershipPreference, RestoreError, Version};
 
 use super::shared_snapshot::SharedSnapshot;
 use super::view::ErasedView;
@@ -85,10 +85,10 @@ impl CollectionMember {
     fn load(
         &mut self,
         state: &CollectionSnapshot,
-        load: fn(&mut CollectionMachine, &[Bytes]) -> Result<(), RestoreError>,
+        load: fn(&mut CollectionMachine, ChunkReader) -> Result<(), RestoreError>,
     ) {
         let machine = self.machine(true);
-        let loaded = load(machine, &state.chunks(usize::MAX));
+        let loaded = load(machine, state.reader());
         self.is_hidden = Cell::new(machine.is_hidden());
         self.restore_error = loaded.err();
     }
@@ -182,8 +182,7 @@ impl StateMachine for CollectionMember {
     }
 
     fn can_restore(&self, snapshot: &CollectionSnapshot) -> Result<(), RestoreError> {
-        let chunks = snapshot.chunks(usize::MAX);
-        self.read(|machine| machine.can_restore(&chunks))
+        self.read(|machine| machine.can_restore(snapshot.reader()))
     }
 
     fn leadership_preference(&self) -> LeadershipPreference {
@@ -241,7 +240,16 @@ pub(super) enum CollectionSnapshot {
     Taken(FrozenContents),
     /// Chunks from another node or from storage. Only a state machine can decode them, because it
     /// knows the element types.
-    Received(Vec<Bytes>),
+    Received(ChunkReader),
+}
+
+impl CollectionSnapshot {
+    fn reader(&self) -> ChunkReader {
+        match self {
+            Self::Taken(frozen) => ChunkReader::new(&frozen.chunks(usize::MAX)),
+            Self::Received(chunks) => chunks.clone(),
+        }
+    }
 }
 
 impl Snapshot for CollectionSnapshot {
@@ -250,7 +258,10 @@ impl Snapshot for CollectionSnapshot {
     fn chunks(&self, len: usize) -> Vec<Bytes> {
         match self {
             Self::Taken(frozen) => frozen.chunks(len),
-            Self::Received(chunks) => chunks.clone(),
+            Self::Received(chunks) => chunks
+                .clone()
+                .read_to_end()
+                .expect("a snapshot on disk is only restored"),
         }
     }
 
@@ -262,6 +273,10 @@ impl Snapshot for CollectionSnapshot {
     }
 
     fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
-        Ok(Self::Received(chunks.to_vec()))
+        Self::from_lazy_chunks(ChunkReader::new(chunks))
+    }
+
+    fn from_lazy_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
+        Ok(Self::Received(chunks))
     }
 }

@@ -12,7 +12,8 @@ use smalti_base::schema::Difference;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::wire;
 use smalti_consensus::{
-    ApplyContext, FrozenState, Index, LeadershipPreference, OutputsBuilder, RestoreError, Version,
+    ApplyContext, ChunkReader, FrozenState, Index, LeadershipPreference, OutputsBuilder,
+    RestoreError, Version,
 };
 
 use super::commands::{CommandReadError, CommandReader, CommandWriter};
@@ -68,12 +69,13 @@ pub(super) trait Bytewise: Any + Send {
     fn on_timer(&mut self, context: ApplyContext, id: u64);
 
     fn snapshot(&self, sizes: SnapshotSizes) -> Box<dyn FrozenState + Send + Sync>;
-    fn restore(&mut self, chunks: &[Bytes], sizes: SnapshotSizes) -> Result<(), RestoreError>;
+    fn restore(&mut self, chunks: ChunkReader, sizes: SnapshotSizes) -> Result<(), RestoreError>;
     /// Replaces the state with that of a backup. The command schemas of the log are retained.
     fn restore_backup(&mut self, state: &[Bytes]) -> Result<(), RestoreError>;
     /// Checks that [`restore_backup`](Self::restore_backup) would succeed.
     fn can_restore_backup(&self, state: &[Bytes]) -> Result<(), RestoreError>;
     fn size_hint(&self) -> usize;
+    fn may_be_large(&self, sizes: SnapshotSizes) -> bool;
     fn is_canonical(&self) -> bool;
     fn needs_validation(&self) -> bool;
     fn validate(&self);
@@ -201,15 +203,21 @@ impl<M: StateMachine> Bytewise for TypedMachine<M> {
         })
     }
 
-    fn restore(&mut self, chunks: &[Bytes], sizes: SnapshotSizes) -> Result<(), RestoreError> {
-        let (commands, chunks) = chunks
-            .split_first()
-            .ok_or_else(|| RestoreError("the snapshot is empty".to_owned()))?;
-        let state = M::Snapshot::from_chunks(chunks)?;
-        self.commands.restore(commands)?;
+    fn restore(
+        &mut self,
+        mut chunks: ChunkReader,
+        sizes: SnapshotSizes,
+    ) -> Result<(), RestoreError> {
+        let commands = chunks
+            .next()
+            .ok_or_else(|| RestoreError("the snapshot is empty".to_owned()))??;
+        let state = M::Snapshot::from_lazy_chunks(chunks.clone())?;
+        // A decoder that ignores a read error returns an incomplete state, which must not be used.
+        chunks.check()?;
+        self.commands.restore(&commands)?;
         self.machine.restore(state);
-        self.is_large
-            .store(sizes.is_large(chunks), Ordering::Relaxed);
+        let is_large = chunks.len_bytes() > sizes.small_len_max as u64;
+        self.is_large.store(is_large, Ordering::Relaxed);
         self.latest = None;
         // Replace the digest queue. An earlier snapshot may still add a digest to the old queue,
         // and that digest must be ignored. It describes the state before this restore, which may
@@ -231,6 +239,11 @@ impl<M: StateMachine> Bytewise for TypedMachine<M> {
 
     fn size_hint(&self) -> usize {
         self.machine.size_hint()
+    }
+
+    fn may_be_large(&self, sizes: SnapshotSizes) -> bool {
+        self.is_large.load(Ordering::Relaxed)
+            || self.machine.snapshot().exceeds(sizes.small_len_max) != Some(false)
     }
 
     fn is_canonical(&self) -> bool {

@@ -12,8 +12,8 @@ use smalti_base::id::{Digest, UniqueId};
 use smalti_base::wire;
 use smalti_consensus as consensus;
 use smalti_consensus::{
-    self, ApplyContext, ChunkStream, FrozenState, Index, LeadershipPreference, OutputsBuilder,
-    Position, RestoreError, Version,
+    self, ApplyContext, ChunkReader, ChunkStream, FrozenState, Index, LeadershipPreference,
+    OutputsBuilder, Position, RestoreError, Version,
 };
 
 use super::bytewise::{Bytewise, CommandReply, TypedMachine};
@@ -254,7 +254,7 @@ impl consensus::StateMachine for ErasedMachine {
         }
     }
 
-    fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+    fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
         observer::report(Event::SnapshotRestored);
         let machine = &mut self.machine;
         let restored = guard(&self.failed, || machine.restore(chunks, self.sizes));
@@ -299,6 +299,10 @@ impl consensus::StateMachine for ErasedMachine {
 
     fn small_len_max(&self) -> u64 {
         self.sizes.small_len_max as u64
+    }
+
+    fn may_be_large(&self) -> bool {
+        guard(&self.failed, || self.machine.may_be_large(self.sizes)) == Some(true)
     }
 
     fn take_digests(&self) -> Vec<(Index, Digest)> {
@@ -406,7 +410,7 @@ mod tests {
         assert_eq!(wire::decode(&answer), Ok(CommandReply::Output(7_u32)));
         let chunks = machine.freeze().chunks(1).unwrap();
         let mut other = ErasedMachine::new(Fragile::default());
-        other.restore(&chunks).unwrap();
+        other.restore(ChunkReader::new(&chunks)).unwrap();
         assert_eq!(other.query::<Fragile>(1), Ok(8));
     }
 
@@ -461,7 +465,7 @@ mod tests {
         let old_snapshot = machine.freeze();
         assert!(old_snapshot.chunks(1).is_some());
         assert_eq!(machine.take_digests().len(), 1);
-        machine.restore(&initial).unwrap();
+        machine.restore(ChunkReader::new(&initial)).unwrap();
         // This happens if the application reads the state of a discarded generation.
         assert!(old_snapshot.chunks(1).is_some());
         assert_eq!(machine.take_digests(), []);
@@ -606,7 +610,7 @@ mod tests {
             answers,
             [CommandReply::Undecodable, CommandReply::Output(())]
         );
-        assert!(machine.restore(&[endless]).is_err());
+        assert!(machine.restore(ChunkReader::new(&[endless])).is_err());
         assert!(machine.failed().is_none());
     }
 
@@ -665,7 +669,7 @@ mod tests {
         assert!(apply(&mut machine, &wire::encode(&1_u32).unwrap()).is_empty());
         assert_eq!(machine.query::<Fragile>(0), Err(unlucky));
         assert_eq!(machine.freeze().chunks(8), None);
-        assert!(machine.restore(&[]).is_err());
+        assert!(machine.restore(ChunkReader::new(&[])).is_err());
     }
 
     #[test]
@@ -692,7 +696,7 @@ mod tests {
             .chunks(8)
             .unwrap();
         chunks.splice(1.., Serialized(100_u32).chunks(8));
-        assert!(other.restore(&chunks).is_err());
+        assert!(other.restore(ChunkReader::new(&chunks)).is_err());
         assert_eq!(other.failed(), Some(&refused));
     }
 }

@@ -12,8 +12,8 @@ use super::bytewise::PendingDigests;
 use super::machine::Snapshot;
 use crate::runtime::Variation;
 
-/// The size in bytes above which a state is large. A small state is encoded and test-decoded on the
-/// group's task at each snapshot point, and its encoding stays in memory.
+/// The size in bytes above which a state is large. A small state is encoded and test-decoded at
+/// each snapshot point, and its encoding stays in memory.
 const SMALL_LEN_MAX: usize = 1 << 20;
 
 /// The maximum number of chunks when a simulation shortens the chunk length. If a state would need
@@ -39,7 +39,7 @@ impl SnapshotSizes {
         }
     }
 
-    pub(super) fn is_large(self, chunks: &[Bytes]) -> bool {
+    fn is_large(self, chunks: &[Bytes]) -> bool {
         total_len(chunks) > self.small_len_max
     }
 
@@ -80,14 +80,8 @@ impl<S: Snapshot> FrozenSnapshot<S> {
         self.state.lock().ignore_poison().lazy_chunks(len)
     }
 
-    /// Returns whether the state exceeds `limit` bytes, if that can be found out without encoding
-    /// all of it.
-    fn exceeds(&self, len: usize, limit: usize) -> Option<bool> {
-        let mut total = 0;
-        Some(self.lazy_chunks(len)?.any(|chunk| {
-            total += chunk.len();
-            total > limit
-        }))
+    fn exceeds(&self, limit: usize) -> Option<bool> {
+        self.state.lock().ignore_poison().exceeds(limit)
     }
 
     fn record_digest(&self, digest: impl FnOnce() -> Digest) {
@@ -103,7 +97,7 @@ impl<S: Snapshot> FrozenSnapshot<S> {
         let is_short = self
             .sizes
             .short_chunk_len
-            .is_some_and(|short| self.exceeds(len, short * SHORT_CHUNKS_MAX) == Some(false));
+            .is_some_and(|short| self.exceeds(short * SHORT_CHUNKS_MAX) == Some(false));
         let Some(state) = self.lazy_chunks(len).filter(|_| !is_short) else {
             return match self.chunks(len) {
                 Some(chunks) => Box::new(chunks.into_iter().map(Some)),
@@ -153,15 +147,15 @@ impl<S: Snapshot> FrozenState for FrozenSnapshot<S> {
     }
 
     fn is_restorable(&self, len: usize) -> bool {
-        let limit = self.sizes.small_len_max;
-        let is_known_large = || self.is_large() || self.state.lock().ignore_poison().exceeds(limit);
-        let is_large = self.exceeds(len, limit).unwrap_or_else(is_known_large);
+        let is_large = self
+            .exceeds(self.sizes.small_len_max)
+            .unwrap_or_else(|| self.is_large());
         self.is_large.store(is_large, Ordering::Relaxed);
         is_large || self.chunks(len).is_some()
     }
 
     fn large_chunks(&self, len: usize) -> Option<ChunkStream> {
-        let snapshot = self.is_large().then(|| self.clone())?;
+        let snapshot = self.clone();
         let stream = std::iter::once_with(move || snapshot.stream(len));
         Some(Box::new(stream.flatten()))
     }

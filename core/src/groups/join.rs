@@ -9,7 +9,8 @@ use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{
-    Config, Identity, LocalName, NodeName, Recovered, RestoreError, StateMachine as _, StorageClass,
+    Config, Identity, InstallError, LocalName, NodeName, Recovered, RestoreError,
+    StateMachine as _, StorageClass,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -260,7 +261,7 @@ impl JoinOptions {
         let (now, config) = (node.tasks.runtime().now(), self.config.clone());
         let (rng, small_len_max) = (self.groups.rng(), state.small_len_max());
         let snapshot = recovered.as_ref().and_then(|it| it.snapshot.as_ref());
-        let is_large = snapshot.is_some_and(|it| it.len_bytes() > small_len_max);
+        let is_large = snapshot.is_some_and(|it| it.is_large(small_len_max));
         let build = move || GroupMachine::new(now, identity, config, recovered, state, rng);
         let machine = if is_large {
             let built = run_blocking(&**node.tasks.runtime(), "group: load the state", build);
@@ -269,7 +270,10 @@ impl JoinOptions {
             build()
         };
         let machine = machine
-            .map_err(|RestoreError(reason)| JoinError::Restore { group, reason })?
+            .map_err(|error| match error {
+                InstallError::Invalid(RestoreError(reason)) => JoinError::Restore { group, reason },
+                InstallError::Storage(error) => JoinError::Storage { group, error },
+            })?
             .with_max_events(self.retention.messages)
             .with_readiness_check()
             .with_durable_events();

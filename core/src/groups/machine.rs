@@ -9,7 +9,9 @@ use smalti_base::id::UniqueId;
 use smalti_base::schema::{Schema, TypeInfo};
 use smalti_base::wire::Values;
 use smalti_base::{schema, unique_id, wire};
-use smalti_consensus::{ApplyContext, LeadershipPreference, RestoreError, Version};
+use smalti_consensus::{
+    ApplyContext, CHUNK_LEN, ChunkReader, LeadershipPreference, RestoreError, Version,
+};
 
 /// A deterministic state machine that a group replicates.
 ///
@@ -265,23 +267,27 @@ pub trait Snapshot: Send + Sized + 'static {
     /// Returns an iterator that encodes the same chunks as [`chunks`](Self::chunks) one at a time.
     /// The default returns `None`.
     ///
-    /// Implement this method for a large state. A state of more than 1 MiB is then always encoded
-    /// on a blocking thread, and is written to disk without a complete encoded copy in memory. The
-    /// chunks are not test-decoded before the log is compacted. Creating the iterator must be
-    /// cheap.
+    /// Implement this method and [`from_lazy_chunks`](Self::from_lazy_chunks) for a large state. A
+    /// durable member then writes a state of more than 1 MiB to disk without a complete encoded copy
+    /// in memory. Those chunks are not test-decoded before the log is compacted. Creating the
+    /// iterator must be cheap.
     ///
-    /// Without an iterator, the size is unknown in advance, so the first snapshot above 1 MiB is
-    /// encoded on the group's task. This does not apply to [`Serialized`].
+    /// Without an iterator, the size of the state is unknown until it has been encoded, so commands
+    /// wait for the first snapshot above 1 MiB. This does not apply to [`Serialized`].
     fn lazy_chunks(&self, len: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
         let _ = len;
         None
     }
 
-    /// Returns whether the encoded state is known to exceed `limit` bytes, without encoding all of
-    /// the state.
+    /// Returns whether the encoded state exceeds `limit` bytes, or `None` if finding out requires
+    /// encoding all of the state.
     #[doc(hidden)]
-    fn exceeds(&self, _limit: usize) -> bool {
-        false
+    fn exceeds(&self, limit: usize) -> Option<bool> {
+        let mut total = 0;
+        Some(self.lazy_chunks(CHUNK_LEN)?.any(|chunk| {
+            total += chunk.len();
+            total > limit
+        }))
     }
 
     /// Decodes a state from its chunks.
@@ -289,6 +295,59 @@ pub trait Snapshot: Send + Sized + 'static {
     /// # Errors
     /// Fails if the chunks are not a valid encoding of this type.
     fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError>;
+
+    /// Decodes a state from chunks that are read one at a time. The default reads all chunks into
+    /// memory and calls [`from_chunks`](Self::from_chunks).
+    ///
+    /// A member calls this method when it restarts or installs another member's snapshot. Override
+    /// it for a large state, so that a durable member does not hold the encoded and the decoded
+    /// state at the same time. Read the chunks before returning, and do not retain the reader.
+    ///
+    /// # Errors
+    /// Fails if a chunk cannot be read, or if the chunks are not a valid encoding of this type. If
+    /// the reader has returned an error, the state is not restored, even if this method succeeds.
+    ///
+    /// # Examples
+    /// ```
+    /// use std::sync::Arc;
+    ///
+    /// use smalti::Bytes;
+    /// use smalti::groups::{ChunkReader, RestoreError, Snapshot};
+    ///
+    /// /// A list of documents, each of which is encoded as one chunk.
+    /// #[derive(Clone)]
+    /// struct Documents(Vec<Arc<str>>);
+    ///
+    /// impl Snapshot for Documents {
+    ///     fn chunks(&self, len: usize) -> Vec<Bytes> {
+    ///         self.lazy_chunks(len).into_iter().flatten().collect()
+    ///     }
+    ///     fn lazy_chunks(&self, _len: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
+    ///         let documents = self.0.clone().into_iter();
+    ///         Some(Box::new(documents.map(|text| Bytes::from(text.to_string()))))
+    ///     }
+    ///     fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
+    ///         Self::from_lazy_chunks(ChunkReader::new(chunks))
+    ///     }
+    ///     fn from_lazy_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
+    ///         let mut documents = Vec::new();
+    ///         for chunk in chunks {
+    ///             match std::str::from_utf8(&chunk?) {
+    ///                 Ok(text) => documents.push(text.into()),
+    ///                 Err(error) => return Err(RestoreError(error.to_string())),
+    ///             }
+    ///         }
+    ///         Ok(Self(documents))
+    ///     }
+    /// }
+    ///
+    /// let state = Documents(vec!["first".into(), "second".into()]);
+    /// assert_eq!(Documents::from_chunks(&state.chunks(1024))?.0, state.0);
+    /// # Ok::<(), RestoreError>(())
+    /// ```
+    fn from_lazy_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
+        Self::from_chunks(&chunks.read_to_end()?)
+    }
 }
 
 /// A [`Snapshot`] for a state that is small enough to be serialized as one value.
@@ -318,9 +377,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Snapshot for Serialized<T
             .collect()
     }
 
-    fn exceeds(&self, limit: usize) -> bool {
-        postcard::serialize_with_flavor(&self.0, SizeLimit(limit))
-            == Err(postcard::Error::SerializeBufferFull)
+    fn exceeds(&self, limit: usize) -> Option<bool> {
+        let encoded = postcard::serialize_with_flavor(&self.0, SizeLimit(limit));
+        Some(encoded == Err(postcard::Error::SerializeBufferFull))
     }
 
     fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {

@@ -130,9 +130,10 @@ pub use smalti_consensus::bonds::{
 pub use smalti_consensus::creation::Waiting;
 pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch, WriteVerifier};
 pub use smalti_consensus::{
-    ApplyContext, Config as ConsensusConfig, ConfigError, Conflict, Difference, Effects, EmitError,
-    Generation, Index, LeadershipPreference, ParsePositionError, Position as Cursor, RestoreError,
-    Role, StorageClass, StorageError, Term, TooManyTimers, TransferError, Version,
+    ApplyContext, ChunkReader, Config as ConsensusConfig, ConfigError, Conflict, Difference,
+    Effects, EmitError, Generation, Index, LeadershipPreference, ParsePositionError,
+    Position as Cursor, RestoreError, Role, StorageClass, StorageError, Term, TooManyTimers,
+    TransferError, Version,
 };
 pub use view::{
     Bond, Bonds, Committed, Condition, GroupConditions, GroupStatus, IndexRange, LeaderCondition,

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use smalti_base::id::GroupId;
-use smalti_consensus::{Position, Recovered, Storage, StorageError, Write, WriteId};
+use smalti_consensus::{DownloadPart, Position, Recovered, Storage, StorageError, Write, WriteId};
 use tokio::sync::oneshot;
 
 use self::round::StoreJob;
@@ -40,7 +40,7 @@ pub(crate) type DurabilityCallback = Box<dyn Fn(Result<WriteId, StorageError>) +
 /// - A leader rejects commands while too many entries or bytes are not both committed and durable.
 /// - A follower acknowledges only durable entries, and receives only a few appends beyond them.
 /// - Catch-up pauses while the disk is behind.
-/// - A group saves its own snapshot one mebibyte at a time, and installs one download at a time.
+/// - A group writes a snapshot in parts of a few mebibytes, and waits for each part.
 ///
 /// A queued write is small, because it shares its commands and chunks with the in-memory log.
 #[derive(Clone)]
@@ -155,6 +155,17 @@ impl GroupStore {
             reply,
         }));
         async { found.await.ok()?.ok()? }
+    }
+
+    /// Queues a call of [`Storage::write_download`]. The result is `None` if the store has failed.
+    pub(crate) fn write_download(
+        &self,
+        part: DownloadPart,
+    ) -> impl Future<Output = Option<DownloadPart>> + use<> {
+        let (reply, written) = oneshot::channel();
+        let group = self.group;
+        self.request(StoreRequest::Run(StoreJob::Download { group, part, reply }));
+        async { written.await.ok()?.ok() }
     }
 
     /// Permanently deletes the group's data, and waits until the deletion is durable.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use smalti_base::id::GroupId;
-use smalti_consensus::{Position, Recovered, Storage, StorageError, Write, WriteId};
+use smalti_consensus::{DownloadPart, Position, Recovered, Storage, StorageError, Write, WriteId};
 use tokio::sync::oneshot;
 
 use super::write_queue::WriteQueue;
@@ -28,6 +28,12 @@ pub(super) enum StoreJob {
         number: u32,
         found: Option<Bytes>,
         reply: JobReply<Option<Bytes>>,
+    },
+    /// Writes downloaded chunks, and replaces them with handles.
+    Download {
+        group: GroupId,
+        part: DownloadPart,
+        reply: JobReply<DownloadPart>,
     },
     /// Executes a write, which is moved out of the job.
     Write {
@@ -102,6 +108,10 @@ fn execute(storage: &mut dyn Storage, jobs: &mut [StoreJob]) -> Result<(), Stora
                 found,
                 ..
             } => *found = storage.read_chunk(group, *position, *number)?,
+            StoreJob::Download { group, part, .. } => {
+                storage.write_download(group, part)?;
+                has_changed = true;
+            }
             StoreJob::Write { group, write, .. } => {
                 storage.write(group, std::mem::take(&mut **write))?;
                 has_changed = true;

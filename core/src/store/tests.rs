@@ -297,7 +297,7 @@ fn a_queued_snapshot_does_not_delay_other_groups() {
         write.staged = Some(StagedChunk {
             position: Position::ZERO,
             number: number as u32,
-            bytes: vec![0; 1 << 20].into(),
+            bytes: Bytes::from(vec![0; 1 << 20]).into(),
         });
         a.write(WriteId(number), write);
     }

@@ -24,8 +24,8 @@ use crate::task::tasks::TaskGuard;
 /// indefinitely.
 const ROUND_MAX: usize = 1_024;
 
-/// The approximate limit on the snapshot bytes that one group writes per round. A downloaded
-/// snapshot is queued as a whole, and would otherwise delay the writes of other groups.
+/// The approximate limit on the snapshot bytes that one group writes per round. The snapshot of a
+/// recovery is queued as a whole, and would otherwise delay the writes of other groups.
 const STAGED_PER_ROUND_MAX: usize = 1 << 20;
 
 /// A request to the store.
@@ -53,6 +53,7 @@ impl StoreRequest {
             | Self::Run(
                 StoreJob::Load { group, .. }
                 | StoreJob::ReadChunk { group, .. }
+                | StoreJob::Download { group, .. }
                 | StoreJob::Write { group, .. }
                 | StoreJob::Forget { group, .. },
             ) => Some(*group),
@@ -260,8 +261,9 @@ impl WriteQueueState {
                     let job = self.job(request);
                     if let Some(StoreJob::Write { group, write, .. }) = &job
                         && let Some(chunk) = &write.staged
+                        && let Some(bytes) = chunk.bytes.in_memory()
                     {
-                        *staged.entry(*group).or_default() += chunk.bytes.len();
+                        *staged.entry(*group).or_default() += bytes.len();
                     }
                     jobs.extend(job);
                 }
@@ -330,6 +332,9 @@ impl WriteQueueState {
                 }
                 StoreJob::ReadChunk { found, reply, .. } => {
                     self.reply_with(reply, result.clone().map(|()| found));
+                }
+                StoreJob::Download { part, reply, .. } => {
+                    self.reply_with(reply, result.clone().map(|()| part));
                 }
                 StoreJob::Write { number, id, .. } => drop(durable.insert(number, id)),
                 StoreJob::Forget { reply, .. } => self.reply_with(reply, result.clone()),

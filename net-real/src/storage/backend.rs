@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -11,6 +12,7 @@ use smalti_core::runtime::DiskFile;
 
 use super::file::DATABASE_AT;
 use super::guard::{FirstError, lock};
+use super::unsynced;
 
 /// The size of a buffered page, in bytes.
 const PAGE_LEN: usize = 4_096;
@@ -24,6 +26,8 @@ pub(super) struct RedbBackend {
     /// While this is `Some`, writes are buffered and the file is not modified.
     buffer: Arc<Mutex<Option<WriteBuffer>>>,
     is_disabled: Arc<AtomicBool>,
+    /// The byte ranges of the file that redb has written since its last sync.
+    unsynced: Arc<Mutex<Vec<Range<u64>>>>,
 }
 
 impl RedbBackend {
@@ -34,6 +38,7 @@ impl RedbBackend {
             first_error: Arc::default(),
             buffer: Arc::default(),
             is_disabled: Arc::default(),
+            unsynced: Arc::default(),
         }
     }
 
@@ -59,9 +64,9 @@ impl RedbBackend {
         };
         for operation in buffer.operations {
             self.record_error(match operation {
-                FileOperation::Write(at, bytes) => self.file.write_at(at + DATABASE_AT, &bytes),
+                FileOperation::Write(at, bytes) => self.write_file(at, &bytes),
                 FileOperation::SetLen(len) => self.file.set_len(len + DATABASE_AT),
-                FileOperation::Sync => self.file.sync(),
+                FileOperation::Sync => self.sync_file(),
             })?;
         }
         Ok(())
@@ -74,6 +79,18 @@ impl RedbBackend {
 
     pub(super) fn first_error(&self) -> &FirstError {
         &self.first_error
+    }
+
+    fn write_file(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let at = file_offset(offset, data.len())?;
+        lock(&self.unsynced).push(at..at + data.len() as u64);
+        self.file.write_at(at, data)
+    }
+
+    fn sync_file(&self) -> io::Result<()> {
+        let written = std::mem::take(&mut *lock(&self.unsynced));
+        unsynced::record(&*self.file, written)?;
+        self.file.sync()
     }
 
     fn file_len(&self) -> io::Result<u64> {
@@ -126,7 +143,7 @@ impl StorageBackend for RedbBackend {
                 buffer.operations.push(FileOperation::Sync);
                 Ok(())
             }
-            None => self.file.sync(),
+            None => self.sync_file(),
         })
     }
 
@@ -134,7 +151,7 @@ impl StorageBackend for RedbBackend {
         self.check()?;
         self.record_error(match &mut *lock(&self.buffer) {
             Some(buffer) => buffer.write(&*self.file, offset, data),
-            None => file_offset(offset, data.len()).and_then(|at| self.file.write_at(at, data)),
+            None => self.write_file(offset, data),
         })
     }
 }
@@ -167,12 +184,11 @@ enum FileOperation {
 impl WriteBuffer {
     fn read(&self, file: &dyn DiskFile, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.check(offset, out.len())?;
+        self.read_file(file, offset, out)?;
         for (page, within, part) in split_into_pages(offset, out.len()) {
-            let out = &mut out[part];
-            let of_page = within..within + out.len();
-            match self.pages.get(&page) {
-                Some(bytes) => out.copy_from_slice(&bytes[of_page]),
-                None => out.copy_from_slice(&self.read_file_page(file, page)?[of_page]),
+            if let Some(bytes) = self.pages.get(&page) {
+                let out = &mut out[part];
+                out.copy_from_slice(&bytes[within..within + out.len()]);
             }
         }
         Ok(())
@@ -182,7 +198,8 @@ impl WriteBuffer {
         self.check(offset, data.len())?;
         for (page, within, part) in split_into_pages(offset, data.len()) {
             if !self.pages.contains_key(&page) {
-                let bytes = Box::new(self.read_file_page(file, page)?);
+                let mut bytes = Box::new([0; PAGE_LEN]);
+                self.read_file(file, page * PAGE_LEN as u64, &mut *bytes)?;
                 self.pages.insert(page, bytes);
             }
             let data = &data[part];
@@ -216,24 +233,21 @@ impl WriteBuffer {
         }
     }
 
-    /// Reads a page from the file, padded with zeros beyond the end of the file.
-    fn read_file_page(&self, file: &dyn DiskFile, page: u64) -> io::Result<[u8; PAGE_LEN]> {
-        let mut bytes = [0; PAGE_LEN];
-        let at = page * PAGE_LEN as u64;
-        let available = self.backed_len.saturating_sub(at).min(PAGE_LEN as u64) as usize;
-        if available > 0 {
-            file.read_at(at + DATABASE_AT, &mut bytes[..available])?;
+    /// Reads from the file, and pads the result with zeros beyond the end of the file.
+    fn read_file(&self, file: &dyn DiskFile, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let available = self.backed_len.saturating_sub(offset).min(out.len() as u64);
+        let (backed, beyond) = out.split_at_mut(available as usize);
+        beyond.fill(0);
+        if backed.is_empty() {
+            return Ok(());
         }
-        Ok(bytes)
+        file.read_at(offset + DATABASE_AT, backed)
     }
 }
 
 /// Splits a byte range at page boundaries. Each item has the page number, the offset within the
 /// page, and the corresponding part of the range.
-fn split_into_pages(
-    offset: u64,
-    len: usize,
-) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
+fn split_into_pages(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
         let at = offset + done as u64;

@@ -12,6 +12,7 @@ use super::file::{CommitMarker, JOURNAL_AT, StoreFile};
 use super::guard::{DatabaseError, disk_error, drop_guarded, guard};
 use super::journal::Journal;
 use super::rows::{COMMITS, LOG_BYTES, RowReader, Step, TableId, Tables};
+use super::unsynced;
 
 /// The maximum size of the database's read and write cache, in bytes.
 const CACHE_BYTES: usize = 32 << 20;
@@ -115,7 +116,7 @@ impl Engine {
 
     fn write_repairs(&self, mark: CommitMarker) -> io::Result<()> {
         if !mark.is_closed {
-            self.file.rewrite()?;
+            unsynced::rewrite(&*self.file.file)?;
         }
         self.file.write_marker(CommitMarker {
             commits: self.commits,

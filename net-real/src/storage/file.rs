@@ -20,7 +20,11 @@ pub(super) const TEMPORARY_NAME: &str = "node.store.new";
 pub(super) const JOURNAL_AT: u64 = 3 * PAGE_LEN;
 /// The offset of the database.
 pub(super) const DATABASE_AT: u64 = JOURNAL_AT + JOURNAL_LEN;
-const PAGE_LEN: u64 = 4_096;
+/// The offset and the maximum size of the [record of unsynced ranges](super::unsynced), which
+/// follows the first commit marker in a separate sector.
+pub(super) const UNSYNCED_AT: u64 = PAGE_LEN + 512;
+pub(super) const UNSYNCED_LEN: usize = (2 * PAGE_LEN - UNSYNCED_AT) as usize;
+pub(super) const PAGE_LEN: u64 = 4_096;
 
 /// The file signature. It contains non-text bytes and both kinds of line ending, so neither a text
 /// file nor a store that went through a text conversion matches it.
@@ -32,9 +36,6 @@ const FORMAT: u32 = 9;
 const CHECKSUM_LEN: usize = 8;
 const HEADER_LEN: usize = MAGIC.len() + 4 + CHECKSUM_LEN;
 const MARKER_LEN: usize = 8 + 1 + CHECKSUM_LEN;
-
-/// The chunk size for rewriting the file, in bytes.
-const REWRITE_CHUNK_LEN: u64 = 1 << 20;
 
 /// A commit marker, which records the state of the store at its last write. Later markers compare
 /// greater.
@@ -164,25 +165,6 @@ impl StoreFile {
     pub(super) fn write_marker(&self, marker: CommitMarker) -> io::Result<()> {
         self.file
             .write_at(marker_offset(marker.commits), &marker.encode())
-    }
-
-    /// Reads the whole file, writes it back and syncs it.
-    ///
-    /// After a failed fsync, the operating system keeps returning the unwritten data from its
-    /// cache, and no later fsync writes that data to disk. Rewriting the file makes the data
-    /// durable. This must happen before any new write that depends on the data.
-    pub(super) fn rewrite(&self) -> io::Result<()> {
-        let mut left = self.file.len()?;
-        let mut at = 0;
-        let mut bytes = vec![0; left.min(REWRITE_CHUNK_LEN) as usize];
-        while left > 0 {
-            let part = &mut bytes[..left.min(REWRITE_CHUNK_LEN) as usize];
-            self.file.read_at(at, part)?;
-            self.file.write_at(at, part)?;
-            at += part.len() as u64;
-            left -= part.len() as u64;
-        }
-        self.file.sync()
     }
 
     pub(super) fn damaged(&self, how: impl Into<String>) -> StorageError {

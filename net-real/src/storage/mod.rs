@@ -18,8 +18,8 @@
 //!   power failure.
 //! - The marker also records whether the store was closed cleanly. If it was not, its last fsync
 //!   may have failed. After such a failure, the operating system returns data that will never reach
-//!   the disk (Rebello et al., Can Applications Recover from fsync Failures?, ATC 2020). The file
-//!   is therefore rewritten completely before it is used.
+//!   the disk (Rebello et al., Can Applications Recover from fsync Failures?, ATC 2020). The parts
+//!   of the file that the last fsync covered are therefore rewritten first (`unsynced.rs`).
 //! - When the store is opened, redb verifies the checksums of all pages and recovers from any
 //!   crash. Its writes are buffered until the whole store has been validated (`backend.rs`), so a
 //!   corrupt file is not modified.
@@ -40,7 +40,9 @@ mod network_file;
 mod os_disk;
 mod redb_storage;
 mod rows;
+mod snapshot_file;
 mod snapshots;
+mod unsynced;
 
 use std::sync::Arc;
 

@@ -8,7 +8,7 @@ use redb::ReadableTable;
 use smalti_base::id::{GroupId, SecretKey};
 use smalti_consensus::raft::LogMetadata;
 use smalti_consensus::{
-    Entry, Index, Payload, Position, Recovered, Snapshot, Storage, StorageError, Write,
+    DownloadPart, Entry, Index, Payload, Position, Recovered, Storage, StorageError, Write,
 };
 use smalti_core::Bytes;
 use smalti_core::runtime::{Disk, OpenStore};
@@ -98,8 +98,7 @@ impl RedbStorage {
     /// or the result of `fresh` if `configured_key` is `None`. Reopening the store returns the
     /// stored key.
     ///
-    /// The database is read and verified, but snapshot files are read only by
-    /// [`load`](Storage::load).
+    /// The database is read and verified, but snapshot files are not.
     ///
     /// A corrupt file may briefly cause an allocation of up to
     /// 4 GiB, because redb trusts the page length in its header before it checks the size of the
@@ -210,12 +209,12 @@ impl RedbStorage {
         if let Some(chunk) = &write.staged {
             files.abandon(stored.staged.take_if(|it| it.position != chunk.position));
             let staged = &mut stored.staged;
-            let staged = staged.get_or_insert_with(|| StagedSnapshot::new(chunk.position));
+            let staged = staged.get_or_insert_with(|| files.begin(*group, chunk.position));
             files.stage(staged, chunk.number, &chunk.bytes)?;
         }
         if let Some(manifest) = &write.snapshot {
             let staged = stored.staged.take_if(|it| it.position == manifest.position);
-            let staged = staged.unwrap_or_else(|| StagedSnapshot::new(manifest.position));
+            let staged = staged.unwrap_or_else(|| files.begin(*group, manifest.position));
             let snapshot = SnapshotFiles::complete(staged, manifest)?;
             let key = group.as_bytes().to_vec();
             steps.push(Step::put(TableId::Manifests, key, &snapshot)?);
@@ -286,11 +285,7 @@ impl Storage for RedbStorage {
             (stored.snapshot, entries) = this.engine.view(&this.steps, |tables| {
                 read_group(tables, RowReader(&description), group, &stored.head)
             })?;
-            let snapshot = stored.snapshot.as_ref().map(|snapshot| {
-                let chunks = this.files.read(snapshot, 0, usize::MAX)?;
-                let manifest = snapshot.manifest.clone();
-                Ok(Snapshot { manifest, chunks })
-            });
+            let snapshot = stored.snapshot.as_ref().map(|it| this.files.load(it));
             Ok(Some(Recovered {
                 hard_state: stored.head.hard_state,
                 snapshot: snapshot.transpose()?,
@@ -311,15 +306,23 @@ impl Storage for RedbStorage {
             let Some(snapshot) = snapshot.filter(|it| it.manifest.position == position) else {
                 return Ok(None);
             };
-            match this.files.read(snapshot, number as usize, 1) {
+            match this.files.read(snapshot, number as usize) {
                 // Nothing was written, so the store is intact. The peer asks another member.
                 Err(StorageError::Disk { cause, .. }) => {
                     tracing::warn!(%cause, "failed to read a snapshot for another member");
                     Ok(None)
                 }
-                chunks => Ok(chunks?.pop()),
+                chunk => chunk,
             }
         })
+    }
+
+    fn write_download(
+        &mut self,
+        group: &GroupId,
+        part: &mut DownloadPart,
+    ) -> Result<(), StorageError> {
+        self.run_or_close(|this| this.files.write_download(*group, part))
     }
 
     fn write(&mut self, group: &GroupId, write: Write) -> Result<(), StorageError> {

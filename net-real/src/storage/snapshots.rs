@@ -5,38 +5,36 @@
 //! A file is synced before the commit that refers to it, and is removed only after the commit that
 //! replaces it. A crash can therefore leave an unreferenced file, but never a row whose file is
 //! missing. Unreferenced files are removed when the store is opened.
+//!
+//! A download is written to an unreferenced file. If the member installs the snapshot, that file
+//! becomes the snapshot's file, so each chunk is written only once.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use smalti_base::id::Digest;
-use smalti_consensus::{Manifest, Position, StorageError};
+use smalti_base::id::{Digest, GroupId};
+use smalti_consensus::{Chunk, DownloadPart, Manifest, Position, Snapshot, StorageError};
 use smalti_core::Bytes;
-use smalti_core::runtime::{Disk, DiskFile};
+use smalti_core::runtime::Disk;
 
 use super::guard::disk_error;
+use super::snapshot_file::{
+    ChunkExtent, GrowingFile, READING, SnapshotFile, missing, name_of, number_of,
+};
 
 /// The size in bytes above which a snapshot gets its own file, which costs three more syncs.
 const ROW_LEN_MAX: u64 = 64 << 10;
 
-/// The number of bytes after which a growing file is synced. One sync of the whole file would delay
-/// the writes of all groups for seconds.
-const UNSYNCED_LEN_MAX: u64 = 4 << 20;
-
-const WRITING: &str = "writing a snapshot";
-const READING: &str = "reading a snapshot";
+/// The size in bytes up to which loading a snapshot reads its chunks. A member retains such a
+/// snapshot in memory anyway.
+const LOADED_LEN_MAX: u64 = 1 << 20;
 
 /// The location of a chunk.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum StoredChunk {
     InRow(Bytes),
-    InFile {
-        offset: u64,
-        len: u32,
-        checksum: [u8; 8],
-    },
+    InFile(ChunkExtent),
 }
 
 /// The row of a group's snapshot.
@@ -59,23 +57,13 @@ pub(super) struct StagedSnapshot {
     file: Option<GrowingFile>,
 }
 
+/// The file of a snapshot that is being downloaded.
 #[derive(Debug)]
-struct GrowingFile {
-    number: u64,
-    file: Arc<dyn DiskFile>,
-    len: u64,
-    synced_len: u64,
-}
-
-impl StagedSnapshot {
-    pub(super) const fn new(position: Position) -> Self {
-        Self {
-            position,
-            chunks: BTreeMap::new(),
-            len: 0,
-            file: None,
-        }
-    }
+struct DownloadFile {
+    group: GroupId,
+    /// See [`DownloadPart::snapshot`].
+    snapshot: (Position, Digest),
+    file: GrowingFile,
 }
 
 /// The snapshot files of a data directory.
@@ -85,6 +73,7 @@ pub(super) struct SnapshotFiles {
     next_number: u64,
     /// The files to remove after the next commit.
     obsolete: Vec<u64>,
+    downloads: Vec<DownloadFile>,
 }
 
 impl SnapshotFiles {
@@ -96,10 +85,62 @@ impl SnapshotFiles {
             disk,
             next_number: found.last().map_or(0, |last| last.wrapping_add(1)),
             obsolete: found.difference(used).copied().collect(),
+            downloads: Vec::new(),
         };
         match used.difference(&found).next() {
-            Some(missing) => Err(files.damaged(*missing, "it is missing")),
+            Some(number) => Err(missing(&*files.disk, *number)),
             None => Ok(files),
+        }
+    }
+
+    fn create(&mut self) -> Result<GrowingFile, StorageError> {
+        let number = self.next_number;
+        self.next_number = number.wrapping_add(1);
+        GrowingFile::create(&*self.disk, number)
+    }
+
+    /// See [`Storage::write_download`](smalti_consensus::Storage::write_download).
+    pub(super) fn write_download(
+        &mut self,
+        group: GroupId,
+        part: &mut DownloadPart,
+    ) -> Result<(), StorageError> {
+        let snapshot = part.snapshot;
+        let mut file = match self.take_download(group, |it| it == snapshot) {
+            Some(file) => file,
+            None => self.create()?,
+        };
+        for (_, chunk) in &mut part.chunks {
+            let extent = file.add(chunk)?;
+            *chunk = file.shared.chunk(extent);
+        }
+        self.downloads.push(DownloadFile {
+            group,
+            snapshot,
+            file,
+        });
+        Ok(())
+    }
+
+    /// Removes the most recently written download of `group` that is in use and `matches`.
+    fn take_download(
+        &mut self,
+        group: GroupId,
+        matches: impl Fn((Position, Digest)) -> bool,
+    ) -> Option<GrowingFile> {
+        let is_wanted =
+            |it: &DownloadFile| it.group == group && it.file.has_handles() && matches(it.snapshot);
+        let index = self.downloads.iter().rposition(is_wanted)?;
+        Some(self.downloads.remove(index).file)
+    }
+
+    /// Starts to stage a snapshot. If it was downloaded, it takes over the file of the download.
+    pub(super) fn begin(&mut self, group: GroupId, position: Position) -> StagedSnapshot {
+        StagedSnapshot {
+            position,
+            chunks: BTreeMap::new(),
+            len: 0,
+            file: self.take_download(group, |(downloaded, _)| downloaded == position),
         }
     }
 
@@ -108,60 +149,27 @@ impl SnapshotFiles {
         &mut self,
         staged: &mut StagedSnapshot,
         number: u32,
-        bytes: &Bytes,
+        chunk: &Chunk,
     ) -> Result<(), StorageError> {
-        staged.len += bytes.len() as u64;
-        let chunk = if staged.len <= ROW_LEN_MAX {
-            StoredChunk::InRow(bytes.clone())
-        } else {
-            let appended = self.append(&mut staged.file, bytes);
-            appended.map_err(|error| disk_error(&error, WRITING))?
+        staged.len += chunk.len_bytes();
+        let chunk = match &mut staged.file {
+            Some(file) => StoredChunk::InFile(file.add(chunk)?),
+            None if staged.len <= ROW_LEN_MAX => StoredChunk::InRow(chunk.read()?),
+            None => StoredChunk::InFile(staged.file.insert(self.create()?).add(chunk)?),
         };
         staged.chunks.insert(number, chunk);
         Ok(())
     }
 
-    fn append(&mut self, file: &mut Option<GrowingFile>, bytes: &[u8]) -> io::Result<StoredChunk> {
-        let file = match file {
-            Some(file) => file,
-            None => {
-                let number = self.next_number;
-                self.next_number = number.wrapping_add(1);
-                file.insert(GrowingFile {
-                    number,
-                    file: self.disk.create(&name_of(number))?,
-                    len: 0,
-                    synced_len: 0,
-                })
-            }
-        };
-        let (offset, len) = (
-            file.len,
-            u32::try_from(bytes.len()).map_err(io::Error::other)?,
-        );
-        file.file.write_at(offset, bytes)?;
-        file.len += u64::from(len);
-        if file.len - file.synced_len >= UNSYNCED_LEN_MAX {
-            file.file.sync()?;
-            file.synced_len = file.len;
-        }
-        let checksum = checksum(bytes);
-        Ok(StoredChunk::InFile {
-            offset,
-            len,
-            checksum,
-        })
-    }
-
     /// Makes the file of `staged` durable, and returns the row that refers to it. All chunks of
     /// `manifest` must have been staged.
     pub(super) fn complete(
-        staged: StagedSnapshot,
+        mut staged: StagedSnapshot,
         manifest: &Manifest,
     ) -> Result<StoredSnapshot, StorageError> {
         // The commit lets the member compact its log, so the chunks must survive a power loss.
-        if let Some(GrowingFile { file, .. }) = &staged.file {
-            file.sync().map_err(|error| disk_error(&error, WRITING))?;
+        if let Some(file) = &mut staged.file {
+            file.sync()?;
         }
         let chunks = staged.chunks.into_values().take(manifest.chunks.len());
         Ok(StoredSnapshot {
@@ -172,44 +180,45 @@ impl SnapshotFiles {
         })
     }
 
-    /// Reads and verifies up to `count` chunks, starting at `first`.
+    /// Returns all chunks of `snapshot`. The chunks of a large snapshot are not read.
+    pub(super) fn load(&self, snapshot: &StoredSnapshot) -> Result<Snapshot, StorageError> {
+        let mut chunks = self.open_chunks(snapshot.file, &snapshot.chunks)?;
+        if snapshot.len <= LOADED_LEN_MAX {
+            for chunk in &mut chunks {
+                *chunk = Chunk::Memory(chunk.read()?);
+            }
+        }
+        let manifest = snapshot.manifest.clone();
+        Ok(Snapshot { manifest, chunks })
+    }
+
+    /// Reads and verifies one chunk. Returns `None` if `snapshot` has no such chunk.
     pub(super) fn read(
         &self,
         snapshot: &StoredSnapshot,
-        first: usize,
-        count: usize,
-    ) -> Result<Vec<Bytes>, StorageError> {
-        let number = snapshot.file.unwrap_or_default();
-        let failed = |error: io::Error| match error.kind() {
-            io::ErrorKind::NotFound => self.damaged(number, "it is missing"),
-            io::ErrorKind::UnexpectedEof => self.damaged(number, "it is truncated"),
-            _ => disk_error(&error, READING),
+        number: usize,
+    ) -> Result<Option<Bytes>, StorageError> {
+        let wanted = snapshot.chunks.get(number..=number).unwrap_or_default();
+        let chunks = self.open_chunks(snapshot.file, wanted)?;
+        chunks.first().map(Chunk::read).transpose()
+    }
+
+    /// Returns handles for `chunks`. The file is open only while the handles exist, because a node
+    /// can have hundreds of groups.
+    fn open_chunks(
+        &self,
+        file: Option<u64>,
+        chunks: &[StoredChunk],
+    ) -> Result<Vec<Chunk>, StorageError> {
+        let file = file
+            .map(|number| SnapshotFile::open(&*self.disk, number))
+            .transpose()?;
+        let open = |chunk: &StoredChunk| match (chunk, &file) {
+            (StoredChunk::InRow(bytes), _) => Ok(Chunk::Memory(bytes.clone())),
+            (StoredChunk::InFile(extent), Some(file)) => Ok(file.chunk(*extent)),
+            (StoredChunk::InFile(_), None) => Err(missing(&*self.disk, 0)),
         };
-        // The file is not held open, because a node can have hundreds of groups.
-        let file = snapshot.file.map(|it| self.disk.open(&name_of(it)));
-        let file = file.transpose().map_err(failed)?;
-        let read = |chunk: &StoredChunk| match (chunk, &file) {
-            (StoredChunk::InRow(bytes), _) => Ok(bytes.clone()),
-            (StoredChunk::InFile { .. }, None) => Err(self.damaged(number, "it is missing")),
-            (
-                StoredChunk::InFile {
-                    offset,
-                    len,
-                    checksum: sum,
-                },
-                Some(file),
-            ) => {
-                let mut bytes = vec![0; *len as usize];
-                file.read_at(*offset, &mut bytes).map_err(failed)?;
-                if checksum(&bytes) != *sum {
-                    let how = format!("the checksum at offset {offset} does not match");
-                    return Err(self.damaged(number, how));
-                }
-                Ok(bytes.into())
-            }
-        };
-        let chunks = snapshot.chunks.get(first..).unwrap_or_default();
-        chunks.iter().take(count).map(read).collect()
+        chunks.iter().map(open).collect()
     }
 
     /// Schedules the removal of a file for after the next commit.
@@ -222,35 +231,14 @@ impl SnapshotFiles {
         self.discard(staged.and_then(|it| Some(it.file?.number)));
     }
 
-    /// Removes the discarded files. No durable row may refer to them.
+    /// Removes the discarded files and the abandoned downloads. No durable row may refer to them.
     pub(super) fn remove_obsolete(&mut self) -> Result<(), StorageError> {
+        let abandoned = self.downloads.extract_if(.., |it| !it.file.has_handles());
+        self.obsolete.extend(abandoned.map(|it| it.file.number));
         for number in std::mem::take(&mut self.obsolete) {
             let removed = self.disk.remove(&name_of(number));
             removed.map_err(|error| disk_error(&error, "removing a snapshot"))?;
         }
         Ok(())
     }
-
-    fn damaged(&self, number: u64, how: impl Into<String>) -> StorageError {
-        StorageError::Corrupt {
-            subject: format!("{} in {}", name_of(number), self.disk.describe()),
-            detail: how.into(),
-        }
-    }
-}
-
-fn name_of(number: u64) -> String {
-    format!("node.snapshot.{number}")
-}
-
-fn number_of(name: &str) -> Option<u64> {
-    let number = name.strip_prefix("node.snapshot.")?.parse().ok()?;
-    (name_of(number) == name).then_some(number)
-}
-
-fn checksum(bytes: &[u8]) -> [u8; 8] {
-    Digest::of("smalti snapshot file", &[bytes])
-        .as_bytes()
-        .as_chunks()
-        .0[0]
 }

@@ -72,8 +72,15 @@ impl StoreRun {
         change: Change,
     ) -> Result<(), StorageError> {
         // Record the change first, because it may take effect even if the call fails.
-        self.pending.push(change.clone());
-        self.written.apply(change.clone());
+        let mut recorded = change.clone();
+        if let Change::Write(_, write) = &mut recorded
+            && let Some(staged) = &mut write.staged
+        {
+            // The model must not depend on a handle, which cannot be read after a crash.
+            staged.bytes = staged.bytes.read()?.into();
+        }
+        self.pending.push(recorded.clone());
+        self.written.apply(recorded);
         match change {
             Change::Write(group, write) => store.write(&group, *write),
             Change::Forget(group) => store.forget(&group),

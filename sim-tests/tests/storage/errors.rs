@@ -101,7 +101,7 @@ fn full_disk_is_reported_without_losing_durable_writes() {
         let staged = StagedChunk {
             position,
             number,
-            bytes: Bytes::from(vec![1; 50_000]),
+            bytes: Bytes::from(vec![1; 50_000]).into(),
         };
         let write = Write {
             hard_state: Some(run.script.hard_state()),

@@ -40,7 +40,10 @@ fn contents(store: &mut RedbStorage) -> Result<Contents, StorageError> {
     let groups: Vec<GroupId> = store.groups().copied().collect();
     let mut contents = Contents::new();
     for group in groups {
-        if let Some(found) = store.load(&group)? {
+        if let Some(mut found) = store.load(&group)? {
+            for chunk in found.snapshot.iter_mut().flat_map(|it| &mut it.chunks) {
+                *chunk = chunk.read()?.into();
+            }
             contents.insert(group, found);
         }
     }

@@ -167,10 +167,11 @@ impl ChangeGenerator {
             .map(|number| StagedChunk {
                 position,
                 number,
-                bytes: self.bytes(200_000),
+                bytes: self.bytes(200_000).into(),
             })
             .collect();
-        let digest = |chunk: &StagedChunk| Digest::of("chunk", &[&chunk.bytes]);
+        let digest =
+            |chunk: &StagedChunk| Digest::of("chunk", &[&chunk.bytes.read().expect("in memory")]);
         let manifest = Manifest {
             generation: Generation(Digest::of("life", &[])),
             position,

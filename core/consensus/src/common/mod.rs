@@ -3,6 +3,7 @@
 pub(crate) mod access;
 mod apply_context;
 mod certificate;
+mod chunk;
 mod config;
 mod configuration;
 mod conflict;
@@ -24,6 +25,7 @@ mod types;
 
 pub use apply_context::{ApplyContext, EmitError, TooManyTimers};
 pub use certificate::{Certificate, CertifiedMessage, LogSegment, Offer};
+pub use chunk::{Chunk, ChunkHandle, ChunkReader, InstallError};
 pub(crate) use config::TIME_MAX;
 pub use config::{Config, ConfigError, LeadershipPreference, StorageClass, VOTERS_MAX};
 pub(crate) use configuration::is_majority;
@@ -58,7 +60,8 @@ pub use state_machine::{ChunkStream, FrozenState, RestoreError, StateMachine};
 pub use status::{Identity, Role, Status};
 pub(crate) use store::chunk_digest;
 pub use store::{
-    CHUNKS_MAX, HardState, Manifest, Recovered, Snapshot, StagedChunk, Storage, StorageError, Write,
+    CHUNK_LEN, CHUNKS_MAX, DownloadPart, HardState, Manifest, Recovered, Snapshot, StagedChunk,
+    Storage, StorageError, Write,
 };
 pub(crate) use surviving_state::NAMED_MAX;
 pub use surviving_state::{QuorumLoss, SurvivingLog, SurvivingState};

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use smalti_base::id::{Digest, UniqueId};
 
 use super::apply_context::ApplyContext;
+use super::chunk::ChunkReader;
 use super::outputs::OutputsBuilder;
 use super::types::Index;
 
@@ -52,7 +53,7 @@ pub trait StateMachine {
     ///
     /// Returns [`RestoreError`] if the chunks are not a valid state. The current state is then
     /// unchanged.
-    fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError>;
+    fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError>;
 
     /// Replaces the state with that of a backup. Like a command, this runs on all members at the
     /// same log index. The default implementation calls [`restore`](Self::restore).
@@ -67,7 +68,7 @@ pub trait StateMachine {
         chunks: &[Bytes],
     ) -> Result<(), RestoreError> {
         let _ = context;
-        self.restore(chunks)
+        self.restore(ChunkReader::new(chunks))
     }
 
     /// Returns the id of this kind of state machine. Members with different signatures cannot share
@@ -95,6 +96,12 @@ pub trait StateMachine {
         u64::MAX
     }
 
+    /// Returns `false` if the current state is known not to be [large](Self::small_len_max). This
+    /// call must not encode much more than a small state. The default is `false`.
+    fn may_be_large(&self) -> bool {
+        false
+    }
+
     /// Returns the state digests that were computed since the last call, each with the index of the
     /// last command that the state includes. Members compare them to detect divergence. By default,
     /// there are none.
@@ -117,15 +124,15 @@ pub trait FrozenState {
         true
     }
 
-    /// Returns an iterator that encodes the same chunks as [`chunks`](Self::chunks), if the state
-    /// is [large](StateMachine::small_len_max). This call must be cheap, because the iterator does
-    /// the work on another thread. The default implementation returns `None`.
+    /// Returns an iterator that encodes the same chunks as [`chunks`](Self::chunks). This call must
+    /// be cheap, because the iterator does the work on another thread. The default implementation
+    /// returns `None`, which is valid only if no state is [large](StateMachine::small_len_max).
     fn large_chunks(&self, len: usize) -> Option<ChunkStream> {
         let _ = len;
         None
     }
 
-    /// Returns whether [`large_chunks`](Self::large_chunks) returns an iterator.
+    /// Returns whether the state was large when its size was last measured.
     fn is_large(&self) -> bool {
         false
     }

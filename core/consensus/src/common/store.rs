@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Incarnation};
 
+use super::chunk::Chunk;
 use super::configuration::Configuration;
 use super::conflict::Seals;
 use super::entry::Entry;
@@ -35,6 +36,9 @@ pub struct HardState {
     /// not have learned of them yet.
     pub seals: Seals,
 }
+
+/// The approximate size of a snapshot chunk in bytes.
+pub const CHUNK_LEN: usize = 64 << 10;
 
 /// The maximum number of chunks in a snapshot, at which its manifest has a size of 8 MiB. Chunks
 /// grow with the state, so this does not limit the size of a snapshot in practice.
@@ -67,15 +71,38 @@ pub struct Snapshot {
     /// The snapshot's metadata.
     pub manifest: Manifest,
     /// The snapshot's chunks.
-    pub chunks: Vec<Bytes>,
+    pub chunks: Vec<Chunk>,
 }
 
 impl Snapshot {
+    /// Creates a snapshot whose chunks are in memory.
+    #[must_use]
+    pub fn in_memory(manifest: Manifest, chunks: Vec<Bytes>) -> Self {
+        let chunks = chunks.into_iter().map(Chunk::Memory).collect();
+        Self { manifest, chunks }
+    }
+
     /// Returns the total size of the chunks in bytes.
     #[must_use]
     pub fn len_bytes(&self) -> u64 {
-        self.chunks.iter().map(|chunk| chunk.len() as u64).sum()
+        self.chunks.iter().map(Chunk::len_bytes).sum()
     }
+
+    /// Returns whether the snapshot must be decoded on a blocking thread, because it exceeds
+    /// `small_len_max` bytes or has chunks on disk.
+    #[must_use]
+    pub fn is_large(&self, small_len_max: u64) -> bool {
+        self.len_bytes() > small_len_max || self.chunks.iter().any(|it| it.in_memory().is_none())
+    }
+}
+
+/// Chunks of a snapshot that is being downloaded. See [`Storage::write_download`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DownloadPart {
+    /// The position of the snapshot, and the digest of its manifest.
+    pub snapshot: (Position, Digest),
+    /// The chunks, each with its digest.
+    pub chunks: Vec<(Digest, Chunk)>,
 }
 
 /// A chunk of a snapshot that is being written. The chunk has no effect until a write contains the
@@ -88,7 +115,7 @@ pub struct StagedChunk {
     /// The number of the chunk.
     pub number: u32,
     /// The contents of the chunk.
-    pub bytes: Bytes,
+    pub bytes: Chunk,
 }
 
 /// An atomic update of the durable state.
@@ -182,7 +209,7 @@ impl Recovered {
 /// Can Applications Recover from fsync Failures?, ATC 2020).
 pub trait Storage: Send {
     /// Loads the state of `group`, including writes that are not durable yet. Returns `None` if
-    /// nothing was ever written.
+    /// nothing was ever written. The chunks of a large snapshot may be left on disk.
     ///
     /// # Errors
     ///
@@ -201,6 +228,25 @@ pub trait Storage: Send {
         position: Position,
         number: u32,
     ) -> Result<Option<Bytes>, StorageError>;
+
+    /// Writes the chunks of `part` to disk and replaces them with handles, so that a download does
+    /// not accumulate in memory. The default implementation leaves the chunks in memory.
+    ///
+    /// This method does not change the stored state of `group`. The chunks become part of that state
+    /// only if they are [staged](Write::staged). Otherwise, they are deleted after their handles
+    /// have been dropped, or when the store is reopened.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the chunks cannot be written.
+    fn write_download(
+        &mut self,
+        group: &GroupId,
+        part: &mut DownloadPart,
+    ) -> Result<(), StorageError> {
+        let _ = (group, part);
+        Ok(())
+    }
 
     /// Records a write, which is durable after the next successful [`sync`](Self::sync).
     ///

@@ -50,9 +50,9 @@ use crate::keys::WriteKey;
 use crate::raft::{CatchUp, Liveness, ReadIndexOrigin, SnapshotCache, SnapshotWriter};
 use crate::replica::{Replica, SessionClient};
 use crate::{
-    Config, Entry, ForceReason, Identity, Index, Input, Merge, Message, Output, Payload,
-    RULES_RELEASE, ReadError, ReadId, Recovered, RestoreError, Run, SessionOwner, StateMachine,
-    Status, StopReason, StorageError, Version, WriteId,
+    Config, Entry, ForceReason, Identity, Index, Input, InstallError, Merge, Message, Output,
+    Payload, RULES_RELEASE, ReadError, ReadId, Recovered, RestoreError, Run, SessionOwner,
+    StateMachine, Status, StopReason, StorageError, Version, WriteId,
 };
 
 /// The maximum number of uncommitted entries on a leader. Further commands are dropped, and their
@@ -115,7 +115,8 @@ impl<S: StateMachine> GroupMachine<S> {
     /// # Errors
     ///
     /// Returns an error if the recovered data belongs to another state machine, was written by a
-    /// later version of the library, or has a log that does not continue from its snapshot.
+    /// later version of the library, or has a log that does not continue from its snapshot. Also
+    /// fails if the snapshot cannot be read.
     pub fn new(
         now: Instant,
         identity: Identity,
@@ -123,7 +124,7 @@ impl<S: StateMachine> GroupMachine<S> {
         recovered: Option<Recovered>,
         state: S,
         rng: ChaCha8Rng,
-    ) -> Result<Self, RestoreError> {
+    ) -> Result<Self, InstallError> {
         Self::with_release(RULES_RELEASE, now, identity, config, recovered, state, rng)
     }
 
@@ -141,7 +142,7 @@ impl<S: StateMachine> GroupMachine<S> {
         recovered: Option<Recovered>,
         state: S,
         rng: ChaCha8Rng,
-    ) -> Result<Self, RestoreError> {
+    ) -> Result<Self, InstallError> {
         if let Some(recovered) = &recovered {
             recovered.check().map_err(RestoreError)?;
         }
@@ -154,7 +155,7 @@ impl<S: StateMachine> GroupMachine<S> {
             .filter_map(|entry| own.difference_from(entry))
             .next()
         {
-            return Err(RestoreError(difference.to_string()));
+            return Err(RestoreError(difference.to_string()).into());
         }
         let (storage, forward_timeout) = (config.storage, config.forward_timeout);
         let snapshot_cache = SnapshotCache::new(&config);

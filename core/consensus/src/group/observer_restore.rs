@@ -130,7 +130,7 @@ impl StateDownload {
 
     fn into_verified(self) -> VerifiedState {
         let chunks = self.chunks;
-        let snapshot = |manifest| Snapshot { manifest, chunks };
+        let snapshot = |manifest| Snapshot::in_memory(manifest, chunks);
         VerifiedState {
             generation: self.offer.certificate.generation,
             at: self.offer.certificate.at,

@@ -277,7 +277,7 @@ mod tests {
         let chunk = |index| StagedChunk {
             position: at(index),
             number: 0,
-            bytes: Bytes::new(),
+            bytes: Bytes::new().into(),
         };
         let manifest = Manifest {
             generation: Generation(Digest::from_bytes([0; 32])),

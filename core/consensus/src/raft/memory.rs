@@ -31,6 +31,11 @@ impl StoreImage {
     pub fn apply(&mut self, write: Write) -> Result<(), StorageError> {
         let mut metadata = self.metadata.clone();
         metadata.apply(&write)?;
+        let contents = write
+            .staged
+            .as_ref()
+            .map(|it| it.bytes.read())
+            .transpose()?;
         if write.reset {
             self.entries.clear();
             self.staged.clear();
@@ -38,17 +43,17 @@ impl StoreImage {
             self.metadata = LogMetadata::default();
         }
         self.hard_state = write.hard_state.or(self.hard_state);
-        if let Some(chunk) = write.staged {
+        if let Some((chunk, contents)) = write.staged.zip(contents) {
             if self.metadata.staged() != Some(chunk.position) {
                 self.staged.clear();
             }
-            self.staged.insert(chunk.number, chunk.bytes);
+            self.staged.insert(chunk.number, contents);
         }
         if let Some(manifest) = write.snapshot {
             // The metadata check has verified that all chunks are staged.
             let staged = std::mem::take(&mut self.staged).into_values();
             let chunks = staged.take(manifest.chunks.len()).collect();
-            self.snapshot = Some(Snapshot { manifest, chunks });
+            self.snapshot = Some(Snapshot::in_memory(manifest, chunks));
         }
         if write.drop_log {
             self.entries.clear();
@@ -81,7 +86,7 @@ impl StoreImage {
     pub fn chunk(&self, position: Position, number: u32) -> Option<Bytes> {
         let snapshot = self.snapshot.as_ref();
         let snapshot = snapshot.filter(|it| it.manifest.position == position)?;
-        snapshot.chunks.get(number as usize).cloned()
+        snapshot.chunks.get(number as usize)?.in_memory().cloned()
     }
 
     /// Discards the staged chunks, as reopening a store does.

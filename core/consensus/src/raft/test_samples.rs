@@ -49,7 +49,7 @@ pub(crate) fn chunk(index: u64, number: u32) -> StagedChunk {
     StagedChunk {
         position: position(index),
         number,
-        bytes: Bytes::from(format!("chunk {number} at {index}")),
+        bytes: Bytes::from(format!("chunk {number} at {index}")).into(),
     }
 }
 

@@ -14,14 +14,12 @@ use super::sessions::{Session, Sessions};
 use super::snapshot::{Frozen, ParsedSnapshot, SnapshotPoint, parse};
 use crate::events::EventEpoch;
 use crate::{
-    Ancestor, ApplyContext, Batch, CommandsIter, Config, Configuration, ConflictDecision, Effects,
-    EffectsState, Entry, FrozenState, Generation, Index, LogTime, Outputs, OutputsBuilder, Payload,
-    Position, RULES_RELEASE, Replaced, RestoreError, RestoreStep, Rules, Sequence, SessionId,
-    SessionOwner, Snapshot, StateMachine, StorageClass, Summary, Version,
+    Ancestor, ApplyContext, Batch, CHUNK_LEN, ChunkReader, CommandsIter, Config, Configuration,
+    ConflictDecision, Effects, EffectsState, Entry, FrozenState, Generation, Index, InstallError,
+    LogTime, Outputs, OutputsBuilder, Payload, Position, RULES_RELEASE, Replaced, RestoreError,
+    RestoreStep, Rules, Sequence, SessionId, SessionOwner, Snapshot, StateMachine, StorageClass,
+    Summary, Version,
 };
-
-/// The approximate size of a snapshot chunk in bytes.
-pub(crate) const CHUNK_LEN: usize = 64 << 10;
 
 /// The total output size at which one call of `run` stops applying commands. The session can then
 /// evict outputs that exceed its own limit before more are produced.
@@ -133,7 +131,10 @@ impl<S: StateMachine> Replica<S> {
 
     /// Undoes all commands of a deleted generation by restoring the `initial` state.
     pub(crate) fn reset(&mut self, initial: &[Bytes]) -> Result<(), RestoreError> {
-        self.state.as_mut().expect(LENT).restore(initial)?;
+        self.state
+            .as_mut()
+            .expect(LENT)
+            .restore(ChunkReader::new(initial))?;
         self.reset_as(self.owner);
         Ok(())
     }
@@ -178,7 +179,7 @@ impl<S: StateMachine> Replica<S> {
         &mut self,
         owner: SessionOwner,
         snapshot: &Arc<Snapshot>,
-    ) -> Result<(), RestoreError> {
+    ) -> Result<(), InstallError> {
         self.install(snapshot)?;
         self.owner = owner;
         Ok(())
@@ -369,22 +370,27 @@ impl<S: StateMachine> Replica<S> {
             Payload::Blank | Payload::SnapshotPoint => {}
         }
         self.applied = entry.position();
-        // All members freeze at the same indexes, so that one snapshot can be fetched from several
-        // of them. They all count the same bytes, even if they started from another member's
-        // snapshot.
-        let before = self.log_bytes;
-        self.log_bytes = before.saturating_add(entry.size() as u64);
-        let rules = self.rules();
-        let is_due = entry.index.0.is_multiple_of(rules.snapshot_interval)
-            || before.checked_div(rules.snapshot_bytes)
-                != self.log_bytes.checked_div(rules.snapshot_bytes);
-        let is_explicit = matches!(entry.payload, Payload::SnapshotPoint);
-        if is_due || is_explicit {
+        let is_point = self.is_snapshot_point(entry);
+        self.log_bytes = self.log_bytes.saturating_add(entry.size() as u64);
+        if is_point {
             self.freeze();
         }
+        let is_explicit = matches!(entry.payload, Payload::SnapshotPoint);
         if is_explicit && self.snapshot_position() == Some(self.applied) {
             self.explicit.clone_from(&self.latest);
         }
+    }
+
+    /// Returns whether the state is frozen after `entry`, which is the next entry to apply.
+    ///
+    /// All members freeze at the same indexes, so that one snapshot can be fetched from several of
+    /// them. They all count the same bytes, even if they started from another member's snapshot.
+    pub(crate) fn is_snapshot_point(&self, entry: &Entry) -> bool {
+        let (rules, before) = (self.rules(), self.log_bytes);
+        let after = before.saturating_add(entry.size() as u64);
+        matches!(entry.payload, Payload::SnapshotPoint)
+            || entry.index.0.is_multiple_of(rules.snapshot_interval)
+            || before.checked_div(rules.snapshot_bytes) != after.checked_div(rules.snapshot_bytes)
     }
 
     /// Returns whether replacing the state would remove writes from the disk.
@@ -575,6 +581,7 @@ impl<S: StateMachine> Replica<S> {
             effects: self.effects.with_state(EffectsState::clone),
             size_hint: self.state().size_hint(),
             state: self.state().freeze(),
+            may_be_large: false,
         }
     }
 
@@ -601,7 +608,7 @@ impl<S: StateMachine> Replica<S> {
 
     /// Returns whether restoring the pending backup would encode or decode a large state.
     pub(crate) fn is_restore_large(&self) -> bool {
-        self.large_point().is_some() || self.restoring.len_bytes() > self.small_len_max
+        self.restoring.len_bytes() > self.small_len_max || self.state().may_be_large()
     }
 
     /// Forgets the snapshot point at `position`, whose state could not be restored.
@@ -614,7 +621,9 @@ impl<S: StateMachine> Replica<S> {
     /// Replaces the latest snapshot, or its absence, with a snapshot point at the current state.
     pub(crate) fn freeze_now(&mut self) {
         if let Some(generation) = self.generation {
-            self.latest = Some(SnapshotPoint::Frozen(Arc::new(self.frozen(generation))));
+            let mut frozen = self.frozen(generation);
+            frozen.may_be_large = self.state().may_be_large();
+            self.latest = Some(SnapshotPoint::Frozen(Arc::new(frozen)));
         }
     }
 
@@ -646,9 +655,9 @@ impl<S: StateMachine> Replica<S> {
     ///
     /// # Errors
     ///
-    /// Fails if a chunk does not match the manifest, or if the sessions or the state are invalid
-    /// for this state machine. Nothing changes in that case.
-    pub(crate) fn install(&mut self, snapshot: &Arc<Snapshot>) -> Result<(), RestoreError> {
+    /// Fails if a chunk cannot be read or does not match the manifest, or if the sessions or the
+    /// state are invalid for this state machine. Nothing changes in that case.
+    pub(crate) fn install(&mut self, snapshot: &Arc<Snapshot>) -> Result<(), InstallError> {
         let manifest = &snapshot.manifest;
         let ParsedSnapshot {
             header,
@@ -662,9 +671,12 @@ impl<S: StateMachine> Replica<S> {
             .rules
             .difference(self.state().signature(), self.supported_release);
         if let Some(difference) = difference {
-            return Err(RestoreError(difference.to_string()));
+            return Err(RestoreError(difference.to_string()).into());
         }
-        self.state.as_mut().expect(LENT).restore(state)?;
+        let restored = self.state.as_mut().expect(LENT).restore(state.clone());
+        // If the disk has failed, report that cause instead of the decoder's error.
+        state.check()?;
+        restored?;
         // Without the sessions, a command that the state already includes could be applied again.
         self.sessions = if mutant!(self.config, SessionsLostInSnapshot) {
             Sessions::default()
@@ -775,7 +787,8 @@ pub(crate) mod testing {
             self.clone()
         }
 
-        fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+        fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
+            let chunks = chunks.read_to_end()?;
             let items: Vec<(u64, Bytes)> =
                 wire::decode(&chunks.concat()).map_err(|error| RestoreError(error.to_string()))?;
             self.0 = items.into();
@@ -1148,7 +1161,7 @@ mod tests {
             snapshot
                 .chunks
                 .iter()
-                .all(|chunk| chunk.len() < CHUNK_LEN + 128)
+                .all(|chunk| chunk.len_bytes() < CHUNK_LEN as u64 + 128)
         );
         let mut other = self::replica(2, 1_000);
         other.install(&snapshot).unwrap();
@@ -1166,7 +1179,10 @@ mod tests {
             let mut snapshot = (*good).clone();
             change(&mut snapshot);
             if name_chunks {
-                let digests = snapshot.chunks.iter().map(|chunk| chunk_digest(chunk));
+                let digests = snapshot
+                    .chunks
+                    .iter()
+                    .map(|chunk| chunk_digest(&chunk.read().unwrap()));
                 snapshot.manifest.chunks = digests.collect();
             }
             Arc::new(snapshot)
@@ -1176,7 +1192,7 @@ mod tests {
         for (description, snapshot) in [
             (
                 "modified chunk",
-                changed(&|it| it.chunks[parts - 1] = Bytes::new(), false),
+                changed(&|it| it.chunks[parts - 1] = Bytes::new().into(), false),
             ),
             ("missing chunk", changed(&|it| it.chunks.truncate(1), false)),
             (
@@ -1186,15 +1202,15 @@ mod tests {
             ("no chunks", changed(&|it| it.chunks.clear(), true)),
             (
                 "missing sessions",
-                changed(&|it| it.chunks[0] = Bytes::new(), true),
+                changed(&|it| it.chunks[0] = Bytes::new().into(), true),
             ),
             (
                 "invalid sessions",
-                changed(&|it| it.chunks[0] = other_sessions.clone(), true),
+                changed(&|it| it.chunks[0] = other_sessions.clone().into(), true),
             ),
             (
                 "invalid state",
-                changed(&|it| it.chunks[parts - 1] = Bytes::new(), true),
+                changed(&|it| it.chunks[parts - 1] = Bytes::new().into(), true),
             ),
         ] {
             assert!(before.install(&snapshot).is_err(), "{description}");
@@ -1429,13 +1445,13 @@ mod tests {
             let mut source = with_sessions(4);
             apply_all(&mut source, vec![commands(2, 1, &[b"a", b"b"])]);
             let good = source.snapshot().unwrap();
-            let mut flipped = good.chunks[0].to_vec();
+            let mut flipped = good.chunks[0].read().unwrap().to_vec();
             let at = at.index(flipped.len());
             flipped[at] = value;
             for first in [flipped, random] {
                 let mut hostile = (*good).clone();
                 hostile.manifest.chunks[0] = chunk_digest(&first);
-                hostile.chunks[0] = Bytes::from(first);
+                hostile.chunks[0] = Bytes::from(first).into();
                 let mut target = replica(1, 4);
                 if target.install(&Arc::new(hostile)).is_ok() {
                     apply_all(&mut target, vec![commands(2, 3, &[b"c"])]);

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::wire::{self, Values};
 
-use super::apply::CHUNK_LEN;
 use super::conflict_state::ConflictState;
 use super::restoring::PendingRestore;
 use super::sessions::Sessions;
 use crate::events::EventLineage;
 use crate::{
-    Ancestor, ChunkStream, Configuration, EffectsState, EventLimits, FrozenState, Generation,
-    Index, LogTime, Manifest, Position, RestoreError, Rules, Snapshot, Summary, chunk_digest,
+    Ancestor, CHUNK_LEN, Chunk, ChunkReader, ChunkStream, Configuration, EffectsState, EventLimits,
+    FrozenState, Generation, Index, InstallError, LogTime, Manifest, Position, RestoreError, Rules,
+    Snapshot, Summary, chunk_digest,
 };
 
 /// The state at a log position at which all members can take a snapshot. Cloning is cheap.
@@ -52,7 +52,7 @@ impl<F: FrozenState> SnapshotPoint<F> {
     /// Returns the frozen state if it is large and is not encoded in memory.
     pub(crate) fn as_large(&self) -> Option<&Frozen<F>> {
         match self {
-            Self::Frozen(frozen) if frozen.state.is_large() => Some(frozen),
+            Self::Frozen(frozen) if frozen.may_be_large || frozen.state.is_large() => Some(frozen),
             _ => None,
         }
     }
@@ -85,6 +85,8 @@ pub(crate) struct Frozen<F> {
     pub(crate) size_hint: usize,
     pub(super) effects: EffectsState,
     pub(super) state: F,
+    /// Whether the state is treated as large, although its size has not been measured.
+    pub(super) may_be_large: bool,
 }
 
 /// The data that precedes the sessions in the first chunk of a snapshot.
@@ -119,10 +121,10 @@ impl<F: FrozenState> Frozen<F> {
         chunks.extend(self.state.chunks(CHUNK_LEN)?);
         let mut manifest = self.empty_manifest();
         manifest.chunks = chunks.iter().map(|chunk| chunk_digest(chunk)).collect();
-        Some(Snapshot { manifest, chunks })
+        Some(Snapshot::in_memory(manifest, chunks))
     }
 
-    /// Returns a manifest without digests and the chunks that it will list, if the state is large.
+    /// Returns a manifest without digests and the chunks that it will list.
     pub(crate) fn to_stream(&self) -> Option<(Manifest, ChunkStream)> {
         let state = self.state.large_chunks(CHUNK_LEN)?;
         let header = self.header_chunks().into_iter().map(Some);
@@ -177,7 +179,7 @@ impl SnapshotOrigin {
     /// # Errors
     ///
     /// Fails if the snapshot is invalid.
-    pub(crate) fn of(snapshot: &Snapshot) -> Result<Self, RestoreError> {
+    pub(crate) fn of(snapshot: &Snapshot) -> Result<Self, InstallError> {
         let header = parse(snapshot)?.header;
         let generation = snapshot.manifest.generation;
         Ok(Self {
@@ -192,55 +194,53 @@ impl SnapshotOrigin {
     }
 }
 
-/// Returns the lineage of the events before `snapshot`. The lineage of an invalid snapshot is
-/// empty, and installing that snapshot fails.
+/// Returns the lineage of the events before a downloaded `snapshot`, whose first chunk is always in
+/// memory. The lineage of an invalid snapshot is empty, and installing that snapshot fails.
 pub(crate) fn lineage_of(snapshot: &Snapshot) -> EventLineage {
-    let first = snapshot.chunks.first();
+    let first = snapshot.chunks.first().and_then(Chunk::in_memory);
     let header = first.and_then(|it| postcard::take_from_bytes::<SnapshotHeader>(it).ok());
     header.map(|(it, _)| it.lineage).unwrap_or_default()
 }
 
 /// The decoded parts of a snapshot.
-pub(super) struct ParsedSnapshot<'a> {
+pub(super) struct ParsedSnapshot {
     pub(super) header: SnapshotHeader,
     pub(super) sessions: Sessions,
     pub(super) restoring: PendingRestore,
     pub(super) effects: EffectsState,
     /// The chunks of the application state.
-    pub(super) state: &'a [Bytes],
+    pub(super) state: ChunkReader,
 }
 
-/// Decodes and validates a snapshot.
-pub(super) fn parse(snapshot: &Snapshot) -> Result<ParsedSnapshot<'_>, RestoreError> {
+/// Decodes and validates everything that precedes the application's state in a snapshot.
+pub(super) fn parse(snapshot: &Snapshot) -> Result<ParsedSnapshot, InstallError> {
     let Snapshot { manifest, chunks } = snapshot;
     if manifest.chunks.len() != chunks.len() {
         return Err(RestoreError(format!(
             "found {} chunks, but the manifest lists {}",
             chunks.len(),
             manifest.chunks.len()
-        )));
+        ))
+        .into());
     }
-    let mut digests = manifest.chunks.iter().zip(chunks);
-    if let Some(at) = digests.position(|(digest, chunk)| *digest != chunk_digest(chunk)) {
-        return Err(RestoreError(format!(
-            "chunk {at} does not match its digest in the manifest"
-        )));
-    }
-    let unreadable =
-        |cause: &dyn std::fmt::Display| RestoreError(format!("invalid session data: {cause}"));
-    let first = chunks.first().ok_or_else(|| unreadable(&"missing"))?;
+    let mut chunks = ChunkReader::verifying(chunks.clone(), manifest.chunks.clone());
+    let unreadable = |cause: &dyn std::fmt::Display| {
+        InstallError::Invalid(RestoreError(format!("invalid session data: {cause}")))
+    };
+    let mut next_chunk = || {
+        chunks
+            .read_next()
+            .ok_or_else(|| unreadable(&"missing chunks"))?
+    };
+    let first = next_chunk()?;
     let (header, rest): (SnapshotHeader, _) =
-        postcard::take_from_bytes(first).map_err(|error| unreadable(&error))?;
+        postcard::take_from_bytes(&first).map_err(|error| unreadable(&error))?;
     if !header.conflict_state.is_valid() {
         return Err(unreadable(&"too many ancestors or shared names"));
     }
-    let split = (header.session_chunks as usize).max(1);
-    let (sessions, state) = chunks
-        .split_at_checked(split)
-        .ok_or_else(|| unreadable(&"missing chunks"))?;
     let mut bytes = rest.to_vec();
-    for chunk in &sessions[1..] {
-        bytes.extend_from_slice(chunk);
+    for _ in 1..header.session_chunks {
+        bytes.extend_from_slice(&next_chunk()?);
     }
     let mut values = Values::new(&bytes);
     let sessions = Sessions::read(&mut values, manifest.position.index);
@@ -256,6 +256,6 @@ pub(super) fn parse(snapshot: &Snapshot) -> Result<ParsedSnapshot<'_>, RestoreEr
         sessions,
         restoring,
         effects,
-        state,
+        state: chunks,
     })
 }

@@ -5,6 +5,7 @@ use smalti_base::id::UniqueId;
 
 use super::record::{Effect, EffectLog, Recorded, digest_with};
 use super::{ApplyContext, FrozenState, RestoreError, StateMachine};
+use crate::ChunkReader;
 
 /// A state machine that stores all commands in order.
 ///
@@ -58,7 +59,8 @@ impl StateMachine for List {
         FrozenList(self.commands.clone())
     }
 
-    fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+    fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
+        let chunks = chunks.read_to_end()?;
         self.commands = chunks.to_vec();
         let digests = chunks.iter();
         self.digest = digests.fold(0, |digest, command| digest_with(digest, &[command]));

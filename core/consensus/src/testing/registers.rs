@@ -9,6 +9,7 @@ use smalti_base::wire::{decode, encode};
 
 use super::record::{Effect, EffectLog, Recorded, digest_with};
 use super::{ApplyContext, FrozenState, RestoreError, StateMachine};
+use crate::ChunkReader;
 
 /// A command id that is unique across all runs of all nodes. The numbers of a client increase
 /// monotonically.
@@ -178,7 +179,8 @@ impl StateMachine for Registers {
         }
     }
 
-    fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+    fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
+        let chunks = chunks.read_to_end()?;
         let contents = decode(&chunks.concat());
         self.contents = Arc::new(contents.map_err(|error| RestoreError(error.to_string()))?);
         Ok(())
@@ -264,11 +266,11 @@ mod tests {
         assert!(chunks.len() > 1);
         apply(&mut registers, 3, 2, Operation::Append(6));
         let mut other = Registers::new(RULES);
-        other.restore(&chunks).unwrap();
+        other.restore(ChunkReader::new(&chunks)).unwrap();
         assert_ne!(other.digest(), registers.digest());
         apply(&mut other, 3, 2, Operation::Append(6));
         assert_eq!(other.digest(), registers.digest());
-        assert!(other.restore(&chunks[1..]).is_err());
+        assert!(other.restore(ChunkReader::new(&chunks[1..])).is_err());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use smalti_base::schema::{Schema, TypeInfo};
 use smalti_base::{unique_id, wire};
 use smalti_consensus::group::CommandType;
 use smalti_consensus::{
-    ApplyContext, CommandsBuilder, FrozenState as _, Index, StateMachine as _, Term,
+    ApplyContext, ChunkReader, CommandsBuilder, FrozenState as _, Index, StateMachine as _, Term,
 };
 
 use super::{CommandReader, CommandWriteError, CommandWriter, Label};
@@ -430,10 +430,11 @@ fn snapshot_transfers_state_and_schemas_between_versions() {
     let short = write(&old, &old::Op::Add { n: 4 }).unwrap();
     let chunks = old.freeze().chunks(16).unwrap();
     let mut new = ErasedMachine::new(new::Machine::default());
-    new.restore(&chunks).unwrap();
+    new.restore(ChunkReader::new(&chunks)).unwrap();
     assert_eq!(apply(&mut new, &short), CommandReply::Output(7));
     let mut back = ErasedMachine::new(old::Machine::default());
-    back.restore(&new.freeze().chunks(16).unwrap()).unwrap();
+    back.restore(ChunkReader::new(&new.freeze().chunks(16).unwrap()))
+        .unwrap();
     assert_eq!(apply(&mut back, &short), CommandReply::Output(11));
 }
 

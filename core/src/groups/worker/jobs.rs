@@ -1,5 +1,5 @@
 //! Runs the work that would block a group's task: applying commands, encoding and installing large
-//! snapshots, and reading chunks from the store.
+//! snapshots, and reading and writing the chunks of a transfer.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -7,6 +7,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use smalti_base::time::{Duration, Instant};
+use smalti_consensus::DownloadPart;
 use smalti_consensus::group::{EncodedPart, FinishedStateJob};
 
 use super::GroupWorker;
@@ -27,12 +28,14 @@ pub(super) struct Jobs {
     state: Running<Box<FinishedStateJob<ErasedMachine>>>,
     state_started_at: Instant,
     encode: Running<EncodedPart>,
+    download: Running<DownloadPart>,
     reads: VecDeque<BoxFuture<'static, Option<Bytes>>>,
 }
 
 pub(super) enum FinishedJob {
     State(Box<FinishedStateJob<ErasedMachine>>),
     Encode(EncodedPart),
+    Download(Option<DownloadPart>),
     Read(Option<Bytes>),
     Lost,
 }
@@ -52,6 +55,12 @@ impl Jobs {
             {
                 self.encode = None;
                 return Poll::Ready(part.map_or(FinishedJob::Lost, FinishedJob::Encode));
+            }
+            if let Some(job) = &mut self.download
+                && let Poll::Ready(part) = job.as_mut().poll(cx)
+            {
+                self.download = None;
+                return Poll::Ready(FinishedJob::Download(part));
             }
             if let Some(read) = self.reads.front_mut()
                 && let Poll::Ready(bytes) = read.as_mut().poll(cx)
@@ -95,6 +104,11 @@ impl GroupWorker {
             let run = || job.run();
             self.jobs.encode = Some(run_blocking(runtime, "group: encode a snapshot", run));
         }
+        if let Some(store) = &self.parts.store
+            && let Some(part) = machine.poll_download_part()
+        {
+            self.jobs.download = Some(Box::pin(store.write_download(part)));
+        }
         while let Some(store) = &self.parts.store
             && let Some(read) = machine.poll_chunk_read()
         {
@@ -129,6 +143,11 @@ impl GroupWorker {
                 self.parts.machine.state_job_finished(now, *job);
             }
             FinishedJob::Encode(part) => self.parts.machine.encode_job_finished(now, part),
+            FinishedJob::Download(Some(part)) => {
+                self.parts.machine.download_part_written(now, &part);
+            }
+            // The store has failed, and reports its error to the group separately.
+            FinishedJob::Download(None) => {}
             FinishedJob::Read(bytes) => self.parts.machine.chunk_read_finished(bytes),
             FinishedJob::Lost => {
                 let reason = Stopped::Panicked("a background job did not finish".to_owned());

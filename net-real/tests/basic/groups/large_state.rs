@@ -1,11 +1,12 @@
 //! A large state with the default settings, which is never encoded or decoded on the executor.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, ThreadId};
 
 use bytes::Bytes;
 use smalti::collections::{CollectionConfig, Map};
-use smalti::groups::{RestoreError, Snapshot, WriteKey};
+use smalti::groups::{ChunkReader, RestoreError, Snapshot, WriteKey};
 
 use super::*;
 
@@ -14,6 +15,10 @@ const CHUNKS: usize = 64;
 
 /// The threads that have encoded or decoded a complete large state.
 static THREADS: Mutex<Vec<ThreadId>> = Mutex::new(Vec::new());
+
+/// The count of a state that was decoded from too few chunks.
+const INCOMPLETE: u8 = u8::MAX;
+static HAS_RESTORED_INCOMPLETE: AtomicBool = AtomicBool::new(false);
 
 fn record_thread() {
     THREADS
@@ -24,33 +29,43 @@ fn record_thread() {
 
 /// Counts its commands. The state is large after the first command.
 #[derive(Clone, Copy)]
-struct Padded(u8);
+struct Padded<const IS_LAZY: bool = true>(u8);
 
-impl Snapshot for Padded {
-    fn chunks(&self, len: usize) -> Vec<Bytes> {
-        self.lazy_chunks(len).expect("always lazy").collect()
+fn padded_chunks(commands: u8) -> impl Iterator<Item = Bytes> + Send {
+    let count = if commands == 0 { 1 } else { CHUNKS };
+    (1..=count).map(move |number| {
+        if number == CHUNKS {
+            record_thread();
+        }
+        Bytes::from([commands, number as u8].repeat(32 << 10))
+    })
+}
+
+impl<const IS_LAZY: bool> Snapshot for Padded<IS_LAZY> {
+    fn chunks(&self, _: usize) -> Vec<Bytes> {
+        padded_chunks(self.0).collect()
     }
 
     fn lazy_chunks(&self, _: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
-        let chunk = Bytes::from(vec![self.0; 64 << 10]);
-        let count = if self.0 == 0 { 1 } else { CHUNKS };
-        Some(Box::new((1..=count).map(move |number| {
-            if number == CHUNKS {
-                record_thread();
-            }
-            chunk.clone()
-        })))
+        IS_LAZY.then(|| Box::new(padded_chunks(self.0)) as _)
+    }
+
+    /// Ignores read errors, as a careless decoder does.
+    fn from_lazy_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
+        Self::from_chunks(&chunks.flatten().collect::<Vec<_>>())
     }
 
     fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
-        if chunks.len() == CHUNKS {
-            record_thread();
+        match chunks.len() {
+            1 => {}
+            CHUNKS => record_thread(),
+            _ => return Ok(Self(INCOMPLETE)),
         }
         Ok(Self(chunks[0][0]))
     }
 }
 
-impl StateMachine for Padded {
+impl<const IS_LAZY: bool> StateMachine for Padded<IS_LAZY> {
     type Command = String;
     type Output = ();
     type Query = ();
@@ -70,6 +85,7 @@ impl StateMachine for Padded {
         *self
     }
     fn restore(&mut self, state: Self) {
+        HAS_RESTORED_INCOMPLETE.fetch_or(state.0 == INCOMPLETE, Ordering::Relaxed);
         *self = state;
     }
 }
@@ -119,6 +135,71 @@ async fn a_writer_is_restored_from_a_reader_without_blocking_the_executor() {
     let threads = THREADS.lock().unwrap();
     assert!(threads.len() >= 4, "{threads:?}");
     assert!(!threads.contains(&thread::current().id()));
+}
+
+/// Writes until the log has been compacted, and returns the number of commands.
+async fn compact<const IS_LAZY: bool>(group: &Group<Padded<IS_LAZY>>) -> u8 {
+    let mut count = 0;
+    while group.status().first_retained.0 <= 1 {
+        group
+            .execute("x".repeat(7 << 20))
+            .await
+            .expect("still running");
+        count += 1;
+    }
+    count
+}
+
+#[tokio::test]
+async fn a_state_of_unknown_size_is_not_encoded_on_the_executor() {
+    bounded(async {
+        let node = builder(None).build().await.unwrap();
+        let group = padded(&node).with_state_machine(Padded::<false>(0));
+        compact(&group.join().await.unwrap()).await;
+    })
+    .await;
+    let threads = THREADS.lock().unwrap();
+    assert!(!threads.is_empty() && !threads.contains(&thread::current().id()));
+}
+
+#[tokio::test]
+async fn a_downloaded_snapshot_is_restored_after_a_restart_unless_it_is_corrupt() {
+    let scratch = GroupScratchDir::new("download");
+    bounded(async {
+        let start = async |bootstrap: Option<&Network>, name: &str| {
+            let node = builder(bootstrap).with_data_dir(scratch.0.join(name));
+            let node = node.build().await.unwrap();
+            let group = padded(&node).with_storage(Storage::Durable).join().await;
+            (node, group)
+        };
+        let (first, leader) = start(None, "first").await;
+        let count = compact(leader.as_ref().unwrap()).await;
+        for _ in 0..2 {
+            let (second, group) = start(Some(&first), "second").await;
+            wait_for_count(group.as_ref().unwrap(), count).await;
+            second.shutdown().await;
+        }
+        for file in std::fs::read_dir(scratch.0.join("second"))
+            .unwrap()
+            .flatten()
+        {
+            if file.file_name().to_string_lossy().contains("snapshot") {
+                let mut bytes = std::fs::read(file.path()).unwrap();
+                bytes[2 << 20] ^= 1;
+                std::fs::write(file.path(), bytes).unwrap();
+            }
+        }
+        let (second, group) = start(Some(&first), "second").await;
+        let Err(JoinError::Storage { error, .. }) = group else {
+            panic!("the corruption was not reported");
+        };
+        assert!(error.to_string().contains("node.snapshot"), "{error}");
+        assert!(!HAS_RESTORED_INCOMPLETE.load(Ordering::Relaxed));
+        second.shutdown().await;
+        first.shutdown().await;
+    })
+    .await;
+    assert!(!THREADS.lock().unwrap().contains(&thread::current().id()));
 }
 
 #[tokio::test]

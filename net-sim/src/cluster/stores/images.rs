@@ -13,7 +13,9 @@ use bytes::Bytes;
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
 use smalti_base::sync::IgnorePoison;
 use smalti_consensus::raft::StoreImage;
-use smalti_consensus::{Entry, Position, Recovered, Storage, StorageError, Write};
+use smalti_consensus::{
+    Chunk, ChunkHandle, DownloadPart, Entry, Position, Recovered, Storage, StorageError, Write,
+};
 use smalti_core::runtime::{Disk, OpenStore};
 
 use crate::disk::{DiskOperation, DiskSequence, Mount};
@@ -238,6 +240,18 @@ impl Storage for ImageStorage {
         })
     }
 
+    fn write_download(&mut self, _: &GroupId, part: &mut DownloadPart) -> Result<(), StorageError> {
+        self.attempt(|this| {
+            for (_, chunk) in &mut part.chunks {
+                let bytes = chunk.len_bytes();
+                let written = this.mount.begin(DiskOperation::Write { bytes });
+                written.map_err(|error| failure(&error, WRITING))?;
+                *chunk = Chunk::Stored(Arc::new(ImageChunk(chunk.read()?)));
+            }
+            Ok(())
+        })
+    }
+
     fn write(&mut self, group: &GroupId, write: Write) -> Result<(), StorageError> {
         self.attempt(|this| {
             if write.is_empty() {
@@ -279,10 +293,25 @@ impl Storage for ImageStorage {
     }
 }
 
+/// A downloaded chunk that the member treats as being on disk.
+#[derive(Debug)]
+struct ImageChunk(Bytes);
+
+impl ChunkHandle for ImageChunk {
+    fn len_bytes(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    fn read(&self) -> Result<Bytes, StorageError> {
+        Ok(self.0.clone())
+    }
+}
+
 /// Returns the approximate size of a write on disk, in bytes.
 fn size(write: &Write) -> u64 {
     const HEAD: usize = 128;
-    let staged = write.staged.as_ref().map_or(0, |chunk| chunk.bytes.len());
+    let staged = write.staged.as_ref().and_then(|it| it.bytes.in_memory());
+    let staged = staged.map_or(0, Bytes::len);
     let entries: usize = write.entries.iter().map(Entry::size).sum();
     (HEAD + staged + entries) as u64
 }

@@ -16,7 +16,7 @@ use super::GroupMachine;
 use super::slow_steps::SlowStep;
 use crate::replica::{Applied, Replica};
 use crate::{
-    Entry, Event, Index, Input, Member, Payload, RestoreError, RestoreStep, Snapshot, StateMachine,
+    Entry, Event, Index, Input, InstallError, Member, Payload, RestoreStep, Snapshot, StateMachine,
     StopReason, Summary,
 };
 
@@ -43,7 +43,7 @@ pub struct StateJob<S: StateMachine> {
 
 enum StateWork {
     Apply(Vec<Entry>, Vec<Applied>),
-    Install(Arc<Snapshot>, Result<(), RestoreError>),
+    Install(Arc<Snapshot>, Result<(), InstallError>),
 }
 
 impl<S: StateMachine> StateJob<S> {
@@ -217,7 +217,10 @@ impl<S: StateMachine> GroupMachine<S> {
                 Payload::Tick(..) => !is_inline,
                 _ => false,
             };
-            if needs_job || self.replica.effects().is_full() {
+            // A snapshot point copies the state, and encodes it if its size is unknown.
+            let is_slow_point =
+                || self.replica.is_snapshot_point(entry) && self.replica.state().may_be_large();
+            if needs_job || is_slow_point() || self.replica.effects().is_full() {
                 self.background.has_entries = true;
                 break;
             }

@@ -49,6 +49,7 @@ impl<S: StateMachine> GroupMachine<S> {
                     have: self.group.raft.commit(),
                     target: commit,
                     is_canonical: self.replica.is_canonical(),
+                    buffer_len: self.download_buffer_len(),
                 };
                 let catch_up = CatchUp::new(
                     now,

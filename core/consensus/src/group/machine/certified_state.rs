@@ -16,8 +16,8 @@ use crate::group::observer_restore::VerifiedState;
 use crate::raft::fetch;
 use crate::replica::SnapshotPoint;
 use crate::{
-    Ancestor, Certificate, CertifiedMessage, Genesis, Index, LogSegment, Manifest, Member, Message,
-    Offer, Payload, Position, StateMachine, StopReason,
+    Ancestor, Certificate, CertifiedMessage, Chunk, Genesis, Index, LogSegment, Manifest, Member,
+    Message, Offer, Payload, Position, StateMachine, StopReason,
 };
 
 /// The size in bytes at which no further chunk is added to a message.
@@ -207,7 +207,10 @@ impl<S: StateMachine> GroupMachine<S> {
                 let point = point.filter(|point| point.as_large().is_none());
                 let snapshot = point.and_then(SnapshotPoint::encode);
                 let chunks = snapshot.iter().flat_map(|it| &it.chunks);
-                let chunks = chunks.skip(first as usize).cloned();
+                let chunks = chunks
+                    .skip(first as usize)
+                    .map_while(Chunk::in_memory)
+                    .cloned();
                 let chunks = fill_message(chunks);
                 CertifiedMessage::Chunks { first, chunks }
             }
@@ -268,7 +271,7 @@ impl<S: StateMachine> GroupMachine<S> {
         if let Some(snapshot) = verified.snapshot
             && let Err(error) = self.replica.install(&Arc::new(snapshot))
         {
-            self.group.stop(StopReason::Snapshot(error.0));
+            self.group.stop(error.into());
             return;
         }
         // The certificate does not cover the events before the snapshot, so they are not restored.

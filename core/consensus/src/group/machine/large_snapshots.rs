@@ -1,4 +1,4 @@
-//! Encodes large snapshots in the background, and serves them from the store.
+//! Encodes large snapshots in the background, and transfers them from store to store.
 //!
 //! A durable member stages each encoded part in its store, and retains only the manifest. An
 //! in-memory member encodes a large snapshot only on request, and drops it after the transfer.
@@ -11,9 +11,10 @@ use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::{Duration, Instant};
 
 use super::GroupMachine;
+use crate::raft::CatchUp;
 use crate::{
-    ChunkStream, Config, ConflictDecision, Index, Manifest, Message, Payload, Position, Snapshot,
-    StagedChunk, StateMachine, Summary, WriteId, chunk_digest,
+    ChunkStream, Config, ConflictDecision, DownloadPart, Index, Manifest, Message, Payload,
+    Position, Snapshot, StagedChunk, StateMachine, Summary, WriteId, chunk_digest,
 };
 
 /// The size in bytes at which a job encodes no further chunk.
@@ -136,6 +137,8 @@ pub(super) struct LargeSnapshots {
     reads: VecDeque<ChunkRead>,
     /// The number of requests at the front of `reads` that the driver has started.
     started_reads: usize,
+    /// Whether the driver is writing a part of a download.
+    is_writing_download: bool,
 }
 
 impl LargeSnapshots {
@@ -264,7 +267,7 @@ impl<S: StateMachine> GroupMachine<S> {
                     let chunk = StagedChunk {
                         position,
                         number,
-                        bytes,
+                        bytes: bytes.into(),
                     };
                     ctx.disk.stage(chunk, &mut ctx.outputs);
                 }
@@ -297,6 +300,41 @@ impl<S: StateMachine> GroupMachine<S> {
                 bytes,
             };
             self.group.send(read.peer, chunk);
+        }
+    }
+
+    /// Returns the number of downloaded bytes above which they are written to the store.
+    pub(super) const fn download_buffer_len(&self) -> u64 {
+        if self.group.ctx.disk.is_persistent() {
+            self.replica.small_len_max()
+        } else {
+            u64::MAX
+        }
+    }
+
+    /// Returns the catch-up in this generation and the catch-up of a generation switch.
+    pub(super) fn catch_ups(&mut self) -> impl Iterator<Item = &mut CatchUp> {
+        let switch = self.switch.as_mut().map(|it| &mut it.catch_up);
+        self.catch_up.iter_mut().chain(switch)
+    }
+
+    /// Returns the next chunks for [`Storage::write_download`](crate::Storage::write_download). The
+    /// driver passes the result to [`download_part_written`](Self::download_part_written).
+    pub fn poll_download_part(&mut self) -> Option<DownloadPart> {
+        if self.large.is_writing_download || self.group.is_stopped() {
+            return None;
+        }
+        let part = self.catch_ups().find_map(|it| it.unwritten_part())?;
+        self.large.is_writing_download = true;
+        Some(part)
+    }
+
+    /// Replaces downloaded chunks with the handles that the store has returned.
+    pub fn download_part_written(&mut self, now: Instant, part: &DownloadPart) {
+        (self.now, self.is_turn_open) = (now, true);
+        self.large.is_writing_download = false;
+        for catch_up in self.catch_ups() {
+            catch_up.part_written(now, part);
         }
     }
 
@@ -385,7 +423,7 @@ impl<S: StateMachine> GroupMachine<S> {
         let manifest = encoding.manifest;
         self.large.encoded = Some((manifest.position, encoding.summary));
         if let Some(chunks) = encoding.retained {
-            let snapshot = Arc::new(Snapshot { manifest, chunks });
+            let snapshot = Arc::new(Snapshot::in_memory(manifest, chunks));
             self.snapshot_cache.put(now, snapshot);
             return true;
         }

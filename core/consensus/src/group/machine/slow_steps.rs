@@ -92,9 +92,9 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// Returns whether the current state, or the `snapshot` that replaces it, is large.
+    /// Returns whether the current state, or the `snapshot` that replaces it, may be large.
     pub(super) fn is_either_large(&self, snapshot: Option<&Snapshot>) -> bool {
-        self.replica.large_point().is_some()
-            || snapshot.is_some_and(|it| it.len_bytes() > self.replica.small_len_max())
+        snapshot.is_some_and(|it| it.is_large(self.replica.small_len_max()))
+            || self.replica.state().may_be_large()
     }
 }

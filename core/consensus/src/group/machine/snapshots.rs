@@ -9,7 +9,7 @@ use super::GroupMachine;
 use super::large_snapshots::SavedSnapshot;
 use super::slow_steps::SlowStep;
 use crate::replica::lineage_of;
-use crate::{Entry, Event, RestoreError, Snapshot, StateMachine, StopReason};
+use crate::{Entry, Event, InstallError, Snapshot, StateMachine};
 
 impl<S: StateMachine> GroupMachine<S> {
     /// Replaces the state, and the log up to the snapshot's index, with `snapshot`.
@@ -30,7 +30,7 @@ impl<S: StateMachine> GroupMachine<S> {
     /// Installs a snapshot whose events the driver has stored.
     pub(super) fn start_install(&mut self, now: Instant, snapshot: Snapshot) {
         let snapshot = Arc::new(snapshot);
-        if snapshot.len_bytes() > self.replica.small_len_max() {
+        if snapshot.is_large(self.replica.small_len_max()) {
             self.background.installing = Some(snapshot);
         } else {
             let result = self.replica.install(&snapshot);
@@ -43,11 +43,11 @@ impl<S: StateMachine> GroupMachine<S> {
         &mut self,
         now: Instant,
         snapshot: &Arc<Snapshot>,
-        result: Result<(), RestoreError>,
+        result: Result<(), InstallError>,
     ) {
         let group = &mut self.group;
         if let Err(error) = result {
-            group.stop(StopReason::Snapshot(error.0));
+            group.stop(error.into());
             return;
         }
         let keeps_log = group.raft.install(&mut group.ctx, now, &snapshot.manifest);
@@ -62,7 +62,7 @@ impl<S: StateMachine> GroupMachine<S> {
     /// are not retained in memory.
     pub(super) fn offer_restored(&mut self, now: Instant, snapshot: &Arc<Snapshot>) {
         let len = snapshot.len_bytes();
-        if len <= self.replica.small_len_max() {
+        if !snapshot.is_large(self.replica.small_len_max()) {
             self.large.replace_saved(None);
             return self.snapshot_cache.put(now, Arc::clone(snapshot));
         }

@@ -18,13 +18,13 @@ use crate::raft::{CatchUp, CatchUpOutput, Gap};
 use crate::replica::{SnapshotOrigin, lineage_of};
 use crate::{
     Ancestor, ConflictDecision, Discarded, Envelope, Event, Generation, Index, Member, Message,
-    ReadError, Recovery, Seal, SessionOwner, Snapshot, StateMachine, StopReason, Version,
+    ReadError, Recovery, Seal, SessionOwner, Snapshot, StateMachine, Version,
 };
 
 /// A pending generation switch, which is downloading the target's snapshot.
 pub(crate) struct GenerationSwitch {
     target: SwitchTarget,
-    catch_up: CatchUp,
+    pub(super) catch_up: CatchUp,
 }
 
 impl GenerationSwitch {
@@ -80,8 +80,7 @@ impl<S: StateMachine> GroupMachine<S> {
         if self.catch_up.is_none() {
             self.group.raft.on_receiving(&mut self.group.ctx, now, peer);
         }
-        let switch = self.switch.as_mut().map(|it| &mut it.catch_up);
-        for catch_up in self.catch_up.iter_mut().chain(switch) {
+        for catch_up in self.catch_ups() {
             catch_up.receiving(now, peer);
         }
     }
@@ -145,6 +144,7 @@ impl<S: StateMachine> GroupMachine<S> {
             have: Index::ZERO,
             target: Index(1),
             is_canonical: self.replica.is_canonical(),
+            buffer_len: self.download_buffer_len(),
         };
         // Pretend that the source has compacted its log, so that the catch-up requests a snapshot
         // and no entries.
@@ -168,7 +168,7 @@ impl<S: StateMachine> GroupMachine<S> {
         let snapshot = Arc::new(snapshot);
         let origin = match SnapshotOrigin::of(&snapshot) {
             Ok(origin) => origin,
-            Err(error) => return self.group.stop(StopReason::Snapshot(error.0)),
+            Err(error) => return self.group.stop(error.into()),
         };
         match target.reason {
             SwitchReason::Recovered => match origin.ancestor(&parent) {
@@ -273,7 +273,7 @@ impl<S: StateMachine> GroupMachine<S> {
             run: self.group.raft.run(),
         };
         if let Err(error) = self.replica.switch_generation(owner, snapshot) {
-            self.group.stop(StopReason::Snapshot(error.0));
+            self.group.stop(error.into());
             return None;
         }
         self.enter(now, snapshot, incarnation);

@@ -38,7 +38,7 @@ impl StateMachine for State {
     fn freeze(&self) -> FrozenList {
         self.list.freeze()
     }
-    fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+    fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
         self.list.restore(chunks)
     }
     fn take_digests(&self) -> Vec<(Index, Digest)> {

@@ -9,6 +9,7 @@
 //! [`fetch`] and [`SnapshotCache`] are the server.
 
 mod ranges;
+mod received;
 mod serve;
 mod snapshot_cache;
 mod sources;
@@ -31,7 +32,8 @@ pub(crate) use self::snapshot_cache::SnapshotCache;
 use self::sources::{FetchTarget, Pick, Sources};
 use self::transfer::{DownloadStep, SnapshotDownload};
 use crate::{
-    Config, Entry, Generation, Index, Manifest, Member, Message, Payload, Position, Snapshot, Term,
+    Config, DownloadPart, Entry, Generation, Index, Manifest, Member, Message, Payload, Position,
+    Snapshot, Term,
 };
 
 /// The initial parameters of a catch-up.
@@ -45,6 +47,8 @@ pub(crate) struct Gap {
     pub(crate) target: Index,
     /// Whether equal states encode to equal chunks on every member.
     pub(crate) is_canonical: bool,
+    /// The number of downloaded snapshot bytes above which they are written to the store.
+    pub(crate) buffer_len: u64,
 }
 
 /// Data that a catch-up yields, in log order.
@@ -88,7 +92,7 @@ impl CatchUp {
             target: gap.target,
             sources: Sources::new(leader, config),
             ranges: FetchWindow::new(gap.have, config.fetch_batch()),
-            transfer: SnapshotDownload::new(gap.is_canonical),
+            transfer: SnapshotDownload::new(gap.is_canonical, gap.buffer_len),
             outputs: VecDeque::new(),
             messages: VecDeque::new(),
         };
@@ -236,6 +240,17 @@ impl CatchUp {
                 }
             }
         }
+        self.pump(now);
+    }
+
+    /// Returns the next chunks to write to the store.
+    pub(crate) fn unwritten_part(&self) -> Option<DownloadPart> {
+        self.transfer.received.unwritten_part()
+    }
+
+    /// Handles chunks that the store has written.
+    pub(crate) fn part_written(&mut self, now: Instant, part: &DownloadPart) {
+        self.transfer.received.part_written(part);
         self.pump(now);
     }
 

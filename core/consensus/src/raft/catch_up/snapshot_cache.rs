@@ -92,7 +92,7 @@ impl SnapshotCache {
     /// Stores a newer snapshot.
     pub(crate) fn put(&mut self, now: Instant, snapshot: Arc<Snapshot>) {
         self.handle_timeout(now);
-        self.latest_bytes = snapshot.chunks.iter().map(bytes::Bytes::len).sum();
+        self.latest_bytes = usize::try_from(snapshot.len_bytes()).unwrap_or(usize::MAX);
         self.residence = Residence::Memory;
         self.changes += 1;
         let before = self.latest.replace(snapshot);
@@ -178,7 +178,7 @@ impl SnapshotCache {
             .flatten()
             .find(|snapshot| snapshot.manifest.position == position);
         let bytes = snapshot
-            .and_then(|snapshot| snapshot.chunks.get(number as usize))
+            .and_then(|snapshot| snapshot.chunks.get(number as usize)?.in_memory())
             .cloned();
         if bytes.is_some() {
             self.pin(now, peer, position);

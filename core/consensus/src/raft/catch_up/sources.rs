@@ -8,16 +8,13 @@ use smalti_base::time::{Duration, Instant};
 
 use super::serve::REPLY_BYTES;
 use super::window::{RequestWindow, WINDOW_MAX};
-use crate::{Config, Index, Member, Position};
-
-/// The usual size of a snapshot chunk in bytes.
-pub(super) const CHUNK_BYTES: usize = 64 << 10;
+use crate::{CHUNK_LEN, Config, Index, Member, Position};
 
 /// The number of consecutive timeouts after which a source is only used as a last resort.
 const FAILURES_MAX: u32 = 3;
 
 /// The maximum number of timed-out requests per source whose late responses are still accepted.
-const OVERDUE_MAX: usize = WINDOW_MAX / CHUNK_BYTES;
+const OVERDUE_MAX: usize = WINDOW_MAX / CHUNK_LEN;
 
 /// The subject of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use smalti_base::id::{Digest, PeerId};
+use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
-use super::sources::{CHUNK_BYTES, FetchTarget, Pick, Sources};
-use crate::{CHUNKS_MAX, Generation, Index, Manifest, Position, Snapshot, chunk_digest};
+use super::received::ReceivedChunks;
+use super::sources::{FetchTarget, Pick, Sources};
+use crate::{CHUNK_LEN, CHUNKS_MAX, Generation, Index, Manifest, Position, Snapshot, chunk_digest};
 
 /// The maximum size of a chunk in bytes. Most chunks are much smaller, but a state machine need not
 /// split a value, which may be as large as a command.
@@ -55,16 +56,15 @@ pub(crate) struct SnapshotDownload {
     /// Whether equal states encode to equal chunks on every member.
     is_canonical: bool,
     stage: DownloadStage,
-    /// The verified chunks. They are reused if the next manifest lists them too.
-    received: BTreeMap<Digest, Bytes>,
+    pub(super) received: ReceivedChunks,
 }
 
 impl SnapshotDownload {
-    pub(crate) const fn new(is_canonical: bool) -> Self {
+    pub(crate) const fn new(is_canonical: bool, buffer_len: u64) -> Self {
         Self {
             is_canonical,
             stage: DownloadStage::Idle,
-            received: BTreeMap::new(),
+            received: ReceivedChunks::new(buffer_len),
         }
     }
 
@@ -165,8 +165,7 @@ impl SnapshotDownload {
                 return DownloadStep::Wait;
             };
             if let DownloadStage::Chunks { manifest, .. } = &next {
-                let named: BTreeSet<_> = manifest.chunks.iter().collect();
-                self.received.retain(|digest, _| named.contains(digest));
+                self.received.select(manifest);
             }
             self.stage = next;
         }
@@ -184,16 +183,20 @@ impl SnapshotDownload {
             return DownloadStep::Wait;
         }
         while let Some(digest) = manifest.chunks.get(*next as usize) {
-            if !self.received.contains_key(digest) {
+            if !self.received.contains(digest) {
                 break;
             }
             *next += 1;
         }
-        if *next as usize == manifest.chunks.len() {
+        let has_all = *next as usize == manifest.chunks.len();
+        if has_all && !self.received.needs_write() {
             return self.complete();
         }
+        if has_all || self.received.is_backlogged() {
+            return DownloadStep::Wait;
+        }
         for (number, digest) in (0..).zip(&manifest.chunks).skip(*next as usize) {
-            if self.received.contains_key(digest) {
+            if self.received.contains(digest) {
                 continue;
             }
             let fetch_target = FetchTarget::Chunk { position, number };
@@ -202,7 +205,7 @@ impl SnapshotDownload {
             }
             let is_canonical = self.is_canonical;
             let pick = sources.pick(
-                CHUNK_BYTES,
+                CHUNK_LEN,
                 |peer, source| {
                     source.may_have_snapshot(position) && (is_canonical || holders.contains(&peer))
                 },
@@ -233,7 +236,7 @@ impl SnapshotDownload {
         else {
             return DownloadStep::Wait;
         };
-        let received = std::mem::take(&mut self.received);
+        let received = self.received.take();
         let chunks = manifest
             .chunks
             .iter()

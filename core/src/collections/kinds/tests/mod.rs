@@ -28,7 +28,7 @@ use smalti_collections::contents::RestoreItemError;
 use smalti_collections::{
     AnyChange, Collection, Command, History, OutOfBounds, Outcome, Reply, SchemaConflict, Schemas,
 };
-use smalti_consensus::{Index, RestoreError};
+use smalti_consensus::{ChunkReader, Index, RestoreError};
 
 use self::operations::HasOperations;
 
@@ -68,7 +68,9 @@ impl<C: Collection> MachineUnderTest<C> {
     }
 
     fn restore(&mut self, frozen: &TypedSnapshot<C>) {
-        self.machine.restore(&frozen.chunks(100)).unwrap();
+        self.machine
+            .restore(ChunkReader::new(&frozen.chunks(100)))
+            .unwrap();
     }
 }
 
@@ -85,7 +87,7 @@ impl<C: Collection> TypedSnapshot<C> {
 
     fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
         let mut machine = MachineUnderTest::default();
-        machine.machine.restore(chunks)?;
+        machine.machine.restore(ChunkReader::new(chunks))?;
         Ok(machine.freeze())
     }
 }

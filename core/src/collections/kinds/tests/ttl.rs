@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use smalti_collections::MapChange;
-use smalti_consensus::{Effects, Term};
+use smalti_consensus::{ChunkReader, Effects, Term};
 
 use super::operations::MapOperation as Operation;
 use super::*;
@@ -151,7 +151,11 @@ fn snapshots_contain_the_deadlines() {
     ]);
     let chunks = timed.map.freeze().chunks(1);
     timed.map = MachineUnderTest::default();
-    timed.map.machine.restore(&chunks).unwrap();
+    timed
+        .map
+        .machine
+        .restore(ChunkReader::new(&chunks))
+        .unwrap();
     assert_eq!(timed.map.freeze().chunks(1), chunks);
     timed.advance(SECOND);
     assert_eq!(timed.keys(), [1, 2]);

@@ -195,7 +195,7 @@ impl Members {
     /// Restores member `to` from a snapshot of member `from`.
     fn restore(&mut self, to: usize, from: usize, len: usize) {
         let chunks = self.all[from].freeze().chunks(len);
-        self.all[to].restore(&chunks).unwrap();
+        self.all[to].restore(ChunkReader::new(&chunks)).unwrap();
     }
 
     fn seen<C: Collection>(&self, at: usize) -> C {
@@ -529,7 +529,7 @@ fn undecodable_value_stops_only_the_affected_version() {
     assert_eq!(seen.get(&1).map(|it| it.count), Some(1));
     let chunks = second.freeze().chunks(64);
     let mut restored = Any::new::<Orders<first::Order>>();
-    restored.restore(&chunks).unwrap();
+    restored.restore(ChunkReader::new(&chunks)).unwrap();
     restored.validate();
     assert_eq!(restored.conflict(), first.conflict());
     let discarded = smalti_collections::collection::<Orders<first::Order>>(&chunks);
@@ -563,7 +563,9 @@ fn different_key_types_are_rejected_and_described() {
         let message = second.conflict().unwrap().to_string();
         assert!(message.contains(difference), "{message}");
         let mut restored = Any::new::<B>();
-        restored.restore(&first.freeze().chunks(1)).unwrap();
+        restored
+            .restore(ChunkReader::new(&first.freeze().chunks(1)))
+            .unwrap();
         assert_eq!(restored.conflict(), second.conflict());
     }
     let difference = "`Id.number`: u32 there, String here";

@@ -29,7 +29,7 @@ fn has_chunk(cache: &mut SnapshotCache, now: Instant, requester: u8, index: u64)
         Message::Chunk {
             bytes: Some(bytes), ..
         } => {
-            assert_eq!(bytes, snapshot(index, 2, None).chunks[0]);
+            assert_eq!(Ok(bytes), snapshot(index, 2, None).chunks[0].read());
             true
         }
         _ => false,

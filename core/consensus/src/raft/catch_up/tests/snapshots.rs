@@ -373,3 +373,19 @@ fn member_slower_than_compaction_catches_up() {
     let (is_complete, _) = catches_up(false);
     assert!(!is_complete, "the schedule does not require the pin");
 }
+
+#[test]
+fn a_slow_disk_pauses_the_download() {
+    let source = SimSource::new(1, &committed_log(8_000), 5_001, 8_000);
+    let mut world = world(true, vec![source.with_snapshot(snapshot(5_000, 500, None))]);
+    world.write_millis = 60_000;
+    while world.now < at(60_000) {
+        assert!(world.step());
+    }
+    let requested = world.source(1).chunks().len();
+    assert!(requested < 50, "{requested} chunks were requested");
+    world.write_millis = 1;
+    assert!(world.run(LIMIT));
+    assert_eq!(world.restored, [snapshot(5_000, 500, None)]);
+    assert_eq!(world.source(1).chunks().len(), 500);
+}

@@ -66,7 +66,9 @@ fn random_world(seed: u64) -> CatchUpSim {
         }
         sources.push(source.with_faults(random_faults(&mut rng, number == leader)));
     }
-    CatchUpSim::new(seed, &truth, have, is_canonical, leader, sources)
+    let mut world = CatchUpSim::new(seed, &truth, have, is_canonical, leader, sources);
+    world.write_millis = [0, 20, 3_000][rng.random_range(0..3_usize)];
+    world
 }
 
 #[test]

@@ -7,14 +7,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
 
 use super::super::ranges::RANGES_MAX;
 use super::super::{CatchUp, CatchUpOutput, Gap, LogView, SnapshotCache, fetch};
 use crate::{
-    Batch, CommandsBuilder, Config, Configuration, Entry, Generation, Genesis, Index, Manifest,
-    Member, Message, Payload, Rules, Sequence, SessionId, Snapshot, Term, chunk_digest,
+    Batch, Chunk, ChunkHandle, CommandsBuilder, Config, Configuration, DownloadPart, Entry,
+    Generation, Genesis, Index, Manifest, Member, Message, Payload, Position, Rules, Sequence,
+    SessionId, Snapshot, StorageError, Term, chunk_digest,
 };
 
 pub(crate) const FETCHER: PeerId = PeerId::from_bytes([255; 32]);
@@ -117,7 +118,7 @@ pub(crate) fn snapshot(index: u64, chunks: u32, flavour: Option<u8>) -> Snapshot
             configured_at: Index(1),
             chunks: chunks.iter().map(|chunk| chunk_digest(chunk)).collect(),
         },
-        chunks,
+        chunks: chunks.into_iter().map(Chunk::Memory).collect(),
     }
 }
 
@@ -297,6 +298,45 @@ enum SimEvent {
     Response(Member, Message),
     /// The bonds have changed.
     Bonds,
+    /// The store has written a part of the download.
+    Written(DownloadPart),
+}
+
+/// The number of downloaded bytes above which the member writes them, which is about three chunks.
+const BUFFER_LEN: u64 = 30;
+
+/// A chunk in the download file of a snapshot.
+#[derive(Debug)]
+struct WrittenChunk((Position, Digest), Bytes);
+
+impl ChunkHandle for WrittenChunk {
+    fn len_bytes(&self) -> u64 {
+        self.1.len() as u64
+    }
+
+    fn read(&self) -> Result<Bytes, StorageError> {
+        Ok(self.1.clone())
+    }
+}
+
+/// Asserts that all but a few chunks are in the snapshot's own file, and reads them into memory.
+fn read_back(Snapshot { manifest, chunks }: Snapshot) -> Snapshot {
+    assert!(chunks[0].in_memory().is_some(), "the header is on disk");
+    let mut buffered = 0;
+    for chunk in &chunks[1..] {
+        match chunk {
+            Chunk::Memory(_) => buffered += chunk.len_bytes(),
+            Chunk::Stored(handle) => {
+                let written = (&**handle as &dyn std::any::Any).downcast_ref::<WrittenChunk>();
+                assert_eq!(written.unwrap().0, manifest.name());
+            }
+        }
+    }
+    assert!(buffered <= BUFFER_LEN, "{buffered} bytes are in memory");
+    Snapshot::in_memory(
+        manifest,
+        chunks.iter().map(|it| it.read().unwrap()).collect(),
+    )
 }
 
 pub(crate) struct CatchUpSim {
@@ -313,6 +353,9 @@ pub(crate) struct CatchUpSim {
     pub(crate) trace: Vec<(Instant, PeerId, Message)>,
     /// The peak number of outstanding requests at one source.
     pub(crate) peak_requests: usize,
+    /// The duration of a write to the store in milliseconds.
+    pub(crate) write_millis: u64,
+    is_writing: bool,
     at_source: BTreeMap<PeerId, usize>,
     wire: BTreeMap<(Instant, u64), SimEvent>,
     sent: u64,
@@ -336,6 +379,7 @@ impl CatchUpSim {
             .collect();
         let leads = &sources[&peer(leader)];
         let gap = Gap {
+            buffer_len: BUFFER_LEN,
             generation: generation(),
             have: Index(have),
             target: leads.commit,
@@ -363,6 +407,8 @@ impl CatchUpSim {
             restored: Vec::new(),
             trace: Vec::new(),
             peak_requests: 0,
+            write_millis: 0,
+            is_writing: false,
             at_source: BTreeMap::new(),
             wire: BTreeMap::new(),
             sent: 0,
@@ -417,11 +463,24 @@ impl CatchUpSim {
                     let position = snapshot.manifest.position;
                     assert!(position.index.0 > self.have, "{position} <= {}", self.have);
                     self.have = position.index.0;
-                    self.restored.push(snapshot);
+                    self.restored.push(read_back(snapshot));
                 }
             }
         }
         assert_eq!(self.catch_up.ranges.have().0, self.have);
+        if !self.is_writing
+            && let Some(mut part) = self.catch_up.unwritten_part()
+        {
+            for (_, chunk) in &mut part.chunks {
+                *chunk =
+                    Chunk::Stored(Arc::new(WrittenChunk(part.snapshot, chunk.read().unwrap())));
+            }
+            self.is_writing = true;
+            self.put(
+                self.now + millis(self.write_millis),
+                SimEvent::Written(part),
+            );
+        }
         while let Some((peer, message)) = self.catch_up.poll_message() {
             self.trace.push((self.now, peer, message.clone()));
             if let Message::Fetch { first, last } = message {
@@ -493,6 +552,10 @@ impl CatchUpSim {
                     return;
                 }
                 self.deliver(from.peer, message);
+            }
+            SimEvent::Written(part) => {
+                self.is_writing = false;
+                self.catch_up.part_written(self.now, &part);
             }
             SimEvent::Bonds => {
                 for source in self.sources.values_mut() {
