@@ -153,7 +153,7 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns a snapshot of the current state, which later commands must not affect.
     ///
-    /// This method is called every
+    /// This method is called a few times every
     /// [`snapshot_interval`](smalti_consensus::Config::snapshot_interval) entries, and no command
     /// is applied during the call. Persistent data structures are a good fit, because they are
     /// cheap to clone.
@@ -268,8 +268,8 @@ pub trait Snapshot: Send + Sized + 'static {
     /// The default returns `None`.
     ///
     /// Implement this method and [`from_lazy_chunks`](Self::from_lazy_chunks) for a large state. A
-    /// durable member then writes a state of more than 1 MiB to disk without a complete encoded copy
-    /// in memory. Those chunks are not test-decoded before the log is compacted. Creating the
+    /// durable member then writes a state of more than 1 MiB to disk without a complete encoded
+    /// copy in memory. Those chunks are not test-decoded before the log is compacted. Creating the
     /// iterator must be cheap.
     ///
     /// Without an iterator, the size of the state is unknown until it has been encoded, so commands

@@ -207,6 +207,7 @@ impl GroupWorker {
                 continue;
             }
             self.start_jobs();
+            self.log_download_progress();
             let deadline = self.deadline();
             let parts = &mut self.parts;
             let events = parts.events.recv_many(&mut batch, EVENTS_PER_TURN_MAX);

@@ -200,15 +200,16 @@ impl Engine {
     }
 
     /// Returns the free space of the database to the file system, if most of the file is free.
-    /// This takes time proportional to the data that remains.
-    pub(super) fn shrink(&mut self) -> Result<(), StorageError> {
+    /// `growth` is the number of bytes by which the logs are expected to grow, which count as used.
+    /// Shrinking takes time proportional to the data that remains.
+    pub(super) fn shrink(&mut self, growth: u64) -> Result<(), StorageError> {
         let len = self.file.file.len();
         let len = self.check_disk(len, SHRINKING)?;
         if len < SHRINK_LEN_MIN {
             return Ok(());
         }
         self.checkpoint()?;
-        if (len - SHRINK_LEN_MIN) / 3 >= self.log_bytes {
+        if (len - SHRINK_LEN_MIN) / 3 >= self.log_bytes.saturating_add(growth) {
             self.guarded(SHRINKING, |database| Ok(database.compact()?))?;
         }
         Ok(())

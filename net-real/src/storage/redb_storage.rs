@@ -150,10 +150,14 @@ impl RedbStorage {
             )));
         }
         let used = found.groups.values().filter_map(|it| it.head.snapshot_file);
-        let mut files = SnapshotFiles::open(Arc::clone(&disk), &used.collect())?;
+        let used = used.collect();
+        let mut files = SnapshotFiles::open(Arc::clone(&disk), &used)?;
+        let snapshots_len = files.total_len(&used)?;
         engine.finish_recovery(mark)?;
         files.remove_obsolete()?;
-        engine.shrink()?;
+        // Each log grows to about the size of its snapshot, so that space would soon be needed
+        // again.
+        engine.shrink(snapshots_len)?;
         Ok(Self {
             engine,
             secret_key: found.secret_key,
@@ -354,7 +358,7 @@ impl Storage for RedbStorage {
                 this.engine.checkpoint()?;
             }
             if std::mem::take(&mut this.may_shrink) {
-                this.engine.shrink()?;
+                this.engine.shrink(0)?;
             }
             Ok(())
         })

@@ -93,6 +93,15 @@ impl SnapshotFiles {
         }
     }
 
+    /// Returns the total size of the files with these numbers, in bytes.
+    pub(super) fn total_len(&self, numbers: &BTreeSet<u64>) -> Result<u64, StorageError> {
+        let lens = numbers
+            .iter()
+            .map(|number| self.disk.open(&name_of(*number))?.len());
+        lens.sum::<Result<_, _>>()
+            .map_err(|error| disk_error(&error, READING))
+    }
+
     fn create(&mut self) -> Result<GrowingFile, StorageError> {
         let number = self.next_number;
         self.next_number = number.wrapping_add(1);

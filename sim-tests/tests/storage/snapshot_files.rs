@@ -352,14 +352,15 @@ fn a_download_survives_a_local_snapshot_and_is_removed_with_its_last_handle() {
 
 #[test]
 fn a_restart_after_a_kill_neither_loads_the_snapshot_nor_rewrites_the_log() {
-    let (mut run, mut store) = with_log(0, 40, 500_000);
-    save(&mut run, &mut store, 1, 100);
+    let (mut run, mut store) = with_log(0, 70, 500_000);
+    // The compaction leaves most of the database free, as it does in a busy group.
+    save(&mut run, &mut store, 60, 400);
     run.disk.kill();
     drop(store);
     let before = run.disk.counts().written_bytes;
     let mut store = open(&run.disk).unwrap();
     let written = run.disk.counts().written_bytes - before;
-    assert!(written < 2_000_000, "{written} bytes for a log of 20 MB");
+    assert!(written < 2_000_000, "{written} bytes for a log of 5 MB");
     let chunks = store
         .load(&group())
         .unwrap()
@@ -368,11 +369,11 @@ fn a_restart_after_a_kill_neither_loads_the_snapshot_nor_rewrites_the_log() {
         .unwrap()
         .chunks;
     assert_eq!(chunks.iter().filter_map(Chunk::in_memory).count(), 1);
-    assert_eq!(chunks[99].read(), Ok(chunk(1, 99)));
+    assert_eq!(chunks[99].read(), Ok(chunk(60, 99)));
 }
 
-/// Fails the sync of a checkpoint, restarts the process, and then cuts the power. The second restart
-/// must find everything that the first one has found.
+/// Fails the sync of a checkpoint, restarts the process, and then cuts the power. The second
+/// restart must find everything that the first one has found.
 fn restart_after_a_failed_checkpoint(mount: fn(Arc<dyn Disk>) -> Arc<dyn Disk>) {
     for seed in 0..12 {
         let (mut run, mut store) = with_log(seed, 9, 100_000);

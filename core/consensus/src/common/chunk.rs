@@ -90,8 +90,10 @@ impl Eq for Chunk {}
 ///
 /// # Examples
 /// ```
-/// # use smalti_consensus::{ChunkReader, RestoreError};
-/// # use bytes::Bytes;
+/// # mod smalti { pub use bytes::Bytes; pub mod groups { pub use smalti_consensus::*; } }
+/// use smalti::Bytes;
+/// use smalti::groups::{ChunkReader, RestoreError};
+///
 /// let mut chunks = ChunkReader::new(&[Bytes::from("first"), Bytes::from("second")]);
 /// assert_eq!(chunks.next(), Some(Ok(Bytes::from("first"))));
 /// assert_eq!(chunks.read_to_end()?, ["second"]);

@@ -232,9 +232,9 @@ pub trait Storage: Send {
     /// Writes the chunks of `part` to disk and replaces them with handles, so that a download does
     /// not accumulate in memory. The default implementation leaves the chunks in memory.
     ///
-    /// This method does not change the stored state of `group`. The chunks become part of that state
-    /// only if they are [staged](Write::staged). Otherwise, they are deleted after their handles
-    /// have been dropped, or when the store is reopened.
+    /// This method does not change the stored state of `group`. The chunks become part of that
+    /// state only if they are [staged](Write::staged). Otherwise, they are deleted after their
+    /// handles have been dropped, or when the store is reopened.
     ///
     /// # Errors
     ///

@@ -16,8 +16,8 @@ use crate::task::warn_limited;
 /// The size in bytes at which copied events are written.
 const COPY_BATCH_LEN: usize = 4 << 20;
 
-/// The interval at which the progress of copying is logged.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval at which the progress of a transfer is logged.
+pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 impl GroupWorker {
     /// Publishes the events of the applied entries.

@@ -11,6 +11,7 @@ use smalti_consensus::DownloadPart;
 use smalti_consensus::group::{EncodedPart, FinishedStateJob};
 
 use super::GroupWorker;
+use super::events::PROGRESS_INTERVAL;
 use crate::groups::erased::ErasedMachine;
 use crate::groups::error::Stopped;
 use crate::runtime::{BoxFuture, run_blocking};
@@ -29,6 +30,8 @@ pub(super) struct Jobs {
     state_started_at: Instant,
     encode: Running<EncodedPart>,
     download: Running<DownloadPart>,
+    /// The time at which the progress of the current download is logged next.
+    log_download_at: Option<Instant>,
     reads: VecDeque<BoxFuture<'static, Option<Bytes>>>,
 }
 
@@ -115,6 +118,21 @@ impl GroupWorker {
             let read = store.read_chunk(read.position, read.number);
             self.jobs.reads.push_back(Box::pin(read));
         }
+    }
+
+    /// Periodically logs the progress of a snapshot download that takes long.
+    pub(super) fn log_download_progress(&mut self) {
+        let Some(percent) = self.parts.machine.download_percent() else {
+            self.jobs.log_download_at = None;
+            return;
+        };
+        let now = self.now();
+        if self.jobs.log_download_at.take_if(|at| *at <= now).is_some() {
+            tracing::info!(group = %self.parts.name, percent, "downloading a snapshot");
+        }
+        self.jobs
+            .log_download_at
+            .get_or_insert(now + PROGRESS_INTERVAL);
     }
 
     /// Moves the worker to a blocking thread for the state machine's slow step. Returns `None` if

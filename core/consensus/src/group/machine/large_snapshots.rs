@@ -318,6 +318,16 @@ impl<S: StateMachine> GroupMachine<S> {
         self.catch_up.iter_mut().chain(switch)
     }
 
+    /// Returns the progress in percent if this member is downloading a snapshot.
+    #[must_use]
+    pub fn download_percent(&self) -> Option<usize> {
+        let switch = self.switch.as_ref().map(|it| &it.catch_up);
+        self.catch_up
+            .iter()
+            .chain(switch)
+            .find_map(CatchUp::download_percent)
+    }
+
     /// Returns the next chunks for [`Storage::write_download`](crate::Storage::write_download). The
     /// driver passes the result to [`download_part_written`](Self::download_part_written).
     pub fn poll_download_part(&mut self) -> Option<DownloadPart> {

@@ -243,6 +243,11 @@ impl CatchUp {
         self.pump(now);
     }
 
+    /// Returns the progress of the snapshot download in percent, if there is one.
+    pub(crate) fn download_percent(&self) -> Option<usize> {
+        self.transfer.percent()
+    }
+
     /// Returns the next chunks to write to the store.
     pub(crate) fn unwritten_part(&self) -> Option<DownloadPart> {
         self.transfer.received.unwritten_part()

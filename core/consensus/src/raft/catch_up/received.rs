@@ -26,8 +26,8 @@ pub(super) struct ReceivedChunks {
     /// The chunks in memory that have not been written, in order of arrival.
     buffered: VecDeque<Digest>,
     buffered_len: u64,
-    /// The chunks in the file of an abandoned snapshot. They are copied to the current file, so that
-    /// repeated attempts do not fill the disk.
+    /// The chunks in the file of an abandoned snapshot. They are copied to the current file, so
+    /// that repeated attempts do not fill the disk.
     reused: VecDeque<Digest>,
 }
 

@@ -72,6 +72,14 @@ impl SnapshotDownload {
         matches!(self.stage, DownloadStage::Idle)
     }
 
+    /// Returns the percentage of the chunks that have been received, once a snapshot is selected.
+    pub(crate) fn percent(&self) -> Option<usize> {
+        let DownloadStage::Chunks { manifest, next, .. } = &self.stage else {
+            return None;
+        };
+        Some(*next as usize * 100 / manifest.chunks.len())
+    }
+
     /// Starts the download by requesting manifests.
     pub(crate) fn begin(&mut self, until: Instant) {
         self.stage = DownloadStage::Choosing {
