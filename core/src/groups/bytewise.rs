@@ -2,6 +2,7 @@
 //! machine type.
 
 use std::any::Any;
+use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -95,6 +96,8 @@ pub(super) struct TypedMachine<M> {
     commands: CommandReader,
     /// Whether the state was large when its size was last known.
     is_large: Arc<AtomicBool>,
+    /// Whether the size of a snapshot can only be measured by encoding all of it.
+    is_size_unknown: Cell<bool>,
     /// The state digests to compare with other members.
     digests: Arc<PendingDigests>,
     /// The index of the last applied command, or `None` if the state was restored since then.
@@ -110,6 +113,7 @@ impl<M: StateMachine> TypedMachine<M> {
             machine,
             commands: CommandReader::new(writer),
             is_large: Arc::default(),
+            is_size_unknown: Cell::new(false),
             digests: Arc::default(),
             latest: None,
             unreadable: None,
@@ -242,8 +246,12 @@ impl<M: StateMachine> Bytewise for TypedMachine<M> {
     }
 
     fn may_be_large(&self, sizes: SnapshotSizes) -> bool {
-        self.is_large.load(Ordering::Relaxed)
-            || self.machine.snapshot().exceeds(sizes.small_len_max) != Some(false)
+        if self.is_large.load(Ordering::Relaxed) || self.is_size_unknown.get() {
+            return true;
+        }
+        let exceeds = self.machine.snapshot().exceeds(sizes.small_len_max);
+        self.is_size_unknown.set(exceeds.is_none());
+        exceeds != Some(false)
     }
 
     fn is_canonical(&self) -> bool {

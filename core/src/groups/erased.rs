@@ -13,7 +13,7 @@ use smalti_base::wire;
 use smalti_consensus as consensus;
 use smalti_consensus::{
     self, ApplyContext, ChunkReader, ChunkStream, FrozenState, Index, LeadershipPreference,
-    OutputsBuilder, Position, RestoreError, Version,
+    OutputsBuilder, Position, RestoreError, StopReason, Version,
 };
 
 use super::bytewise::{Bytewise, CommandReply, TypedMachine};
@@ -257,7 +257,11 @@ impl consensus::StateMachine for ErasedMachine {
     fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
         observer::report(Event::SnapshotRestored);
         let machine = &mut self.machine;
-        let restored = guard(&self.failed, || machine.restore(chunks, self.sizes));
+        let restored = guard(&self.failed, || machine.restore(chunks.clone(), self.sizes));
+        if let Err(error) = chunks.check() {
+            // A collection reads its chunks during the restore, and would report this as a refusal.
+            let _ = self.failed.set(StopReason::from(error).into());
+        }
         self.check_refusal();
         match self.failed() {
             Some(reason) => Err(RestoreError(reason.to_string())),

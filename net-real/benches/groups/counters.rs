@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use smalti::backend::QuicRuntime;
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
 use smalti_base::time::{Instant as NodeInstant, WallTime};
-use smalti_consensus::{Position, Recovered, Storage, StorageError, Write};
+use smalti_consensus::{DownloadPart, Position, Recovered, Storage, StorageError, Write};
 use smalti_core::Bytes;
 use smalti_core::network::Backend;
 use smalti_core::runtime::{
@@ -123,6 +123,14 @@ impl Storage for CountedStorage {
         number: u32,
     ) -> Result<Option<Bytes>, StorageError> {
         self.inner.read_chunk(group, position, number)
+    }
+
+    fn write_download(
+        &mut self,
+        group: &GroupId,
+        part: &mut DownloadPart,
+    ) -> Result<(), StorageError> {
+        self.inner.write_download(group, part)
     }
 
     fn write(&mut self, group: &GroupId, write: Write) -> Result<(), StorageError> {

@@ -21,7 +21,8 @@ pub(super) const JOURNAL_AT: u64 = 3 * PAGE_LEN;
 /// The offset of the database.
 pub(super) const DATABASE_AT: u64 = JOURNAL_AT + JOURNAL_LEN;
 /// The offset and the maximum size of the [record of unsynced ranges](super::unsynced), which
-/// follows the first commit marker in a separate sector.
+/// shares a page with the first commit marker. Like the journal, this relies on atomic sector
+/// writes.
 pub(super) const UNSYNCED_AT: u64 = PAGE_LEN + 512;
 pub(super) const UNSYNCED_LEN: usize = (2 * PAGE_LEN - UNSYNCED_AT) as usize;
 pub(super) const PAGE_LEN: u64 = 4_096;

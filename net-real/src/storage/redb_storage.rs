@@ -213,12 +213,12 @@ impl RedbStorage {
         if let Some(chunk) = &write.staged {
             files.abandon(stored.staged.take_if(|it| it.position != chunk.position));
             let staged = &mut stored.staged;
-            let staged = staged.get_or_insert_with(|| files.begin(*group, chunk.position));
+            let staged = staged.get_or_insert_with(|| StagedSnapshot::new(chunk.position));
             files.stage(staged, chunk.number, &chunk.bytes)?;
         }
         if let Some(manifest) = &write.snapshot {
             let staged = stored.staged.take_if(|it| it.position == manifest.position);
-            let staged = staged.unwrap_or_else(|| files.begin(*group, manifest.position));
+            let staged = staged.unwrap_or_else(|| StagedSnapshot::new(manifest.position));
             let snapshot = SnapshotFiles::complete(staged, manifest)?;
             let key = group.as_bytes().to_vec();
             steps.push(Step::put(TableId::Manifests, key, &snapshot)?);
@@ -366,6 +366,7 @@ impl Storage for RedbStorage {
 
     fn forget(&mut self, group: &GroupId) -> Result<(), StorageError> {
         self.run_or_close(|this| {
+            this.files.discard_downloads(group);
             if let Some(mut stored) = this.groups.remove(group) {
                 stored.discard_snapshots(&mut this.files);
                 this.may_shrink = true;

@@ -17,6 +17,8 @@ use crate::script::Change;
 use crate::{DATABASE_AT, FILE, contents, key, open, read};
 
 const CHUNK_LEN: usize = 50_000;
+/// The file offset of the record of unsynced ranges.
+const UNSYNCED_AT: u64 = 4_608;
 
 fn group() -> GroupId {
     GroupId::from("a")
@@ -337,7 +339,8 @@ fn an_installed_download_is_written_once() {
 #[test]
 fn a_download_survives_a_local_snapshot_and_is_removed_with_its_last_handle() {
     let (mut run, mut store) = with_log(0, 9, 100);
-    let first = download(&mut store, 12, chunk(12, 1).into()).unwrap();
+    // The snapshots of two generations can have the same position.
+    let first = download(&mut store, 3, chunk(12, 1).into()).unwrap();
     save(&mut run, &mut store, 3, 4);
     // The download continues with a newer snapshot, which reuses the chunk.
     let second = download(&mut store, 13, first.clone()).unwrap();
@@ -348,6 +351,9 @@ fn a_download_survives_a_local_snapshot_and_is_removed_with_its_last_handle() {
         store.sync().unwrap();
     }
     assert_eq!(snapshot_files(&run).len(), 1);
+    let _handle = download(&mut store, 14, chunk(14, 1).into()).unwrap();
+    store.forget(&group()).and_then(|()| store.sync()).unwrap();
+    assert_eq!(snapshot_files(&run), [""; 0]);
 }
 
 #[test]
@@ -375,7 +381,7 @@ fn a_restart_after_a_kill_neither_loads_the_snapshot_nor_rewrites_the_log() {
 /// Fails the sync of a checkpoint, restarts the process, and then cuts the power. The second
 /// restart must find everything that the first one has found.
 fn restart_after_a_failed_checkpoint(mount: fn(Arc<dyn Disk>) -> Arc<dyn Disk>) {
-    for seed in 0..12 {
+    for seed in 0..24 {
         let (mut run, mut store) = with_log(seed, 9, 100_000);
         let entries = (10..13).map(|index| entry(index, 100_000)).collect();
         run.disk.fail_next_sync();
@@ -386,6 +392,12 @@ fn restart_after_a_failed_checkpoint(mount: fn(Arc<dyn Disk>) -> Arc<dyn Disk>) 
         write(&mut run, &mut store, append).expect_err("the sync fails");
         run.disk.kill();
         drop(store);
+        if seed % 2 == 1 {
+            // Without a valid record of the unsynced ranges, the whole file must be rewritten.
+            let file = run.disk.mount().open(FILE).expect("the store exists");
+            file.write_at(UNSYNCED_AT, &[0; 32])
+                .expect("the disk is healthy");
+        }
         let mut store =
             RedbStorage::open(mount(run.disk.mount()), None, key).expect("the disk is healthy");
         let found = contents(&mut store);

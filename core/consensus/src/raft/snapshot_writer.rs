@@ -96,7 +96,11 @@ impl SnapshotWriter {
     ) {
         self.current = None;
         if self.is_durable {
-            for (number, bytes) in (0..).zip(&snapshot.chunks) {
+            // Stage the stored chunks first, so that the store continues their file instead of
+            // starting another one.
+            let mut chunks: Vec<_> = (0..).zip(&snapshot.chunks).collect();
+            chunks.sort_by_key(|(_, chunk)| chunk.in_memory().is_some());
+            for (number, bytes) in chunks {
                 let chunk = StagedChunk {
                     position: snapshot.manifest.position,
                     number,

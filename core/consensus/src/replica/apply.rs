@@ -174,7 +174,7 @@ impl<S: StateMachine> Replica<S> {
     ///
     /// # Errors
     ///
-    /// Fails like [`install`](Self::install), and changes nothing in that case.
+    /// Fails like [`install`](Self::install).
     pub(crate) fn switch_generation(
         &mut self,
         owner: SessionOwner,
@@ -656,7 +656,7 @@ impl<S: StateMachine> Replica<S> {
     /// # Errors
     ///
     /// Fails if a chunk cannot be read or does not match the manifest, or if the sessions or the
-    /// state are invalid for this state machine. Nothing changes in that case.
+    /// state are invalid for this state machine. The member must stop in that case.
     pub(crate) fn install(&mut self, snapshot: &Arc<Snapshot>) -> Result<(), InstallError> {
         let manifest = &snapshot.manifest;
         let ParsedSnapshot {

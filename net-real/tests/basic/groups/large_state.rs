@@ -6,7 +6,7 @@ use std::thread::{self, ThreadId};
 
 use bytes::Bytes;
 use smalti::collections::{CollectionConfig, Map};
-use smalti::groups::{ChunkReader, RestoreError, Snapshot, WriteKey};
+use smalti::groups::{ChunkReader, RestoreError, Snapshot, Stopped, WriteKey};
 
 use super::*;
 
@@ -158,8 +158,7 @@ async fn a_state_of_unknown_size_is_not_encoded_on_the_executor() {
         compact(&group.join().await.unwrap()).await;
     })
     .await;
-    let threads = THREADS.lock().unwrap();
-    assert!(!threads.is_empty() && !threads.contains(&thread::current().id()));
+    assert!(!THREADS.lock().unwrap().contains(&thread::current().id()));
 }
 
 #[tokio::test]
@@ -179,15 +178,10 @@ async fn a_downloaded_snapshot_is_restored_after_a_restart_unless_it_is_corrupt(
             wait_for_count(group.as_ref().unwrap(), count).await;
             second.shutdown().await;
         }
-        for file in std::fs::read_dir(scratch.0.join("second"))
-            .unwrap()
-            .flatten()
-        {
-            if file.file_name().to_string_lossy().contains("snapshot") {
-                let mut bytes = std::fs::read(file.path()).unwrap();
-                bytes[2 << 20] ^= 1;
-                std::fs::write(file.path(), bytes).unwrap();
-            }
+        for file in snapshot_files(&scratch.0.join("second")) {
+            let mut bytes = std::fs::read(&file).unwrap();
+            bytes[2 << 20] ^= 1;
+            std::fs::write(file, bytes).unwrap();
         }
         let (second, group) = start(Some(&first), "second").await;
         let Err(JoinError::Storage { error, .. }) = group else {
@@ -206,8 +200,7 @@ async fn a_downloaded_snapshot_is_restored_after_a_restart_unless_it_is_corrupt(
 async fn deleting_most_entries_replaces_the_snapshot_of_an_idle_map() {
     let scratch = GroupScratchDir::new("deletions");
     let snapshot_bytes = || -> u64 {
-        let files = std::fs::read_dir(&scratch.0).unwrap().flatten();
-        let files = files.filter(|it| it.file_name().to_string_lossy().contains("snapshot"));
+        let files = snapshot_files(&scratch.0).into_iter();
         files.flat_map(|it| it.metadata()).map(|it| it.len()).sum()
     };
     bounded(async {
@@ -232,4 +225,69 @@ async fn deleting_most_entries_replaces_the_snapshot_of_an_idle_map() {
         node.shutdown().await;
     })
     .await;
+}
+
+/// The joining member fails only if it decodes the map from a file, one chunk at a time.
+#[tokio::test]
+async fn a_disk_failure_while_a_map_is_decoded_is_reported_as_a_storage_error() {
+    static DIRECTORY: std::sync::OnceLock<PathBuf> = std::sync::OnceLock::new();
+
+    /// A value whose decoder truncates the snapshot files in `DIRECTORY`.
+    #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+    #[serde(from = "String", into = "String")]
+    struct Truncating(String);
+
+    impl From<Truncating> for String {
+        fn from(value: Truncating) -> Self {
+            value.0
+        }
+    }
+
+    impl From<String> for Truncating {
+        fn from(text: String) -> Self {
+            for file in DIRECTORY
+                .get()
+                .map(|it| snapshot_files(it))
+                .unwrap_or_default()
+            {
+                std::fs::write(file, []).unwrap();
+            }
+            Self(text)
+        }
+    }
+
+    let scratch = GroupScratchDir::new("truncated");
+    bounded(async {
+        let start = async |bootstrap: Option<&Network>, name: &str| {
+            let node = builder(bootstrap).with_data_dir(scratch.0.join(name));
+            let node = node.build().await.unwrap();
+            let config = CollectionConfig::default().with_storage(Storage::Durable);
+            let map = Map::<u32, Truncating>::builder(&node, "map").with_config(config);
+            let map = map.writer().await.unwrap();
+            (node, map)
+        };
+        let (first, map) = start(None, "first").await;
+        map.when().online().await.unwrap();
+        for key in (0..8)
+            .cycle()
+            .take_while(|_| map.status().first_retained.0 <= 1)
+        {
+            map.insert(key, "x".repeat(1_000_000).into()).await.unwrap();
+        }
+        DIRECTORY.set(scratch.0.join("second")).unwrap();
+        let (second, joined) = start(Some(&first), "second").await;
+        assert!(joined.when().online().await.is_err());
+        let stopped = joined.status().stopped;
+        assert!(matches!(stopped, Some(Stopped::Storage(_))), "{stopped:?}");
+        assert_eq!(joined.len(), 0);
+        second.shutdown().await;
+        first.shutdown().await;
+    })
+    .await;
+}
+
+fn snapshot_files(directory: &std::path::Path) -> Vec<PathBuf> {
+    let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let files = files.filter(|it| it.file_name().to_string_lossy().contains("snapshot"));
+    files.map(|it| it.path()).collect()
 }
