@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_base::sync::IgnorePoison;
-use smalti_consensus::{CHUNKS_MAX, ChunkStream, FrozenState, Index};
+use smalti_consensus::{CHUNK_LEN_MAX, CHUNKS_MAX, ChunkStream, FrozenState, Index};
 
 use super::bytewise::PendingDigests;
 use super::machine::Snapshot;
@@ -157,7 +157,9 @@ impl<S: Snapshot> FrozenState for FrozenSnapshot<S> {
     fn large_chunks(&self, len: usize) -> Option<ChunkStream> {
         let snapshot = self.clone();
         let stream = std::iter::once_with(move || snapshot.stream(len));
-        Some(Box::new(stream.flatten()))
+        Some(Box::new(
+            stream.flatten().map(|chunk| chunk.filter(is_transferable)),
+        ))
     }
 
     fn is_large(&self) -> bool {
@@ -170,10 +172,23 @@ fn is_within_limit(chunks: usize) -> bool {
     if chunks > STATE_CHUNKS_MAX {
         tracing::error!(
             maximum = STATE_CHUNKS_MAX,
-            "a new snapshot has too many chunks; return longer chunks from `Snapshot::chunks`"
+            "a new snapshot has too many chunks; encode the state as longer chunks"
         );
     }
     chunks <= STATE_CHUNKS_MAX
+}
+
+/// Returns whether other members accept `chunk`, and logs an error if not. A snapshot that they
+/// reject must not replace the log, because no member could join afterwards.
+fn is_transferable(chunk: &Bytes) -> bool {
+    if chunk.len() > CHUNK_LEN_MAX {
+        tracing::error!(
+            len = chunk.len(),
+            maximum = CHUNK_LEN_MAX,
+            "a chunk of a new snapshot is too long; split the state into shorter chunks"
+        );
+    }
+    chunk.len() <= CHUNK_LEN_MAX
 }
 
 fn total_len(chunks: &[Bytes]) -> usize {

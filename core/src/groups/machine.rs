@@ -259,6 +259,9 @@ pub trait Snapshot: Send + Sized + 'static {
 
     /// Encodes the state as a sequence of chunks of about `len` bytes each.
     ///
+    /// A snapshot can have at most 196,608 chunks of at most 16 MiB each. If it exceeds a limit,
+    /// the member logs an error and neither saves nor transfers the snapshot.
+    ///
     /// The chunks are decoded once before the log is compacted. If that fails, the log is retained.
     /// An in-memory group with more than 1 MiB of state is an exception. It compacts its log first,
     /// and encodes the state only when another member needs it.
@@ -309,40 +312,42 @@ pub trait Snapshot: Send + Sized + 'static {
     ///
     /// # Examples
     /// ```
-    /// use std::sync::Arc;
-    ///
-    /// use smalti::Bytes;
+    /// use bytes::Bytes;
     /// use smalti::groups::{ChunkReader, RestoreError, Snapshot};
     ///
-    /// /// A list of documents, each of which is encoded as one chunk.
-    /// #[derive(Clone)]
-    /// struct Documents(Vec<Arc<str>>);
+    /// /// A list of numbers. A real state would use a persistent vector, which is cheap to clone.
+    /// struct Samples(Vec<u64>);
     ///
-    /// impl Snapshot for Documents {
+    /// impl Snapshot for Samples {
     ///     fn chunks(&self, len: usize) -> Vec<Bytes> {
     ///         self.lazy_chunks(len).into_iter().flatten().collect()
     ///     }
-    ///     fn lazy_chunks(&self, _len: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
-    ///         let documents = self.0.clone().into_iter();
-    ///         Some(Box::new(documents.map(|text| Bytes::from(text.to_string()))))
+    ///     fn lazy_chunks(&self, len: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
+    ///         let mut samples = self.0.clone().into_iter();
+    ///         Some(Box::new(std::iter::from_fn(move || {
+    ///             let next = samples.by_ref().take(len.div_ceil(8));
+    ///             let chunk: Bytes = next.flat_map(u64::to_le_bytes).collect();
+    ///             (!chunk.is_empty()).then_some(chunk)
+    ///         })))
     ///     }
     ///     fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
     ///         Self::from_lazy_chunks(ChunkReader::new(chunks))
     ///     }
     ///     fn from_lazy_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
-    ///         let mut documents = Vec::new();
+    ///         let mut samples = Vec::new();
     ///         for chunk in chunks {
-    ///             match std::str::from_utf8(&chunk?) {
-    ///                 Ok(text) => documents.push(text.into()),
-    ///                 Err(error) => return Err(RestoreError(error.to_string())),
-    ///             }
+    ///             let chunk = chunk?;
+    ///             let (numbers, []) = chunk.as_chunks::<8>() else {
+    ///                 return Err(RestoreError("a sample is truncated".to_owned()));
+    ///             };
+    ///             samples.extend(numbers.iter().copied().map(u64::from_le_bytes));
     ///         }
-    ///         Ok(Self(documents))
+    ///         Ok(Self(samples))
     ///     }
     /// }
     ///
-    /// let state = Documents(vec!["first".into(), "second".into()]);
-    /// assert_eq!(Documents::from_chunks(&state.chunks(1024))?.0, state.0);
+    /// let state = Samples((0..1_000).collect());
+    /// assert_eq!(Samples::from_chunks(&state.chunks(1024))?.0, state.0);
     /// # Ok::<(), RestoreError>(())
     /// ```
     fn from_lazy_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {

@@ -224,6 +224,8 @@ impl RedbStorage {
             steps.push(Step::put(TableId::Manifests, key, &snapshot)?);
             let previous = stored.snapshot.as_ref();
             stored.has_shrunk = previous.is_some_and(|it| snapshot.len < it.len / 2);
+            // If the log is already short, no compaction follows this snapshot.
+            self.may_shrink |= stored.has_shrunk;
             stored.discard_snapshots(files);
             stored.head.snapshot_file = snapshot.file;
             stored.snapshot = Some(snapshot);

@@ -272,3 +272,21 @@ fn a_large_state_is_saved_only_after_the_log_has_grown_by_about_its_size() {
     let simulation = simulation.host_with("a", |node| node.with_data_dir("data"), app);
     simulation.duration(60 * SECOND).run().unwrap();
 }
+
+#[test]
+fn a_snapshot_with_an_oversized_chunk_does_not_replace_the_log() {
+    let app = async |node: Network| {
+        let group = join(&node, Storage::Durable).await;
+        for (len, is_compacted) in [((16 << 20) + 1, false), (16 << 20, true)] {
+            for _ in 0..10 {
+                group.execute((1, len, String::new())).await?;
+            }
+            sleep(10 * SECOND).await;
+            assert_eq!(group.status().first_retained.0 > 1, is_compacted);
+        }
+        Ok(())
+    };
+    let simulation = Simulation::new(1).without_tokio_timers();
+    let simulation = simulation.host_with("a", |node| node.with_data_dir("data"), app);
+    simulation.duration(60 * SECOND).run().unwrap();
+}

@@ -420,3 +420,16 @@ fn data_that_is_recovered_after_a_failed_sync_survives_a_power_loss() {
 fn power_loss_detects_database_pages_that_were_not_rewritten() {
     restart_after_a_failed_checkpoint(|disk| Arc::new(BuggyDisk(disk, StoreBug::SkipsRewrites)));
 }
+
+#[test]
+fn disk_space_is_returned_if_the_state_shrinks_after_the_log_was_compacted() {
+    let (mut run, mut store) = with_log(0, 40, 500_000);
+    let len = |run: &StoreRun| run.disk.contents(FILE).unwrap().len();
+    save(&mut run, &mut store, 38, 10);
+    assert!(len(&run) > 16_000_000, "{}", len(&run));
+    for mut step in snapshot(39, 1) {
+        step.compact_through = None;
+        write(&mut run, &mut store, step).unwrap();
+    }
+    assert!(len(&run) < 8_000_000, "{}", len(&run));
+}

@@ -90,8 +90,8 @@ impl Eq for Chunk {}
 ///
 /// # Examples
 /// ```
-/// # mod smalti { pub use bytes::Bytes; pub mod groups { pub use smalti_consensus::*; } }
-/// use smalti::Bytes;
+/// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+/// use bytes::Bytes;
 /// use smalti::groups::{ChunkReader, RestoreError};
 ///
 /// let mut chunks = ChunkReader::new(&[Bytes::from("first"), Bytes::from("second")]);

@@ -60,8 +60,8 @@ pub use state_machine::{ChunkStream, FrozenState, RestoreError, StateMachine};
 pub use status::{Identity, Role, Status};
 pub(crate) use store::chunk_digest;
 pub use store::{
-    CHUNK_LEN, CHUNKS_MAX, DownloadPart, HardState, Manifest, Recovered, Snapshot, StagedChunk,
-    Storage, StorageError, Write,
+    CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, DownloadPart, HardState, Manifest, Recovered, Snapshot,
+    StagedChunk, Storage, StorageError, Write,
 };
 pub(crate) use surviving_state::NAMED_MAX;
 pub use surviving_state::{QuorumLoss, SurvivingLog, SurvivingState};

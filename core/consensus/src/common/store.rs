@@ -40,6 +40,10 @@ pub struct HardState {
 /// The approximate size of a snapshot chunk in bytes.
 pub const CHUNK_LEN: usize = 64 << 10;
 
+/// The maximum size of a chunk in bytes. Most chunks are much smaller, but a state machine need not
+/// split a value, which may be as large as a command.
+pub const CHUNK_LEN_MAX: usize = 16 << 20;
+
 /// The maximum number of chunks in a snapshot, at which its manifest has a size of 8 MiB. Chunks
 /// grow with the state, so this does not limit the size of a snapshot in practice.
 pub const CHUNKS_MAX: usize = 1 << 18;

@@ -8,11 +8,10 @@ use smalti_base::time::Instant;
 
 use super::received::ReceivedChunks;
 use super::sources::{FetchTarget, Pick, Sources};
-use crate::{CHUNK_LEN, CHUNKS_MAX, Generation, Index, Manifest, Position, Snapshot, chunk_digest};
-
-/// The maximum size of a chunk in bytes. Most chunks are much smaller, but a state machine need not
-/// split a value, which may be as large as a command.
-pub(crate) const CHUNK_LEN_MAX: usize = 16 << 20;
+use crate::{
+    CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, Generation, Index, Manifest, Position, Snapshot,
+    chunk_digest,
+};
 
 /// The maximum valid snapshot index. No log reaches it, and counting up from it cannot overflow.
 const INDEX_MAX: Index = Index(u64::MAX / 2);

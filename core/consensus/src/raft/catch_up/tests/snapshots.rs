@@ -8,9 +8,9 @@ use super::LIMIT;
 use super::world::{
     CatchUpSim, Faults, Lie, SimSource, at, committed_log, entry, millis, peer, snapshot,
 };
+use crate::CHUNK_LEN_MAX;
 use crate::CHUNKS_MAX;
 use crate::raft::catch_up::SnapshotCache;
-use crate::raft::catch_up::transfer::CHUNK_LEN_MAX;
 use crate::{Config, Generation, Index, Message, chunk_digest};
 
 const CHUNKS: u32 = 24;
