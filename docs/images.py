@@ -108,7 +108,7 @@ def architecture():
         rect(15, 208, 690, 140, GREY, MUTED),
         text(360, 231, "Sans-IO state machines: no clock, no I/O, no async runtime", color=MUTED),
         *(box(27 + 169 * i, 244, 159, 40, "white", f"smalti-{it}") for i, it in enumerate(protocols)),
-        box(27, 294, 666, 42, "white", "smalti-base: ids, time, wire format, schemas"),
+        box(27, 294, 666, 42, "white", "smalti-base: ids, time, wire format, values"),
     ]
     return svg(360, parts)
 

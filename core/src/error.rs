@@ -319,7 +319,7 @@ classify! {
 
     for<D> type ProducerError<D> {
         Self::AlreadyExists(_) | Self::HistoryInUse { .. } => AlreadyExists,
-        Self::SchemaDiffers { .. } => Incompatible,
+        Self::TypeDiffers { .. } => Incompatible,
         Self::NoEgress
         | Self::HistoryAndUndelivered
         | Self::FoldWithDurableHistory
@@ -336,7 +336,6 @@ classify! {
 
     type SendError {
         Self::Closed(_) => Stopped,
-        Self::IncompatibleSchema { .. } => Incompatible,
         Self::Encode(_) | Self::TooLarge { .. } => InvalidInput,
     }
 
@@ -344,7 +343,6 @@ classify! {
         Self::Offline(_) => Unavailable,
         Self::Full(_) => Busy,
         Self::Closed(..) => Stopped,
-        Self::IncompatibleSchema { .. } => Incompatible,
         Self::Encode { .. } | Self::TooLarge { .. } => InvalidInput,
     }
 
@@ -354,7 +352,7 @@ classify! {
     } applied if |error| *error == Self::Ended;
 
     for<E> type CallError<E> {
-        Self::Application(_) | Self::NoReply => Application,
+        Self::Application(_) | Self::NoReply | Self::UnencodableReply(_) => Application,
         Self::Unavailable | Self::Unknown | Self::Rejected(CallRefusal::UnknownFunction) => {
             Unavailable
         },
@@ -362,7 +360,8 @@ classify! {
         Self::Rejected(CallRefusal::Rejected)
         | Self::CallerTicketExpired
         | Self::HandlerTicketExpired => PermissionDenied,
-        Self::Rejected(CallRefusal::IncompatibleSchema { .. }) | Self::Decode(_) => Incompatible,
+        Self::Rejected(CallRefusal::IncompatibleSchema | CallRefusal::Undecodable(_))
+        | Self::Decode(_) => Incompatible,
         Self::Rejected(_) => FailedPrecondition,
         Self::TimedOut => TimedOut,
         Self::Encode(_) | Self::TooLarge(_) => InvalidInput,
@@ -397,17 +396,18 @@ classify! {
 
     for<C> type CommandError<C> {
         Self::Unencodable { .. } | Self::TooLong { .. } => InvalidInput,
-        Self::IncompatibleSchema { .. } | Self::Refused(_) | Self::Undecodable(_) => Incompatible,
+        Self::IncompatibleVersion { .. } | Self::Refused(_) | Self::Undecodable(_) => Incompatible,
         Self::Busy(_) => Busy,
         Self::ReadOnly(_) => PermissionDenied,
         Self::Conflict { .. } | Self::NotLeader(_) => FailedPrecondition,
         Self::TimedOut(_) => TimedOut,
         Self::Stopped { .. } => Stopped,
         Self::Unknown | Self::Discarded { .. } => Unavailable,
-        Self::OutputLost => ResultLost,
+        Self::OutputLost | Self::UnencodableOutput(_) => ResultLost,
     } applied if |error| !error.is_rejected();
 
     type QueryError {
+        Self::Undecodable(_) => Incompatible,
         Self::Busy => Busy,
         Self::Discarded => Unavailable,
         Self::Conflict(_) => FailedPrecondition,
@@ -478,7 +478,7 @@ classify! {
 
     type OpenError {
         Self::Join(error) => error.kind(),
-        Self::Schema(_) => Incompatible,
+        Self::IncompatibleKey(_) | Self::Undecodable(_) => Incompatible,
         Self::ReadOnly => PermissionDenied,
         Self::Stopped(_) => Stopped,
     }
@@ -486,9 +486,8 @@ classify! {
     for<C> type WriteError<C> {
         Self::Command(error) => error.kind(),
         Self::OutOfBounds(_) | Self::ConditionFailed { .. } => FailedPrecondition,
-        Self::Schema(_) => Incompatible,
+        Self::IncompatibleKey(_) | Self::Undecodable(_) => Incompatible,
         Self::Unordered | Self::ResultsTooLong => InvalidInput,
-        Self::TooManySchemas => LimitExceeded,
     } applied if |error| !error.is_rejected();
 
     type LeaseError {

@@ -28,6 +28,7 @@ pub mod buggify;
 pub mod collections;
 mod connections;
 pub mod discovery;
+mod encoder;
 mod error;
 pub mod functions;
 pub mod groups;
@@ -124,7 +125,7 @@ pub mod primitives {
         ParseIdError, PeerId, SecretKey, Signature, StoreId, StreamId, Tag, UniqueId, kind,
     };
     pub use smalti_base::time::{Instant, WallTime};
-    pub use smalti_base::wire::{DecodeError, EncodeError};
+    pub use smalti_base::value::{DecodeError, EncodeError};
     pub use smalti_discovery::OneOrMany;
 
     pub use crate::task::watch;

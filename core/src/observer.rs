@@ -81,9 +81,9 @@ pub struct ReplicaState {
     pub group: GroupId,
     /// The last entry that was applied.
     pub version: Version,
-    /// A digest of the command type. Two versions of an application may encode the same state
-    /// differently, so only members with equal command types are comparable.
-    pub commands: Digest,
+    /// The version of the state machine. Two versions may encode the same state differently, so
+    /// only members with equal versions are comparable.
+    pub encoding_version: u32,
     /// A digest of the state.
     pub state: Digest,
 }

@@ -6,8 +6,9 @@
 
 use bytes::Bytes;
 use smalti_base::id::Digest;
+use smalti_collections::command::{Condition, OnMismatch};
 use smalti_collections::{Collection, CollectionMachine, Command};
-use smalti_consensus::{ChunkReader, Index};
+use smalti_consensus::{ApplyContext, ChunkReader, Index, Term};
 use smalti_core::collections::{Cell, Map, Once, PriorityQueue, Set, Vec as List};
 
 use crate::Seed;
@@ -43,7 +44,11 @@ pub fn seeds() -> Vec<Seed> {
     let named = kinds.into_iter().enumerate().map(|(kind, name)| {
         let mut input = vec![kind as u8];
         for operation in 0..8 {
-            input.extend([0, 1, 4, operation, 1, 1, 7]);
+            // Each element is a length and a number. Operations have up to three elements.
+            for elements in 0..4 {
+                input.extend([0, 1, 0, 1 + 2 * elements, operation]);
+                input.extend([1, 7].repeat(elements.into()));
+            }
             input.extend([1, 9]);
         }
         (name.to_owned(), input)
@@ -54,7 +59,7 @@ pub fn seeds() -> Vec<Seed> {
 fn act<C: Collection>(script: &mut Script<'_>) {
     let (mut one, mut other) = (CollectionMachine::new::<C>(), CollectionMachine::new::<C>());
     for index in 1..=COMMANDS_MAX {
-        if script.is_empty() {
+        if script.is_empty() || one.conflict().is_some() {
             break;
         }
         match script.below(8) {
@@ -66,8 +71,9 @@ fn act<C: Collection>(script: &mut Script<'_>) {
             }
             2 => {
                 let chunk = Bytes::copy_from_slice(script.take(CHUNK_LEN_MAX));
+                let metadata = one.freeze().chunks(CHUNK_LEN_MAX).remove(0);
                 let mut third = CollectionMachine::new::<C>();
-                if third.restore(ChunkReader::new(&[chunk])).is_ok() {
+                if third.restore(ChunkReader::new(&[metadata, chunk])).is_ok() {
                     let chunks = third.freeze().chunks(CHUNK_LEN_MAX);
                     third
                         .restore(ChunkReader::new(&chunks))
@@ -75,16 +81,30 @@ fn act<C: Collection>(script: &mut Script<'_>) {
                 }
             }
             _ => {
-                let (count, len) = (script.below(4) as u32, script.below(OPERATIONS_LEN_MAX));
-                let command = Command::of_operations::<C>(count, script.take(len));
-                let outcomes =
-                    [&mut one, &mut other].map(|machine| machine.apply(Index(index), &command));
+                let count = script.below(4) as u32;
+                let conditions = (0..script.below(3))
+                    .map(|_| Condition {
+                        bytes: Bytes::copy_from_slice(script.take(1)),
+                        on_mismatch: OnMismatch::Report,
+                    })
+                    .collect();
+                let len = script.below(OPERATIONS_LEN_MAX);
+                let command = Command {
+                    count,
+                    conditions,
+                    operations: script.take(len),
+                    ..Command::default()
+                };
+                let entry = ApplyContext::new(Index(index), Term(1));
+                let outcomes = [&mut one, &mut other].map(|machine| machine.apply(entry, &command));
                 assert_eq!(
                     outcomes[0], outcomes[1],
                     "the replicas return different outputs"
                 );
             }
         }
+        assert_eq!(one.undecodable_values(), other.undecodable_values());
+        assert_eq!(one.is_hidden(), one.freeze().check_values().is_err());
         assert_eq!(
             digest(&one),
             digest(&other),

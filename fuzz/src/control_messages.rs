@@ -3,18 +3,17 @@
 
 use std::net::SocketAddr;
 
-use bytes::Bytes;
 use smalti_base::text::escape;
 use smalti_base::time::{Duration, Instant};
-use smalti_base::wire::{decode, encode};
+use smalti_base::wire::decode;
 use smalti_core::functions::FunctionReport;
 use smalti_core::groups::{BackupError, GroupReport};
-use smalti_core::streams::{IncompatibleConsumer, StreamReport};
+use smalti_core::streams::StreamReport;
 use smalti_core::testing::{
     ADMIN, INSPECTION, READ_REQUEST, READ_RESPONSE, RELAY, Transcoder, transcode,
 };
 use smalti_discovery::paths::{HEADER_LEN, PacketAction, PathTable, RelayedPath, is_synthetic};
-use smalti_messaging::functions::{CallRefusal, Described, Message, ReplyTypes};
+use smalti_messaging::functions::Message;
 
 use crate::script::Script;
 use crate::{Body, Seed, small_stack};
@@ -76,31 +75,16 @@ fn inspection(message: &[u8]) {
     if let Ok(function) = decode::<FunctionReport>(report) {
         assert_printable(&function.name);
     }
-    if let Ok(unread) = decode::<IncompatibleConsumer>(report) {
-        assert_one_line(&unread.difference);
-    }
-    // In the variants for tags (1) and voters (7), a name follows a 32-byte id. Check the name,
+    // In the variants for tags (1) and voters (6), a name follows a 32-byte id. Check the name,
     // which the transcoder has already decoded once.
-    if let Ok((1 | 7, _, name)) = decode::<(u8, [u8; 32], String)>(message) {
+    if let Ok((1 | 6, _, name)) = decode::<(u8, [u8; 32], String)>(message) {
         assert_printable(&name);
     }
 }
 
-type Payload = (Option<u32>, Vec<String>);
-
 fn call(message: &[u8]) {
-    let read = |described: &Described| {
-        let difference = described.difference::<Payload>();
-        difference.iter().for_each(assert_one_line);
-        for payload in [&[1, 7, 1, 1, b'\n'], message] {
-            if let Err(error) = described.read::<Payload>(Bytes::copy_from_slice(payload)) {
-                assert_one_line(&error);
-            }
-        }
-    };
     match decode(message).expect("the message was decoded before") {
-        Message::Call(call) => call.request.iter().for_each(read),
-        Message::Described(types) => [types.reply, types.error].iter().for_each(read),
+        Message::Unencodable(reason) => assert_printable(&reason),
         Message::Refused(refusal) => assert_one_line(&refusal),
         _ => {}
     }
@@ -184,12 +168,6 @@ pub fn seeds() -> Vec<Seed> {
             }
         }
     }
-    let types = ReplyTypes {
-        reply: Described::of::<(Option<u64>, Vec<String>)>(),
-        error: Described::of::<CallRefusal>(),
-    };
-    let described = encode(&(2_u8, Message::Described(types)));
-    seeds.push(("call-described".to_owned(), described.expect("it encodes")));
     let packets = [
         &[MESSAGES.len() as u8][..],
         // Both ends open a path, and exchange probes and answers.

@@ -14,13 +14,12 @@ pub mod control_messages;
 pub mod overlay;
 pub mod raft;
 pub mod registrations;
-pub mod schema_read;
-pub mod schema_walk;
 mod script;
 mod small_stack;
 pub mod storage_recovery;
 pub mod stored_files;
 pub mod ticket_parse;
+pub mod value_decode;
 pub mod wire_decode;
 
 use std::process::ExitCode;
@@ -43,7 +42,7 @@ pub struct Target {
 }
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 13] = [
+pub const TARGETS: [Target; 12] = [
     Target {
         name: "bonds",
         body: bonds::run,
@@ -80,16 +79,6 @@ pub const TARGETS: [Target; 13] = [
         seeds: registrations::seeds,
     },
     Target {
-        name: "schema_read",
-        body: schema_read::run,
-        seeds: schema_read::seeds,
-    },
-    Target {
-        name: "schema_walk",
-        body: schema_walk::run,
-        seeds: schema_walk::seeds,
-    },
-    Target {
         name: "storage_recovery",
         body: storage_recovery::run,
         seeds: storage_recovery::seeds,
@@ -103,6 +92,11 @@ pub const TARGETS: [Target; 13] = [
         name: "ticket_parse",
         body: ticket_parse::run,
         seeds: ticket_parse::seeds,
+    },
+    Target {
+        name: "value_decode",
+        body: value_decode::run,
+        seeds: value_decode::seeds,
     },
     Target {
         name: "wire_decode",

@@ -11,7 +11,7 @@ use smalti_base::wire::FRAME_HEADER_LEN;
 use smalti_core::groups::Backup;
 use smalti_core::testing::StoredHistory;
 use smalti_messaging::streams::ProducerInstance;
-use smalti_messaging::streams::history::{History, MessageType, Record};
+use smalti_messaging::streams::history::{History, Record};
 use smalti_messaging::streams::segment::{DatumTooLarge, Segment, SegmentWriter};
 use smalti_sim::disk::SimDisk;
 use smalti_sim::rng::Streams;
@@ -63,16 +63,12 @@ const fn instance(run: u8) -> ProducerInstance {
 }
 
 fn open(disk: &SimDisk, run: u8, seconds: u64) -> StoredHistory {
-    let message_type = MessageType {
-        schema: Digest::from_bytes([run; 32]),
-        description: None,
-    };
     // A file is full after 4 s, so that the second file starts in the middle of the second run.
     let limits = History::durable("test").within(Duration::from_secs(32));
     let opened = StoredHistory::open(
         disk.mount(),
         limits,
-        (instance(run), message_type),
+        (instance(run), Digest::from_bytes([run; 32])),
         at(seconds),
     );
     opened.expect("the disk has no faults")
@@ -166,7 +162,7 @@ fn forged_history(input: &[u8]) {
 /// Returns a backup file with the given contents and a valid digest.
 fn sealed(contents: &[u8]) -> Vec<u8> {
     let digest = Digest::of("smalti backup", &[contents]);
-    [&b"smalti backup 2\n"[..], contents, digest.as_bytes()].concat()
+    [&b"smalti backup 3\n"[..], contents, digest.as_bytes()].concat()
 }
 
 fn backup(input: &[u8]) {

@@ -13,7 +13,6 @@ use serde::de::DeserializeOwned;
 use smalti_base::id::{
     Digest, GroupId, Incarnation, NetworkId, PeerId, SecretKey, StreamId, Tag, UniqueId,
 };
-use smalti_base::schema::{Difference, Schema};
 use smalti_base::time::WallTime;
 use smalti_base::wire::{
     FRAME_HEADER_LEN, FrameBuffer, FrameError, Hello, HelloContext, NetworkSecret, PeerAddr, Side,
@@ -21,8 +20,7 @@ use smalti_base::wire::{
 };
 use smalti_consensus as consensus;
 use smalti_consensus::events::{
-    EncodedEvents, EventFollower, EventPosition, EventReply, EventRequest, EventStart, EventType,
-    FollowStep,
+    EventBatch, EventFollower, EventPosition, EventReply, EventRequest, EventStart, FollowStep,
 };
 use smalti_consensus::keys::{AdminSession, OperatorKeys, OperatorProof};
 use smalti_consensus::{
@@ -230,14 +228,13 @@ fn event_replies(input: &[u8]) {
     let (mut follower, mut next) = (EventFollower::new(EventStart::Oldest), None);
     for reply in decode::<Vec<EventReply>>(input).unwrap_or_default() {
         match follower.handle(reply) {
-            Ok(Some(FollowStep::Started(position))) => {
+            Ok(FollowStep::Started(position)) => {
                 assert_eq!(*next.get_or_insert(position.next), position.next);
             }
-            Ok(Some(FollowStep::Missed(count, position))) => {
+            Ok(FollowStep::Missed(count, position)) => {
                 assert_eq!(next.replace(position.next), Some(position.next - count));
             }
-            Ok(Some(FollowStep::Events(batch))) => {
-                let events = batch.events;
+            Ok(FollowStep::Events(events)) => {
                 assert_eq!(next.replace(events.end()), Some(events.first));
                 let header = Header {
                     first: events.first,
@@ -247,7 +244,7 @@ fn event_replies(input: &[u8]) {
                 // A consumer panics if accepted events do not form a segment.
                 assert!(Segment::from_parts(header, &events.bytes).is_ok());
             }
-            Ok(Some(FollowStep::Live) | None) => {}
+            Ok(FollowStep::Live) => {}
             Err(end) => follower.ended(CONTEXT.acceptor, end),
         }
     }
@@ -484,11 +481,7 @@ fn event_messages() -> (EventRequest, Vec<EventReply>) {
     let replies = vec![
         EventReply::Started(at(3)),
         EventReply::Trimmed(at(7)),
-        EventReply::Type(EventType {
-            digest: Digest::of("seed", &[]),
-            description: None,
-        }),
-        EventReply::Events(EncodedEvents {
+        EventReply::Events(EventBatch {
             first: 7,
             count: 2,
             epoch: at(7).epoch,
@@ -590,17 +583,11 @@ fn replies() -> Vec<(&'static str, Reply)> {
         instance: UniqueId::from("life"),
         next: 7,
     };
-    let schema = Schema::of::<(u64, Option<String>)>().to_bytes();
-    let differs = SubscriptionRefusal::IncompatibleSchema(Difference {
-        path: "Order.price".to_owned(),
-        remote: "u32".to_owned(),
-        local: "String".to_owned(),
-    });
+    let differs = SubscriptionRefusal::IncompatibleSchema;
     vec![
-        ("reply-accepted", Reply::Accepted(accepted)),
         (
-            "reply-described",
-            Reply::Described(schema.unwrap_or_default().into()),
+            "reply-accepted",
+            Reply::Accepted(accepted, Digest::of("seed", &[])),
         ),
         ("reply-waiting", Reply::Waiting { max: 16 }),
         (

@@ -4,20 +4,19 @@ use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_fuzz::{
     Body, Seed, TARGETS, bonds, catalog_merge, collections, control_messages, overlay, raft,
-    registrations, schema_read, schema_walk, storage_recovery, stored_files, ticket_parse,
-    wire_decode,
+    registrations, storage_recovery, stored_files, ticket_parse, value_decode, wire_decode,
 };
 
 /// The number of iterations for decoder targets, which take microseconds per input. Each iteration
 /// runs one random input and one mutated seed.
 const DECODED: usize = 5_000;
-/// The number of iterations for schema targets, which are slow on some inputs.
+/// The number of iterations for targets that are slow on some inputs.
 const READ: usize = 2_000;
 /// The number of iterations for script targets, which take milliseconds per input.
 const SCRIPTS: usize = 200;
 /// The number of iterations for store files, which take tens of milliseconds per input.
 const FILES: usize = 100;
-/// The number of iterations for the `raft` and `schema_walk` targets.
+/// The number of iterations for the `raft` target.
 const GROUPS: usize = 300;
 /// The maximum length of a random input.
 const LEN_MAX: usize = 256;
@@ -33,8 +32,8 @@ fn ticket_parse_passes_random_inputs() {
 }
 
 #[test]
-fn schema_read_passes_random_inputs() {
-    run_random(schema_read::run, &schema_read::seeds(), READ);
+fn value_decode_passes_random_inputs() {
+    run_random(value_decode::run, &value_decode::seeds(), READ);
 }
 
 #[test]
@@ -91,11 +90,6 @@ fn control_messages_passes_random_inputs() {
 #[test]
 fn registrations_passes_random_inputs() {
     run_random(registrations::run, &registrations::seeds(), SCRIPTS);
-}
-
-#[test]
-fn schema_walk_passes_random_inputs() {
-    run_random(schema_walk::run, &schema_walk::seeds(), GROUPS);
 }
 
 #[test]

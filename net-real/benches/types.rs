@@ -1,4 +1,4 @@
-//! Benchmarks schema evolution: the CPU time per stream message and per group command, with
+//! Benchmarks typed values: the CPU time per stream message and per group command, with
 //! identical types on all nodes and with a different type version on one node.
 //!
 //! `cargo bench -p smalti --bench types [short|long|command|execute] [equal|different]`
@@ -19,7 +19,7 @@ use smalti::*;
 /// The workloads. `command` executes batches of a thousand, and `execute` awaits each command
 /// before submitting the next.
 const WORKLOADS: [&str; 4] = ["short", "long", "command", "execute"];
-/// The string lengths that give messages of 64 bytes and 1 KiB.
+/// The string lengths that give messages of about 85 bytes and 1 KiB.
 const SHORT: usize = 51;
 const LONG: usize = 1_010;
 

@@ -16,7 +16,7 @@ use smalti_base::time::Instant;
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::{
     ApplyContext, CallId, ChunkReader, Config, Envelope, FrozenState, Identity, Input,
-    LeadershipPreference, Output, RestoreError, Role, StateMachine,
+    LeadershipPreference, Output, OutputsBuilder, ReplicatedState, RestoreError, Role,
 };
 
 const COMMAND: [u8; 64] = [7; 64];
@@ -28,16 +28,21 @@ const CHILD: &str = "SMALTI_BENCH_CHILD";
 #[derive(Clone, Default)]
 struct Counter(u64);
 
-impl StateMachine for Counter {
-    type Frozen = Self;
-
-    fn apply(&mut self, _: ApplyContext, _: &[u8]) -> Bytes {
-        self.0 += 1;
-        Bytes::new()
+impl ReplicatedState for Counter {
+    fn apply(
+        &mut self,
+        _: ApplyContext,
+        commands: &mut dyn Iterator<Item = &[u8]>,
+        outputs: &mut OutputsBuilder,
+    ) {
+        for _ in commands {
+            self.0 += 1;
+            outputs.push(&[]);
+        }
     }
 
-    fn freeze(&self) -> Self {
-        self.clone()
+    fn freeze(&self) -> Box<dyn FrozenState> {
+        Box::new(self.clone())
     }
 
     fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
@@ -62,7 +67,7 @@ fn peer(member: usize) -> PeerId {
 /// The members and their undelivered messages.
 struct Group {
     now: Instant,
-    members: Vec<GroupMachine<Counter>>,
+    members: Vec<GroupMachine>,
     inboxes: Vec<VecDeque<(usize, Envelope)>>,
     completed: u64,
     messages: u64,
@@ -79,8 +84,15 @@ impl Group {
                 name: None,
             };
             let rng = ChaCha8Rng::seed_from_u64(n as u64);
-            GroupMachine::new(now, identity, config.clone(), None, Counter::default(), rng)
-                .expect("failed to create the member")
+            GroupMachine::new(
+                now,
+                identity,
+                config.clone(),
+                None,
+                Box::new(Counter::default()),
+                rng,
+            )
+            .expect("failed to create the member")
         };
         let mut group = Self {
             now,

@@ -14,6 +14,7 @@ pub mod overlay;
 pub mod processes;
 pub mod raft;
 pub mod transport_suite;
+mod values;
 pub mod versions;
 
 use smalti_sim::Coverage;

@@ -1,5 +1,5 @@
-//! Types that all of Smalti's protocol crates share: identifiers, time, the wire format, message
-//! schemas, and the [`Machine`] trait that every sans-IO state machine implements.
+//! Types that all of Smalti's protocol crates share: identifiers, time, the wire format, the value
+//! codec, and the [`Machine`] trait that every sans-IO state machine implements.
 //!
 //! This is an internal crate. Applications depend on `smalti`.
 
@@ -9,7 +9,6 @@ pub mod liveness;
 mod machine;
 mod mutants;
 pub mod rtt;
-pub mod schema;
 mod setters;
 pub mod sync;
 #[cfg(feature = "testing")]
@@ -17,6 +16,7 @@ pub mod testing;
 pub mod text;
 pub mod tie_break;
 pub mod time;
+pub mod value;
 pub mod wire;
 
 pub use machine::Machine;

@@ -115,6 +115,9 @@ pub enum Mutant {
     OutcomeBeforeEffect,
     TornStateReported,
     VersionsIgnored,
+    RequiredVersionIgnored,
+    LossyCommandApplied,
+    LossySnapshotRestored,
     QueryWithinTurn,
     GenerationReportedBeforeDurable,
     StoreRetainedAfterLeave,
@@ -141,6 +144,11 @@ pub enum Mutant {
     LostJobRetried,
     CancelledJobStarted,
     WaiterOvertakes,
+    ValueEncodedAgain,
+    MismatchNotReported,
+    UndecodableValueShown,
+    KeyEncodingUnchecked,
+    UnverifiedKeysAccepted,
     RenewedSessionExpired,
     StaleUpdateApplied,
     RestoreLowersToken,
@@ -165,7 +173,6 @@ pub enum Mutant {
     EventEpochIgnored,
     StaleSourceRetained,
     ReadErrorIsDamage,
-    MessageEncodedAgain,
     RetentionIgnoresHold,
     ProducerSequenceIgnored,
     StaleRetryAccepted,
@@ -518,7 +525,19 @@ impl Mutant {
         ),
         (
             Self::VersionsIgnored,
-            "a command is encoded so that every voter's version can decode it",
+            "a command is rejected until every voter has the version that it requires",
+        ),
+        (
+            Self::RequiredVersionIgnored,
+            "a member stops at a command or snapshot that requires a later version",
+        ),
+        (
+            Self::LossyCommandApplied,
+            "a member stops at a command that it cannot decode completely",
+        ),
+        (
+            Self::LossySnapshotRestored,
+            "a member rejects a snapshot of its version that it cannot decode completely",
         ),
         (
             Self::TornStateReported,
@@ -638,6 +657,26 @@ impl Mutant {
             "a key is granted in the order of the requests",
         ),
         (
+            Self::ValueEncodedAgain,
+            "a collection stores each value in the encoding of its writer",
+        ),
+        (
+            Self::MismatchNotReported,
+            "the writer decides whether a value with other bytes equals the expected value",
+        ),
+        (
+            Self::UndecodableValueShown,
+            "contents with an undecodable value are hidden from reads",
+        ),
+        (
+            Self::KeyEncodingUnchecked,
+            "a member stops if it cannot reproduce the bytes of a key",
+        ),
+        (
+            Self::UnverifiedKeysAccepted,
+            "a writer with another key type must decode the reference keys before it writes",
+        ),
+        (
             Self::RenewedSessionExpired,
             "an expiry has no effect if the session has been renewed since",
         ),
@@ -729,10 +768,6 @@ impl Mutant {
         (
             Self::ReadErrorIsDamage,
             "a read error that may be transient does not count as damage",
-        ),
-        (
-            Self::MessageEncodedAgain,
-            "a log stores each message in the encoding of its producer",
         ),
         (
             Self::RetentionIgnoresHold,

@@ -1,24 +1,20 @@
 //! Encodes and decodes operations, snapshot items and replies with type-erased elements.
 //!
-//! The bytes are identical to those that the [codec](smalti_base::wire) produces for typed
-//! elements.
+//! The structure uses the [protocol encoding](smalti_base::wire). Each element is a byte string in
+//! the [encoding of values](smalti_base::value), so its end can be found without its type.
 
-use std::collections::BTreeSet;
-use std::ops::{Bound, Range};
-use std::sync::Arc;
+use std::ops::Bound;
 
 use bytes::{Bytes, BytesMut};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use smalti_base::schema::{Copier, CopyError, ReadError, Schema};
+use serde::{Deserialize, Serialize};
 use smalti_base::time::Duration;
-use smalti_base::wire::{DecodeError, EncodeError, Values};
-use smalti_base::{text, wire};
+use smalti_base::value::{DecodeError, EncodeError};
+use smalti_base::wire;
+use smalti_consensus::RestoreError;
 
-use super::collection::ForeignValueSpan;
-use super::fingerprint::Fingerprint;
-use super::order::KeyOrderCheck;
-use super::schemas::{Schemas, ValueSchema};
+use super::keys::ReferenceKeys;
+use super::machine::Bugs;
+use super::operations::BatchSummary;
 
 /// The maximum capacity that is preallocated for the declared length of a sequence.
 const PREALLOCATION_MAX: usize = 4_096;
@@ -37,15 +33,11 @@ pub trait Decode: Sized {
     /// The types of the elements.
     type Types: Copy;
 
-    /// Decodes the next value, which is nested `depth` levels deep.
+    /// Decodes the next value.
     ///
     /// # Errors
     /// Fails if the next bytes are not a valid encoding.
-    fn decode(
-        from: &mut Decoder<'_>,
-        types: Self::Types,
-        depth: u32,
-    ) -> Result<Self, ElementDecodeError>;
+    fn decode(from: &mut Decoder<'_>, types: Self::Types) -> Result<Self, ElementDecodeError>;
 }
 
 /// The reason why a key or value cannot be written to a collection.
@@ -64,188 +56,102 @@ impl From<EncodeError> for ElementEncodeError {
 }
 
 /// The reason why decoding failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ElementDecodeError {
     /// The bytes are invalid for every reader.
-    Malformed(DecodeError),
-    /// The bytes may be valid, but the local types reject them.
-    Refused(ReadError),
+    #[error("{0}")]
+    Malformed(&'static str),
+    /// A key may be valid, but the local type rejects or changes it.
+    #[error("the collection has a different key type than this node: {0}")]
+    IncompatibleKey(DecodeError),
     /// A key or priority cannot be compared with the other keys or priorities.
+    #[error("the keys cannot be ordered")]
     Unordered,
 }
 
-impl From<DecodeError> for ElementDecodeError {
-    fn from(error: DecodeError) -> Self {
-        Self::Malformed(error)
+impl From<ElementDecodeError> for RestoreError {
+    fn from(error: ElementDecodeError) -> Self {
+        Self(error.to_string())
     }
 }
 
-/// An output buffer and the purpose of its contents.
-#[derive(Debug)]
+/// An output buffer.
+#[derive(Clone, Debug, Default)]
 pub struct Encoder {
     /// The output so far.
     pub bytes: BytesMut,
-    pub(super) purpose: EncodePurpose,
-}
-
-/// The purpose of an encoding, which determines the metadata that is recorded for values.
-#[derive(Debug)]
-pub enum EncodePurpose {
-    /// An operation of a writer. Elements are checked to round-trip, and all values use one schema.
-    Operation {
-        /// The schema to encode values with, or `None` for the local schema.
-        written: Option<Arc<ValueSchema>>,
-        /// The byte ranges of the values.
-        values: Vec<Range<usize>>,
-        /// The byte ranges of the expected values of conditional operations.
-        expected: Vec<Range<usize>>,
-    },
-    /// The result of an operation. Values whose schema differs from `reader` are recorded.
-    Reply {
-        /// The schema of the caller's value type.
-        reader: Fingerprint,
-        /// The schema of the local value type.
-        ours: Fingerprint,
-        /// The values that were written with another schema than `reader`.
-        others: Vec<ForeignValueSpan>,
-    },
-    /// A snapshot item. Each value is prefixed with the number of its schema.
-    Item {
-        /// The number of the local schema, if the collection has one.
-        ours: Option<u8>,
-    },
-    /// A measurement of the encoded size. The output is discarded.
-    Size,
-    /// A scan for the schemas that values use. The output is discarded.
-    SchemaScan {
-        /// The number of the local schema, if the collection has one.
-        ours: Option<u8>,
-        /// The schema numbers that were found so far.
-        found: BTreeSet<u8>,
-        /// The error of the first value that the local type cannot decode.
-        undecodable: Option<ReadError>,
-    },
+    /// Present if the output is a writer's batch, whose elements must be checked.
+    pub(super) batch: Option<BatchSummary>,
 }
 
 impl Encoder {
-    /// Creates an encoder with an empty buffer.
-    pub fn new(purpose: EncodePurpose) -> Self {
-        Self {
-            bytes: BytesMut::new(),
-            purpose,
+    /// Appends the element that `append` writes, prefixed with its length.
+    pub(super) fn element(
+        &mut self,
+        append: impl FnOnce(&mut BytesMut) -> Result<(), EncodeError>,
+    ) -> Result<(), ElementEncodeError> {
+        // Most lengths fit into one byte. A longer element is moved afterwards.
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(&[0]);
+        append(&mut self.bytes)?;
+        let element = start + 1..self.bytes.len();
+        let mut buffer = [0; 10];
+        let prefix =
+            postcard::to_slice(&element.len(), &mut buffer).expect("a length fits into ten bytes");
+        if prefix.len() > 1 {
+            self.bytes.extend_from_slice(&prefix[1..]);
+            self.bytes.copy_within(element, start + prefix.len());
         }
+        self.bytes[start..start + prefix.len()].copy_from_slice(prefix);
+        Ok(())
+    }
+
+    /// Encodes an operation that removes a value in order to return it.
+    pub(super) fn pop(&mut self, variant: u32) -> Result<(), ElementEncodeError> {
+        if let Some(batch) = &mut self.batch {
+            batch.has_pops = true;
+        }
+        variant.encode(self)
     }
 }
 
+/// Encodes stored elements, for example as a reply.
+pub(super) fn encoded(elements: &dyn Encode) -> Bytes {
+    let mut encoder = Encoder::default();
+    elements
+        .encode(&mut encoder)
+        .expect("each stored key has been encoded before");
+    encoder.bytes.freeze()
+}
+
 /// A decoder for operations or snapshot items.
+#[derive(Default)]
 pub struct Decoder<'a> {
-    pub(super) values: Values<'a>,
-    /// The entire input.
-    pub(super) input: &'a Bytes,
-    pub(super) schemas: &'a Schemas,
-    /// The schema of all values, or `None` if each value is prefixed with its schema number.
-    pub(super) writer: Option<&'a Arc<ValueSchema>>,
-    /// Whether elements are skipped instead of decoded. Skipping uses the elements' schemas and not
-    /// the local types, so all members reach the same result.
-    pub(super) is_skipping: bool,
-    /// Whether a value that the local type cannot decode is retained as bytes instead of failing.
-    pub(super) is_lenient: bool,
-    pub(super) copier: Copier,
-    /// The state for checking that keys are comparable.
-    pub(super) order: Option<KeyOrderCheck<'a>>,
-    /// The number of expected values that have been decoded.
-    pub(super) expected: u32,
+    /// The remaining input.
+    pub(super) rest: &'a [u8],
+    /// The collection's reference keys. The first decoded key of a type fills an empty slot.
+    pub(super) reference_keys: ReferenceKeys,
+    /// Whether the local type has rejected a value.
+    pub(super) has_undecodable: bool,
+    /// The number of expected values so far.
+    pub(super) conditions: usize,
+    pub(super) bugs: Bugs,
 }
 
 impl<'a> Decoder<'a> {
-    /// Creates a decoder for `input`. See the `writer` field for the schema of values.
-    pub fn new(
-        input: &'a Bytes,
-        schemas: &'a Schemas,
-        writer: Option<&'a Arc<ValueSchema>>,
-    ) -> Self {
+    /// Creates a decoder for `input`.
+    pub fn new(input: &'a [u8]) -> Self {
         Self {
-            values: Values::new(input),
-            input,
-            schemas,
-            writer,
-            is_skipping: false,
-            is_lenient: false,
-            copier: Copier::new(),
-            order: None,
-            expected: 0,
+            rest: input,
+            ..Self::default()
         }
     }
 
     /// Decodes the next value, which must not contain elements.
-    pub(super) fn next<T: DeserializeOwned>(&mut self) -> Result<T, DecodeError> {
-        self.values.next()
+    pub(super) fn next<T: Deserialize<'a>>(&mut self) -> Result<T, ElementDecodeError> {
+        wire::take(&mut self.rest)
+            .map_err(|_| ElementDecodeError::Malformed("the data is truncated or invalid"))
     }
-
-    /// Returns the number of bytes that have been consumed.
-    pub(super) fn position(&self) -> usize {
-        self.input.len() - self.values.rest().len()
-    }
-
-    /// Returns the bytes of the next element, which has the given schema.
-    ///
-    /// # Errors
-    /// Fails if the element is malformed, or if the schema is insufficient to find its end.
-    pub(super) fn copy(
-        &mut self,
-        schema: Option<&Schema>,
-        depth: u32,
-    ) -> Result<BytesMut, ElementDecodeError> {
-        let schema = schema.ok_or_else(missing_schema_error)?;
-        let mut copied = BytesMut::new();
-        let copy = self
-            .copier
-            .copy(&mut self.values, depth, schema, &mut copied);
-        match copy {
-            Ok(()) => Ok(copied),
-            Err(CopyError::Malformed(error)) => Err(ElementDecodeError::Malformed(error)),
-            Err(CopyError::SchemaRequired) => Err(missing_schema_error()),
-        }
-    }
-
-    /// Determines why the local type rejected the next element, which has the given schema.
-    #[cold]
-    pub(super) fn explain<T>(
-        &mut self,
-        schema: Option<&Schema>,
-        depth: u32,
-        read_as: fn(&[u8], &Schema) -> Result<T, ReadError>,
-        error: &DecodeError,
-    ) -> ElementDecodeError {
-        // Reset the decoder's counters, which the failed attempt has advanced.
-        let rest = self.values.rest();
-        self.values = Values::new(rest);
-        let copied = match self.copy(schema, depth) {
-            Ok(copied) => copied,
-            Err(malformed @ ElementDecodeError::Malformed(_)) => return malformed,
-            Err(_) => return rejection_error(schema, error),
-        };
-        match schema.map(|schema| read_as(&copied, schema)) {
-            Some(Err(reason)) => ElementDecodeError::Refused(reason),
-            _ => rejection_error(schema, error),
-        }
-    }
-}
-
-fn missing_schema_error() -> ElementDecodeError {
-    ElementDecodeError::Refused(ReadError::Refused {
-        path: "value".to_owned(),
-        reason: "the type has no complete schema, so only an identical type can decode it"
-            .to_owned(),
-    })
-}
-
-fn rejection_error(schema: Option<&Schema>, error: &DecodeError) -> ElementDecodeError {
-    let name = schema.and_then(Schema::name);
-    ElementDecodeError::Refused(ReadError::Refused {
-        path: text::escape(name.unwrap_or("value")),
-        reason: error.to_string(),
-    })
 }
 
 /// Implements the codec for types that contain no elements.
@@ -260,8 +166,8 @@ macro_rules! plain {
         impl Decode for $type {
             type Types = ();
 
-            fn decode(from: &mut Decoder<'_>, (): (), _: u32) -> Result<Self, ElementDecodeError> {
-                Ok(from.next()?)
+            fn decode(from: &mut Decoder<'_>, (): ()) -> Result<Self, ElementDecodeError> {
+                from.next()
             }
         }
     )*};
@@ -283,10 +189,9 @@ macro_rules! tuples {
 
             fn decode(
                 from: &mut Decoder<'_>,
-                types: Self::Types,
-                depth: u32,
+                types: Self::Types
             ) -> Result<Self, ElementDecodeError> {
-                Ok(($($name::decode(from, types.$index, depth + 1)?),*))
+                Ok(($($name::decode(from, types.$index)?),*))
             }
         }
     )*};
@@ -312,13 +217,9 @@ impl<T: Encode> Encode for Option<T> {
 impl<T: Decode> Decode for Option<T> {
     type Types = T::Types;
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        types: T::Types,
-        depth: u32,
-    ) -> Result<Self, ElementDecodeError> {
+    fn decode(from: &mut Decoder<'_>, types: T::Types) -> Result<Self, ElementDecodeError> {
         Ok(match from.next()? {
-            true => Some(T::decode(from, types, depth + 1)?),
+            true => Some(T::decode(from, types)?),
             false => None,
         })
     }
@@ -346,15 +247,11 @@ impl<T: Encode> Encode for Bound<T> {
 impl<T: Decode> Decode for Bound<T> {
     type Types = T::Types;
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        types: T::Types,
-        depth: u32,
-    ) -> Result<Self, ElementDecodeError> {
+    fn decode(from: &mut Decoder<'_>, types: T::Types) -> Result<Self, ElementDecodeError> {
         Ok(match from.next()? {
             0_u32 => Self::Unbounded,
-            1 => Self::Included(T::decode(from, types, depth + 1)?),
-            2 => Self::Excluded(T::decode(from, types, depth + 1)?),
+            1 => Self::Included(T::decode(from, types)?),
+            2 => Self::Excluded(T::decode(from, types)?),
             _ => return Err(unknown_variant()),
         })
     }
@@ -370,40 +267,28 @@ impl<T: Encode> Encode for Vec<T> {
 impl<T: Decode> Decode for Vec<T> {
     type Types = T::Types;
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        types: T::Types,
-        depth: u32,
-    ) -> Result<Self, ElementDecodeError> {
+    fn decode(from: &mut Decoder<'_>, types: T::Types) -> Result<Self, ElementDecodeError> {
         let len: usize = from.next()?;
         let mut elements = Self::with_capacity(len.min(PREALLOCATION_MAX));
+        // Each element consumes at least one byte, so the input size bounds this loop.
         for _ in 0..len {
-            elements.push(T::decode(from, types, depth + 1)?);
-            from.values.count()?;
+            elements.push(T::decode(from, types)?);
         }
         Ok(elements)
     }
 }
 
-/// Decodes the only field of a variant of a top-level enum.
-pub(super) fn only_field<T: Decode>(
-    from: &mut Decoder<'_>,
-    types: T::Types,
-) -> Result<T, ElementDecodeError> {
-    T::decode(from, types, 1)
-}
-
-/// Decodes one of several fields of a variant of a top-level enum.
+/// Decodes a field of an operation or item.
 pub(super) fn field<T: Decode>(
     from: &mut Decoder<'_>,
     types: T::Types,
 ) -> Result<T, ElementDecodeError> {
-    T::decode(from, types, 2)
+    T::decode(from, types)
 }
 
 /// Returns the error for an unknown variant.
 pub(super) const fn unknown_variant() -> ElementDecodeError {
-    ElementDecodeError::Malformed(DecodeError::Malformed(postcard::Error::SerdeDeCustom))
+    ElementDecodeError::Malformed("the data has an unknown variant")
 }
 
 /// Appends a value that contains no elements.
@@ -411,5 +296,5 @@ pub(super) fn put<T: Serialize + ?Sized>(
     value: &T,
     to: &mut Encoder,
 ) -> Result<(), ElementEncodeError> {
-    Ok(wire::encode_into(value, &mut to.bytes)?)
+    wire::encode_into(value, &mut to.bytes).map_err(|error| EncodeError::of::<T>(&error).into())
 }

@@ -1,12 +1,12 @@
 //! The commands of a collection's group and their outcomes.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::id::Digest;
+use smalti_base::wire;
 use smalti_consensus::COMMAND_LEN_MAX;
 
 use super::collection::{OutOfBounds, Reply};
-use super::fingerprint::Fingerprint;
 
 /// The maximum total size of the encoded results of a batch with several operations, in bytes.
 ///
@@ -15,70 +15,82 @@ use super::fingerprint::Fingerprint;
 pub const RESULTS_LEN_MAX: usize = COMMAND_LEN_MAX;
 
 /// A command of a collection's group: a batch of operations that is applied atomically.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Command {
-    /// The fingerprint of the writer's key schemas.
-    pub keys: Fingerprint,
-    /// The schema of the values in the command.
-    pub values: Fingerprint,
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Command<'a> {
+    /// The application version that the command requires.
+    pub version: u32,
+    /// A digest of the names of the writer's key types. It is present if the command contains keys,
+    /// and the writer has not decoded any key of the collection yet.
+    pub unverified_keys: Option<Digest>,
+    /// The expected values, in the order of their operations.
+    pub conditions: Vec<Condition>,
     /// The number of operations.
     pub count: u32,
-    /// The concatenated encodings of the operations.
-    pub operations: Bytes,
-    /// Additional data that members need if nodes have different types.
-    pub metadata: Option<Box<CommandMetadata>>,
+    /// The concatenated encodings of the operations, which follow the other fields.
+    #[serde(skip)]
+    pub operations: &'a [u8],
 }
 
-/// The optional parts of a command, which most commands omit.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CommandMetadata {
-    /// The writer's schemas. They are included until the writer has seen that the collection has
-    /// registered them.
-    pub(super) registration: Option<SchemaRegistration>,
-    /// The schema of the writer's own value type, if the command's values use a different schema.
-    pub(super) reader: Option<Fingerprint>,
-    /// The writer's comparison results for stored values that have a different schema.
-    pub(super) comparisons: Vec<ComparisonResult>,
+impl<'a> Command<'a> {
+    /// Appends the command's encoding.
+    pub fn encode(&self, to: &mut BytesMut) {
+        wire::encode_into(self, to).expect("numbers and byte strings can be encoded");
+        to.extend_from_slice(self.operations);
+    }
+
+    /// Decodes a command, except for its operations. Returns `None` if it is malformed.
+    pub fn decode(mut bytes: &'a [u8]) -> Option<Self> {
+        let mut command: Self = wire::take(&mut bytes).ok()?;
+        command.operations = bytes;
+        Some(command)
+    }
 }
 
-/// Schemas that are new to a collection.
+/// The bytes that a conditional operation expects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SchemaRegistration {
-    /// The encoded schemas of keys and priorities.
-    pub(super) keys: Vec<Bytes>,
-    /// The encoded schema of values.
-    pub(super) values: Bytes,
-    /// The value schemas that the writer has seen in the collection.
-    pub(super) known: Vec<Fingerprint>,
+pub struct Condition {
+    /// The condition holds if the stored value has these bytes.
+    pub bytes: Bytes,
+    /// The treatment of a stored value that has other bytes.
+    pub on_mismatch: OnMismatch,
 }
 
-/// The result of comparing an expected value with a stored value that has a different schema.
-///
-/// The comparison requires the writer's type, so the writer performs it.
+/// Selects the mismatches that members report to the writer. Different bytes may still be an equal
+/// value, which only the writer's type can decide.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OnMismatch {
+    /// Reports no mismatch, because the expected value has only one encoding.
+    Fail,
+    /// Reports every mismatch.
+    Report,
+    /// The writer has found that the value with this digest differs. Another value is reported only
+    /// if it has the expected bytes in a different order. Reporting every value would starve a
+    /// batch while other nodes keep changing the value.
+    ReportReordered(Digest),
+}
+
+impl Condition {
+    pub(super) fn digest(stored: &[u8]) -> Digest {
+        Digest::of("value in a collection", &[stored])
+    }
+}
+
+/// The reply to a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ComparisonResult {
-    /// The index among the command's expected values.
-    pub(super) expected: u32,
-    /// The [digest](PendingComparison::digest) of the stored value.
-    pub(super) found: Digest,
-    pub(super) is_expected: bool,
+pub struct Response {
+    /// The outcome, provided that the writer confirms all mismatches.
+    pub outcome: Outcome,
+    /// The index of each condition with a reported mismatch, and the stored bytes. If there are
+    /// any, the command has changed nothing.
+    pub mismatches: Vec<(usize, Bytes)>,
 }
 
-/// A stored value with a different schema, which the writer must compare with an expected value.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PendingComparison {
-    /// The index among the command's expected values.
-    pub(super) expected: u32,
-    /// The schema of the stored value.
-    pub(super) schema: Fingerprint,
-    /// The encoded stored value.
-    pub(super) found: Bytes,
-}
-
-impl PendingComparison {
-    /// Returns a digest that identifies the stored value.
-    pub(super) fn digest(schema: Fingerprint, found: &[u8]) -> Digest {
-        Digest::of("value in a collection", &[schema.as_bytes(), found])
+impl From<Outcome> for Response {
+    fn from(outcome: Outcome) -> Self {
+        Self {
+            outcome,
+            mismatches: Vec::new(),
+        }
     }
 }
 
@@ -89,15 +101,8 @@ pub enum Outcome {
     Applied(Vec<Reply>),
     /// An index was out of bounds. Nothing was applied.
     OutOfBounds(OutOfBounds),
-    /// The collection has different key types. Nothing was applied.
-    KeyTypeMismatch,
-    /// Either the collection lacks a schema that the command names, or it has a schema that the
-    /// writer does not know. Nothing was applied.
-    UnknownSchema,
-    /// The collection has the maximum number of schemas, and all are in use. Nothing was applied.
-    TooManySchemas,
-    /// The writer must compare these values with its expected values. Nothing was applied.
-    PendingComparison(Vec<PendingComparison>),
+    /// The writer must first check the mismatches or the reference keys. Nothing was applied.
+    Resubmit,
     /// A key or priority cannot be compared with the stored ones. Nothing was applied.
     Unordered,
     /// The operations cannot be decoded. Nothing was applied.
@@ -129,32 +134,5 @@ impl OperationFailure {
 impl From<OutOfBounds> for OperationFailure {
     fn from(error: OutOfBounds) -> Self {
         Self::OutOfBounds(error)
-    }
-}
-
-impl Command {
-    /// Creates a command from encoded operations, for tests and fuzzers.
-    ///
-    /// The command uses the types of `C` and includes their schemas.
-    #[cfg(feature = "testing")]
-    #[must_use]
-    pub fn of_operations<C: crate::Collection>(count: u32, operations: &[u8]) -> Self {
-        let types = C::types();
-        let registration = types.registration(&super::Schemas::default(), None);
-        Self {
-            keys: types.fingerprints.keys,
-            values: types.fingerprints.values,
-            count,
-            operations: Bytes::copy_from_slice(operations),
-            metadata: Some(Box::new(CommandMetadata {
-                registration: Some(registration),
-                ..CommandMetadata::default()
-            })),
-        }
-    }
-
-    /// Returns the size of the encoded operations, in bytes.
-    pub const fn encoded_len(&self) -> usize {
-        self.operations.len()
     }
 }

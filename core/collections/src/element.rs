@@ -10,15 +10,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use smalti_base::schema::{ReadError, Schema};
-use smalti_base::wire::{DecodeError, EncodeError, Values};
-use smalti_base::{schema, wire};
+use smalti_base::value::{self, DecodeError, EncodeError};
 
-use super::codec::{
-    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, EncodePurpose, Encoder,
-};
 use super::collection::{Key, Value};
-use super::order::is_ordered;
 
 /// The object-safe interface of a [`Value`].
 pub trait Element: Any + Send + Sync {
@@ -31,12 +25,20 @@ pub trait Element: Any + Send + Sync {
     /// Fails if the element cannot be encoded.
     fn append(&self, to: &mut BytesMut) -> Result<(), EncodeError>;
 
-    /// Appends the element's encoding and verifies that it round-trips.
+    /// Appends the element's encoding, and checks that it can be decoded.
     ///
     /// # Errors
-    /// Fails if the element cannot be encoded, or if its encoding does not decode to the same
-    /// value.
-    fn append_exactly(&self, to: &mut BytesMut) -> Result<(), EncodeError>;
+    /// Fails if the element cannot be encoded or decoded, or if its serde implementation panics.
+    fn append_readable(&self, to: &mut BytesMut) -> Result<(), EncodeError>;
+
+    /// Decodes another element of the same type.
+    ///
+    /// # Errors
+    /// Fails if the type rejects the bytes.
+    fn decode_other(&self, bytes: &[u8]) -> Result<Box<dyn Element>, DecodeError>;
+
+    /// Returns whether the element's encoding contains all data in `bytes`, in any order.
+    fn is_lossless(&self, bytes: &[u8]) -> bool;
 
     /// Returns whether `bytes` is the element's encoding.
     fn is_encoded_as(&self, bytes: &[u8]) -> bool;
@@ -46,6 +48,12 @@ pub trait Element: Any + Send + Sync {
 pub trait OrderedElement: Element {
     /// Compares this key with another key of the same type.
     fn compare(&self, other: &dyn Any) -> Ordering;
+
+    /// Appends the key's encoding, and checks that members of the same build will accept it.
+    ///
+    /// # Errors
+    /// Fails unless the encoding decodes to an equal key that has the same encoding.
+    fn append_key(&self, to: &mut BytesMut) -> Result<(), EncodeError>;
 }
 
 impl<T: Value> Element for T {
@@ -54,18 +62,26 @@ impl<T: Value> Element for T {
     }
 
     fn append(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
-        wire::encode_into(self, to)
+        value::encode(self, to)
     }
 
-    fn append_exactly(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
-        if always_round_trips::<T>() {
+    fn append_readable(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
+        if is_builtin::<T>() {
             return self.append(to);
         }
-        schema::encode_exactly(self, to)
+        catch_encoder_panic::<T>(|| value::encode_readable(self, to).map(drop))
+    }
+
+    fn decode_other(&self, bytes: &[u8]) -> Result<Box<dyn Element>, DecodeError> {
+        Ok(Box::new(decode::<T>(bytes)?))
+    }
+
+    fn is_lossless(&self, bytes: &[u8]) -> bool {
+        value::is_lossless(bytes, self)
     }
 
     fn is_encoded_as(&self, bytes: &[u8]) -> bool {
-        wire::is_encoded_as(self, bytes)
+        value::is_encoded_as(self, bytes)
     }
 }
 
@@ -73,17 +89,55 @@ impl<T: Key> OrderedElement for T {
     fn compare(&self, other: &dyn Any) -> Ordering {
         self.cmp(downcast(other))
     }
+
+    fn append_key(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
+        if is_builtin::<T>() {
+            return self.append(to);
+        }
+        catch_encoder_panic::<T>(|| {
+            let start = to.len();
+            let decoded = value::encode_readable(self, to)?;
+            if decoded.cmp(self).is_eq() && decoded.is_encoded_as(&to[start..]) {
+                return Ok(());
+            }
+            Err(EncodeError::of::<T>(&"the key changes when it is decoded"))
+        })
+    }
 }
 
-/// Returns whether every value of `T` is known to round-trip, so that the check can be skipped.
-/// This holds for strings and byte buffers, which are the most common large values.
-fn always_round_trips<T: 'static>() -> bool {
-    let id = TypeId::of::<T>();
-    id == TypeId::of::<String>() || id == TypeId::of::<Vec<u8>>() || id == TypeId::of::<Bytes>()
+fn catch_encoder_panic<T>(
+    encode: impl FnOnce() -> Result<(), EncodeError>,
+) -> Result<(), EncodeError> {
+    catch_unwind(AssertUnwindSafe(encode)).unwrap_or_else(|_| {
+        Err(EncodeError::of::<T>(
+            &"its serde implementation has panicked",
+        ))
+    })
+}
+
+/// Decodes an element. A panic counts as a rejection, so that no value can stop a member.
+pub(crate) fn decode<T: Value>(bytes: &[u8]) -> Result<T, DecodeError> {
+    catch_unwind(|| value::decode(bytes)).unwrap_or_else(|_| {
+        Err(DecodeError::of::<T>(
+            &"its serde implementation has panicked",
+        ))
+    })
+}
+
+/// Returns whether `T` is a primitive, a string or a byte buffer. The encoding of these types is
+/// deterministic, can always be decoded, and does not depend on the application.
+pub(crate) fn is_builtin<T: 'static>() -> bool {
+    macro_rules! is_one_of {
+        ($($type:ty),*) => { $(TypeId::of::<T>() == TypeId::of::<$type>())||* };
+    }
+    is_one_of!(String, Vec<u8>, Bytes, (), bool, char, f32, f64)
+        || is_one_of!(
+            u8, u16, u32, u64, u128, usize, i8, i16, i32, i64, i128, isize
+        )
 }
 
 /// Downcasts an element to its concrete type.
-fn downcast<T: 'static>(element: &dyn Any) -> &T {
+pub(crate) fn downcast<T: 'static>(element: &dyn Any) -> &T {
     element.downcast_ref().unwrap_or_else(|| type_mismatch())
 }
 
@@ -141,15 +195,9 @@ macro_rules! plain {
                 }
             }
 
-            fn append(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
+            fn element(&self) -> &dyn Element {
                 match self {
-                    $(Self::$name(element) => wire::encode_into(element, to),)*
-                }
-            }
-
-            fn is_encoded_as(&self, bytes: &[u8]) -> bool {
-                match self {
-                    $(Self::$name(element) => wire::is_encoded_as(element, bytes),)*
+                    $(Self::$name(element) => element,)*
                 }
             }
         }
@@ -233,39 +281,11 @@ impl<I: UpcastElement + ?Sized> ErasedElement<I> {
         matches!(self, Self::Plain(_))
     }
 
-    /// Appends the element's encoding.
-    ///
-    /// # Errors
-    /// Fails if the element cannot be encoded.
-    pub(super) fn append(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
+    /// Returns the element as a trait object.
+    pub(super) fn element(&self) -> &dyn Element {
         match self {
-            Self::Plain(element) => element.append(to),
-            Self::Shared(element) => element.element().append(to),
-        }
-    }
-
-    /// Appends the element's encoding and verifies that it round-trips.
-    ///
-    /// # Errors
-    /// Fails if the element cannot be encoded, or if its encoding does not decode to the same
-    /// value.
-    pub(super) fn append_exactly(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
-        match self {
-            Self::Plain(element) => element.append(to),
-            Self::Shared(element) => {
-                // The application's serde code may panic. Report that to the caller like any other
-                // error.
-                let append = AssertUnwindSafe(|| element.element().append_exactly(to));
-                catch_unwind(append).unwrap_or(Err(EncodeError::Panicked))
-            }
-        }
-    }
-
-    /// Returns whether `bytes` is the element's encoding.
-    pub(super) fn is_encoded_as(&self, bytes: &[u8]) -> bool {
-        match self {
-            Self::Plain(element) => element.is_encoded_as(bytes),
-            Self::Shared(element) => element.element().is_encoded_as(bytes),
+            Self::Plain(element) => element.element(),
+            Self::Shared(element) => element.element(),
         }
     }
 
@@ -333,91 +353,25 @@ impl<I: ?Sized> fmt::Debug for ErasedElement<I> {
     }
 }
 
-impl Encode for AnyKey {
-    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
-        match to.purpose {
-            EncodePurpose::Operation { .. } => {
-                self.append_exactly(&mut to.bytes)?;
-                if !self.is_plain() && !is_ordered(self, self) {
-                    return Err(ElementEncodeError::Unordered);
-                }
-            }
-            EncodePurpose::SchemaScan { .. } => {}
-            EncodePurpose::Reply { .. } | EncodePurpose::Item { .. } | EncodePurpose::Size => {
-                self.append(&mut to.bytes)?;
-            }
-        }
-        Ok(())
-    }
-}
-
 /// The decoder of a key type.
-pub(super) type KeyType = ElementDecoder<AnyKey>;
-
-/// The functions that decode elements of one type.
-pub struct ElementDecoder<E> {
-    /// Decodes an element that was encoded by the same type, at the given nesting depth.
-    pub(super) read: fn(&mut Values<'_>, u32) -> Result<E, DecodeError>,
-    /// Decodes an element using the schema of the type that encoded it.
-    pub(super) read_as: fn(&[u8], &Schema) -> Result<E, ReadError>,
+#[derive(Clone, Copy)]
+pub struct KeyType {
+    pub(super) decode: fn(&[u8]) -> Result<AnyKey, DecodeError>,
+    /// Creates an error that names the type.
+    pub(super) error: fn(&dyn fmt::Display) -> DecodeError,
+    pub(super) name: fn() -> &'static str,
     /// The index among the collection's key types.
-    key_type: u8,
+    pub(super) index: u8,
 }
 
-impl ElementDecoder<AnyKey> {
+impl KeyType {
     /// Creates the decoder for keys of type `T`, which has this index among the key types.
-    pub const fn key<T: Key>(key_type: u8) -> Self {
+    pub const fn of<T: Key>(index: u8) -> Self {
         Self {
-            read: |from, depth| from.next_nested(depth).map(AnyKey::new::<T>),
-            read_as: |bytes, writer| schema::decode_as(bytes, writer).map(AnyKey::new::<T>),
-            key_type,
+            decode: |bytes| decode(bytes).map(AnyKey::new::<T>),
+            error: DecodeError::of::<T>,
+            name: std::any::type_name::<T>,
+            index,
         }
-    }
-}
-
-impl ElementDecoder<ErasedElement<dyn Element>> {
-    /// Creates the decoder for values of type `T`.
-    pub const fn value<T: Value>() -> Self {
-        Self {
-            read: |from, depth| from.next_nested(depth).map(ErasedElement::value::<T>),
-            read_as: |bytes, writer| {
-                schema::decode_as(bytes, writer).map(ErasedElement::value::<T>)
-            },
-            key_type: 0,
-        }
-    }
-}
-
-impl<E> Clone for ElementDecoder<E> {
-    fn clone(&self) -> Self {
-        *self
-    }
-}
-
-impl<E> Copy for ElementDecoder<E> {}
-
-impl Decode for AnyKey {
-    type Types = ElementDecoder<Self>;
-
-    fn decode(
-        from: &mut Decoder<'_>,
-        types: ElementDecoder<Self>,
-        depth: u32,
-    ) -> Result<Self, ElementDecodeError> {
-        let schemas = from.schemas;
-        let schema = || {
-            let described = schemas.keys()?.schemas.get(usize::from(types.key_type))?;
-            described.as_ref()
-        };
-        if from.is_skipping {
-            from.copy(schema(), depth)?;
-            return Ok(Self::Plain(Plain::Unit(())));
-        }
-        let read = (types.read)(&mut from.values, depth);
-        let key = read.map_err(|error| from.explain(schema(), depth, types.read_as, &error))?;
-        if let Some(order) = &mut from.order {
-            order.check(types.key_type, &key)?;
-        }
-        Ok(key)
     }
 }

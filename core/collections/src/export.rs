@@ -3,13 +3,13 @@
 
 use std::any::Any;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use smalti_base::wire::EncodeError;
 
 use crate::contents::{self, AnyChange, MapChange, QueueChange, SetChange, VecChange};
 use crate::leases::LeaseTable;
-use crate::{AnyKey, AnyValue, ElementTypes, Fingerprint, FrozenContents};
+use crate::value::encoding;
+use crate::{AnyKey, AnyValue, FrozenContents, UndecodableValue};
 
 /// The effect of a change on a collection of any kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,75 +44,21 @@ pub struct Row {
     pub value: Option<Bytes>,
 }
 
-/// The encoded schemas of a [`Row`]. A schema is empty if it is too large to be sent.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct RowSchemas {
-    /// The schema of keys.
-    pub key: Bytes,
-    /// The schema of priorities.
-    pub priority: Bytes,
-    /// The schema of values.
-    pub value: Bytes,
-}
-
-/// Encodes changes as rows, and tracks which schemas the reader has received.
-pub struct Exporter {
-    ours: Fingerprint,
-    own: RowSchemas,
-    /// The value schema that the reader has.
-    sent: Option<Fingerprint>,
-}
-
-impl Exporter {
-    /// Creates an exporter for a member that has the element types `types`.
+impl Row {
+    /// Returns the row of `change`. [`to_json`](smalti_base::value::to_json) converts its elements.
     #[must_use]
-    pub fn new(types: &ElementTypes) -> Self {
-        // A queue lists its priority before its key.
-        let mut keys = types.key_schemas().rev();
+    pub fn of(change: &AnyChange) -> Self {
+        let (kind, key, priority, value) = parts(change);
+        let encode = |key: &AnyKey| {
+            encoding(key.element()).expect("each stored key has been encoded before")
+        };
         Self {
-            ours: types.fingerprints.values,
-            own: RowSchemas {
-                key: keys.next().unwrap_or_default(),
-                priority: keys.next().unwrap_or_default(),
-                value: types.values().schema.to_bytes().unwrap_or_default().into(),
-            },
-            sent: None,
+            kind,
+            key: key.map(encode),
+            priority: priority.map(encode),
+            value: value.map(AnyValue::to_bytes),
         }
     }
-
-    /// Returns the row of `change`, and its schemas if they differ from those of the previous row.
-    ///
-    /// # Errors
-    /// Returns an error if the `Serialize` implementation of an element fails.
-    pub fn encode(&mut self, change: &AnyChange) -> Result<(Option<RowSchemas>, Row), EncodeError> {
-        let (kind, key, priority, value) = parts(change);
-        let needed = value.map(|it| it.schema(self.ours));
-        let needed = needed.or(self.sent).unwrap_or(self.ours);
-        let schemas = (self.sent.replace(needed) != Some(needed)).then(|| {
-            let written = value.and_then(AnyValue::written);
-            RowSchemas {
-                key: self.own.key.clone(),
-                priority: self.own.priority.clone(),
-                value: written.map_or(&self.own.value, |it| &it.bytes).clone(),
-            }
-        });
-        let row = Row {
-            kind,
-            key: encoded(key, AnyKey::append)?,
-            priority: encoded(priority, AnyKey::append)?,
-            value: encoded(value, AnyValue::append)?,
-        };
-        Ok((schemas, row))
-    }
-}
-
-fn encoded<E>(
-    element: Option<&E>,
-    append: fn(&E, &mut BytesMut) -> Result<(), EncodeError>,
-) -> Result<Option<Bytes>, EncodeError> {
-    let mut bytes = BytesMut::new();
-    let appended = element.map(|it| append(it, &mut bytes)).transpose()?;
-    Ok(appended.map(|()| bytes.freeze()))
 }
 
 type Parts<'a> = (
@@ -147,6 +93,33 @@ const fn parts(change: &AnyChange) -> Parts<'_> {
 }
 
 impl FrozenContents {
+    /// Checks that the local type can decode all values. Takes linear time if it cannot.
+    ///
+    /// # Errors
+    /// Returns the first undecodable value.
+    pub fn check_values(&self) -> Result<(), UndecodableValue> {
+        if self.contents.undecodable_values() == 0 {
+            return Ok(());
+        }
+        let check = |key: Option<&AnyKey>, value: &AnyValue| match value.decoded() {
+            Ok(_) => Ok(()),
+            Err(cause) => Err(UndecodableValue::new(key, cause.clone())),
+        };
+        if let Some(table) = (&*self.contents as &dyn Any).downcast_ref::<LeaseTable>() {
+            return table
+                .claims()
+                .try_for_each(|(key, value)| check(Some(key), value));
+        }
+        self.as_changes()
+            .try_for_each(|change| match parts(&change) {
+                (ChangeKind::InsertAt(index), _, _, Some(value)) => {
+                    check(Some(&AnyKey::new(index as u64)), value)
+                }
+                (_, key, _, Some(value)) => check(key, value),
+                _ => Ok(()),
+            })
+    }
+
     /// Returns the changes that turn an empty collection into these contents, in iteration order.
     #[must_use]
     pub fn as_changes(&self) -> Box<dyn Iterator<Item = AnyChange> + Send + '_> {

@@ -148,7 +148,7 @@ impl<T> History<T> {
     }
 
     /// Discards all entries and records a gap that ends at `after`.
-    fn skip(&mut self, after: Option<Index>) {
+    pub(crate) fn skip(&mut self, after: Option<Index>) {
         // Skip one sequence number, so that a change stream that was caught up detects the gap.
         self.first = self.end() + 1;
         self.entries.clear();

@@ -5,7 +5,7 @@
 //!
 //! Keys have the same type on all members, but value types may differ between versions of an
 //! application. The replicated state therefore never depends on a member's own types. Each value is
-//! stored as its writer encoded it, together with the writer's schema.
+//! stored as its writer encoded it.
 //!
 //! This crate works on type-erased elements, so that it is compiled only once. The typed views,
 //! such as `Map<K, V>`, are in `smalti-core`, because their constructors take a running node.
@@ -19,16 +19,14 @@
 //! | `leases` | The replicated lease table, and the client of each node |
 //! | `log` | The named producers and the consumer groups of a log |
 //! | `element` | Type-erased elements |
-//! | `value` | Values together with their writer's schema |
-//! | `order` | Checks that keys are comparable |
+//! | `value` | Values together with their writer's bytes |
+//! | `keys` | Checks that all nodes decode and order keys alike |
 //! | `codec` | Encoding and decoding with type-erased elements |
 //! | `machine` | The state machine, which applies commands and records changes |
 //! | `command` | Batches of operations, and their outcomes |
 //! | `operations` | Builds commands from a writer's operations |
 //! | `caller` | Per-command state about the writer |
-//! | `types` | The local element types |
-//! | `schemas` | The replicated schemas of a collection |
-//! | `fingerprint` | Short identifiers of schemas |
+//! | `reply` | Decodes the results of operations |
 //! | `history` | A bounded buffer of recent changes |
 //! | `export` | Contents and changes for readers that do not know the types |
 //! | `snapshot` | Converts contents to and from snapshot chunks |
@@ -40,33 +38,27 @@ pub mod command;
 pub mod contents;
 pub mod element;
 mod export;
-mod fingerprint;
 mod history;
+mod keys;
 pub mod leases;
 pub mod log;
 mod machine;
 mod operations;
-mod order;
-mod schemas;
+pub mod reply;
 mod snapshot;
-pub mod types;
 pub mod value;
 
 pub use codec::{Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder};
 pub use collection::{Collection, Key, OutOfBounds, Reply, Value};
-pub use command::{Command, Outcome, RESULTS_LEN_MAX};
+pub use command::{Command, Outcome, RESULTS_LEN_MAX, Response};
 pub use contents::{
     AnyChange, AnyEntry, CellOperation, Contents, Inserted, MapChange, MapOperation, OnceOperation,
-    QueueChange, QueueOperation, RestoreItemError, SetChange, SetOperation, VecChange,
-    VecOperation,
+    QueueChange, QueueOperation, SetChange, SetOperation, VecChange, VecOperation,
 };
 pub use element::AnyKey;
-pub use export::{ChangeKind, Exporter, Row, RowSchemas};
-pub use fingerprint::Fingerprint;
+pub use export::{ChangeKind, Row};
 pub use history::{ChangeCollector, History, HistoryEntry};
 pub use machine::CollectionMachine;
-pub use operations::{Operations, WriteRequest};
-pub use schemas::{Schemas, ValueSchema};
+pub use operations::Operations;
 pub use snapshot::{FrozenContents, collection};
-pub use types::{ElementTypes, SchemaConflict};
-pub use value::{AnyValue, ExpectedValue};
+pub use value::{AnyValue, ExpectedValue, UndecodableValue};

@@ -1,21 +1,21 @@
 //! The state machine that applies commands to a collection.
 
 use std::any::Any;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use smalti_base::schema::ReadError;
-use smalti_consensus::{ApplyContext, ChunkReader, Index, RestoreError, Term};
+use bytes::Bytes;
+use smalti_base::id::Digest;
+use smalti_base::mutant;
+use smalti_base::value::DecodeError;
+use smalti_consensus::{ApplyContext, ChunkReader, Index, RestoreError};
 
-use super::codec::{EncodePurpose, Encoder};
+use super::codec::{Decoder, ElementDecodeError};
 use super::collection::Collection;
-use super::command::{Command, Outcome};
-use super::contents::{AnyChange, Contents, Map, SchemaContext};
+use super::command::{Command, Outcome, Response};
+use super::contents::{AnyChange, Contents, Map};
 use super::history::{ChangeCollector, History};
 use super::leases::LeaseTable;
-use super::schemas::Schemas;
-use super::snapshot::{self, FrozenContents};
-use super::types::{ElementTypes, SchemaConflict};
+use super::snapshot::{self, FrozenContents, Metadata};
 
 /// The bytes that each command counts for in the history, in addition to its encoded size.
 const COMMAND_OVERHEAD: usize = 128;
@@ -23,64 +23,82 @@ const COMMAND_OVERHEAD: usize = 128;
 /// The id of the only timer of a map, which is set to the earliest deadline of its keys.
 const EXPIRY_TIMER: u64 = 0;
 
+/// The deliberate bug that a test has enabled.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Bugs {
+    #[cfg(feature = "testing")]
+    pub(crate) mutant: Option<smalti_base::Mutant>,
+}
+
 /// One member's replica of a collection.
 ///
-/// The first applied command fixes the types of keys and priorities. A later command with different
-/// key types is rejected. This decision depends only on the log, so all members agree on it. Values
-/// may be written with several types.
+/// A member that cannot decode a key records a [conflict](Self::conflict) and must stop, because it
+/// cannot order its contents like the other members.
 ///
-/// A member with different key types records a [conflict](Self::conflict) and must stop, because
-/// its contents differ from those of the other members.
-///
-/// A value that the local type cannot decode is not a conflict yet, because a later entry of the
-/// log may replace it. The state machine stores the value's bytes and applies commands exactly like
-/// every other member. It [hides](Self::is_hidden) the contents from the application until this
-/// node has caught up. The node then [validates](Self::validate) the contents.
+/// A member that cannot decode a value stores its bytes, and applies commands exactly like every
+/// other member. It [hides](Self::is_hidden) the contents from the application until all such
+/// values have been replaced or removed.
 pub struct CollectionMachine {
     contents: Box<dyn Contents>,
+    metadata: Arc<Metadata>,
     /// Creates empty contents.
     empty: fn() -> Box<dyn Contents>,
-    /// The local element types.
-    types: Arc<ElementTypes>,
-    /// The replicated schemas of the collection.
-    schemas: Arc<Schemas>,
-    conflict: Option<SchemaConflict>,
-    /// The most recent contents in which every value was decodable. They are shown to the
-    /// application while the current contents are hidden.
-    last_decodable: Option<FrozenContents>,
+    /// A digest of the names of the local key types.
+    key_names: Digest,
+    conflict: Option<DecodeError>,
+    /// The most recent contents in which every value was decodable, if the current ones are hidden.
+    last_complete: Option<Arc<dyn Contents>>,
     history: History<AnyChange>,
+    bugs: Bugs,
 }
 
 impl CollectionMachine {
     /// Creates the state machine of an empty collection.
     #[must_use]
     pub fn new<C: Collection>() -> Self {
-        Self::of(C::empty, C::types())
+        Self::of(C::empty)
     }
 
-    /// Creates a state machine from a constructor of empty contents and the element types.
-    fn of(empty: fn() -> Box<dyn Contents>, types: ElementTypes) -> Self {
+    fn of(empty: fn() -> Box<dyn Contents>) -> Self {
+        let contents = empty();
+        let key_types = contents.key_types().into_iter();
+        let names: Vec<_> = key_types
+            .map(|key_type| (key_type.name)().as_bytes())
+            .collect();
         Self {
-            contents: empty(),
+            contents,
+            metadata: Arc::default(),
             empty,
-            types: Arc::new(types),
-            schemas: Arc::default(),
+            key_names: Digest::of("names of key types", &names),
             conflict: None,
-            last_decodable: None,
+            last_complete: None,
             history: History::new(),
+            bugs: Bugs::default(),
         }
     }
 
-    /// Returns the local element types.
-    #[must_use]
-    pub const fn types(&self) -> &Arc<ElementTypes> {
-        &self.types
+    /// Enables a deliberate bug.
+    #[cfg(feature = "testing")]
+    pub const fn set_mutant(&mut self, mutant: Option<smalti_base::Mutant>) {
+        self.bugs.mutant = mutant;
     }
 
-    /// Returns the replicated schemas of the collection.
+    /// Returns the value of [`Command::unverified_keys`] for the writes of this node.
     #[must_use]
-    pub const fn schemas(&self) -> &Arc<Schemas> {
-        &self.schemas
+    pub fn unverified_keys(&self) -> Option<Digest> {
+        (!self.metadata.has_keys()).then_some(self.key_names)
+    }
+
+    /// Returns the highest application version that an applied command has required.
+    #[must_use]
+    pub fn highest_required_version(&self) -> u32 {
+        self.metadata.version
+    }
+
+    /// See [`Contents::undecodable_values`].
+    #[must_use]
+    pub fn undecodable_values(&self) -> u64 {
+        self.contents.undecodable_values()
     }
 
     /// Returns the most recent changes.
@@ -94,94 +112,109 @@ impl CollectionMachine {
         self.history.begin(index);
     }
 
-    /// Returns the schema conflict that prevents this member from replicating the collection, if
-    /// any.
+    /// Returns the error for a key that prevents this member from replicating the collection.
     #[must_use]
-    pub const fn conflict(&self) -> Option<&SchemaConflict> {
+    pub const fn conflict(&self) -> Option<&DecodeError> {
         self.conflict.as_ref()
     }
 
-    /// Returns whether the contents may include values that the local type cannot decode. If so,
+    /// Returns whether the contents include values that the local type cannot decode. If so,
     /// neither the contents nor the [history](Self::history) may be shown to the application.
     #[must_use]
     pub const fn is_hidden(&self) -> bool {
-        self.last_decodable.is_some()
+        self.last_complete.is_some()
     }
 
-    /// Reveals [hidden](Self::is_hidden) contents if every value is decodable now, and otherwise
-    /// records a [conflict](Self::conflict). Takes linear time if the contents are hidden.
-    pub fn validate(&mut self) {
-        if !self.is_hidden() || self.conflict.is_some() {
-            return;
-        }
-        self.conflict = self
-            .scan_schemas()
-            .1
-            .map(SchemaConflict::IncompatibleSchema);
-        if self.conflict.is_none() {
-            self.last_decodable = None;
-            // The recorded changes still include undecodable values.
-            self.history.restart();
-        }
-    }
-
-    /// Returns the newest contents that may be shown to the application.
+    /// Returns the contents that the application sees instead of [hidden](Self::is_hidden) ones.
     #[must_use]
-    pub fn visible(&self) -> FrozenContents {
-        self.last_decodable.clone().unwrap_or_else(|| self.freeze())
-    }
-
-    /// Applies the command at `index` at time zero and without a timer, for tests and fuzzers.
-    pub fn apply(&mut self, index: Index, command: &Command) -> Outcome {
-        self.apply_in(ApplyContext::new(index, Term(0)), command)
+    pub fn last_complete(&self) -> Option<FrozenContents> {
+        Some(FrozenContents {
+            contents: self.last_complete.clone()?,
+            metadata: self.metadata.clone(),
+        })
     }
 
     /// Applies a command of the log entry that `entry` describes, atomically.
     ///
-    /// If there is a [conflict](Self::conflict) afterwards, other members may have reached a
-    /// different outcome.
-    pub fn apply_in(&mut self, entry: ApplyContext, command: &Command) -> Outcome {
-        // After a conflict, this member's contents differ from those of the other members. The
-        // outcome is a placeholder, because the member stops and never reports it.
+    /// If there is a [conflict](Self::conflict) afterwards, the response is a placeholder. The
+    /// member stops and never reports it.
+    pub fn apply(&mut self, entry: ApplyContext, command: &Command<'_>) -> Response {
         if self.conflict.is_some() {
-            return Outcome::Malformed;
+            return Outcome::Malformed.into();
         }
-        if let Err(outcome) = self.register_schemas(command) {
-            return outcome;
+        // Safety: two nodes with different key types can both find a new collection empty. If both
+        // of their writes were decoded, every member would stop. Type names are not stable, so a
+        // different name only makes the writer decode the reference keys first.
+        if command.unverified_keys.is_some()
+            && self.metadata.has_keys()
+            && command.unverified_keys != self.metadata.key_names
+            && !mutant!(self.bugs, UnverifiedKeysAccepted)
+        {
+            return Outcome::Resubmit.into();
         }
-        let Some(writer) = self.schemas.by_fingerprint(command.values) else {
-            return Outcome::UnknownSchema;
-        };
-        let context = SchemaContext {
-            schemas: &self.schemas,
-            writer,
-            ours: self.types.fingerprints.values,
-            is_lenient: false,
+        let mut from = Decoder {
+            reference_keys: self.metadata.reference_keys.clone(),
+            bugs: self.bugs,
+            ..Decoder::new(command.operations)
         };
         let mut changes = ChangeCollector::new(AnyChange::retained_size);
-        let now = entry.elapsed;
-        let mut applied = self.contents.apply(command, context, now, &mut changes);
-        if applied.is_err() {
-            self.last_decodable = Some(self.visible());
-            let context = SchemaContext {
-                is_lenient: true,
-                ..context
-            };
-            applied = self.contents.apply(command, context, now, &mut changes);
-        }
-        let outcome = match applied {
-            Ok(outcome) => outcome,
-            Err(error) => {
-                self.conflict = Some(SchemaConflict::IncompatibleSchema(error));
-                return Outcome::Malformed;
+        let applied = self.contents.apply(
+            command,
+            &mut from,
+            entry.elapsed,
+            &mut changes,
+            &mut self.last_complete,
+        );
+        let mut response = match applied {
+            Ok(response) => response,
+            Err(ElementDecodeError::Malformed(_)) => return Outcome::Malformed.into(),
+            Err(ElementDecodeError::Unordered) => return Outcome::Unordered.into(),
+            Err(ElementDecodeError::IncompatibleKey(error)) => {
+                self.conflict = Some(error);
+                return Outcome::Malformed.into();
             }
         };
-        if matches!(outcome, Outcome::Applied(_)) {
-            let bytes = command.encoded_len() + COMMAND_OVERHEAD;
-            self.history.record(entry.index, bytes, changes);
-            self.set_expiry_timer(entry);
+        let known_keys = self.metadata.reference_keys.iter().flatten().count();
+        if from.reference_keys.iter().flatten().count() > known_keys {
+            let metadata = Arc::make_mut(&mut self.metadata);
+            metadata.reference_keys = from.reference_keys;
+            metadata.key_names = metadata.key_names.or(command.unverified_keys);
         }
-        outcome
+        if matches!(response.outcome, Outcome::Applied(_)) {
+            self.require_version(command.version);
+            self.record(entry, command.operations.len(), changes);
+        }
+        self.reveal_if_complete();
+        if mutant!(self.bugs, MismatchNotReported) {
+            response.mismatches.clear();
+        }
+        response
+    }
+
+    fn require_version(&mut self, version: u32) {
+        if version > self.metadata.version {
+            Arc::make_mut(&mut self.metadata).version = version;
+        }
+    }
+
+    /// Records the changes of a command of `len` bytes, or of a timer.
+    fn record(&mut self, entry: ApplyContext, len: usize, changes: ChangeCollector<AnyChange>) {
+        if self.is_hidden() {
+            // The changes may include undecodable values, so change streams must resynchronize.
+            self.history.skip(Some(entry.index));
+        } else {
+            self.history
+                .record(entry.index, len + COMMAND_OVERHEAD, changes);
+        }
+        self.set_expiry_timer(entry);
+    }
+
+    /// Safety: a view can neither return an undecodable value nor omit it. An application that
+    /// found the key absent could, for example, create the entry again.
+    fn reveal_if_complete(&mut self) {
+        if self.undecodable_values() == 0 || mutant!(self.bugs, UndecodableValueShown) {
+            self.last_complete = None;
+        }
     }
 
     /// Removes expired keys from a map whose timer has fired, and sets the timer again.
@@ -189,8 +222,8 @@ impl CollectionMachine {
         if let Some(map) = (&mut *self.contents as &mut dyn Any).downcast_mut::<Map>() {
             let mut changes = ChangeCollector::new(AnyChange::expired_size);
             map.expire(entry.elapsed, &mut changes);
-            self.history.record(entry.index, COMMAND_OVERHEAD, changes);
-            self.set_expiry_timer(entry);
+            self.record(entry, 0, changes);
+            self.reveal_if_complete();
         }
     }
 
@@ -208,59 +241,6 @@ impl CollectionMachine {
         }
     }
 
-    /// Ensures that the collection has the schemas that `command` uses.
-    ///
-    /// # Errors
-    /// Returns the outcome of the command if its schemas cannot be registered.
-    fn register_schemas(&mut self, command: &Command) -> Result<(), Outcome> {
-        let key_fingerprint = self.schemas.keys().map(|keys| keys.fingerprint);
-        if key_fingerprint == Some(command.keys)
-            && self.schemas.by_fingerprint(command.values).is_some()
-        {
-            return Ok(());
-        }
-        if key_fingerprint.is_some_and(|key_fingerprint| key_fingerprint != command.keys) {
-            return Err(Outcome::KeyTypeMismatch);
-        }
-        let metadata = command.metadata.as_ref();
-        let registration = metadata.and_then(|it| it.registration.as_ref());
-        let registration = registration.ok_or(Outcome::UnknownSchema)?;
-        let fingerprints = (command.keys, command.values);
-        let scan_schemas = || self.scan_schemas().0;
-        let schemas = self.schemas.with_registration(
-            registration,
-            fingerprints,
-            &self.types,
-            scan_schemas,
-        )?;
-        self.conflict = keys_conflict(&schemas, &self.types);
-        self.schemas = Arc::new(schemas);
-        match self.conflict {
-            None => Ok(()),
-            Some(_) => Err(Outcome::KeyTypeMismatch),
-        }
-    }
-
-    /// Returns the numbers of the schemas in use, and the error of the first undecodable value.
-    fn scan_schemas(&self) -> (BTreeSet<u8>, Option<ReadError>) {
-        let mut encoder = Encoder::new(EncodePurpose::SchemaScan {
-            ours: self.schemas.ours(),
-            found: BTreeSet::new(),
-            undecodable: None,
-        });
-        let mut encode_next = self.contents.item_cursor();
-        // The scan does not encode elements, so it cannot fail.
-        while encode_next(&mut encoder).is_some() {
-            encoder.bytes.clear();
-        }
-        match encoder.purpose {
-            EncodePurpose::SchemaScan {
-                found, undecodable, ..
-            } => (found, undecodable),
-            _ => (BTreeSet::new(), None),
-        }
-    }
-
     /// See [`Contents::item_count`].
     #[must_use]
     pub fn item_count(&self) -> usize {
@@ -271,19 +251,19 @@ impl CollectionMachine {
     #[must_use]
     pub fn freeze(&self) -> FrozenContents {
         FrozenContents {
-            schemas: self.schemas.clone(),
+            metadata: self.metadata.clone(),
             contents: self.contents.copy(),
         }
     }
 
-    /// Checks whether the local types can decode the contents of a
-    /// [snapshot](FrozenContents::chunks).
+    /// Checks that the local types can decode a backup, and returns the version that it requires.
     ///
     /// # Errors
     /// Fails if the chunks are malformed or incompatible with the local types.
-    pub fn can_restore(&self, chunks: ChunkReader) -> Result<(), RestoreError> {
-        let (_, conflict) = snapshot::read(chunks, &mut *(self.empty)(), &self.types, false)?;
-        conflict.map_or(Ok(()), |conflict| Err(RestoreError(conflict.to_string())))
+    pub fn check_backup(&self, chunks: &[Bytes]) -> Result<u32, RestoreError> {
+        Ok(snapshot::read_complete(chunks, (self.empty)())?
+            .metadata
+            .version)
     }
 
     /// Like [`restore`](Self::restore), for a backup. A lease table retains its current claims.
@@ -292,51 +272,37 @@ impl CollectionMachine {
     /// Fails without a change if the chunks are malformed.
     pub fn restore_backup(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
         let Some(table) = (&mut *self.contents as &mut dyn Any).downcast_mut::<LeaseTable>() else {
-            return self.restore(chunks);
+            let version = self.metadata.version;
+            self.restore(chunks)?;
+            self.require_version(version);
+            return Ok(());
         };
-        let mut backup = LeaseTable::new(table.element_types());
-        let (schemas, None) = snapshot::read(chunks.clone(), &mut backup, &self.types, true)?
-        else {
-            // The backup has different key types. `restore` records this conflict.
-            return self.restore(chunks);
-        };
-        table.restore_backup(&backup);
-        if !self.schemas.has_key_types() {
-            self.schemas = Arc::new(schemas);
+        let mut backup = LeaseTable::new(table.types);
+        match snapshot::read(chunks, &mut backup)? {
+            Ok(_) => table.restore_backup(&backup),
+            Err(conflict) => self.conflict = Some(conflict),
         }
         Ok(())
     }
 
     /// Replaces the contents with those of a [snapshot](FrozenContents::chunks). Undecodable values
-    /// [hide](Self::is_hidden) the contents, and different key types are a
+    /// [hide](Self::is_hidden) the contents, and an incompatible key is a
     /// [conflict](Self::conflict).
     ///
     /// # Errors
     /// Fails without a change if the chunks are malformed.
     pub fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
         let mut contents = (self.empty)();
-        let (mut schemas, mut conflict) =
-            snapshot::read(chunks.clone(), &mut *contents, &self.types, false)?;
-        let is_hidden = matches!(conflict, Some(SchemaConflict::IncompatibleSchema(_)));
-        if is_hidden {
-            contents = (self.empty)();
-            (schemas, conflict) = snapshot::read(chunks, &mut *contents, &self.types, true)?;
+        match snapshot::read(chunks, &mut *contents)? {
+            Ok(metadata) => {
+                let previous = std::mem::replace(&mut self.contents, contents);
+                self.last_complete.get_or_insert_with(|| previous.into());
+                self.reveal_if_complete();
+                self.metadata = Arc::new(metadata);
+                self.history.restart();
+            }
+            Err(conflict) => self.conflict = Some(conflict),
         }
-        self.last_decodable = is_hidden.then(|| self.visible());
-        if conflict.is_some() {
-            contents = (self.empty)();
-        }
-        self.contents = contents;
-        self.schemas = Arc::new(schemas);
-        self.conflict = conflict;
-        self.history.restart();
         Ok(())
     }
-}
-
-/// Returns the conflict if the key schemas in `schemas` differ from the local key types.
-pub(super) fn keys_conflict(schemas: &Schemas, types: &ElementTypes) -> Option<SchemaConflict> {
-    let keys = schemas.keys()?;
-    let are_ours = keys.fingerprint == types.fingerprints.keys;
-    (!are_ours).then(|| types.key_conflict(&keys.schemas))
 }

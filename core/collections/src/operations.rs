@@ -1,67 +1,103 @@
-//! Builds commands from a writer's operations.
+//! Builds commands from a writer's operations, and resolves their conditions.
 
-use std::ops::Range;
-use std::sync::Arc;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::{Bytes, BytesMut};
-use smalti_base::schema::Schema;
+use smalti_base::id::Digest;
+use smalti_base::value::EncodeError;
 
-use super::codec::{ElementEncodeError, Encode, EncodePurpose, Encoder};
-use super::command::{Command, CommandMetadata, ComparisonResult, PendingComparison};
-use super::schemas::{Schemas, ValueSchema};
-use super::types::ElementTypes;
+use super::codec::{ElementEncodeError, Encode, Encoder};
+use super::command::{Command, Condition, OnMismatch, Outcome, Response};
+use super::element::{AnyKey, Element, ErasedElement};
+use super::snapshot::FrozenContents;
+use super::value::{UndecodableValue, is_match};
 
 /// The encoded operations of a `Batch`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Operations {
     encoded: BytesMut,
     count: u32,
     /// The error of the first operation that could not be encoded.
     error: Option<ElementEncodeError>,
-    /// The byte ranges of the values.
-    values: Vec<Range<usize>>,
-    /// The byte ranges of the expected values of conditional operations.
-    expected: Vec<Range<usize>>,
-    /// The schema of the values, or `None` for the local schema.
-    written: Option<Arc<ValueSchema>>,
+    summary: BatchSummary,
 }
 
-impl Operations {
-    /// Creates an empty list whose values are encoded with the given schema.
-    pub fn with_values(written: Option<Arc<ValueSchema>>) -> Self {
-        Self {
-            written,
-            ..Self::default()
+/// The properties of a batch, which are collected while it is encoded.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct BatchSummary {
+    pub(crate) has_keys: bool,
+    pub(crate) has_values: bool,
+    pub(crate) has_pops: bool,
+    pub(crate) expectations: Vec<Expectation>,
+}
+
+/// The writer's side of a [`Condition`].
+#[derive(Clone, Debug)]
+pub(crate) struct Expectation {
+    key: Option<AnyKey>,
+    value: ErasedElement<dyn Element>,
+    /// The encoding of `value`.
+    bytes: Bytes,
+    /// The bytes of a stored value that matches `value`.
+    stored: Option<Bytes>,
+    /// The digest of a stored value that does not match `value`.
+    different: Option<Digest>,
+    /// Whether members have reported a mismatch. Their report overrides the local replica, which
+    /// lacks the effects of earlier operations in the batch.
+    is_reported: bool,
+}
+
+impl Expectation {
+    pub(crate) fn new(
+        key: Option<&AnyKey>,
+        value: &ErasedElement<dyn Element>,
+    ) -> Result<Self, EncodeError> {
+        let mut bytes = BytesMut::new();
+        value.element().append_readable(&mut bytes)?;
+        Ok(Self {
+            key: key.cloned(),
+            value: value.clone(),
+            bytes: bytes.freeze(),
+            stored: None,
+            different: None,
+            is_reported: false,
+        })
+    }
+
+    fn condition(&self) -> Condition {
+        Condition {
+            bytes: self.stored.as_ref().unwrap_or(&self.bytes).clone(),
+            on_mismatch: match self.different {
+                Some(digest) => OnMismatch::ReportReordered(digest),
+                None if self.value.is_plain() => OnMismatch::Fail,
+                None => OnMismatch::Report,
+            },
         }
     }
 
+    fn matches(&self, stored: &dyn Element) -> bool {
+        is_match(stored, self.value.element(), &self.bytes)
+    }
+}
+
+impl PartialEq for Expectation {
+    fn eq(&self, other: &Self) -> bool {
+        self.bytes == other.bytes
+    }
+}
+
+impl Operations {
     /// Adds an operation and returns its index.
     pub fn push(&mut self, operation: &dyn Encode) -> u32 {
-        let (len, values, expected) = (self.encoded.len(), self.values.len(), self.expected.len());
         let mut encoder = Encoder {
             bytes: std::mem::take(&mut self.encoded),
-            purpose: EncodePurpose::Operation {
-                written: self.written.take(),
-                values: std::mem::take(&mut self.values),
-                expected: std::mem::take(&mut self.expected),
-            },
+            batch: Some(std::mem::take(&mut self.summary)),
         };
-        let encoded = operation.encode(&mut encoder);
-        self.encoded = encoder.bytes;
-        if let EncodePurpose::Operation {
-            written,
-            values,
-            expected,
-        } = encoder.purpose
-        {
-            (self.written, self.values, self.expected) = (written, values, expected);
-        }
-        if let Err(error) = encoded {
-            self.encoded.truncate(len);
-            self.values.truncate(values);
-            self.expected.truncate(expected);
+        if let Err(error) = operation.encode(&mut encoder) {
             self.error.get_or_insert(error);
         }
+        self.encoded = encoder.bytes;
+        self.summary = encoder.batch.unwrap_or_default();
         let position = self.count;
         self.count = self.count.saturating_add(1);
         position
@@ -72,115 +108,97 @@ impl Operations {
         self.count
     }
 
-    /// Returns the size of the encoded operations, in bytes.
+    /// Returns the size of the encoded operations without their expected values, in bytes.
     pub fn encoded_len(&self) -> usize {
         self.encoded.len()
     }
 
-    /// Returns the error of the first operation that could not be encoded, if any.
+    /// Returns the error of the first operation that could not be encoded. Such a batch must not be
+    /// submitted.
     pub const fn error(&self) -> Option<&ElementEncodeError> {
         self.error.as_ref()
     }
 
-    /// Converts the successfully encoded operations into a request.
-    pub fn into_request(self) -> WriteRequest {
-        WriteRequest {
-            operations: self.encoded.freeze(),
-            count: self.count,
-            values: self.values,
-            expected: self.expected,
-            written: self.written,
-            comparisons: Vec::new(),
-        }
+    /// Returns whether an operation removes a value in order to return it.
+    pub const fn has_pops(&self) -> bool {
+        self.summary.has_pops
     }
-}
 
-/// A batch of operations that is in flight until it is applied or rejected.
-#[derive(Clone, Debug)]
-pub struct WriteRequest {
-    operations: Bytes,
-    count: u32,
-    values: Vec<Range<usize>>,
-    expected: Vec<Range<usize>>,
-    written: Option<Arc<ValueSchema>>,
-    comparisons: Vec<ComparisonResult>,
-}
-
-impl WriteRequest {
-    /// Builds the command from the local `types` and this node's view of the collection's
-    /// `schemas`.
+    /// Builds the command of a writer that has the given application version and
+    /// [unverified keys](super::CollectionMachine::unverified_keys).
     #[must_use]
-    pub fn command(&self, types: &ElementTypes, schemas: &Schemas) -> Command {
-        let written = self.written.as_ref();
-        let values = written.map_or(types.fingerprints.values, |it| it.fingerprint);
-        let is_known = schemas.has_key_types() && schemas.by_fingerprint(values).is_some();
-        let registration =
-            (!is_known).then(|| types.registration(schemas, written.map(|it| &it.bytes)));
-        let reader = written.map(|_| types.fingerprints.values);
-        let needs_no_metadata =
-            registration.is_none() && reader.is_none() && self.comparisons.is_empty();
+    pub fn command(&self, version: u32, unverified_keys: Option<Digest>) -> Command<'_> {
+        let summary = &self.summary;
         Command {
-            keys: types.fingerprints.keys,
-            values,
+            version: if summary.has_keys || summary.has_values {
+                version
+            } else {
+                0
+            },
+            unverified_keys: unverified_keys.filter(|_| summary.has_keys),
+            conditions: summary
+                .expectations
+                .iter()
+                .map(Expectation::condition)
+                .collect(),
             count: self.count,
-            operations: self.operations.clone(),
-            metadata: (!needs_no_metadata).then(|| {
-                Box::new(CommandMetadata {
-                    registration,
-                    reader,
-                    comparisons: self.comparisons.clone(),
-                })
-            }),
+            operations: &self.encoded,
         }
     }
 
-    /// Returns the schema and the encoded values, or `None` if the schema is unavailable.
-    pub fn values<'a>(
-        &'a self,
-        types: &'a ElementTypes,
-    ) -> Option<(&'a Schema, impl Iterator<Item = &'a [u8]> + Clone)> {
-        let schema = match &self.written {
-            Some(written) => written.schema.as_ref()?,
-            None => types.values().schema,
-        };
-        let values = self.values.iter();
-        Some((schema, values.map(|at| &self.operations[at.clone()])))
-    }
-
-    /// Compares stored values with the expected values, and records the results for the next
-    /// command.
-    ///
-    /// Each stored value is re-encoded as the local type before the comparison.
-    pub fn resolve_comparisons(
-        &mut self,
-        types: &ElementTypes,
-        schemas: &Schemas,
-        pending: &[PendingComparison],
-    ) {
-        let comparisons = pending.iter().map(|it| {
-            let expected = self.expected.get(it.expected as usize);
-            let expected = expected.map(|position| &self.operations[position.clone()]);
-            let written = schemas.by_fingerprint_or_evicted(it.schema);
-            let schema = written.and_then(|written| written.schema.as_ref());
-            let read = schema.and_then(|schema| types.transcode(&it.found, schema).ok());
-            ComparisonResult {
-                expected: it.expected,
-                found: PendingComparison::digest(it.schema, &it.found),
-                is_expected: read.is_some() && read.as_deref() == expected,
+    /// Adopts the bytes of each value in the local replica that matches an expected value. This
+    /// saves a round trip. `replica` is called only if there is such a condition.
+    pub fn resolve_locally(&mut self, replica: impl FnOnce() -> FrozenContents) {
+        let replica = std::cell::LazyCell::new(replica);
+        for expected in &mut self.summary.expectations {
+            if expected.is_reported || expected.value.is_plain() {
+                continue;
             }
-        });
-        self.comparisons.extend(comparisons);
+            // If the key's `Ord` panics, the members will reject the command.
+            let lookup = AssertUnwindSafe(|| replica.contents.value(expected.key.as_ref()));
+            if let Ok(Some(stored)) = catch_unwind(lookup) {
+                let is_equivalent = !stored.is_written_as(&expected.bytes)
+                    && stored
+                        .decoded()
+                        .is_ok_and(|stored| expected.matches(stored));
+                expected.stored = is_equivalent.then(|| stored.to_bytes());
+            }
+        }
     }
 
-    /// Converts the request back into operations, so that they can be resubmitted.
-    pub fn into_operations(self) -> Operations {
-        Operations {
-            encoded: self.operations.into(),
-            count: self.count,
-            error: None,
-            values: self.values,
-            expected: self.expected,
-            written: self.written,
+    /// Compares the reported values with the expected ones, and returns the resulting outcome.
+    ///
+    /// # Errors
+    /// Fails if the local type cannot decode a reported value. The command has had no effect.
+    pub fn resolve(&mut self, response: Response) -> Result<Outcome, UndecodableValue> {
+        let mut outcome = response.outcome;
+        let mut has_matched = false;
+        for (index, bytes) in response.mismatches {
+            let Some(expected) = self.summary.expectations.get_mut(index) else {
+                return Ok(Outcome::Malformed);
+            };
+            let stored = expected.value.element().decode_other(&bytes);
+            let stored =
+                stored.map_err(|cause| UndecodableValue::new(expected.key.as_ref(), cause))?;
+            expected.is_reported = true;
+            if expected.matches(&*stored) {
+                expected.stored = Some(bytes);
+                has_matched = true;
+                outcome = Outcome::Resubmit;
+            } else if !has_matched {
+                // After a match, the next attempt may find another value at this condition.
+                expected.different = Some(Condition::digest(&bytes));
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// Discards the results of earlier attempts, which are stale if the application retries later.
+    pub fn reset(&mut self) {
+        for expected in &mut self.summary.expectations {
+            expected.stored = None;
+            expected.different = None;
+            expected.is_reported = false;
         }
     }
 }

@@ -1,22 +1,24 @@
 //! Converts contents to and from snapshot chunks.
 //!
-//! The first chunk contains the collection's schemas. Each later chunk contains an item count
-//! followed by that many items, in order. Every value is stored as its writer encoded it, prefixed
-//! with its schema number. Chunk boundaries depend only on the contents and the requested length,
-//! so members with equal contents produce equal chunks regardless of their local types.
+//! The first chunk contains the [`Metadata`]. Each later chunk contains an item count followed by
+//! that many items, in order. Every value is stored as its writer encoded it. Chunk boundaries
+//! depend only on the contents and the requested length, so all members produce equal chunks
+//! regardless of their local types.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_base::id::Digest;
+use smalti_base::value::DecodeError;
 use smalti_base::wire;
-use smalti_consensus::{COMMAND_LEN_MAX, ChunkReader, RestoreError};
+use smalti_consensus::{COMMAND_LEN_MAX, ChunkReader, ChunkStream, FrozenState, RestoreError};
 
-use super::codec::{Decoder, EncodePurpose, Encoder};
+use super::codec::{
+    Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, encoded, field, put,
+};
 use super::collection::Collection;
-use super::contents::{Contents, RestoreItemError};
-use super::machine::keys_conflict;
-use super::schemas::Schemas;
-use super::types::{ElementTypes, SchemaConflict};
+use super::contents::Contents;
+use super::keys::ReferenceKeys;
 
 /// The maximum number of items in a chunk.
 const ITEMS_MAX: u32 = 65_536;
@@ -28,10 +30,56 @@ const CHUNKS_PER_DOUBLING: usize = 16_384;
 /// The maximum number of times that the chunk length doubles, from 64 KiB to 4 MiB.
 const DOUBLINGS_MAX: usize = 6;
 
-/// An immutable snapshot of a collection's contents and schemas.
+/// The replicated state of a collection apart from its contents.
+#[derive(Clone, Default)]
+pub(super) struct Metadata {
+    /// The highest application version that an applied command has required.
+    pub(super) version: u32,
+    /// The digest of the type names with which the first reference key was written.
+    pub(super) key_names: Option<Digest>,
+    pub(super) reference_keys: ReferenceKeys,
+}
+
+impl Metadata {
+    pub(super) fn has_keys(&self) -> bool {
+        self.reference_keys.iter().any(Option::is_some)
+    }
+
+    fn decode(chunk: &[u8], contents: &dyn Contents) -> Result<Self, ElementDecodeError> {
+        let mut from = Decoder::new(chunk);
+        let (version, key_names) = from.next()?;
+        let mut key_types = contents.key_types().into_iter();
+        let mut reference_keys = ReferenceKeys::default();
+        for key in &mut reference_keys {
+            let key_type = key_types.next().ok_or(ElementDecodeError::Malformed(
+                "the snapshot has too many key types",
+            ));
+            if from.next()? {
+                *key = Some(field(&mut from, key_type?)?);
+            }
+        }
+        end_chunk(&from)?;
+        Ok(Self {
+            version,
+            key_names,
+            reference_keys,
+        })
+    }
+}
+
+impl Encode for Metadata {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
+        put(&(self.version, self.key_names), to)?;
+        self.reference_keys
+            .iter()
+            .try_for_each(|key| key.encode(to))
+    }
+}
+
+/// An immutable snapshot of a collection.
 #[derive(Clone)]
 pub struct FrozenContents {
-    pub(super) schemas: Arc<Schemas>,
+    pub(super) metadata: Arc<Metadata>,
     pub(super) contents: Arc<dyn Contents>,
 }
 
@@ -53,14 +101,12 @@ impl FrozenContents {
     }
 
     /// Returns an iterator that encodes the [chunks](Self::chunks) one at a time.
-    pub fn lazy_chunks(&self, len: usize) -> impl Iterator<Item = Bytes> + Send + use<> {
-        let schemas = wire::encode(&self.schemas.encoded());
-        let schemas = schemas.expect("numbers and byte strings can always be encoded");
-        let ours = self.schemas.ours();
-        let mut chunk = Encoder::new(EncodePurpose::Item { ours });
+    fn lazy_chunks(&self, len: usize) -> impl Iterator<Item = Bytes> + Send + use<> {
+        let mut chunk = Encoder::default();
         let mut encode_next = self.contents.item_cursor();
         // The number of items in `chunk`, and the number of finished chunks.
-        let (mut count, mut finished) = (0, 0);
+        let mut count = 0;
+        let mut finished = 0;
         let items = std::iter::from_fn(move || {
             let len = len.saturating_mul(1 << DOUBLINGS_MAX.min(finished / CHUNKS_PER_DOUBLING));
             finished += 1;
@@ -69,9 +115,7 @@ impl FrozenContents {
                 let Some(appended) = encode_next(&mut chunk) else {
                     break;
                 };
-                // The elements were decoded before, so an encoding failure is a bug in the element
-                // type.
-                appended.expect("a decoded value must be encodable");
+                appended.expect("each stored key has been encoded before");
                 if count > 0 && chunk.bytes.len() - before > COMMAND_LEN_MAX {
                     let long = chunk.bytes.split_off(before);
                     let items = std::mem::replace(&mut chunk.bytes, long);
@@ -84,7 +128,17 @@ impl FrozenContents {
             count = 0;
             full
         });
-        std::iter::once(Bytes::from(schemas)).chain(items)
+        std::iter::once(encoded(&*self.metadata)).chain(items)
+    }
+}
+
+impl FrozenState for FrozenContents {
+    fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
+        Some(self.chunks(len))
+    }
+
+    fn large_chunks(&self, len: usize) -> Option<ChunkStream> {
+        Some(Box::new(self.lazy_chunks(len).map(Some)))
     }
 }
 
@@ -93,68 +147,68 @@ impl FrozenContents {
 /// # Errors
 /// Fails if the chunks are malformed or incompatible with the types of `C`.
 pub fn collection<C: Collection>(chunks: &[Bytes]) -> Result<C, RestoreError> {
-    let mut contents = C::empty();
-    match read(ChunkReader::new(chunks), &mut *contents, &C::types(), false)? {
-        (_, None) => Ok(C::of(contents.into())),
-        (_, Some(conflict)) => Err(RestoreError(conflict.to_string())),
-    }
+    read_complete(chunks, C::empty()).map(FrozenContents::into_collection)
 }
 
-/// Restores `chunks` into empty `contents`. Returns the schemas, and the conflict if the local
-/// types are incompatible.
-///
-/// If `is_lenient` is set, values that the local type cannot decode are stored as bytes.
+/// Like [`read`], but also fails if the local types reject a key or a value.
+pub(super) fn read_complete(
+    chunks: &[Bytes],
+    mut contents: Box<dyn Contents>,
+) -> Result<FrozenContents, RestoreError> {
+    let metadata = read(ChunkReader::new(chunks), &mut *contents)?
+        .map_err(ElementDecodeError::IncompatibleKey)?;
+    let frozen = FrozenContents {
+        metadata: Arc::new(metadata),
+        contents: contents.into(),
+    };
+    frozen
+        .check_values()
+        .map_err(|error| RestoreError(error.to_string()))?;
+    Ok(frozen)
+}
+
+/// Restores `chunks` into empty `contents`.
 ///
 /// # Errors
-/// Fails if the chunks are malformed.
+/// Fails if the chunks are malformed. The inner error describes an incompatible key.
 pub(super) fn read(
-    mut chunks: ChunkReader,
+    chunks: ChunkReader,
     contents: &mut dyn Contents,
-    types: &ElementTypes,
-    is_lenient: bool,
-) -> Result<(Schemas, Option<SchemaConflict>), RestoreError> {
-    let schemas = chunks
-        .next()
-        .ok_or_else(|| malformed("the snapshot is empty"))?;
-    let schemas = wire::decode(&schemas?).map_err(|error| malformed(&error))?;
-    let schemas = Schemas::decoded(schemas, types)?;
-    if !schemas.has_key_types() && chunks.len() > 0 {
-        return Err(malformed("the snapshot has items but no key schemas"));
-    }
-    if let Some(conflict) = keys_conflict(&schemas, types) {
-        return Ok((schemas, Some(conflict)));
-    }
+) -> Result<Result<Metadata, DecodeError>, RestoreError> {
+    let mut metadata = None;
     for chunk in chunks {
-        match restore_chunk(contents, &chunk?, &schemas, is_lenient) {
-            Ok(()) => {}
-            Err(RestoreItemError::Malformed(error)) => return Err(error),
-            Err(RestoreItemError::Refused(error)) => {
-                return Ok((schemas, Some(SchemaConflict::IncompatibleSchema(error))));
-            }
+        let restored = match metadata {
+            None => Metadata::decode(&chunk?, contents).map(|decoded| metadata = Some(decoded)),
+            Some(_) => restore_chunk(contents, &chunk?),
+        };
+        match restored {
+            Err(ElementDecodeError::IncompatibleKey(error)) => return Ok(Err(error)),
+            other => other?,
         }
     }
-    Ok((schemas, None))
+    metadata
+        .map(Ok)
+        .ok_or_else(|| RestoreError("the snapshot is empty".to_owned()))
 }
 
-fn restore_chunk(
-    contents: &mut dyn Contents,
-    chunk: &Bytes,
-    schemas: &Schemas,
-    is_lenient: bool,
-) -> Result<(), RestoreItemError> {
-    let mut from = Decoder::new(chunk, schemas, None);
-    from.is_lenient = is_lenient;
-    let count: u32 = from.next().map_err(|error| malformed(&error))?;
+fn restore_chunk(contents: &mut dyn Contents, chunk: &[u8]) -> Result<(), ElementDecodeError> {
+    let mut from = Decoder::new(chunk);
+    let count: u32 = from.next()?;
     if count == 0 || count > ITEMS_MAX {
-        return Err(malformed("a chunk is empty or has too many items").into());
+        return Err(ElementDecodeError::Malformed(
+            "a chunk is empty or has too many items",
+        ));
     }
     for _ in 0..count {
         contents.restore_next(&mut from)?;
     }
-    if from.values.is_empty() {
-        Ok(())
-    } else {
-        Err(malformed("a chunk has trailing bytes").into())
+    end_chunk(&from)
+}
+
+const fn end_chunk(from: &Decoder<'_>) -> Result<(), ElementDecodeError> {
+    match from.rest {
+        [] => Ok(()),
+        _ => Err(ElementDecodeError::Malformed("a chunk has trailing bytes")),
     }
 }
 
@@ -162,9 +216,4 @@ fn finish_chunk(count: u32, items: &[u8]) -> Bytes {
     let mut chunk = wire::encode(&count).expect("a number can be encoded");
     chunk.extend_from_slice(items);
     Bytes::from(chunk)
-}
-
-/// Returns the error for a malformed snapshot.
-pub(super) fn malformed(reason: &(impl ToString + ?Sized)) -> RestoreError {
-    RestoreError(reason.to_string())
 }

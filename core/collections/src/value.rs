@@ -1,130 +1,160 @@
-//! Values together with their writer's schema.
+//! Values together with their writer's bytes.
 //!
-//! A collection stores each value as the bytes that its writer encoded, together with the writer's
-//! schema. The state is therefore identical on all members, whichever build they run. If the
-//! writer's schema equals the local one, only the decoded value is retained, because the bytes and
-//! the schema can be derived from it. Otherwise the bytes, the schema and the decoded value are all
-//! retained.
+//! The writer's bytes are the replicated state. Snapshots, conditions and replies use only those
+//! bytes, so they are identical on all members, whichever build they run and however they order a
+//! `HashMap`. The decoded value is stored alongside, so that views can return references.
 //!
-//! A value that the local type cannot decode is stored with the decoding error. Such a value never
-//! reaches the application, because the [state machine](super::CollectionMachine) hides contents
-//! that may include one.
+//! A value that the local type cannot decode never reaches the application, because the
+//! [state machine](super::CollectionMachine) hides contents that include one.
 
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use smalti_base::schema::ReadError;
-use smalti_base::wire::{EncodeError, Values};
+use smalti_base::value::{self, DecodeError, EncodeError};
+use smalti_base::{mutant, text};
 
-use super::codec::{
-    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, EncodePurpose, Encoder,
-    unknown_variant,
-};
-use super::collection::{ForeignValueSpan, Value};
-use super::element::{Element, ElementDecoder, ErasedElement};
-use super::fingerprint::Fingerprint;
-use super::schemas::ValueSchema;
+use super::codec::{Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder};
+use super::collection::Value;
+use super::element::{AnyKey, Element, ErasedElement, decode, downcast, is_builtin};
+use super::operations::Expectation;
 
 /// A type-erased [`Value`]. Clones share the value.
 #[derive(Clone)]
 pub enum AnyValue {
-    /// A value that has the schema of the local type.
-    LocalSchema(ErasedElement<dyn Element>),
-    /// A value that has a different schema, or that the local type cannot decode.
-    ForeignSchema(Arc<ForeignValue>),
+    /// A value that has not been written yet, or whose built-in type reproduces the writer's bytes.
+    Bare(ErasedElement<dyn Element>),
+    /// A decoded value with its writer's bytes.
+    Decoded(Arc<WithBytes<dyn Element>>),
+    /// A value that the local type cannot decode.
+    Undecodable(Arc<WithBytes<DecodeError>>),
+}
+
+/// A writer's bytes, and the result of decoding them.
+pub struct WithBytes<T: ?Sized> {
+    /// A copy, because a slice would keep a whole log entry or snapshot chunk in memory.
+    bytes: Box<[u8]>,
+    result: T,
+}
+
+impl<T> WithBytes<T> {
+    fn shared(bytes: &[u8], result: T) -> Arc<Self> {
+        let bytes = bytes.into();
+        Arc::new(Self { bytes, result })
+    }
 }
 
 /// The decoder of a value type.
-pub(super) type ValueType = ElementDecoder<ErasedElement<dyn Element>>;
+#[derive(Clone, Copy)]
+pub struct ValueType(fn(&[u8]) -> AnyValue);
 
-/// A value that was written with a different type.
-pub struct ForeignValue {
-    /// The value decoded as the local type, or the decoding error.
-    value: Result<ErasedElement<dyn Element>, Box<ReadError>>,
-    written: Box<[u8]>,
-    writer_schema: Arc<ValueSchema>,
-}
-
-#[cold]
-fn hidden() -> ! {
-    unreachable!("contents with an undecodable value are never shown")
+impl ValueType {
+    /// Creates the decoder for values of type `T`.
+    pub const fn of<T: Value>() -> Self {
+        Self(|bytes| match decode::<T>(bytes) {
+            Ok(value) if is_builtin::<T>() && value.is_encoded_as(bytes) => AnyValue::new(value),
+            Ok(value) => AnyValue::Decoded(WithBytes::<T>::shared(bytes, value)),
+            Err(error) => AnyValue::Undecodable(WithBytes::shared(bytes, error)),
+        })
+    }
 }
 
 impl AnyValue {
     /// Erases the type of a value.
     pub fn new<T: Value>(value: T) -> Self {
-        Self::LocalSchema(ErasedElement::value(value))
+        Self::Bare(ErasedElement::value(value))
     }
 
-    /// Returns the value decoded as the local type.
-    fn decoded(&self) -> &ErasedElement<dyn Element> {
+    /// Returns the value as the local type, or the reason why that type rejects it.
+    pub(crate) fn decoded(&self) -> Result<&dyn Element, &DecodeError> {
         match self {
-            Self::LocalSchema(value) => value,
-            Self::ForeignSchema(foreign) => foreign.value.as_ref().unwrap_or_else(|_| hidden()),
+            Self::Bare(value) => Ok(value.element()),
+            Self::Decoded(value) => Ok(&value.result),
+            Self::Undecodable(value) => Err(&value.result),
         }
+    }
+
+    fn visible(&self) -> &dyn Element {
+        self.decoded()
+            .expect("contents with an undecodable value are never shown")
+    }
+
+    /// Returns one if the local type cannot decode the value, and otherwise zero.
+    pub(crate) fn undecodable_count(&self) -> u64 {
+        matches!(self, Self::Undecodable(_)).into()
     }
 
     /// Downcasts the value to its concrete type.
     pub fn get<T: 'static>(&self) -> &T {
-        self.decoded().get()
+        match self {
+            Self::Bare(value) => value.get(),
+            _ => downcast(self.visible()),
+        }
     }
 
-    /// Converts into an owned value, cloning it if it is shared.
+    /// Converts into an owned value, which may require a clone.
     pub fn into_owned<T: Value>(self) -> T {
         match self {
-            Self::LocalSchema(value) => value.into_owned(),
-            Self::ForeignSchema(foreign) => {
-                let value =
-                    Arc::try_unwrap(foreign).map_or_else(|it| it.value.clone(), |it| it.value);
-                value.unwrap_or_else(|_| hidden()).into_owned()
-            }
+            Self::Bare(value) => value.into_owned(),
+            _ => self.get::<T>().clone(),
         }
     }
 
-    /// Returns the writer's schema if the value is stored as its writer's bytes.
-    pub fn written(&self) -> Option<&Arc<ValueSchema>> {
+    /// Returns whether a condition would treat the two decodable values as equal.
+    pub fn matches(&self, other: &Self) -> bool {
+        encoding(other.visible())
+            .is_ok_and(|bytes| is_match(self.visible(), other.visible(), &bytes))
+    }
+
+    fn append(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
         match self {
-            Self::LocalSchema(_) => None,
-            Self::ForeignSchema(foreign) => Some(&foreign.writer_schema),
+            Self::Bare(value) => return value.element().append(to),
+            Self::Decoded(value) => to.extend_from_slice(&value.bytes),
+            Self::Undecodable(value) => to.extend_from_slice(&value.bytes),
         }
+        Ok(())
     }
 
-    /// Returns the number of the schema that [`written`](Self::written) returns.
-    pub fn number(&self) -> Option<u8> {
-        self.written().map(|writer_schema| writer_schema.number)
-    }
-
-    /// Appends the value as its writer encoded it.
-    pub(super) fn append(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
-        match self {
-            Self::LocalSchema(value) => value.append(to),
-            Self::ForeignSchema(foreign) => {
-                to.extend_from_slice(&foreign.written);
-                Ok(())
-            }
-        }
+    /// Returns the writer's bytes of a stored value.
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        let mut bytes = BytesMut::new();
+        self.append(&mut bytes)
+            .expect("built-in types can be encoded");
+        bytes.freeze()
     }
 
     /// Returns whether the writer encoded the value as `bytes`.
-    pub(super) fn is_written_as(&self, bytes: &[u8]) -> bool {
+    pub(crate) fn is_written_as(&self, bytes: &[u8]) -> bool {
         match self {
-            Self::LocalSchema(value) => value.is_encoded_as(bytes),
-            Self::ForeignSchema(foreign) => *foreign.written == *bytes,
+            Self::Bare(value) => value.element().is_encoded_as(bytes),
+            Self::Decoded(value) => *value.bytes == *bytes,
+            Self::Undecodable(value) => *value.bytes == *bytes,
         }
     }
+}
 
-    /// Returns the fingerprint of the value's schema. `ours` is that of the local type.
-    pub(super) fn schema(&self, ours: Fingerprint) -> Fingerprint {
-        self.written()
-            .map_or(ours, |writer_schema| writer_schema.fingerprint)
-    }
+/// Encodes an element with the local type.
+pub(crate) fn encoding(element: &dyn Element) -> Result<Bytes, EncodeError> {
+    let mut bytes = BytesMut::new();
+    element.append(&mut bytes)?;
+    Ok(bytes.freeze())
+}
+
+/// Returns whether `stored` satisfies a condition on `expected`, which is encoded as `bytes`.
+///
+/// Neither check of the second alternative suffices alone. `PartialEq` may ignore a field, such as
+/// a revision, and `is_lossless` ignores the order of a `Vec`.
+pub(crate) fn is_match(stored: &dyn Element, expected: &dyn Element, bytes: &[u8]) -> bool {
+    stored.is_encoded_as(bytes)
+        || (stored.equals(expected)
+            && stored.is_lossless(bytes)
+            && encoding(stored).is_ok_and(|stored| expected.is_lossless(&stored)))
 }
 
 /// Compares the values as the local type.
 impl PartialEq for AnyValue {
     fn eq(&self, other: &Self) -> bool {
-        self.decoded() == other.decoded()
+        self.visible().equals(other.visible())
     }
 }
 
@@ -137,165 +167,117 @@ impl fmt::Debug for AnyValue {
 
 impl Encode for AnyValue {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
-        let Encoder { bytes, purpose } = to;
-        match purpose {
-            EncodePurpose::Operation {
-                written, values, ..
-            } => {
-                let start = bytes.len();
-                if written.is_none() {
-                    self.decoded().append_exactly(bytes)?;
-                } else {
-                    // All values of a command use the same schema.
-                    assert!(
-                        self.written() == written.as_ref(),
-                        "the value has a different schema than its command"
-                    );
-                    self.append(bytes)?;
-                }
-                values.push(start..bytes.len());
-            }
-            EncodePurpose::Reply {
-                reader,
-                ours,
-                others,
-            } => {
-                let at = bytes.len();
-                self.append(bytes)?;
-                let schema = self.schema(*ours);
-                if schema != *reader {
-                    let len = bytes.len() - at;
-                    others.push(ForeignValueSpan { at, len, schema });
-                }
-            }
-            EncodePurpose::Item { ours } => {
-                let number = self
-                    .written()
-                    .map(|writer_schema| writer_schema.number)
-                    .or(*ours);
-                // The schema is registered, because a stored value uses it.
-                let number = number.ok_or(EncodeError::Failed(postcard::Error::WontImplement))?;
-                bytes.extend_from_slice(&[number]);
-                self.append(bytes)?;
-            }
-            EncodePurpose::Size => self.append(bytes)?,
-            EncodePurpose::SchemaScan {
-                ours,
-                found,
-                undecodable,
-            } => {
-                found.extend(
-                    self.written()
-                        .map(|writer_schema| writer_schema.number)
-                        .or(*ours),
-                );
-                if let Self::ForeignSchema(foreign) = self
-                    && let Err(error) = &foreign.value
-                {
-                    undecodable.get_or_insert_with(|| (**error).clone());
-                }
+        if let Some(batch) = &mut to.batch {
+            batch.has_values = true;
+            if let Self::Bare(value) = self {
+                return to.element(|bytes| value.element().append_readable(bytes));
             }
         }
-        Ok(())
+        to.element(|bytes| self.append(bytes))
     }
 }
 
 impl Decode for AnyValue {
     type Types = ValueType;
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        types: Self::Types,
-        depth: u32,
-    ) -> Result<Self, ElementDecodeError> {
-        let writer_schema = match from.writer {
-            Some(writer_schema) => writer_schema,
-            None => {
-                let number = from.next()?;
-                from.schemas.by_number(number).ok_or_else(unknown_variant)?
-            }
-        };
-        let schema = writer_schema.schema.as_ref();
-        // Retaining an undecodable value as bytes requires a schema. Without one, only the type
-        // itself can find the end of the value.
-        let is_lenient = from.is_lenient && schema.is_some();
-        if writer_schema.is_ours && !from.is_skipping && !is_lenient {
-            let read = (types.read)(&mut from.values, depth);
-            let value = read.map_err(|error| from.explain(schema, depth, types.read_as, &error))?;
-            return Ok(Self::LocalSchema(value));
-        }
-        let written = from.copy(schema, depth)?;
-        if from.is_skipping {
-            return Ok(Self::new(()));
-        }
-        if writer_schema.is_ours
-            && let Ok(value) = (types.read)(&mut Values::new(&written), depth)
+    fn decode(from: &mut Decoder<'_>, value_type: ValueType) -> Result<Self, ElementDecodeError> {
+        let value = value_type.0(from.next()?);
+        from.has_undecodable |= matches!(value, Self::Undecodable(_));
+        if mutant!(from.bugs, ValueEncodedAgain)
+            && let Ok(Ok(bytes)) = value.decoded().map(encoding)
         {
-            return Ok(Self::LocalSchema(value));
+            return Ok(value_type.0(&bytes));
         }
-        let value = match (types.read_as)(&written, schema.ok_or_else(unknown_variant)?) {
-            Err(error) if !is_lenient => return Err(ElementDecodeError::Refused(error)),
-            value => value.map_err(Box::new),
-        };
-        Ok(Self::ForeignSchema(Arc::new(ForeignValue {
-            value,
-            written: written[..].into(),
-            writer_schema: writer_schema.clone(),
-        })))
+        Ok(value)
     }
 }
 
+/// The error for a stored value that this node's value type cannot decode.
+///
+/// The node continues to replicate the collection and to vote. Until all such values are replaced
+/// or removed, the collection is offline on this node, and local reads return the last contents
+/// that were complete.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod collections { pub use smalti_collections::*; } }
+/// use smalti::collections::UndecodableValue;
+///
+/// fn report(value: &UndecodableValue) {
+///     eprintln!("rewrite the entry {:?}: {}", value.key, value.cause);
+/// }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UndecodableValue {
+    /// The key as JSON, truncated to 1,024 bytes, or the index in a `Vec`. It is `None` for a cell,
+    /// and if the value is the result of a conditional write.
+    pub key: Option<String>,
+    /// The reason why the local type rejects the value.
+    pub cause: DecodeError,
+}
+
+impl UndecodableValue {
+    /// Creates the error for the value of `key`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(key: Option<&AnyKey>, cause: DecodeError) -> Self {
+        let bytes = key.and_then(|key| encoding(key.element()).ok());
+        let key = bytes.map(|bytes| text::escape(&value::to_json(&bytes)));
+        Self { key, cause }
+    }
+}
+
+impl fmt::Display for UndecodableValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("this node cannot read the stored value")?;
+        if let Some(key) = &self.key {
+            write!(f, " at {key}")?;
+        }
+        write!(
+            f,
+            ": {}; use a compatible type, or replace the value",
+            self.cause
+        )
+    }
+}
+
+impl std::error::Error for UndecodableValue {}
+
 /// The expected value of a conditional operation.
+///
+/// Its bytes are not part of the operation, because the writer may have to replace them.
 pub enum ExpectedValue {
     /// The value as the writer supplied it.
-    Decoded(AnyValue),
-    /// The value as members decode it from a command.
-    Encoded {
-        /// The bytes, encoded with the schema of the command.
-        bytes: Bytes,
-        /// The index among the command's expected values.
-        number: u32,
-    },
+    Supplied(ErasedElement<dyn Element>),
+    /// The index among the conditions of the command that a member is applying.
+    Condition(usize),
 }
 
 impl ExpectedValue {
     /// Erases the type of an expected value.
     pub fn new<T: Value>(value: T) -> Self {
-        Self::Decoded(AnyValue::new(value))
+        Self::Supplied(ErasedElement::value(value))
     }
-}
 
-impl Encode for ExpectedValue {
-    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
-        let start = to.bytes.len();
-        match self {
-            Self::Decoded(value) => value.encode(to)?,
-            Self::Encoded { bytes, .. } => to.bytes.extend_from_slice(bytes),
-        }
-        if let EncodePurpose::Operation { expected, .. } = &mut to.purpose {
-            expected.push(start..to.bytes.len());
+    /// Adds the condition on the value of `key` to a writer's batch.
+    pub(crate) fn register(
+        expected: Option<&Self>,
+        key: Option<&AnyKey>,
+        to: &mut Encoder,
+    ) -> Result<(), ElementEncodeError> {
+        if let (Some(Self::Supplied(value)), Some(batch)) = (expected, &mut to.batch) {
+            batch.expectations.push(Expectation::new(key, value)?);
         }
         Ok(())
     }
 }
 
 impl Decode for ExpectedValue {
-    type Types = ValueType;
+    type Types = ();
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        types: Self::Types,
-        depth: u32,
-    ) -> Result<Self, ElementDecodeError> {
-        let start = from.position();
-        // Only the end of the value is needed, but it is decoded like any other value so that all
-        // members reject the same input.
-        AnyValue::decode(from, types, depth)?;
-        let number = from.expected;
-        from.expected += 1;
-        Ok(Self::Encoded {
-            bytes: from.input.slice(start..from.position()),
-            number,
-        })
+    fn decode(from: &mut Decoder<'_>, (): ()) -> Result<Self, ElementDecodeError> {
+        from.conditions += 1;
+        Ok(Self::Condition(from.conditions - 1))
     }
 }

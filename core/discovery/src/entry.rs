@@ -35,7 +35,7 @@ pub const TAGS_MAX: usize = 128;
 pub const STREAMS_MAX: usize = 192;
 /// The maximum number of functions that a node can announce in its entry.
 pub const FUNCTIONS_MAX: usize = 96;
-/// The number of the extension that maps a node's functions to the fingerprints of their types.
+/// The number of the extension that lists a node's functions.
 pub const FUNCTIONS_EXTENSION: u16 = 4;
 /// The maximum number of groups that a node can join.
 pub const GROUPS_MAX: usize = 512;
@@ -99,7 +99,7 @@ pub enum Status {
 /// The description of a stream that a peer produces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamInfo {
-    /// The fingerprint of the message schema.
+    /// The schema digest, which identifies the encoding of the messages.
     pub schema: Digest,
 }
 
@@ -451,8 +451,7 @@ impl PeerEntry {
     /// ```
     #[must_use]
     pub fn functions(&self) -> BTreeSet<FunctionId> {
-        let functions: BTreeMap<FunctionId, Digest> = self.extension(FUNCTIONS_EXTENSION);
-        functions.into_keys().collect()
+        self.extension(FUNCTIONS_EXTENSION)
     }
 
     /// Returns the groups that the peer has joined.
@@ -921,8 +920,8 @@ mod tests {
         full.content.streams = (0..STREAMS_MAX)
             .map(|i| (StreamId::from_bytes(id(i)), StreamInfo { schema: digest }))
             .collect();
-        let functions = (0..FUNCTIONS_MAX).map(|i| (FunctionId::from_bytes(id(i)), digest));
-        let functions = wire::encode(&functions.collect::<BTreeMap<_, _>>()).unwrap();
+        let functions = (0..FUNCTIONS_MAX).map(|i| FunctionId::from_bytes(id(i)));
+        let functions = wire::encode(&functions.collect::<BTreeSet<_>>()).unwrap();
         full.content.extensions.insert(4, functions.into());
         assert!(VerifiedEntry::sign(full.clone(), &key).is_ok());
         let one_more = GroupId::from_bytes(id(GROUPS_MAX));

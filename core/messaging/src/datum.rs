@@ -6,20 +6,25 @@ use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::id::{Digest, StreamId};
-use smalti_base::schema::{Compatibility, Schema};
-use smalti_base::{schema, text, wire};
+use smalti_base::value;
+pub use smalti_base::value::{DecodeError, EncodeError};
 
 use crate::streams::Criteria;
 
 /// A message of a stream, or a request, reply or error of a function.
 ///
 /// Every type that implements serde's `Serialize` and `DeserializeOwned` is a datum, and is encoded
-/// with postcard. [`Raw`] sends bytes unchanged. Implement this trait to use another encoding.
+/// as MessagePack with the names of its fields and variants. [`Raw`] sends bytes unchanged.
+/// Implement this trait to use another encoding.
+///
+/// Each producer, caller, dispatcher and handler decodes its first eight messages before it sends
+/// them, and returns an [`EncodeError`] if that fails. In debug builds and simulations, it checks
+/// all messages.
 ///
 /// # Limits
-/// A serde value must not be nested more than 256 levels deep. Each sequence, map, tuple, struct,
-/// enum, option and newtype counts as one level. Deeper values are rejected, because a recursive
-/// type could otherwise overflow the consumer's stack.
+/// A serde value must not be nested more than 128 levels deep. Deeper values cannot be decoded,
+/// because a recursive type could otherwise overflow the consumer's stack. `Some(None)` and
+/// `Some(())` cannot be encoded, because they would be decoded as `None`.
 ///
 /// # Examples
 /// ```
@@ -58,45 +63,17 @@ use crate::streams::Criteria;
 pub trait Datum: Send + Sized + 'static {
     /// Returns the digest that identifies the encoding.
     ///
-    /// If the digests of a producer and a consumer differ, the consumer decodes the messages using
-    /// the producer's [`description`](Self::description).
+    /// Both ends of a stream or a call must have the same digest, so change it whenever a custom
+    /// encoding changes. All serde types share one digest, because their messages describe
+    /// themselves.
     fn schema() -> Digest;
-
-    /// Returns the schema of the encoding, which lets consumers of another type decode it.
-    ///
-    /// The default is `None`. Without a description, the producer and the consumer must have the
-    /// same [`schema`](Self::schema) digest.
-    #[must_use]
-    fn description() -> Option<&'static Schema> {
-        None
-    }
-
-    /// Checks whether this type can decode values that were encoded with the schema `writer`.
-    ///
-    /// The default implementation reports every other schema as incompatible.
-    #[must_use]
-    fn fit(writer: &Schema) -> Compatibility {
-        Compatibility::none(writer)
-    }
-
-    /// Decodes a message that was encoded with the schema `writer`. The bytes come from another
-    /// node and must be treated as untrusted.
-    ///
-    /// # Errors
-    /// Returns [`DecodeError`] if the bytes cannot be converted to this type. The default
-    /// implementation always fails.
-    fn decode_as(bytes: Bytes, writer: &Schema) -> Result<Self, DecodeError> {
-        let (_, _) = (bytes, writer);
-        Err(DecodeError::custom(
-            "the type does not support decoding other schemas",
-        ))
-    }
 
     /// Returns the id of the default stream for this type.
     ///
     /// The default implementation derives the id from the [`schema`](Self::schema) digest. For
-    /// serde types, the id is derived from the type's name, so that different versions of a type
-    /// use the same stream.
+    /// serde types, the id is derived from [`std::any::type_name`] without module paths, so that
+    /// different versions of a type use the same stream. Rust does not guarantee that this name is
+    /// stable, so deployed applications should set explicit stream ids.
     #[must_use]
     fn stream_id() -> StreamId {
         Digest::of("stream of a schema", &[Self::schema().as_bytes()]).into()
@@ -129,8 +106,8 @@ pub trait Datum: Send + Sized + 'static {
     /// Returns the encoded message if it is already available as [`Bytes`], so that a large message
     /// can be sent without a copy.
     ///
-    /// The result must equal the bytes that [`encode`](Self::encode) appends. The default is
-    /// `None`.
+    /// The result must equal the bytes that [`encode`](Self::encode) appends. The producer does
+    /// not check that it can be decoded. The default is `None`.
     #[must_use]
     fn encoded(&self) -> Option<&Bytes> {
         None
@@ -139,31 +116,21 @@ pub trait Datum: Send + Sized + 'static {
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> Datum for T {
     fn schema() -> Digest {
-        Schema::of::<T>().digest()
-    }
-
-    fn description() -> Option<&'static Schema> {
-        Some(Schema::of::<T>())
-    }
-
-    fn fit(writer: &Schema) -> Compatibility {
-        schema::fit::<T>(writer)
-    }
-
-    fn decode_as(bytes: Bytes, writer: &Schema) -> Result<Self, DecodeError> {
-        schema::decode_as(&bytes, writer).map_err(|error| DecodeError::Read(Box::new(error)))
+        serde_schema()
     }
 
     fn stream_id() -> StreamId {
-        Schema::of::<T>().stream_id()
+        Digest::of("stream of a type", &[value::type_name::<T>().as_bytes()]).into()
     }
 
+    #[inline]
     fn encode(&self, out: &mut BytesMut) -> Result<(), EncodeError> {
-        schema::encode_into(self, out).map_err(EncodeError::Codec)
+        value::encode(self, out)
     }
 
+    #[inline]
     fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        wire::decode_bounded(&bytes).map_err(DecodeError::Codec)
+        value::decode(&bytes)
     }
 
     fn is_wanted(&self, criteria: &Criteria) -> bool {
@@ -171,18 +138,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Datum for T {
     }
 }
 
-/// Decodes a message. `writer` is the sender's schema if that differs from the schema of `D`.
-///
-/// # Errors
-/// Returns [`DecodeError`] if the bytes cannot be decoded as a `D`.
-pub fn decode_with_schema<D: Datum>(
-    bytes: Bytes,
-    writer: Option<&Schema>,
-) -> Result<D, DecodeError> {
-    match writer {
-        None => D::decode(bytes),
-        Some(writer) => D::decode_as(bytes, writer),
-    }
+/// Returns the [schema digest](Datum::schema) of all serde types.
+#[must_use]
+pub fn serde_schema() -> Digest {
+    Digest::of("MessagePack with names", &[])
 }
 
 /// A message of raw bytes, which is sent without serialization.
@@ -241,53 +200,6 @@ impl<T: Into<Bytes>> From<T> for Raw {
     }
 }
 
-/// An error from encoding a message.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum EncodeError {
-    /// The `Serialize` implementation failed, or used a feature that the wire format does not
-    /// support.
-    #[error(transparent)]
-    Codec(wire::EncodeError),
-    /// A custom [`Datum::encode`] implementation rejected the value.
-    #[error("failed to encode the message: {0}")]
-    Custom(Box<str>),
-}
-
-impl EncodeError {
-    /// Creates an error for a custom [`Datum::encode`] implementation.
-    #[must_use]
-    pub fn custom(reason: impl Into<Box<str>>) -> Self {
-        Self::Custom(reason.into())
-    }
-}
-
-/// An error from decoding a message.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum DecodeError {
-    /// The `Deserialize` implementation could not decode the bytes.
-    #[error(transparent)]
-    Codec(wire::DecodeError),
-    /// The message was encoded with another schema, and cannot be converted to this type.
-    #[error(transparent)]
-    Read(Box<schema::ReadError>),
-    /// A custom [`Datum::decode`] implementation rejected the bytes.
-    #[error("failed to decode the message: {0}")]
-    Custom(Box<str>),
-}
-
-impl DecodeError {
-    /// Creates an error for a custom [`Datum::decode`] implementation.
-    ///
-    /// The reason may quote the message, so control characters are escaped and the result is
-    /// truncated to 1,024 bytes.
-    #[must_use]
-    pub fn custom(reason: impl Into<Box<str>>) -> Self {
-        Self::Custom(text::escape(&reason.into()).into())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde::Deserialize;
@@ -320,15 +232,13 @@ mod tests {
     #[test]
     fn unbounded_nesting_is_rejected() {
         #[derive(Debug, Serialize, Deserialize)]
-        struct Chain(Option<Box<Chain>>);
+        struct Chain(Vec<Chain>);
 
-        let short = Chain(Some(Box::new(Chain(None))));
+        let short = Chain(vec![Chain(Vec::new())]);
         assert!(Chain::decode(encoded(&short)).is_ok());
-        let endless = Chain::decode(vec![1; 1 << 20].into());
-        assert_eq!(
-            endless.unwrap_err(),
-            DecodeError::Codec(wire::DecodeError::Unbounded)
-        );
+        // Each byte starts an array with one element.
+        let error = Chain::decode(vec![0x91; 1 << 20].into()).unwrap_err();
+        assert!(error.to_string().contains("nesting"), "{error}");
     }
 
     #[test]
@@ -351,6 +261,7 @@ mod tests {
         }
         assert_eq!(Order::stream_id(), elsewhere::Order::stream_id());
         assert_ne!(Order::stream_id(), u64::stream_id());
+        assert_ne!(Vec::<Order>::stream_id(), Vec::<u64>::stream_id());
         assert_ne!(Raw::stream_id(), Bytes::stream_id());
     }
 }

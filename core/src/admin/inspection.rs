@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{FunctionId, GroupId, PeerId, StreamId, Tag};
-use smalti_base::schema::Difference;
 use smalti_base::text;
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
@@ -56,8 +55,6 @@ pub(crate) enum InspectionMessage {
     Group(Box<GroupReport>),
     /// Sent once per stream and direction.
     Stream(Box<StreamReport>),
-    /// Sent once per consumer that cannot decode a stream.
-    IncompatibleConsumer(Box<IncompatibleConsumer>),
     /// Sent once per function that the node has served, and once per function that it has called.
     Function(Box<FunctionReport>),
     /// Sent once per stream for which the node retains a history.
@@ -94,8 +91,6 @@ pub struct Inspection {
     pub groups: Vec<GroupReport>,
     /// The streams that the node has produced or consumed.
     pub streams: Vec<StreamReport>,
-    /// The consumers that cannot decode the node's streams.
-    pub incompatible_consumers: Vec<IncompatibleConsumer>,
     /// The functions that the node has served or called.
     pub functions: Vec<FunctionReport>,
     /// The retained histories of the streams that the node produces.
@@ -143,18 +138,6 @@ pub struct FunctionReport {
     pub time: Duration,
     /// The number of calls that were refused or had no reply.
     pub refused: u64,
-}
-
-/// A consumer whose type cannot decode a producer's messages.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct IncompatibleConsumer {
-    /// The id of the stream.
-    pub stream: StreamId,
-    /// The consumer's node.
-    pub consumer: PeerId,
-    /// The schema difference. `remote` describes the consumer's type.
-    pub difference: Difference,
 }
 
 /// A node's counters for one stream, since the node started.
@@ -310,21 +293,9 @@ impl InspectionSources {
         let histories: Vec<InspectionMessage> = streams.iter().filter_map(retained).collect();
         let streams = streams.into_iter();
         let streams = streams.map(|stream| InspectionMessage::Stream(Box::new(stream.into())));
-        let incompatible = self.streams.incompatible_consumers().into_iter();
-        let incompatible = incompatible.map(|(stream, consumer, difference)| {
-            InspectionMessage::IncompatibleConsumer(Box::new(IncompatibleConsumer {
-                stream,
-                consumer,
-                difference,
-            }))
-        });
         let functions = self.functions.metrics().into_iter();
         let functions = functions.map(|it| InspectionMessage::Function(Box::new(it.into())));
-        let all = tags
-            .into_iter()
-            .chain(groups)
-            .chain(streams)
-            .chain(incompatible);
+        let all = tags.into_iter().chain(groups).chain(streams);
         let all = all.chain(functions).chain(histories).chain(departed);
         all.take(REPORTS_MAX)
     }
@@ -376,9 +347,6 @@ pub(crate) async fn inspect(
             Some(InspectionMessage::Tag(tag, name)) => drop(inspection.tags.insert(tag, name)),
             Some(InspectionMessage::Group(report)) => inspection.groups.push(*report),
             Some(InspectionMessage::Stream(report)) => inspection.streams.push(*report),
-            Some(InspectionMessage::IncompatibleConsumer(report)) => {
-                inspection.incompatible_consumers.push(*report);
-            }
             Some(InspectionMessage::Function(report)) => inspection.functions.push(*report),
             Some(InspectionMessage::History(report)) => inspection.histories.push(report),
             Some(InspectionMessage::Voter(id, name)) => {

@@ -2,7 +2,7 @@
 //!
 //! The client sends one request with its proof. A writer of the collection answers with its own
 //! proof, the contents, and optionally all later changes. Elements are sent as they were written,
-//! and the client converts them to JSON with the schemas that precede them.
+//! and the client converts them to JSON.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, PeerId};
-use smalti_base::schema::{SCHEMA_LEN_MAX, Schema, to_json};
 use smalti_base::time::Duration;
+use smalti_base::value::to_json;
 use smalti_base::wire::{self, Alpn, FrameError};
-use smalti_collections::{AnyChange, ChangeKind, Exporter, Row, RowSchemas};
+use smalti_collections::{ChangeKind, Row};
 use smalti_consensus::keys::{AdminSession, MemberProof, OperatorProof};
 use smalti_consensus::{COMMAND_LEN_MAX, Version};
 
@@ -32,7 +32,7 @@ const EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-read";
 
 /// The maximum size of a response in bytes. One queue entry can be as large as two commands,
 /// because its priority and its value can be written separately.
-const RESPONSE_LEN_MAX: usize = 2 * COMMAND_LEN_MAX + 4 * SCHEMA_LEN_MAX;
+const RESPONSE_LEN_MAX: usize = 2 * COMMAND_LEN_MAX + (4 << 10);
 
 /// The number of bytes that each read is charged against its peer's request budget, in addition to
 /// the response that is being sent. This limits a peer to about 128 concurrent reads.
@@ -76,8 +76,6 @@ pub(crate) enum Response {
     ReadAccepted(Box<ReadAccepted>),
     /// Ends the read, before or after it was accepted.
     Refused(OperationRefused),
-    /// The schemas of the rows that follow.
-    Schemas(RowSchemas),
     Snapshot(Option<Version>),
     Row(Option<Version>, Row),
     Synced,
@@ -213,11 +211,11 @@ impl Output<'_> {
         let Some((seen, follower)) = export.follow() else {
             return Ok(Err(OperationRefused::NotAMember));
         };
-        let (peer, mut exporter) = (self.sender.peer(), export.exporter());
+        let peer = self.sender.peer();
         let sending = async {
-            self.snapshot(seen, &mut exporter).await?;
+            self.snapshot(seen).await?;
             match watch {
-                true => self.changes(export, follower, &mut exporter).await,
+                true => self.changes(export, follower).await,
                 false => Ok(()),
             }
         };
@@ -229,16 +227,12 @@ impl Output<'_> {
         }
     }
 
-    async fn snapshot(
-        &mut self,
-        seen: ErasedView,
-        exporter: &mut Exporter,
-    ) -> Result<(), LinkError> {
+    async fn snapshot(&mut self, seen: ErasedView) -> Result<(), LinkError> {
         let (tasks, peer) = (self.tasks, self.sender.peer());
         let sending = async {
             self.send(&Response::Snapshot(seen.version)).await?;
             for change in seen.contents.as_changes() {
-                self.row(None, &change, exporter).await?;
+                self.send(&Response::Row(None, Row::of(&change))).await?;
             }
             self.send(&Response::Synced).await
         };
@@ -250,7 +244,6 @@ impl Output<'_> {
         &mut self,
         export: &ExportedCollection,
         mut follower: ChangeFollower,
-        exporter: &mut Exporter,
     ) -> Result<(), Interrupted> {
         let runtime = self.tasks.runtime();
         let mut heartbeat = runtime.now() + HEARTBEAT_INTERVAL;
@@ -260,8 +253,11 @@ impl Output<'_> {
                 next = poll_fn(|cx| follower.poll(cx)) => Some(next),
             };
             match next {
-                Some(Some(Ok(it))) => self.row(Some(it.version), &it.change, exporter).await?,
-                Some(Some(Err(seen))) => self.snapshot(seen, exporter).await?,
+                Some(Some(Ok(next))) => {
+                    let row = Row::of(&next.change);
+                    self.send(&Response::Row(Some(next.version), row)).await?;
+                }
+                Some(Some(Err(seen))) => self.snapshot(seen).await?,
                 Some(None) => return Err(Interrupted::Refused(OperationRefused::NotAMember)),
                 None => {
                     let is_online = export.status.get().is_online;
@@ -270,19 +266,6 @@ impl Output<'_> {
                 }
             }
         }
-    }
-
-    async fn row(
-        &mut self,
-        version: Option<Version>,
-        change: &AnyChange,
-        exporter: &mut Exporter,
-    ) -> Result<(), LinkError> {
-        let (schemas, row) = exporter.encode(change).map_err(FrameError::from)?;
-        if let Some(schemas) = schemas {
-            self.send(&Response::Schemas(schemas)).await?;
-        }
-        self.send(&Response::Row(version, row)).await
     }
 
     /// Sends one response. If the future is dropped, the next call completes the frame.
@@ -392,8 +375,6 @@ pub struct JsonReader {
     /// Validates the member's tickets.
     gate: Option<Gate>,
     accepted: Box<ReadAccepted>,
-    /// The schemas of keys, priorities and values.
-    schemas: [Option<Schema>; 3],
     watch: bool,
     is_done: bool,
 }
@@ -441,7 +422,6 @@ impl JsonReader {
             _sender: sender,
             gate,
             accepted,
-            schemas: Default::default(),
             watch,
             is_done: false,
         })
@@ -539,22 +519,17 @@ impl JsonReader {
     async fn next_event(&mut self) -> Result<JsonEvent, OperationError> {
         loop {
             match receive(&self.tasks, &mut self.receiver).await? {
-                Response::Schemas(it) => {
-                    let schemas = [it.key, it.priority, it.value];
-                    self.schemas = schemas.map(|bytes| Schema::from_bytes(&bytes).ok());
-                }
                 Response::Snapshot(version) => return Ok(JsonEvent::Snapshot(version)),
                 Response::Row(version, row) => {
-                    let [key, priority, value] = self.schemas.each_ref().map(Option::as_ref);
-                    let mut priority = row.priority.map(|it| to_json(&it, priority));
+                    let mut priority = row.priority.as_deref().map(to_json);
                     let lease = priority.take_if(|_| self.accepted.kind == CollectionKind::Leases);
                     return Ok(JsonEvent::Change(JsonChange {
                         version,
                         kind: row.kind,
-                        key: row.key.map(|it| to_json(&it, key)),
+                        key: row.key.as_deref().map(to_json),
                         priority,
                         lease,
-                        value: row.value.map(|it| to_json(&it, value)),
+                        value: row.value.as_deref().map(to_json),
                     }));
                 }
                 Response::Synced => return Ok(JsonEvent::Synced),

@@ -1,5 +1,6 @@
 //! The read and write methods of `Cell` and `Once`.
 
+use smalti_collections::reply::Stored;
 use smalti_collections::{AnyValue, CellOperation, ExpectedValue, OnceOperation, Value};
 
 use super::handle::{Reader, Writer};
@@ -107,7 +108,8 @@ writes!([T: Value] Cell<T> {
         /// # Ok(()) }
         /// ```
     }
-    fn write(value: T) -> Option<T> = CellOperation::Write(Some(AnyValue::new(value)));
+    fn write(value: T) -> Option<T> as Option<Stored<T>> =
+        CellOperation::Write(Some(AnyValue::new(value)));
 
     /// Sets the value and returns the previous value. This is an alias of [`write`](Self::write).
     writer {
@@ -131,7 +133,8 @@ writes!([T: Value] Cell<T> {
         /// # Ok(()) }
         /// ```
     }
-    fn set(value: T) -> Option<T> = CellOperation::Write(Some(AnyValue::new(value)));
+    fn set(value: T) -> Option<T> as Option<Stored<T>> =
+        CellOperation::Write(Some(AnyValue::new(value)));
 
     /// Removes the value and returns it. O(1).
     writer {
@@ -157,14 +160,15 @@ writes!([T: Value] Cell<T> {
         /// # Ok(()) }
         /// ```
     }
-    fn clear() -> Option<T> = CellOperation::Write(None);
+    fn clear() -> Option<T> as Option<Stored<T>> =
+        CellOperation::Write(None);
 });
 
 exchanges!([T: Value] Cell<T> {
     /// Replaces the value with `new` if it equals `expected`. `None` stands for an empty cell.
     ///
     /// The result contains the previous value. The result is `Ok` if the value was replaced, and
-    /// `Err` otherwise. Values are compared by their encodings, not with `PartialEq`. O(1).
+    /// `Err` otherwise. Values are compared as described for [`Value`]. O(1).
     writer {
         /// # Examples
         /// ```no_run
@@ -189,7 +193,8 @@ exchanges!([T: Value] Cell<T> {
         /// # Ok(()) }
         /// ```
     }
-    fn compare_exchange(expected: Option<T>, new: Option<T>) -> Result<Option<T>, Option<T>> =
+    fn compare_exchange(expected: Option<T>, new: Option<T>) -> Result<Option<T>, Option<T>>
+        as Result<Option<Stored<T>>, Option<Stored<T>>> =
         CellOperation::CompareExchange {
             expected: expected.map(ExpectedValue::new),
             new: new.map(AnyValue::new),
@@ -311,7 +316,8 @@ exchanges!([T: Value] Once<T> {
         /// # Ok(()) }
         /// ```
     }
-    fn write(value: T) -> Result<(), T> = OnceOperation::Write(AnyValue::new(value));
+    fn write(value: T) -> Result<(), T> as Result<(), Stored<T>> =
+        OnceOperation::Write(AnyValue::new(value));
 
     /// Sets the value unless it is already set. This is an alias of [`write`](Self::write).
     writer {
@@ -337,7 +343,8 @@ exchanges!([T: Value] Once<T> {
         /// # Ok(()) }
         /// ```
     }
-    fn set(value: T) -> Result<(), T> = OnceOperation::Write(AnyValue::new(value));
+    fn set(value: T) -> Result<(), T> as Result<(), Stored<T>> =
+        OnceOperation::Write(AnyValue::new(value));
 });
 
 #[cfg(test)]

@@ -43,6 +43,7 @@ pub struct CollectionConfig {
     pub(super) write_verifier: Option<WriteVerifier>,
     pub(super) validators: Validators,
     pub(super) join_only: bool,
+    pub(crate) version: u32,
 }
 
 impl Default for CollectionConfig {
@@ -59,6 +60,7 @@ impl Default for CollectionConfig {
             write_verifier: None,
             validators: Validators::default(),
             join_only: false,
+            version: 0,
         }
     }
 }
@@ -97,6 +99,26 @@ impl CollectionConfig {
     #[must_use]
     pub const fn join_only(mut self) -> Self {
         self.join_only = true;
+        self
+    }
+
+    /// Sets the version of the application's element types. The default is zero.
+    ///
+    /// Raise the version if older nodes could not decode the new values. A write that contains a
+    /// key, a value or a log message then fails with
+    /// [`IncompatibleVersion`](crate::groups::CommandError::IncompatibleVersion) until all voters
+    /// have this version. Readers are not checked, and no member stops because of its version.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::CollectionConfig;
+    ///
+    /// // This release adds a variant to the value type.
+    /// let config = CollectionConfig::default().with_version(1);
+    /// ```
+    #[must_use]
+    pub const fn with_version(mut self, version: u32) -> Self {
+        self.version = version;
         self
     }
 

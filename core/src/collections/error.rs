@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use smalti_collections::{OutOfBounds, RESULTS_LEN_MAX, SchemaConflict};
+use smalti_base::value::DecodeError;
+use smalti_collections::{OutOfBounds, RESULTS_LEN_MAX, UndecodableValue};
 
 use crate::collections::kinds::Batch;
 use crate::groups::{CommandError, JoinError, Stopped};
@@ -14,20 +15,27 @@ use crate::groups::{CommandError, JoinError, Stopped};
 /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
 /// use smalti::collections::{Map, OpenError};
 ///
-/// if let Err(OpenError::Schema(conflict)) =
+/// if let Err(OpenError::Undecodable(value)) =
 ///     Map::<String, u64>::builder(&network, "prices").online_reader().await
 /// {
-///     eprintln!("this binary has incompatible types: {conflict}");
+///     eprintln!("this binary has an incompatible value type: {value}");
 /// }
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The local types are incompatible with the collection: the key types differ, or a stored
-    /// value cannot be decoded. The node stops participating in the collection.
+    /// The local type cannot decode or reproduce a key, a priority or an item of a set. The node
+    /// stops participating in the collection.
+    #[error(
+        "the collection has a different key type than this node: {0}; use the original key type \
+         or a different id"
+    )]
+    IncompatibleKey(DecodeError),
+    /// The collection currently contains a value that the local type cannot decode. To replace the
+    /// value, open a [writer](super::CollectionBuilder::writer) without waiting until it is online.
     #[error(transparent)]
-    Schema(#[from] SchemaConflict),
+    Undecodable(UndecodableValue),
     /// A writer was requested, but this node has only the verifier of the write secret.
     #[error(
         "the collection is read-only on this node; open a reader, or set the write secret with \
@@ -66,14 +74,15 @@ pub enum WriteError<C> {
     Command(Box<CommandError<Batch<C>>>),
     /// An index is out of bounds. Nothing was changed on any member.
     OutOfBounds(OutOfBounds),
-    /// The local types are incompatible with the collection. Nothing was changed.
-    Schema(SchemaConflict),
+    /// This node has stopped because of its [key type](OpenError::IncompatibleKey). Nothing was
+    /// changed.
+    IncompatibleKey(DecodeError),
+    /// The write depends on the stored values, and the local type cannot decode one of them. This
+    /// affects conditional writes, pops and `reapply`. Nothing was changed.
+    Undecodable(UndecodableValue),
     /// The keys or priorities cannot be ordered, because their `Ord` implementation panics or a key
     /// does not equal itself. Nothing was changed on any member.
     Unordered,
-    /// The write uses a value type that the collection has not stored before, and the collection
-    /// has reached its limit on the number of value types. Nothing was changed.
-    TooManySchemas,
     /// The encoded results of the batch exceed 8 MiB in total. Nothing was changed on any member.
     ResultsTooLong,
     /// A [condition](Batch::require) of the batch does not hold. Nothing was changed on any member.
@@ -142,9 +151,9 @@ impl WriteError<()> {
         match self {
             Self::Command(error) => error.map(|batch| Batch::of(batch.operations)).into(),
             Self::OutOfBounds(error) => WriteError::OutOfBounds(error),
-            Self::Schema(error) => WriteError::Schema(error),
+            Self::IncompatibleKey(error) => WriteError::IncompatibleKey(error),
+            Self::Undecodable(error) => WriteError::Undecodable(error),
             Self::Unordered => WriteError::Unordered,
-            Self::TooManySchemas => WriteError::TooManySchemas,
             Self::ResultsTooLong => WriteError::ResultsTooLong,
             Self::ConditionFailed { operation } => WriteError::ConditionFailed { operation },
         }
@@ -157,19 +166,22 @@ impl<C> From<CommandError<Batch<C>>> for WriteError<C> {
     }
 }
 
+impl<C> From<UndecodableValue> for WriteError<C> {
+    fn from(value: UndecodableValue) -> Self {
+        Self::Undecodable(value)
+    }
+}
+
 impl<C> fmt::Display for WriteError<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Command(error) => error.fmt(f),
             Self::OutOfBounds(error) => error.fmt(f),
-            Self::Schema(error) => error.fmt(f),
+            Self::IncompatibleKey(error) => OpenError::IncompatibleKey(error.clone()).fmt(f),
+            Self::Undecodable(error) => error.fmt(f),
             Self::Unordered => f.write_str(
                 "the keys or priorities cannot be ordered: their `Ord` implementation panics, or \
                  one does not equal itself; nothing was changed",
-            ),
-            Self::TooManySchemas => f.write_str(
-                "the collection stores values of too many versions of its value type; rewrite \
-                 the oldest values",
             ),
             Self::ResultsTooLong => write!(
                 f,
@@ -191,9 +203,9 @@ impl<C> fmt::Debug for WriteError<C> {
         match self {
             Self::Command(error) => fmt::Debug::fmt(error, f),
             Self::OutOfBounds(error) => fmt::Debug::fmt(error, f),
-            Self::Schema(error) => fmt::Debug::fmt(error, f),
+            Self::IncompatibleKey(error) => fmt::Debug::fmt(error, f),
+            Self::Undecodable(error) => fmt::Debug::fmt(error, f),
             Self::Unordered => f.write_str("Unordered"),
-            Self::TooManySchemas => f.write_str("TooManySchemas"),
             Self::ResultsTooLong => f.write_str("ResultsTooLong"),
             Self::ConditionFailed { operation } => write!(f, "ConditionFailed({operation})"),
         }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
-use smalti_collections::{Collection, ElementTypes, Exporter};
+use smalti_collections::Collection;
 
 use super::changes::ChangeFollower;
 use super::member::MemberShared;
@@ -57,7 +57,9 @@ impl CollectionKind {
             (Cell::<u8>::KIND, Self::Cell),
             (Once::<u8>::KIND, Self::Once),
         ];
-        kinds.into_iter().find(|it| it.0 == kind).map(|it| it.1)
+        kinds
+            .into_iter()
+            .find_map(|(name, found)| (name == kind).then_some(found))
     }
 }
 
@@ -65,7 +67,6 @@ impl CollectionKind {
 pub(crate) struct ExportedCollection {
     pub(crate) kind: CollectionKind,
     pub(crate) status: Arc<Watched<GroupStatus>>,
-    types: Arc<ElementTypes>,
     shared: Weak<MemberShared>,
 }
 
@@ -74,13 +75,12 @@ impl ExportedCollection {
     pub(super) fn register(
         groups: &Groups,
         (group, status): (GroupId, &Arc<Watched<GroupStatus>>),
-        (kind, types): (&str, &Arc<ElementTypes>),
+        kind: &str,
         shared: &Arc<MemberShared>,
     ) {
         let export = CollectionKind::of(kind).map(|kind| Self {
             kind,
             status: status.clone(),
-            types: types.clone(),
             shared: Arc::downgrade(shared),
         });
         if let Some(export) = export {
@@ -91,10 +91,6 @@ impl ExportedCollection {
     /// Returns the collection whose group is `group`, if this node has opened it.
     pub(crate) fn find(groups: &Groups, group: GroupId) -> Option<Arc<Self>> {
         groups.attachment(group)?.downcast().ok()
-    }
-
-    pub(crate) fn exporter(&self) -> Exporter {
-        Exporter::new(&self.types)
     }
 
     /// Returns the current contents and a follower of all later changes, or `None` if the

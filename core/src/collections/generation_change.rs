@@ -6,9 +6,7 @@ use std::marker::PhantomData;
 use smalti_collections::{Collection, collection};
 use smalti_consensus::{Generation, RestoreError, Version};
 
-use super::member::CollectionSnapshot;
 use crate::groups;
-use crate::groups::Snapshot as _;
 
 /// This node's switch to a new generation of a collection. The new generation may lack acknowledged
 /// writes.
@@ -109,12 +107,11 @@ impl<C: Collection> CollectionGenerationChange<C> {
     /// # Ok(()) }
     /// ```
     pub fn discarded(&self) -> Result<Option<C>, RestoreError> {
-        let state: Option<CollectionSnapshot> = match &self.change {
-            groups::GenerationChange::Discarded(discarded) => Some(discarded.state()?),
-            groups::GenerationChange::Recovered(recovery) => recovery.state()?,
+        let chunks = match &self.change {
+            groups::GenerationChange::Discarded(discarded) => Some(&discarded.chunks[..]),
+            groups::GenerationChange::Recovered(recovery) => recovery.chunks.as_deref(),
         };
-        let contents = state.map(|state| collection(&state.chunks(usize::MAX)));
-        contents.transpose()
+        chunks.map(collection).transpose()
     }
 }
 

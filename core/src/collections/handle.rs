@@ -5,23 +5,21 @@ use std::marker::PhantomData;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use serde::de::DeserializeOwned;
 use smalti_base::id::{PeerId, StoreId};
-use smalti_collections::{Collection, collection};
+use smalti_collections::{Collection, UndecodableValue, collection, reply};
 use smalti_consensus::{RestoreError, Version};
 use tokio_util::sync::DropGuard;
 
 use super::changes::Changes;
 use super::error::{OpenError, WriteError};
 use super::generation_change::CollectionGenerationChange;
-use super::member::CollectionSnapshot;
 use super::opened::{CommitResult, OpenCollection};
 use super::view::CollectionView;
 use super::when::CollectionConditions;
 use crate::collections::kinds::{Batch, ResultIndex, Results};
 use crate::groups::{
     CommandError, DeleteError, Discarded, Executed, Generation, GroupEvent, GroupStatus,
-    LeadershipPreference, OperationRefused, QueryError, Snapshot as _, TransferError,
+    LeadershipPreference, OperationRefused, QueryError, TransferError,
 };
 use crate::task::events::Events;
 
@@ -64,11 +62,13 @@ pub struct Reader<C: Collection> {
 ///
 /// Writers vote, and writes require a majority of the voters (at most five by default). Each write
 /// is applied exactly once, or fails with a [`WriteError`] that reports whether it may have been
-/// applied. A write that has returned is committed and visible to reads on this node.
+/// applied. A write that has returned is committed and visible to reads on this node, unless the
+/// collection contains an [undecodable value](UndecodableValue).
 ///
 /// The writes of one handle are applied in the order that [`Group::execute`](crate::Group::execute)
-/// guarantees. There is one exception. Just after a new version of the element types has been
-/// introduced, a write may be overtaken by a write that started later.
+/// guarantees. The exception is a write that must be submitted again, which a later write may
+/// overtake. This can happen if a condition expects a value whose bytes differ from the stored
+/// ones, and to the first writes of a node whose key type has been renamed.
 ///
 /// Each write is one Raft log entry, so one write with many elements is much cheaper than many
 /// writes with one element. Use a [`Batch`] to combine different operations. Concurrent writes
@@ -119,6 +119,9 @@ impl<C: Collection> Reader<C> {
     /// state before those writes already exists, the method returns that view. Otherwise it blocks
     /// until the writes are applied.
     ///
+    /// While the collection contains an [undecodable value](UndecodableValue), the snapshot has the
+    /// last contents that this node could decode completely.
+    ///
     /// # Examples
     /// ```no_run
     /// # use smalti::collections::MapWriter;
@@ -158,8 +161,8 @@ impl<C: Collection> Reader<C> {
     /// of the collection.
     ///
     /// # Errors
-    /// Fails if a majority of the voters is not reachable before the timeout, or if the collection
-    /// has stopped on this node.
+    /// Fails if a majority of the voters is not reachable before the timeout, if the collection
+    /// contains an [undecodable value](UndecodableValue), or if it has stopped on this node.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
@@ -296,7 +299,7 @@ impl<C: Collection> Reader<C> {
     /// # Ok(()) }
     /// ```
     pub fn discarded_contents(&self, discarded: &Discarded) -> Result<C, RestoreError> {
-        collection(&discarded.state::<CollectionSnapshot>()?.chunks(usize::MAX))
+        collection(&discarded.chunks)
     }
 
     /// Returns the missing writers if the collection has lost quorum, or `None` if this node knows
@@ -393,6 +396,11 @@ impl<C: Collection> Writer<C> {
         &self.reader.opened
     }
 
+    /// Returns the current contents even if a value is undecodable. Reading such a value panics.
+    pub(crate) fn current(&self) -> C {
+        self.opened().view().into_current().into_collection()
+    }
+
     /// See [`Group::release_guard`](crate::Group::release_guard).
     pub(crate) fn release_guard(&self) -> DropGuard {
         self.opened().release_guard()
@@ -420,8 +428,7 @@ impl<C: Collection> Writer<C> {
         self.reader.clone()
     }
 
-    /// Waits until this node has caught up, like [`Reader::online`]. Also waits until this node has
-    /// confirmed that its key types match those of the collection.
+    /// Waits until this node has caught up, like [`Reader::online`].
     ///
     /// # Errors
     /// Fails if the local types are incompatible with the collection, or if the collection has
@@ -440,7 +447,7 @@ impl<C: Collection> Writer<C> {
     /// # Ok(()) }
     /// ```
     pub async fn online(&self) -> Result<(), OpenError> {
-        self.opened().online_to_write().await
+        self.opened().online().await
     }
 
     /// Forces a collection that has [lost quorum](Reader::missing_writers) to continue without the
@@ -637,10 +644,7 @@ impl<C: Collection> Writer<C> {
 }
 
 /// Extracts the result of the only operation of a committed batch.
-pub(super) fn only<C, R: DeserializeOwned>(
-    committed: CommitResult,
-    index: &ResultIndex<R>,
-) -> Written<C, R> {
+pub(super) fn only<C, R>(committed: CommitResult, index: &ResultIndex<R>) -> Written<C, R> {
     let Executed { version, output } = committed.map_err(WriteError::typed)?;
     let result = output.get(index);
     let output = result.map_err(CommandError::Undecodable)?;
@@ -648,11 +652,18 @@ pub(super) fn only<C, R: DeserializeOwned>(
 }
 
 /// Extracts the result of the only operation of a committed batch, which is conditional.
-pub(super) fn exchanged<C, R: DeserializeOwned, F: DeserializeOwned>(
+pub(super) fn exchanged<C, R, F>(
     committed: CommitResult,
     index: &ResultIndex<Result<R, F>>,
 ) -> Exchanged<C, R, F> {
-    let Executed { version, output } = only(committed, index)?;
+    let Executed { version, output } = committed.map_err(WriteError::typed)?;
+    let output =
+        output
+            .get(index)
+            .map_err(|cause| match reply::is_failure(output.reply(index)) {
+                true => WriteError::Undecodable(UndecodableValue::new(None, cause)),
+                false => CommandError::Undecodable(cause).into(),
+            })?;
     Ok(match output {
         Ok(output) => Ok(Executed { version, output }),
         Err(output) => Err(Executed { version, output }),

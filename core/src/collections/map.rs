@@ -4,6 +4,7 @@ use std::borrow::Borrow;
 use std::ops::RangeBounds;
 
 use smalti_base::time::Duration;
+use smalti_collections::reply::Stored;
 use smalti_collections::{AnyKey, AnyValue, ExpectedValue, Key, MapOperation as Operation, Value};
 use smalti_consensus::Version;
 
@@ -228,7 +229,7 @@ writes!([K: Key, V: Value] Map<K, V> {
         /// # Ok(()) }
         /// ```
     }
-    fn insert(key: K, value: V) -> Option<V> =
+    fn insert(key: K, value: V) -> Option<V> as Option<Stored<V>> =
         Operation::Insert(AnyKey::new(key), AnyValue::new(value));
 
     /// Sets the value of `key`, removes the key after `ttl`, and returns the previous value.
@@ -266,7 +267,7 @@ writes!([K: Key, V: Value] Map<K, V> {
         /// # Ok(()) }
         /// ```
     }
-    fn insert_with_ttl(key: K, value: V, ttl: Duration) -> Option<V> =
+    fn insert_with_ttl(key: K, value: V, ttl: Duration) -> Option<V> as Option<Stored<V>> =
         Operation::InsertWithTtl(AnyKey::new(key), AnyValue::new(value), ttl);
 
     /// Replaces the [TTL](Self::insert_with_ttl) of `key`, and returns whether the key exists.
@@ -363,7 +364,8 @@ writes!([K: Key, V: Value] Map<K, V> {
         /// # Ok(()) }
         /// ```
     }
-    fn remove(key: K) -> Option<V> = Operation::Remove(AnyKey::new(key));
+    fn remove(key: K) -> Option<V> as Option<Stored<V>> =
+        Operation::Remove(AnyKey::new(key));
 
     /// Removes several keys atomically and returns the number that were present. O(log n) per key.
     writer {
@@ -429,7 +431,7 @@ impl<K: Key, V: Value> Batch<Map<K, V>> {
     /// If the condition does not hold, nothing is changed and [`commit`](Writer::commit) fails with
     /// [`ConditionFailed`](crate::collections::WriteError::ConditionFailed). A condition sees the
     /// effects of earlier operations in the batch, so conditions usually come first. Values are
-    /// compared by their encodings, not with `PartialEq`. O(log n).
+    /// compared as described for [`Value`]. O(log n).
     ///
     /// # Examples
     /// ```
@@ -506,14 +508,15 @@ exchanges!([K: Key, V: Value] Map<K, V> {
         /// # Ok(()) }
         /// ```
     }
-    fn insert_if_absent_with_ttl(key: K, value: V, ttl: Duration) -> Result<(), V> =
+    fn insert_if_absent_with_ttl(key: K, value: V, ttl: Duration) -> Result<(), V>
+        as Result<(), Stored<V>> =
         Operation::InsertIfAbsent(AnyKey::new(key), AnyValue::new(value), Some(ttl));
 
     /// Replaces the value of `key` with `new` if it equals `expected`. `None` stands for an absent
     /// key.
     ///
     /// The result contains the previous value. The result is `Ok` if the value was replaced, and
-    /// `Err` otherwise. Values are compared by their encodings, not with `PartialEq`. O(log n).
+    /// `Err` otherwise. Values are compared as described for [`Value`]. O(log n).
     writer {
         /// # Examples
         /// ```
@@ -549,7 +552,8 @@ exchanges!([K: Key, V: Value] Map<K, V> {
         /// # Ok(()) }
         /// ```
     }
-    fn compare_exchange(key: K, expected: Option<V>, new: Option<V>) -> Result<Option<V>, Option<V>> =
+    fn compare_exchange(key: K, expected: Option<V>, new: Option<V>) -> Result<Option<V>, Option<V>>
+        as Result<Option<Stored<V>>, Option<Stored<V>>> =
         Operation::CompareExchange {
             key: AnyKey::new(key),
             expected: expected.map(ExpectedValue::new),

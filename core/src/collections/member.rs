@@ -1,18 +1,22 @@
-//! Adapts a collection to the `StateMachine` trait of groups.
+//! Adapts a collection to the `ReplicatedState` trait of groups.
 
-use std::cell::Cell;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use smalti_base::id::UniqueId;
-use smalti_base::schema::TypeInfo;
 use smalti_base::sync::IgnorePoison;
-use smalti_collections::{CollectionMachine, Command, FrozenContents, Outcome, SchemaConflict};
-use smalti_consensus::{ApplyContext, ChunkReader, LeadershipPreference, RestoreError, Version};
+use smalti_base::value::{DecodeError, EncodeError};
+use smalti_base::wire;
+use smalti_collections::{CollectionMachine, Command, Outcome, Response};
+use smalti_consensus::{
+    ApplyContext, ChunkReader, FrozenState, OutputsBuilder, ReplicatedState, RestoreError,
+    StateRefusal, Version,
+};
 
+use super::error::OpenError;
 use super::shared_snapshot::SharedSnapshot;
 use super::view::ErasedView;
-use crate::groups::{Snapshot, StateMachine};
+use crate::groups::{CommandCodec, push_output, push_refusal};
 
 /// The minimum size in bytes of a long command. The member creates a view of the contents before it
 /// applies a long command.
@@ -27,8 +31,8 @@ const LONG_COMMAND: usize = 64 << 10;
 pub(super) struct MemberShared {
     /// The contents that reads see.
     pub(super) snapshot: SharedSnapshot,
-    /// The schema conflict that prevents this node from participating, if any.
-    pub(super) conflict: OnceLock<SchemaConflict>,
+    /// The error for a key that prevents this node from participating, if any.
+    pub(super) conflict: OnceLock<DecodeError>,
 }
 
 impl MemberShared {
@@ -50,47 +54,42 @@ pub(super) struct CollectionMember {
     /// mutex.
     machine: Mutex<Option<Box<CollectionMachine>>>,
     shared: Arc<MemberShared>,
-    preference: LeadershipPreference,
-    /// The error from the last failed snapshot restore.
-    restore_error: Option<RestoreError>,
-    /// A copy of [`CollectionMachine::is_hidden`] that can be read without a lock.
-    is_hidden: Cell<bool>,
+    // Copies that the worker reads in every turn, without a lock.
+    undecodable_values: u64,
+    highest_required_version: u32,
 }
 
 impl CollectionMember {
-    pub(super) fn new(
-        kind: &'static str,
-        shared: Arc<MemberShared>,
-        preference: LeadershipPreference,
-    ) -> Self {
+    pub(super) fn new(kind: &'static str, shared: Arc<MemberShared>) -> Self {
         Self {
             kind,
             machine: Mutex::new(None),
             shared,
-            preference,
-            restore_error: None,
-            is_hidden: Cell::new(false),
+            undecodable_values: 0,
+            highest_required_version: 0,
         }
     }
 
-    /// Takes the state machine from the shared snapshot if necessary, and returns it for mutation.
-    fn machine(&mut self, leave_view: bool) -> &mut CollectionMachine {
-        let snapshot = &self.shared.snapshot;
-        let machine = self.machine.get_mut();
-        let machine = machine.ignore_poison();
-        machine.get_or_insert_with(|| snapshot.take(leave_view))
+    /// Returns a view of the contents, without a version.
+    pub(super) fn view(&self) -> ErasedView {
+        self.read(|machine| ErasedView::of(machine, None))
     }
 
-    /// Loads `state`. If the local types cannot read it, reads continue to see the old contents.
-    fn load(
+    /// Takes the state machine from the shared snapshot if necessary, and passes it to `change`.
+    fn change<R>(
         &mut self,
-        state: &CollectionSnapshot,
-        load: fn(&mut CollectionMachine, ChunkReader) -> Result<(), RestoreError>,
-    ) {
-        let machine = self.machine(true);
-        let loaded = load(machine, state.reader());
-        self.is_hidden = Cell::new(machine.is_hidden());
-        self.restore_error = loaded.err();
+        leave_view: bool,
+        change: impl FnOnce(&mut CollectionMachine) -> R,
+    ) -> R {
+        let machine = self.machine.get_mut().ignore_poison();
+        let machine = machine.get_or_insert_with(|| self.shared.snapshot.take(leave_view));
+        let result = change(machine);
+        self.undecodable_values = machine.undecodable_values();
+        self.highest_required_version = machine.highest_required_version();
+        if let Some(conflict) = machine.conflict() {
+            self.shared.conflict.get_or_init(|| conflict.clone());
+        }
+        result
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Box<CollectionMachine>>> {
@@ -123,16 +122,7 @@ impl Drop for CollectionMember {
     }
 }
 
-impl StateMachine for CollectionMember {
-    type Command = Command;
-    type Output = Outcome;
-    type Query = ();
-    type QueryResult = ErasedView;
-    type Snapshot = CollectionSnapshot;
-
-    /// Commands carry the fingerprints of their element types.
-    const COMMANDS_DESCRIBE_THEMSELVES: bool = true;
-
+impl ReplicatedState for CollectionMember {
     /// Returns a signature that omits the element types, so that nodes join the same group
     /// regardless of their types. Different value types are allowed within a group. Different key
     /// types are not, but a node must join the group to detect that conflict.
@@ -140,64 +130,70 @@ impl StateMachine for CollectionMember {
         UniqueId::from(self.kind)
     }
 
-    fn values(&self) -> Option<TypeInfo> {
-        Some(self.read(|machine| machine.types().values()))
-    }
-
-    fn apply(&mut self, command: Command, context: ApplyContext) -> Outcome {
-        let machine = self.machine(command.encoded_len() >= LONG_COMMAND);
-        let outcome = machine.apply_in(context, &command);
-        self.is_hidden = Cell::new(machine.is_hidden());
-        if matches!(outcome, Outcome::Unordered) {
-            tracing::debug!(
-                index = context.index.0,
-                "write rejected: comparing its keys or priorities panicked"
-            );
+    fn apply(
+        &mut self,
+        context: ApplyContext,
+        commands: &mut dyn Iterator<Item = &[u8]>,
+        outputs: &mut OutputsBuilder,
+    ) {
+        for bytes in commands {
+            let Some(command) = Command::decode(bytes) else {
+                push_refusal(outputs);
+                continue;
+            };
+            let response = self.change(bytes.len() >= LONG_COMMAND, |machine| {
+                machine.apply(context, &command)
+            });
+            if matches!(response.outcome, Outcome::Unordered) {
+                tracing::debug!(
+                    index = context.index.0,
+                    "write rejected: comparing its keys or priorities panicked"
+                );
+            }
+            push_output(outputs, |out| wire::encode_into(&response, out));
         }
-        outcome
     }
 
-    fn on_timer(&mut self, _id: u64, context: ApplyContext) {
-        self.machine(false).expire(context);
-    }
-
-    fn query(&self, (): ()) -> ErasedView {
-        self.read(|machine| ErasedView::of(machine, None))
+    fn on_timer(&mut self, context: ApplyContext, _id: u64) {
+        self.change(false, |machine| machine.expire(context));
     }
 
     fn size_hint(&self) -> usize {
         self.read(CollectionMachine::item_count)
     }
 
-    fn snapshot(&self) -> CollectionSnapshot {
-        CollectionSnapshot::Taken(self.read(CollectionMachine::freeze))
+    fn is_canonical(&self) -> bool {
+        true
     }
 
-    fn restore(&mut self, snapshot: CollectionSnapshot) {
-        self.load(&snapshot, CollectionMachine::restore);
+    fn freeze(&self) -> Box<dyn FrozenState> {
+        Box::new(self.read(CollectionMachine::freeze))
     }
 
-    fn restore_backup(&mut self, backup: CollectionSnapshot) {
-        self.load(&backup, CollectionMachine::restore_backup);
+    fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
+        self.change(true, |machine| machine.restore(chunks))
     }
 
-    fn can_restore(&self, snapshot: &CollectionSnapshot) -> Result<(), RestoreError> {
-        self.read(|machine| machine.can_restore(snapshot.reader()))
+    fn restore_backup(
+        &mut self,
+        _context: ApplyContext,
+        chunks: &[Bytes],
+    ) -> Result<(), RestoreError> {
+        self.change(true, |machine| {
+            machine.restore_backup(ChunkReader::new(chunks))
+        })
     }
 
-    fn leadership_preference(&self) -> LeadershipPreference {
-        self.preference
+    fn check_backup(&self, chunks: &[Bytes]) -> Result<u32, RestoreError> {
+        self.read(|machine| machine.check_backup(chunks))
     }
 
-    fn needs_validation(&self) -> bool {
-        self.is_hidden.get()
+    fn highest_required_version(&self) -> u32 {
+        self.highest_required_version
     }
 
-    fn validate(&self) {
-        let mut machine = self.lock();
-        let machine = machine.get_or_insert_with(|| self.shared.snapshot.take(true));
-        machine.validate();
-        self.is_hidden.set(machine.is_hidden());
+    fn undecodable_values(&self) -> u64 {
+        self.undecodable_values
     }
 
     fn prepare_for_job(&self) {
@@ -207,7 +203,7 @@ impl StateMachine for CollectionMember {
 
     fn publish(&self, version: Option<Version>) {
         let machine = self.lock().take();
-        if self.is_hidden.get() {
+        if self.undecodable_values > 0 {
             // The new contents are hidden from reads, which continue to see the earlier contents.
             // The published version must therefore not advance.
             if let Some(machine) = machine {
@@ -225,58 +221,26 @@ impl StateMachine for CollectionMember {
         self.shared.snapshot.publish(machine, version);
     }
 
-    fn refusal(&self) -> Option<String> {
-        if let Some(error) = &self.restore_error {
-            return Some(error.0.clone());
-        }
-        let conflict = self.read(|machine| machine.conflict().cloned())?;
-        Some(self.shared.conflict.get_or_init(|| conflict).to_string())
+    fn refusal(&self) -> Option<StateRefusal> {
+        let error = OpenError::IncompatibleKey(self.shared.conflict.get()?.clone());
+        Some(StateRefusal::State(error.to_string()))
     }
 }
 
-/// A snapshot of a member's state.
-pub(super) enum CollectionSnapshot {
-    /// A snapshot of the local state machine.
-    Taken(FrozenContents),
-    /// Chunks from another node or from storage. Only a state machine can decode them, because it
-    /// knows the element types.
-    Received(ChunkReader),
-}
+impl CommandCodec for Command<'_> {
+    type Command = Self;
+    type Output = Response;
 
-impl CollectionSnapshot {
-    fn reader(&self) -> ChunkReader {
-        match self {
-            Self::Taken(frozen) => ChunkReader::new(&frozen.chunks(usize::MAX)),
-            Self::Received(chunks) => chunks.clone(),
-        }
-    }
-}
-
-impl Snapshot for CollectionSnapshot {
-    const CANONICAL: bool = true;
-
-    fn chunks(&self, len: usize) -> Vec<Bytes> {
-        match self {
-            Self::Taken(frozen) => frozen.chunks(len),
-            Self::Received(chunks) => chunks
-                .clone()
-                .read_to_end()
-                .expect("a snapshot on disk is only restored"),
-        }
+    fn required_version(command: &Self) -> u32 {
+        command.version
     }
 
-    fn lazy_chunks(&self, len: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
-        match self {
-            Self::Taken(frozen) => Some(Box::new(frozen.lazy_chunks(len))),
-            Self::Received(_) => None,
-        }
+    fn encode(command: &Self, out: &mut BytesMut) -> Result<(), EncodeError> {
+        command.encode(out);
+        Ok(())
     }
 
-    fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
-        Self::from_lazy_chunks(ChunkReader::new(chunks))
-    }
-
-    fn from_lazy_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
-        Ok(Self::Received(chunks))
+    fn decode(output: &[u8]) -> Result<Response, DecodeError> {
+        wire::decode(output).map_err(|error| DecodeError::of::<Response>(&error))
     }
 }

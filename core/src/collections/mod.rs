@@ -40,7 +40,7 @@
 // | --- | --- |
 // | `builder` | Opens a collection |
 // | `config` | The configuration of a collection |
-// | `member` | Adapts a collection to the `StateMachine` trait |
+// | `member` | Adapts a collection to the `ReplicatedState` trait |
 // | `opened` | The type-erased implementation of an open collection |
 // | `handle` | The reader and writer handles |
 // | `shared_snapshot` | Shares the contents between the member and the handles |
@@ -92,8 +92,8 @@ pub use reapply::{Conflict, Reapplied};
 pub use set::{SetReader, SetWriter};
 pub use smalti_base::id::StoreId;
 pub use smalti_collections::{
-    ChangeKind, Collection, Inserted, Key, MapChange, OutOfBounds, QueueChange, SchemaConflict,
-    SetChange, Value, VecChange,
+    ChangeKind, Collection, Inserted, Key, MapChange, OutOfBounds, QueueChange, SetChange,
+    UndecodableValue, Value, VecChange,
 };
 pub use smalti_consensus::Version;
 pub use vec::{VecReader, VecWriter};

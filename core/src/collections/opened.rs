@@ -6,10 +6,9 @@
 use std::sync::Arc;
 
 use smalti_base::id::{PeerId, StoreId};
-use smalti_base::wire::DecodeError;
+use smalti_base::time::Duration;
 use smalti_collections::{
-    Collection, CollectionMachine, ElementEncodeError, ElementTypes, Operations, Outcome, Reply,
-    SchemaConflict, Schemas, WriteRequest,
+    Collection, CollectionMachine, Command, ElementEncodeError, Operations, Outcome,
 };
 use smalti_consensus::{LeadershipPreference, TransferError, Version};
 use tokio_util::sync::DropGuard;
@@ -50,9 +49,10 @@ pub(super) type CommitResult = Result<Executed<Results>, WriteError<()>>;
 /// node then leaves an in-memory collection, but remains a member of a durable one.
 pub(super) struct OpenCollection {
     pub(super) id: StoreId,
-    /// The local element types.
-    types: Arc<ElementTypes>,
-    group: Group<CollectionMember>,
+    /// See [`CollectionConfig::with_version`].
+    application_version: u32,
+    command_timeout: Duration,
+    group: Group,
     shared: Arc<MemberShared>,
 }
 
@@ -80,8 +80,7 @@ impl OpenCollection {
             let opened = Self::join(network, kind, machine, id, config, mode).await?;
             match mode {
                 OpenMode::Reader | OpenMode::Writer => {}
-                OpenMode::OnlineReader => opened.wait_online().await?,
-                OpenMode::OnlineWriter => opened.wait_writable().await?,
+                OpenMode::OnlineReader | OpenMode::OnlineWriter => opened.wait_online().await?,
             }
             Ok(Arc::new(opened))
         })
@@ -109,23 +108,23 @@ impl OpenCollection {
         let group = config
             .group(network.groups(), kind, id)
             .map_err(OpenError::Join)?;
-        let types = machine.types().clone();
         let shared = Arc::new(MemberShared::new(machine));
-        let member = CollectionMember::new(kind, shared.clone(), preference);
-        let joined = group.with_state_machine(member).join().await;
+        let member = Box::new(CollectionMember::new(kind, shared.clone()));
+        let joined = group.join_with(member, preference, config.version).await;
         if let Ok(group) = &joined {
             let group = (group.id(), group.watched());
-            ExportedCollection::register(network.groups(), group, (kind, &types), &shared);
+            ExportedCollection::register(network.groups(), group, kind, &shared);
         }
         match joined {
             Ok(group) => Ok(Self {
                 id,
-                types,
+                application_version: config.version,
+                command_timeout: config.command_timeout,
                 group,
                 shared,
             }),
             Err(error) => Err(match shared.conflict.get() {
-                Some(conflict) => OpenError::Schema(conflict.clone()),
+                Some(conflict) => OpenError::IncompatibleKey(conflict.clone()),
                 None => OpenError::Join(error),
             }),
         }
@@ -147,11 +146,13 @@ impl OpenCollection {
     }
 
     async fn linearizable_read(&self) -> Result<ErasedView, QueryError> {
-        let queried = self.group.query((), Consistency::Strong).await?;
-        Ok(ErasedView {
-            version: queried.version,
-            ..queried.result
-        })
+        let queried = self
+            .group
+            .read_state(Consistency::Strong, CollectionMember::view)
+            .await?;
+        let mut view = queried.result.complete().map_err(QueryError::Undecodable)?;
+        view.version = queried.version;
+        Ok(view)
     }
 
     /// See [`Reader::online`](super::Reader::online).
@@ -162,42 +163,24 @@ impl OpenCollection {
     async fn wait_online(&self) -> Result<(), OpenError> {
         let reason = loop {
             let mut edge = Edge::new(self.group.watched().clone());
-            let online = std::future::poll_fn(|cx| edge.poll(cx, |status| status.is_online));
+            let online = std::future::poll_fn(|cx| edge.poll(cx, |status| status.is_ready));
             if let Err(reason) = online.await {
                 break reason;
             }
             // The leader may have been deposed since this node came online. A linearizable read
             // confirms with a quorum that this node is up to date.
-            if self.linearizable_read().await.is_ok() {
-                return Ok(());
+            match self.linearizable_read().await {
+                Ok(_) => return Ok(()),
+                Err(QueryError::Undecodable(value)) => return Err(OpenError::Undecodable(value)),
+                Err(_) => {}
             }
         };
         // Wait for the group to end, so that the application can reopen it after the error.
         self.group.ended().await;
         Err(match self.shared.conflict.get() {
-            Some(conflict) => OpenError::Schema(conflict.clone()),
+            Some(conflict) => OpenError::IncompatibleKey(conflict.clone()),
             None => OpenError::Stopped(reason),
         })
-    }
-
-    /// See [`Writer::online`](super::Writer::online).
-    pub(super) fn online_to_write(&self) -> BoxFuture<'_, Result<(), OpenError>> {
-        Box::pin(self.wait_writable())
-    }
-
-    async fn wait_writable(&self) -> Result<(), OpenError> {
-        loop {
-            self.wait_online().await?;
-            if self.shared.snapshot.schemas().has_key_types() {
-                return Ok(());
-            }
-            // The first applied command determines the collection's key types, so submit an empty
-            // command. The next iteration checks whether it was applied.
-            let settled = self.execute(Operations::default()).await;
-            if let Err(WriteError::Schema(conflict)) = settled {
-                return Err(OpenError::Schema(conflict));
-            }
-        }
     }
 
     /// See [`Writer::commit`](super::Writer::commit).
@@ -205,7 +188,7 @@ impl OpenCollection {
         Box::pin(self.execute(operations))
     }
 
-    async fn execute(&self, operations: Operations) -> CommitResult {
+    async fn execute(&self, mut operations: Operations) -> CommitResult {
         match operations.error() {
             None => {}
             Some(ElementEncodeError::Unordered) => {
@@ -222,93 +205,63 @@ impl OpenCollection {
                 return Err(CommandError::Unencodable { command, error }.into());
             }
         }
-        let mut request = operations.into_request();
-        loop {
-            if let Err(error) = self.check_compatibility(&request).await {
-                return Err(self.failed(error.map(|()| request)));
+        // A pop would remove a value that this node may be unable to return.
+        if operations.has_pops() {
+            if let Err(error) = self.group.wait_for_voters().await {
+                return Err(self.failed(error, operations));
             }
-            let command = request.command(&self.types, &self.shared.snapshot.schemas());
-            let executed = self.group.execute(command).await;
-            let Executed { version, output } = match executed {
-                Ok(executed) => executed,
-                // The command was committed, but the state machine may have rejected it, so the
-                // outcome is unknown.
-                Err(CommandError::OutputLost) => return Err(CommandError::Unknown.into()),
-                Err(error) => return Err(self.failed(error.map(|_| request))),
-            };
-            // This node has applied the command as well, so it has the schemas that decided the
-            // outcome.
-            let schemas = || self.shared.snapshot.schemas();
-            return match output {
+            if self.status().undecodable_values > 0 {
+                self.view().complete()?;
+            }
+        }
+        let mut first_retry = None;
+        let error = loop {
+            operations.resolve_locally(|| self.view().into_current());
+            let unverified_keys = self.shared.snapshot.unverified_keys();
+            let command = operations.command(self.application_version, unverified_keys);
+            // Safety: the group submits nothing until this node has caught up. A node with the
+            // wrong key type stops before that, so its keys never reach the other members.
+            let Executed { version, output } =
+                match self.group.execute_with::<Command<'_>>(command).await {
+                    Ok(executed) => executed,
+                    // The command was committed, but the state machine may have rejected it, so the
+                    // outcome is unknown.
+                    Err(CommandError::OutputLost) => break CommandError::Unknown,
+                    Err(error) => break error.map(drop),
+                };
+            return match operations.resolve(output)? {
                 Outcome::Applied(replies) => {
-                    let output = Results::new(match replies.iter().all(Reply::is_plain) {
-                        true => replies,
-                        false => self.read(&replies, &schemas())?,
-                    });
+                    let output = Results::new(replies);
                     Ok(Executed { version, output })
                 }
-                // Nothing was applied. Retry with the data that the members lack.
-                Outcome::UnknownSchema => continue,
-                Outcome::PendingComparison(pending) => {
-                    request.resolve_comparisons(&self.types, &schemas(), &pending);
+                Outcome::Resubmit => {
+                    let now = self.group.groups().tasks().runtime().now();
+                    if now.since(*first_retry.get_or_insert(now)) > self.command_timeout {
+                        break CommandError::TimedOut(());
+                    }
                     continue;
                 }
                 Outcome::OutOfBounds(error) => Err(WriteError::OutOfBounds(error)),
                 Outcome::Unordered => Err(WriteError::Unordered),
-                Outcome::TooManySchemas => Err(WriteError::TooManySchemas),
                 Outcome::ResultsTooLong => Err(WriteError::ResultsTooLong),
                 Outcome::ConditionFailed(operation) => {
+                    // The caller would retry forever with the values of an outdated view.
+                    self.view().complete()?;
                     Err(WriteError::ConditionFailed { operation })
                 }
-                Outcome::KeyTypeMismatch | Outcome::Malformed => {
-                    Err(self.failed(CommandError::Refused(request)))
-                }
+                Outcome::Malformed => break CommandError::Refused(()),
             };
-        }
-    }
-
-    /// Checks that all voters can decode the values in `request`. A voter stops if it cannot decode
-    /// a value, and the group could then lose its quorum.
-    async fn check_compatibility(&self, request: &WriteRequest) -> Result<(), CommandError<()>> {
-        self.group.wait_for_voters().await?;
-        let schemas = self.shared.snapshot.schemas();
-        match request.values(&self.types) {
-            Some((schema, values)) => self.group.check_values(schema, &values, &schemas.foreign()),
-            // Without a schema, only an identical type can decode the values.
-            None => Ok(()),
-        }
+        };
+        Err(self.failed(error, operations))
     }
 
     /// Converts the error of a write that was rejected or whose outcome is unknown.
-    fn failed(&self, error: CommandError<WriteRequest>) -> WriteError<()> {
+    fn failed(&self, error: CommandError<()>, mut operations: Operations) -> WriteError<()> {
+        operations.reset();
         match self.shared.conflict.get() {
-            Some(conflict) if error.is_rejected() || self.never_had_keys(conflict) => {
-                WriteError::Schema(conflict.clone())
-            }
-            _ => error
-                .map(|request| Batch::of(request.into_operations()))
-                .into(),
+            Some(conflict) if error.is_rejected() => WriteError::IncompatibleKey(conflict.clone()),
+            _ => error.map(|()| Batch::of(operations)).into(),
         }
-    }
-
-    /// Returns whether the collection has always had different key types than this node.
-    ///
-    /// The first applied write determines the key types permanently. If they differ from this
-    /// node's key types, the members have rejected every write of this node. That includes the
-    /// writes that were in flight when this node detected the conflict.
-    fn never_had_keys(&self, conflict: &SchemaConflict) -> bool {
-        matches!(conflict, SchemaConflict::Keys(_))
-            && !self.shared.snapshot.schemas().has_key_types()
-    }
-
-    /// Re-encodes the values in `replies` as the local type.
-    fn read(&self, replies: &[Reply], schemas: &Schemas) -> Result<Vec<Reply>, WriteError<()>> {
-        let read = replies.iter().map(|reply| reply.read(&self.types, schemas));
-        read.collect::<Result<_, _>>().map_err(|error| {
-            let id = self.id;
-            tracing::debug!(%id, %error, "failed to decode the result of an applied write");
-            CommandError::Undecodable(DecodeError::Malformed(postcard::Error::SerdeDeCustom)).into()
-        })
     }
 
     /// See [`Reader::changes`](super::Reader::changes).

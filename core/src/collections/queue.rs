@@ -3,6 +3,7 @@
 use std::borrow::Borrow;
 use std::ops::RangeBounds;
 
+use smalti_collections::reply::Stored;
 use smalti_collections::{
     AnyKey, AnyValue, ExpectedValue, Inserted, Key, QueueOperation as Operation, Value,
 };
@@ -265,7 +266,8 @@ writes!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
         /// # Ok(()) }
         /// ```
     }
-    fn insert(priority: P, key: K, value: V) -> Inserted<P, K, V> =
+    fn insert(priority: P, key: K, value: V) -> Inserted<P, K, V>
+        as Inserted<Stored<P>, Stored<K>, Stored<V>> =
         Operation::Insert(AnyKey::new(priority), AnyKey::new(key), AnyValue::new(value));
 
     /// Inserts several entries atomically and returns the number of evicted entries. O(log n) per
@@ -332,7 +334,7 @@ writes!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
         /// # Ok(()) }
         /// ```
     }
-    fn update_priority(key: K, priority: P) -> Option<P> =
+    fn update_priority(key: K, priority: P) -> Option<P> as Option<Stored<P>> =
         Operation::UpdatePriority(AnyKey::new(key), AnyKey::new(priority));
 
     /// Changes the value of `key` and returns the previous value.
@@ -362,7 +364,7 @@ writes!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
         /// # Ok(()) }
         /// ```
     }
-    fn update_value(key: K, value: V) -> Option<V> =
+    fn update_value(key: K, value: V) -> Option<V> as Option<Stored<V>> =
         Operation::UpdateValue(AnyKey::new(key), AnyValue::new(value));
 
     /// Removes `key` and returns its priority and value. O(log n).
@@ -391,7 +393,8 @@ writes!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
         /// # Ok(()) }
         /// ```
     }
-    fn remove(key: K) -> Option<(P, V)> = Operation::Remove(AnyKey::new(key));
+    fn remove(key: K) -> Option<(P, V)> as Option<(Stored<P>, Stored<V>)> =
+        Operation::Remove(AnyKey::new(key));
 
     /// Removes several keys atomically and returns the number that were present. O(log n) per key.
     writer {
@@ -480,7 +483,8 @@ writes!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
         /// # Ok(()) }
         /// ```
     }
-    fn pop_min() -> Option<(P, K, V)> = Operation::PopMin;
+    fn pop_min() -> Option<(P, K, V)> as Option<(Stored<P>, Stored<K>, Stored<V>)> =
+        Operation::PopMin;
 
     /// Removes and returns the entry with the highest priority. O(log n).
     writer {
@@ -508,7 +512,8 @@ writes!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
         /// # Ok(()) }
         /// ```
     }
-    fn pop_max() -> Option<(P, K, V)> = Operation::PopMax;
+    fn pop_max() -> Option<(P, K, V)> as Option<(Stored<P>, Stored<K>, Stored<V>)> =
+        Operation::PopMax;
 
     /// Sets the maximum number of entries, or removes the limit if `capacity` is `None`.
     ///
@@ -598,14 +603,15 @@ exchanges!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
         /// # Ok(()) }
         /// ```
     }
-    fn insert_if_absent(priority: P, key: K, value: V) -> Result<Option<(P, K, V)>, (P, V)> =
+    fn insert_if_absent(priority: P, key: K, value: V) -> Result<Option<(P, K, V)>, (P, V)>
+        as Result<Option<(Stored<P>, Stored<K>, Stored<V>)>, (Stored<P>, Stored<V>)> =
         Operation::InsertIfAbsent(AnyKey::new(priority), AnyKey::new(key), AnyValue::new(value));
 
     /// Replaces the value of `key` with `new` if it equals `expected`. If `new` is `None`, the key
     /// is removed.
     ///
     /// On a mismatch, `Err` contains the current value, or `None` if the key is absent. Values are
-    /// compared by their encodings, not with `PartialEq`. O(log n).
+    /// compared as described for [`Value`]. O(log n).
     writer {
         /// # Examples
         /// ```no_run
@@ -633,7 +639,8 @@ exchanges!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
         /// # Ok(()) }
         /// ```
     }
-    fn compare_exchange_value(key: K, expected: V, new: Option<V>) -> Result<(), Option<V>> =
+    fn compare_exchange_value(key: K, expected: V, new: Option<V>) -> Result<(), Option<V>>
+        as Result<(), Option<Stored<V>>> =
         Operation::CompareExchangeValue {
             key: AnyKey::new(key),
             expected: ExpectedValue::new(expected),

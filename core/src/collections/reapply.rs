@@ -5,16 +5,16 @@
 //! writer's type has more fields than the local type.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::vec::Vec as List;
 
+use bytes::BytesMut;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use smalti_base::time::Duration;
-use smalti_base::wire;
+use smalti_base::value;
+use smalti_collections::reply::Stored;
 use smalti_collections::{
     AnyEntry, AnyKey, AnyValue, CellOperation, Collection, Key, MapOperation, OnceOperation,
-    Operations, QueueOperation, Value, ValueSchema, VecOperation,
+    QueueOperation, Value, VecOperation,
 };
 
 use super::error::WriteError;
@@ -25,6 +25,9 @@ use crate::groups::CommandError;
 
 /// The encoded size at which a batch is committed, in bytes.
 const BATCH_LEN: usize = 1 << 20;
+
+/// The result of `insert_if_absent` on a queue.
+type QueueInsertion<P, K, V> = Result<Option<(P, K, V)>, (P, V)>;
 
 /// The outcome of reapplying discarded contents.
 ///
@@ -84,7 +87,9 @@ impl<K, V: PartialEq + Serialize> Reapplied<K, V> {
             None => self.written += 1,
             // The encodings are compared as well, because `NaN` does not equal itself.
             Some(present) if present == discarded => {}
-            Some(present) if encoded(&present) == encoded(&discarded) => {}
+            Some(present)
+                if encoded(&present)
+                    .is_some_and(|bytes| value::is_encoded_as(&discarded, &bytes)) => {}
             Some(present) => self.conflicts.push(Conflict {
                 key,
                 discarded,
@@ -99,27 +104,22 @@ impl<C: Collection> Writer<C> {
     async fn present(&self) -> Result<CollectionView<C>, WriteError<C>> {
         // Commit an empty batch. When it returns, this node has applied all earlier writes.
         self.commit(self.batch()).await?;
-        Ok(self.view())
+        Ok(CollectionView::of(self.opened().view().complete()?))
     }
 
     /// Writes entries in order, in batches of bounded size, and passes each result to `on_result`.
-    ///
-    /// `schema_of` returns the schema of an entry's value if it is not the local schema. All values
-    /// in a batch have the same schema.
-    async fn write_each<E: Send, R: DeserializeOwned>(
+    async fn write_each<E: Send, R>(
         &self,
         entries: List<E>,
-        schema_of: impl Fn(&E) -> Option<&Arc<ValueSchema>> + Send + Sync,
         write: impl Fn(&mut Batch<C>, &E) -> ResultIndex<R> + Send + Sync,
         mut on_result: impl FnMut(E, R) + Send,
     ) -> Result<(), WriteError<C>> {
         let mut entries = entries.into_iter().peekable();
-        while let Some(first) = entries.peek() {
-            let writer = schema_of(first).cloned();
-            let mut batch = Batch::of(Operations::with_values(writer.clone()));
+        while entries.peek().is_some() {
+            let mut batch = Batch::new();
             let mut written = List::new();
             while batch.operations.encoded_len() < BATCH_LEN
-                && let Some(entry) = entries.next_if(|entry| schema_of(entry) == writer.as_ref())
+                && let Some(entry) = entries.next()
             {
                 written.push((write(&mut batch, &entry), entry));
             }
@@ -176,13 +176,11 @@ impl<K: Key, V: Value> Writer<Map<K, V>> {
             }
         }
         drop(present);
-        missing.sort_by_key(|(_, value, _)| value.number());
         self.write_each(
             missing,
-            |(_, value, _)| value.written(),
             |batch, (key, value, ttl)| {
                 let insert = MapOperation::InsertIfAbsent(key.clone(), value.clone(), *ttl);
-                batch.push::<Result<(), V>>(&insert)
+                batch.push::<Result<(), Stored<V>>>(&insert)
             },
             |(key, value, _), result| {
                 reapplied.record(key.into_owned(), value.into_owned(), result.err());
@@ -240,14 +238,12 @@ impl<P: Key, K: Key, V: Value> Writer<PriorityQueue<P, K, V>> {
             }
         }
         drop(present);
-        missing.sort_by_key(|(_, _, value)| value.number());
         self.write_each(
             missing,
-            |(_, _, value)| value.written(),
             |batch, (priority, key, value)| {
                 let (priority, key) = (priority.clone(), key.clone());
                 let insert = QueueOperation::InsertIfAbsent(priority, key, value.clone());
-                batch.push::<Result<Option<(P, K, V)>, (P, V)>>(&insert)
+                batch.push::<QueueInsertion<Stored<P>, Stored<K>, Stored<V>>>(&insert)
             },
             |(priority, key, value), result| {
                 let discarded = (priority.into_owned(), value.into_owned());
@@ -291,7 +287,6 @@ impl<T: Key> Writer<Set<T>> {
         let mut count = 0;
         self.write_each(
             missing,
-            |_| None,
             |batch, item| batch.insert(item.clone()),
             |_, is_new| count += u64::from(is_new),
         )
@@ -329,34 +324,40 @@ impl<T: Value> Writer<Vec<T>> {
     /// # Ok(()) }
     /// ```
     pub async fn reapply(&self, discarded: Vec<T>) -> Result<u64, WriteError<Vec<T>>> {
-        let mut present = BTreeMap::<_, u64>::new();
-        for item in self.present().await?.iter() {
-            *present.entry(encoded(item)).or_default() += 1;
+        // Items need not implement `Ord`, so group them by their bytes. The bytes are sorted,
+        // because equal items may encode a `HashMap` in different orders.
+        let sorted_bytes = |item: &AnyValue| {
+            let mut bytes = encoded(item.get::<T>())?;
+            bytes.sort_unstable();
+            Some(bytes)
+        };
+        let mut present = BTreeMap::<_, List<AnyValue>>::new();
+        for item in self.present().await?.contents().into_any() {
+            present.entry(sorted_bytes(&item)).or_default().push(item);
         }
-        let mut is_missing = |item: &AnyValue| match present.get_mut(&encoded(item.get::<T>())) {
-            Some(count) if *count > 0 => {
-                *count -= 1;
-                false
-            }
-            _ => true,
+        let mut is_missing = |item: &AnyValue| {
+            let similar = present.entry(sorted_bytes(item)).or_default();
+            let position = similar.iter().position(|other| other.matches(item));
+            position
+                .map(|position| similar.swap_remove(position))
+                .is_none()
         };
         let missing: List<_> = discarded.into_any().filter(&mut is_missing).collect();
         let count = missing.len() as u64;
         self.write_each(
             missing,
-            AnyValue::written,
-            |batch, item| batch.push(&VecOperation::PushBack(item.clone())),
-            |_, _: u64| {},
+            |batch, item| batch.push::<u64>(&VecOperation::PushBack(item.clone())),
+            |_, _| {},
         )
         .await?;
         Ok(count)
     }
 }
 
-/// Returns the encoding of `item`, which serves as a map key because items need not implement
-/// `Ord`.
-fn encoded<T: Serialize>(item: &T) -> List<u8> {
-    wire::encode(item).expect("a decoded value must be encodable")
+/// Encodes `item` with the local type, which may fail for the value of another version.
+fn encoded<T: Serialize>(item: &T) -> Option<BytesMut> {
+    let mut bytes = BytesMut::new();
+    value::encode(item, &mut bytes).ok().map(|()| bytes)
 }
 
 impl<T: Value> Writer<Cell<T>> {
@@ -390,13 +391,12 @@ impl<T: Value> Writer<Cell<T>> {
         let mut reapplied = Reapplied::new();
         self.write_each(
             discarded.into_any().into_iter().collect(),
-            AnyValue::written,
             |batch, value| {
                 let exchange = CellOperation::CompareExchange {
                     expected: None,
                     new: Some(value.clone()),
                 };
-                batch.push::<Result<Option<T>, Option<T>>>(&exchange)
+                batch.push::<Result<Option<Stored<T>>, Option<Stored<T>>>>(&exchange)
             },
             |value, result| reapplied.record((), value.into_owned(), result.err().flatten()),
         )
@@ -436,8 +436,9 @@ impl<T: Value> Writer<Once<T>> {
         let mut reapplied = Reapplied::new();
         self.write_each(
             discarded.into_any().into_iter().collect(),
-            AnyValue::written,
-            |batch, value| batch.push::<Result<(), T>>(&OnceOperation::Write(value.clone())),
+            |batch, value| {
+                batch.push::<Result<(), Stored<T>>>(&OnceOperation::Write(value.clone()))
+            },
             |value, result| reapplied.record((), value.into_owned(), result.err()),
         )
         .await?;

@@ -105,7 +105,8 @@ macro_rules! operations {
             $(#[$doc:meta])*
             writer { $(#[$writer_example:meta])* }
             batch { $(#[$batch_example:meta])* }
-            fn $name:ident($($argument:ident: $type:ty),*) -> $result:ty as $given:ty, $give:ident = $operation:expr;
+            fn $name:ident($($argument:ident: $type:ty),*) -> $result:ty
+                $(as $layout:ty)? => $given:ty, $give:ident = $operation:expr;
         )*
     }) => {
         impl<$($generics)*> crate::collections::kinds::Batch<$collection> {
@@ -114,7 +115,7 @@ macro_rules! operations {
                 ///
                 $(#[$batch_example])*
                 pub fn $name(&mut self, $($argument: $type),*) -> crate::collections::kinds::ResultIndex<$result> {
-                    self.push(&$operation)
+                    self.push::<crate::collections::roles::layout!($result $(as $layout)?)>(&$operation)
                 }
             )*
         }
@@ -150,7 +151,8 @@ macro_rules! writes {
             $(#[$doc:meta])*
             writer { $(#[$writer_example:meta])* }
             batch { $(#[$batch_example:meta])* }
-            fn $name:ident($($argument:ident: $type:ty),*) -> $result:ty = $operation:expr;
+            fn $name:ident($($argument:ident: $type:ty),*) -> $result:ty
+                $(as $layout:ty)? = $operation:expr;
         )*
     }) => {
         crate::collections::roles::operations!([$($generics)*] $collection {
@@ -158,8 +160,8 @@ macro_rules! writes {
                 $(#[$doc])*
                 writer { $(#[$writer_example])* }
                 batch { $(#[$batch_example])* }
-                fn $name($($argument: $type),*) -> $result
-                    as crate::collections::handle::Written<$collection, $result>, only = $operation;
+                fn $name($($argument: $type),*) -> $result $(as $layout)?
+                    => crate::collections::handle::Written<$collection, $result>, only = $operation;
             )*
         });
     };
@@ -173,7 +175,8 @@ macro_rules! exchanges {
             $(#[$doc:meta])*
             writer { $(#[$writer_example:meta])* }
             batch { $(#[$batch_example:meta])* }
-            fn $name:ident($($argument:ident: $type:ty),*) -> Result<$won:ty, $lost:ty> = $operation:expr;
+            fn $name:ident($($argument:ident: $type:ty),*) -> Result<$won:ty, $lost:ty>
+                $(as $layout:ty)? = $operation:expr;
         )*
     }) => {
         crate::collections::roles::operations!([$($generics)*] $collection {
@@ -181,14 +184,25 @@ macro_rules! exchanges {
                 $(#[$doc])*
                 writer { $(#[$writer_example])* }
                 batch { $(#[$batch_example])* }
-                fn $name($($argument: $type),*) -> Result<$won, $lost>
-                    as crate::collections::handle::Exchanged<$collection, $won, $lost>, exchanged = $operation;
+                fn $name($($argument: $type),*) -> Result<$won, $lost> $(as $layout)?
+                    => crate::collections::handle::Exchanged<$collection, $won, $lost>, exchanged = $operation;
             )*
         });
     };
 }
 
+/// Selects the layout of a reply. A result without elements is its own layout.
+macro_rules! layout {
+    ($result:ty) => {
+        $result
+    };
+    ($result:ty as $layout:ty) => {
+        $layout
+    };
+}
+
 pub(super) use exchanges;
+pub(super) use layout;
 pub(super) use operations;
 pub(super) use roles;
 pub(super) use writes;

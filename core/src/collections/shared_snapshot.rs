@@ -11,8 +11,9 @@
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
+use smalti_base::id::Digest;
 use smalti_base::sync::IgnorePoison;
-use smalti_collections::{AnyChange, CollectionMachine, History, Schemas};
+use smalti_collections::{AnyChange, CollectionMachine, History};
 use smalti_consensus::Version;
 
 use super::view::ErasedView;
@@ -33,8 +34,8 @@ pub(super) struct PublishedState {
     machine: Option<Box<CollectionMachine>>,
     /// The version of the published contents.
     version: Option<Version>,
-    /// The schemas of the published contents.
-    schemas: Arc<Schemas>,
+    /// See [`CollectionMachine::unverified_keys`].
+    unverified_keys: Option<Digest>,
     /// The view of the published contents, once a reader has requested it.
     view: Option<ErasedView>,
     /// A copy of the published history, while a background job holds the state machine.
@@ -49,7 +50,7 @@ impl SharedSnapshot {
     pub(super) fn new(machine: CollectionMachine) -> Self {
         Self {
             state: Mutex::new(PublishedState {
-                schemas: machine.schemas().clone(),
+                unverified_keys: machine.unverified_keys(),
                 machine: Some(Box::new(machine)),
                 version: None,
                 view: None,
@@ -91,9 +92,7 @@ impl SharedSnapshot {
         let mut state = self.lock();
         state.version = version;
         state.published += 1;
-        if !Arc::ptr_eq(&state.schemas, machine.schemas()) {
-            state.schemas = machine.schemas().clone();
-        }
+        state.unverified_keys = machine.unverified_keys();
         // Drop the old view after releasing the lock, because it may be the last owner of much
         // data.
         let previous = (state.view.take(), state.history.take());
@@ -160,9 +159,9 @@ impl SharedSnapshot {
         self.lock().version
     }
 
-    /// Returns the schemas of the published contents, without waiting for commands.
-    pub(super) fn schemas(&self) -> Arc<Schemas> {
-        self.lock().schemas.clone()
+    /// Returns [`CollectionMachine::unverified_keys`], without waiting for commands.
+    pub(super) fn unverified_keys(&self) -> Option<Digest> {
+        self.lock().unverified_keys
     }
 
     /// Calls `with_machine` with the state machine and its version. Returns `None` while commands
@@ -218,9 +217,8 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use serde::{Deserialize, Serialize};
-    use smalti_base::id::Digest;
     use smalti_collections::{Outcome, Value};
-    use smalti_consensus::{Generation, Index};
+    use smalti_consensus::{ApplyContext, Generation, Index, Term};
 
     use super::*;
     use crate::collections::kinds::{Batch, Map};
@@ -254,9 +252,10 @@ mod tests {
     fn insert_any<V: Value>(machine: &mut CollectionMachine, index: u64, key: u64, value: V) {
         let mut batch = Batch::<Map<u64, V>>::new();
         batch.insert(key, value);
-        let request = batch.operations.into_request();
-        let command = request.command(machine.types(), machine.schemas());
-        let outcome = machine.apply(Index(index), &command);
+        let entry = ApplyContext::new(Index(index), Term(1));
+        let outcome = machine
+            .apply(entry, &batch.operations.command(0, None))
+            .outcome;
         assert!(matches!(outcome, Outcome::Applied(_)));
     }
 

@@ -1,5 +1,6 @@
 //! The read and write methods of `Vec`.
 
+use smalti_collections::reply::Stored;
 use smalti_collections::{AnyValue, Value, VecOperation as Operation};
 
 use super::handle::{Reader, Writer};
@@ -249,7 +250,8 @@ writes!([T: Value] Vec<T> {
         /// # Ok(()) }
         /// ```
     }
-    fn pop_back() -> Option<T> = Operation::PopBack;
+    fn pop_back() -> Option<T> as Option<Stored<T>> =
+        Operation::PopBack;
 
     /// Removes and returns the first item. O(log n).
     writer {
@@ -276,7 +278,8 @@ writes!([T: Value] Vec<T> {
         /// # Ok(()) }
         /// ```
     }
-    fn pop_front() -> Option<T> = Operation::PopFront;
+    fn pop_front() -> Option<T> as Option<Stored<T>> =
+        Operation::PopFront;
 
     /// Inserts an item at `index`, shifting later items to the right. O(log n).
     ///
@@ -334,7 +337,8 @@ writes!([T: Value] Vec<T> {
         /// # Ok(()) }
         /// ```
     }
-    fn remove(index: usize) -> T = Operation::Remove(index as u64);
+    fn remove(index: usize) -> T as Stored<T> =
+        Operation::Remove(index as u64);
 
     /// Swaps the items at two indexes. O(log n).
     ///

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::Deref;
 
-use smalti_collections::{Collection, CollectionMachine, FrozenContents};
+use smalti_collections::{Collection, CollectionMachine, FrozenContents, UndecodableValue};
 use smalti_consensus::Version;
 
 /// An immutable snapshot of a collection and its version. Cloning a view is cheap.
@@ -32,6 +32,8 @@ pub struct CollectionView<C: Collection> {
 #[derive(Clone)]
 pub(crate) struct ErasedView {
     pub(crate) contents: FrozenContents,
+    /// The current contents, if they have undecodable values. `contents` is then older.
+    hidden: Option<FrozenContents>,
     pub(crate) version: Option<Version>,
 }
 
@@ -39,9 +41,23 @@ impl ErasedView {
     /// Creates a view of the visible contents of `machine`, which is at `version`.
     pub(super) fn of(machine: &CollectionMachine, version: Option<Version>) -> Self {
         Self {
-            contents: machine.visible(),
+            contents: machine.last_complete().unwrap_or_else(|| machine.freeze()),
+            hidden: machine.is_hidden().then(|| machine.freeze()),
             version,
         }
+    }
+
+    /// Returns the current contents, whose values must not be passed to the application.
+    pub(super) fn into_current(self) -> FrozenContents {
+        self.hidden.unwrap_or(self.contents)
+    }
+
+    /// Returns the view, unless it is outdated because of an undecodable value.
+    pub(super) fn complete(self) -> Result<Self, UndecodableValue> {
+        self.hidden
+            .iter()
+            .try_for_each(FrozenContents::check_values)?;
+        Ok(self)
     }
 }
 

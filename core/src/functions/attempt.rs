@@ -3,8 +3,7 @@
 use bytes::Bytes;
 use smalti_base::id::Incarnation;
 use smalti_base::wire::CloseCode;
-use smalti_messaging::datum::{Datum, DecodeError};
-use smalti_messaging::functions::{Call, CallRefusal, Message, PAYLOAD_LEN_MAX, ReplyTypes};
+use smalti_messaging::functions::{Call, CallRefusal, Message, PAYLOAD_LEN_MAX};
 
 use super::call::FunctionProtocol;
 use crate::connections::LinkError;
@@ -22,6 +21,8 @@ pub(super) enum HandlerResponse {
     End,
     /// The function has run but produced no reply.
     NoReply,
+    /// The function has run, but its reply cannot be sent for this reason.
+    Unencodable(String),
 }
 
 /// A call whose request has been sent to a handler.
@@ -29,8 +30,6 @@ pub(super) struct SentCall {
     /// Dropping the receiver cancels the call at the handler.
     receiver: LinkReceiver<FunctionProtocol>,
     sender: LinkSender<FunctionProtocol>,
-    /// The handler's types, if they differ from the caller's.
-    types: Option<ReplyTypes>,
     /// A received message whose payload has not been read yet.
     pending_message: Option<Message>,
 }
@@ -69,7 +68,6 @@ impl SentCall {
         Ok(Self {
             receiver,
             sender,
-            types: None,
             pending_message,
         })
     }
@@ -86,58 +84,37 @@ impl SentCall {
 
     /// Waits for the handler's next response. Cancel safe.
     pub(super) async fn answer(&mut self) -> Result<HandlerResponse, LinkError> {
-        loop {
-            let peer = self.receiver.peer();
-            let message = match self.pending_message.clone() {
-                Some(pending_message) => pending_message,
-                None => self
-                    .receiver
-                    .recv()
-                    .await?
-                    .ok_or(LinkError::NoResponse { peer })?,
-            };
-            self.pending_message = Some(message.clone());
-            let answer = match message {
-                Message::Refused(refusal) => HandlerResponse::Refused(refusal),
-                Message::Described(types) => {
-                    self.types = Some(types);
-                    self.pending_message = None;
-                    continue;
-                }
-                Message::Item => HandlerResponse::Reply(self.payload().await?, true),
-                Message::Last => HandlerResponse::Reply(self.payload().await?, false),
-                Message::Failed => HandlerResponse::Failed(self.payload().await?),
-                Message::End => HandlerResponse::End,
-                Message::NoReply => HandlerResponse::NoReply,
-                Message::Call(_) | Message::Reserve { .. } | Message::Reserved { .. } => {
-                    let error = LinkError::Violation(
-                        "unexpected message in the reply to a call".to_owned(),
-                    );
-                    return Err(self.receiver.violation(error));
-                }
-            };
-            self.pending_message = None;
-            return Ok(answer);
-        }
+        let peer = self.receiver.peer();
+        let message = match self.pending_message.clone() {
+            Some(pending_message) => pending_message,
+            None => self
+                .receiver
+                .recv()
+                .await?
+                .ok_or(LinkError::NoResponse { peer })?,
+        };
+        self.pending_message = Some(message.clone());
+        let answer = match message {
+            Message::Refused(refusal) => HandlerResponse::Refused(refusal),
+            Message::Item => HandlerResponse::Reply(self.payload().await?, true),
+            Message::Last => HandlerResponse::Reply(self.payload().await?, false),
+            Message::Failed => HandlerResponse::Failed(self.payload().await?),
+            Message::End => HandlerResponse::End,
+            Message::NoReply => HandlerResponse::NoReply,
+            Message::Unencodable(reason) => HandlerResponse::Unencodable(reason),
+            Message::Call(_) | Message::Reserve { .. } | Message::Reserved { .. } => {
+                let error =
+                    LinkError::Violation("unexpected message in the reply to a call".to_owned());
+                return Err(self.receiver.violation(error));
+            }
+        };
+        self.pending_message = None;
+        Ok(answer)
     }
 
     async fn payload(&mut self) -> Result<Bytes, LinkError> {
         let payload = self.receiver.recv_payload(PAYLOAD_LEN_MAX).await?;
         let peer = self.receiver.peer();
         payload.ok_or(LinkError::NoResponse { peer })
-    }
-
-    pub(super) fn read_reply<R: Datum>(&self, bytes: Bytes) -> Result<R, DecodeError> {
-        match &self.types {
-            Some(types) => types.reply.read(bytes),
-            None => R::decode(bytes),
-        }
-    }
-
-    pub(super) fn read_error<E: Datum>(&self, bytes: Bytes) -> Result<E, DecodeError> {
-        match &self.types {
-            Some(types) => types.error.read(bytes),
-            None => E::decode(bytes),
-        }
     }
 }

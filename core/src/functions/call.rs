@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, PeerId};
+use smalti_base::text;
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 use smalti_discovery::EntryVersion;
@@ -16,6 +17,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::error::payload;
 use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol};
 use crate::connections::{LinkError, Permit};
+use crate::encoder::MessageEncoder;
 use crate::runtime::BoxFuture;
 use crate::task::Tasks;
 use crate::watch;
@@ -33,10 +35,10 @@ impl Protocol for FunctionProtocol {
     type Message = Message;
 }
 
-/// Returns the digest of a function's request, reply and error types.
+/// Returns the combined schema digest of a function's request, reply and error types.
 pub(super) fn schema<Q: Datum, R: Datum, E: Datum>() -> Digest {
     let types = [Q::schema(), R::schema(), E::schema()];
-    let types = types.each_ref().map(|it| &it.as_bytes()[..]);
+    let types = types.each_ref().map(|digest| &digest.as_bytes()[..]);
     Digest::of("types of a function 1", &types)
 }
 
@@ -105,16 +107,19 @@ impl OutgoingMessage {
         payload: None,
     };
 
-    /// Encodes `datum`. An encoding error is logged, and the caller is sent `NoReply` instead.
-    pub(super) fn new(message: Message, datum: &impl Datum) -> Self {
-        match payload(datum) {
+    /// Encodes `datum`. An encoding error is logged, and the caller is sent the reason instead.
+    pub(super) fn new(message: Message, encoder: &MessageEncoder, datum: &impl Datum) -> Self {
+        match payload(encoder, datum) {
             Ok(payload) => Self {
                 message,
                 payload: Some(payload),
             },
             Err(error) => {
                 tracing::error!(%error, "failed to encode a reply");
-                Self::NO_REPLY
+                Self {
+                    message: Message::Unencodable(text::escape(&error.to_string())),
+                    payload: None,
+                }
             }
         }
     }

@@ -5,9 +5,11 @@ use std::fmt;
 use bytes::{Bytes, BytesMut};
 use smalti_base::id::{Digest, FunctionId};
 use smalti_base::text;
-use smalti_messaging::datum::{Datum, DecodeError, EncodeError};
+use smalti_messaging::datum::{Datum, DecodeError, EncodeError, serde_schema};
 use smalti_messaging::functions::call::Failure;
 use smalti_messaging::functions::{CallRefusal, FUNCTIONS_MAX, PAYLOAD_LEN_MAX};
+
+use crate::encoder::MessageEncoder;
 
 /// The error type of a function that cannot fail.
 ///
@@ -32,8 +34,9 @@ impl fmt::Display for Never {
 impl std::error::Error for Never {}
 
 impl Datum for Never {
+    /// Equals the digest of serde types, so that a later version of a function can have errors.
     fn schema() -> Digest {
-        Digest::of("never", &[])
+        serde_schema()
     }
 
     fn encode(&self, _: &mut BytesMut) -> Result<(), EncodeError> {
@@ -48,16 +51,18 @@ impl Datum for Never {
 /// The reason why a request, reply or error cannot be sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum PayloadError {
-    #[error("the value cannot be encoded: {0}")]
-    Encode(#[source] EncodeError),
+    #[error(transparent)]
+    Encode(EncodeError),
     #[error("a value of {0} bytes exceeds the maximum of {PAYLOAD_LEN_MAX}")]
     TooLarge(usize),
 }
 
 /// Encodes a request, reply or error, and checks its size.
-pub(super) fn payload(datum: &impl Datum) -> Result<Bytes, PayloadError> {
+pub(super) fn payload(encoder: &MessageEncoder, datum: &impl Datum) -> Result<Bytes, PayloadError> {
     let mut out = BytesMut::new();
-    datum.encode(&mut out).map_err(PayloadError::Encode)?;
+    encoder
+        .encode(datum, &mut out)
+        .map_err(PayloadError::Encode)?;
     match out.len() {
         0..=PAYLOAD_LEN_MAX => Ok(out.freeze()),
         len => Err(PayloadError::TooLarge(len)),
@@ -114,9 +119,11 @@ pub enum CallError<E> {
     /// This node cancelled the call because the handler's ticket expired, was removed, or is no
     /// longer accepted. The function may have run.
     HandlerTicketExpired,
-    /// The function has run but produced no reply, because it yielded none, panicked, or returned a
-    /// reply that cannot be sent. The log of the handler's node has the reason.
+    /// The function has run but produced no reply, because it yielded none or panicked.
     NoReply,
+    /// The function has run, but the handler cannot encode its reply or error, or the encoding is
+    /// too large. The string describes the cause.
+    UnencodableReply(String),
     /// The request cannot be encoded and was not sent.
     Encode(#[source] EncodeError),
     /// The encoded request has this many bytes, which is too large. The request was not sent.
@@ -165,7 +172,11 @@ impl<E: fmt::Debug> fmt::Display for CallError<E> {
                 "the call was cancelled: the handler's ticket has expired or is no longer accepted",
             ),
             Self::NoReply => f.write_str("the function ran but produced no reply"),
-            Self::Encode(error) => write!(f, "the request cannot be encoded: {error}"),
+            Self::UnencodableReply(reason) => write!(
+                f,
+                "the function ran, but its reply cannot be sent: {reason}"
+            ),
+            Self::Encode(error) => write!(f, "the request was not sent: {error}"),
             Self::TooLarge(len) => write!(
                 f,
                 "a request of {len} bytes exceeds the maximum of {PAYLOAD_LEN_MAX}"
@@ -201,6 +212,7 @@ impl<E> CallError<E> {
             | Self::CallerTicketExpired
             | Self::HandlerTicketExpired
             | Self::NoReply
+            | Self::UnencodableReply(_)
             | Self::Decode(_) => true,
             Self::Unavailable
             | Self::Rejected(_)

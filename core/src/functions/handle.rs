@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use smalti_base::id::{Digest, FunctionId, Incarnation};
+use smalti_base::id::{FunctionId, Incarnation};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
 use smalti_discovery::LocalChange;
@@ -105,14 +105,14 @@ impl FunctionRegistry {
         self.outcomes.entry(function).or_insert_with(new).clone()
     }
 
-    /// Returns the served functions with the digests of their schemas.
-    fn offered(&self) -> impl Iterator<Item = (FunctionId, Digest)> {
-        (self.served.iter()).map(|(function, it)| (*function, it.schema))
+    /// Returns the served functions.
+    fn offered(&self) -> impl Iterator<Item = FunctionId> {
+        self.served.keys().copied()
     }
 }
 
 /// Returns the change that makes the node's entry list exactly `functions`.
-fn offer(functions: impl Iterator<Item = (FunctionId, Digest)>) -> LocalChange {
+fn offer(functions: impl Iterator<Item = FunctionId>) -> LocalChange {
     LocalChange::extension(
         ServedFunctions::EXTENSION,
         ServedFunctions::new(functions).to_bytes(),
@@ -120,7 +120,6 @@ fn offer(functions: impl Iterator<Item = (FunctionId, Digest)>) -> LocalChange {
 }
 
 struct RegisteredFunction {
-    schema: Digest,
     server: Arc<dyn Serve>,
     generation: u64,
 }
@@ -179,7 +178,6 @@ impl Functions {
     pub(super) fn register(
         &self,
         function: FunctionId,
-        schema: Digest,
         server: Arc<dyn Serve>,
     ) -> Result<u64, HandlerError> {
         if self.0.draining.is_cancelled() {
@@ -194,7 +192,7 @@ impl Functions {
         }
         // Update the catalog entry under the registry's lock, so that the entry and the registry
         // change in the same order.
-        let change = offer(registry.offered().chain([(function, schema)]));
+        let change = offer(registry.offered().chain([function]));
         match self.0.discovery.change(change) {
             Ok(()) => {}
             Err(DiscoveryError::ShuttingDown) => return Err(HandlerError::ShuttingDown),
@@ -202,11 +200,7 @@ impl Functions {
         }
         registry.generations += 1;
         let generation = registry.generations;
-        let registered = RegisteredFunction {
-            schema,
-            server,
-            generation,
-        };
+        let registered = RegisteredFunction { server, generation };
         registry.served.insert(function, registered);
         Ok(generation)
     }
@@ -328,7 +322,7 @@ impl fmt::Debug for Functions {
 
 #[cfg(test)]
 mod tests {
-    use smalti_base::id::PeerId;
+    use smalti_base::id::{Digest, PeerId};
     use smalti_base::time::Duration;
     use smalti_messaging::functions::PriorAttempt;
     use smalti_messaging::functions::outcomes::CallLookup;

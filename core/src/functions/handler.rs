@@ -10,7 +10,6 @@ use futures_core::Stream;
 use smalti_base::id::FunctionId;
 use smalti_messaging::datum::Datum;
 
-use super::call;
 use super::error::HandlerError;
 use super::handle::Functions;
 use super::serving::{CallContext, FunctionServer, HandlerSettings};
@@ -293,9 +292,8 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
             ..settings
         };
         let server = FunctionServer::new(&functions, function, settings, gate, run);
-        let schema = call::schema::<Q, R, E>();
         let counters = server.counters.clone();
-        let generation = functions.register(function, schema, server)?;
+        let generation = functions.register(function, server)?;
         Ok(Handler {
             functions,
             function,

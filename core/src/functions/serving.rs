@@ -6,20 +6,17 @@ use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
-use bytes::Bytes;
 use futures_core::Stream;
 use futures_util::{StreamExt, stream};
 use smalti_base::id::{Digest, FunctionId, PeerId};
-use smalti_base::schema::Difference;
 use smalti_base::sync::IgnorePoison;
+use smalti_base::text;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::outcomes::{CallLookup, Outcomes};
-use smalti_messaging::functions::{
-    Call, CallRefusal, Described, Key, Message, PAYLOAD_LEN_MAX, PriorAttempt, ReplyTypes,
-};
+use smalti_messaging::functions::{Call, CallRefusal, Key, Message, PAYLOAD_LEN_MAX, PriorAttempt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 
 use super::call;
@@ -30,6 +27,7 @@ use super::handle::Functions;
 use super::stats::HandlerCounters;
 use crate::connections::Permit;
 use crate::connections::link::{Link, LinkReceiver, LinkSender};
+use crate::encoder::MessageEncoder;
 use crate::meters::{FunctionMeter, FunctionRole};
 use crate::runtime::BoxFuture;
 use crate::task::Tasks;
@@ -112,10 +110,11 @@ pub(super) struct FunctionServer<Q, F> {
     tasks: Tasks,
     function: FunctionId,
     settings: HandlerSettings,
-    /// The digest of the function's types.
+    /// The combined schema digest of the function's types.
     schema: Digest,
-    /// The reply and error schemas, for callers that have different types.
-    types: ReplyTypes,
+    reply_encoder: MessageEncoder,
+    /// Errors are rare, so the replies must not use up their checks.
+    error_encoder: MessageEncoder,
     gate: Option<Gate>,
     run: F,
     /// Limits the admitted calls, both running and queued.
@@ -156,14 +155,12 @@ where
         let max_running = settings.max_concurrent.clamp(1, Semaphore::MAX_PERMITS / 2);
         let max_waiting = settings.max_waiting.min(Semaphore::MAX_PERMITS / 2);
         Arc::new(Self {
+            reply_encoder: MessageEncoder::new(&**tasks.runtime()),
+            error_encoder: MessageEncoder::new(&**tasks.runtime()),
             tasks,
             function,
             settings,
             schema: call::schema::<Q, R, E>(),
-            types: ReplyTypes {
-                reply: Described::of::<R>(),
-                error: Described::of::<E>(),
-            },
             gate,
             run,
             admitted: Arc::new(Semaphore::new(max_running + max_waiting)),
@@ -226,13 +223,6 @@ where
             key: call.key,
             tickets: call.tickets,
         };
-        if call.schema != self.schema
-            && sender
-                .queue(&Message::Described(self.types.clone()))
-                .is_err()
-        {
-            return;
-        }
         match call.key.zip(digest) {
             Some(key) => {
                 let repeats = (arrived, call.repeats);
@@ -312,10 +302,9 @@ where
         if call.key.is_some() && self.settings.is_streaming {
             return Err(CallRefusal::KeyRefused);
         }
-        // Safety: a request of a different type is decoded only with its schema. The encoding
-        // contains no field names, so the request could otherwise be misinterpreted.
-        if call.schema != self.schema && call.request.is_none() {
-            return Err(CallRefusal::SchemaRequired);
+        // Bytes of another encoding could be misinterpreted without an error.
+        if call.schema != self.schema {
+            return Err(CallRefusal::IncompatibleSchema);
         }
         if !call.may_wait && slot.is_none() && self.running.available_permits() == 0 {
             return Err(CallRefusal::Busy);
@@ -323,9 +312,8 @@ where
         let admission = self.admitted.clone().try_acquire_owned();
         let admission = admission.map_err(|_| CallRefusal::Busy)?;
         let len = (call.len as usize).min(PAYLOAD_LEN_MAX);
-        let held = len + call.request.as_ref().map_or(0, Described::len);
         // Every call counts for at least 1 KiB.
-        let kib = u32::try_from(held / 1_024 + 1).unwrap_or(u32::MAX);
+        let kib = u32::try_from(len / 1_024 + 1).unwrap_or(u32::MAX);
         let held = self.requests.clone().try_acquire_many_owned(kib);
         let held = held.map_err(|_| CallRefusal::Busy)?;
         *permit = None;
@@ -338,8 +326,11 @@ where
         let Some(Ok(Some(bytes))) = read_in.await else {
             return Ok(None);
         };
-        let digest = call.key.map(|_| Digest::of("request of a call", &[&bytes]));
-        let request = read::<Q>(call, bytes).map_err(CallRefusal::IncompatibleSchema)?;
+        let digest = call
+            .key
+            .map(|_| Digest::of("request of a call", &[self.schema.as_bytes(), &bytes]));
+        let request = Q::decode(bytes)
+            .map_err(|error| CallRefusal::Undecodable(text::escape(&error.to_string())))?;
         // The semaphore is closed when the handler stops. The caller then tries another handler.
         let running = match slot.map_or_else(|| self.running.clone().try_acquire_owned(), Ok) {
             Ok(running) if !self.running.is_closed() => running,
@@ -484,10 +475,12 @@ where
             let reply = reply.transpose()?;
             let outgoing = match reply {
                 Some(Ok(reply)) if self.settings.is_streaming => {
-                    OutgoingMessage::new(Message::Item, &reply)
+                    OutgoingMessage::new(Message::Item, &self.reply_encoder, &reply)
                 }
-                Some(Ok(reply)) => OutgoingMessage::new(Message::Last, &reply),
-                Some(Err(error)) => OutgoingMessage::new(Message::Failed, &error),
+                Some(Ok(reply)) => OutgoingMessage::new(Message::Last, &self.reply_encoder, &reply),
+                Some(Err(error)) => {
+                    OutgoingMessage::new(Message::Failed, &self.error_encoder, &error)
+                }
                 None => OutgoingMessage {
                     message: Message::End,
                     payload: None,
@@ -590,8 +583,14 @@ where
         let now = self.now();
         self.meter.record(now.since(started));
         let (outcome, panic) = match reply.flatten() {
-            Some(Ok(Ok(reply))) => (OutgoingMessage::new(Message::Last, &reply), None),
-            Some(Ok(Err(error))) => (OutgoingMessage::new(Message::Failed, &error), None),
+            Some(Ok(Ok(reply))) => (
+                OutgoingMessage::new(Message::Last, &self.reply_encoder, &reply),
+                None,
+            ),
+            Some(Ok(Err(error))) => (
+                OutgoingMessage::new(Message::Failed, &self.error_encoder, &error),
+                None,
+            ),
             Some(Err(panic)) => (OutgoingMessage::NO_REPLY, Some(panic)),
             None => (OutgoingMessage::NO_REPLY, None),
         };
@@ -643,21 +642,4 @@ fn reset_if_expired<T>(output: Option<T>, sender: &mut LinkSender<FunctionProtoc
         sender.reset(CloseCode::CALL_TICKET_EXPIRED);
     }
     output
-}
-
-/// Decodes the request, or describes why its type is incompatible.
-fn read<Q: Datum>(call: &Call, bytes: Bytes) -> Result<Q, Difference> {
-    let read = match &call.request {
-        Some(written) => written.read(bytes),
-        None => Q::decode(bytes),
-    };
-    read.map_err(|error| {
-        let known = call.request.as_ref().and_then(Described::difference::<Q>);
-        let unreadable = || Difference {
-            path: "request".to_owned(),
-            remote: error.to_string(),
-            local: "an incompatible type".to_owned(),
-        };
-        known.unwrap_or_else(unreadable).shortened()
-    })
 }

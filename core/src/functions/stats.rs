@@ -126,10 +126,10 @@ pub(super) struct Inflight<'a> {
 impl Inflight<'_> {
     /// Ends the call, whose last message to the caller is `last`.
     pub(super) fn finish(mut self, last: &Message) {
-        self.is_served = *last != Message::NoReply;
+        self.is_served = !matches!(last, Message::NoReply | Message::Unencodable(_));
         self.span.end(match last {
             Message::Failed => Outcome::Failed(&"the function returned an error"),
-            Message::NoReply => Outcome::Failed(&"no reply"),
+            Message::NoReply | Message::Unencodable(_) => Outcome::Failed(&"no reply"),
             _ => Outcome::Ok,
         });
     }

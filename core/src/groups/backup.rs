@@ -11,20 +11,19 @@ use smalti_base::time::WallTime;
 use smalti_base::{text, wire};
 use smalti_consensus::creation::GroupInput;
 use smalti_consensus::{
-    FrozenState, Outcome, Rejection, Replaced, RestoreError, RestoreOutcome, RestoreStep,
-    StateMachine as _, Version,
+    Outcome, Rejection, Replaced, RestoreError, RestoreOutcome, RestoreStep, Version,
 };
 use tokio::sync::oneshot;
 
 use super::calls::Outcomes;
-use super::error::{QueryError, Stopped};
+use super::error::{CommandError, QueryError, Stopped};
 use super::inbox::Event;
 use super::query::{Consistency, QueryState};
 use super::registry::Groups;
 use crate::runtime::run_blocking;
 
 /// The prefix of a backup file.
-const MAGIC: &[u8] = b"smalti backup 2\n";
+const MAGIC: &[u8] = b"smalti backup 3\n";
 
 /// The length of a digest, in bytes.
 const DIGEST_LEN: usize = 32;
@@ -80,12 +79,9 @@ impl Backup {
         Replaced {
             version,
             effects,
-            mut state,
+            state,
         }: Replaced,
     ) -> Self {
-        // Omit the first chunk. It holds the command schemas of this group's log, which do not
-        // apply to the log into which the backup is restored.
-        state.drain(..1.min(state.len()));
         let header = BackupHeader {
             group,
             name: name.into(),
@@ -364,7 +360,7 @@ impl Groups {
     /// - [`BackupError::StateMachineMismatch`] or [`BackupError::Undecodable`] if the backup does
     ///   not match the group's state machine.
     /// - [`BackupError::Unavailable`] or [`BackupError::Interrupted`] if the group did not commit
-    ///   all parts of the backup.
+    ///   all parts of the backup, or if a voter lacks the version that the backup requires.
     ///
     /// # Cancel safety
     /// If the future is dropped, the backup may still be restored.
@@ -391,12 +387,15 @@ impl Groups {
         let (machine, state) = (backup.header.machine, backup.state.clone());
         // Validate locally first, because members that cannot decode the backup would stop.
         self.read_state(group, Consistency::Weak, move |(ours, _)| {
-            let ours = ours.state();
-            if ours.signature() != machine {
+            if ours.state().signature() != machine {
                 return Err(BackupError::StateMachineMismatch);
             }
-            let readable = ours.can_restore_backup(&state);
-            readable.map_err(|RestoreError(reason)| BackupError::Undecodable(text::escape(&reason)))
+            let required = ours
+                .state()
+                .check_backup(&state)
+                .map_err(|RestoreError(reason)| BackupError::Undecodable(text::escape(&reason)))?;
+            CommandError::check_version(ours.version_limit(), required)
+                .map_err(|error| BackupError::Unavailable(error.to_string()))
         })
         .await?;
         // Create the group if it does not exist. If it exists, the creation fails harmlessly, and

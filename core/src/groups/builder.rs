@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use smalti_base::time::Duration;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey, WriteVerifier};
-use smalti_consensus::{Config, Position};
+use smalti_consensus::{Config, LeadershipPreference, Position, ReplicatedState};
 
 use super::GroupCredentials;
-use super::erased::ErasedMachine;
+use super::adapter::Adapter;
 use super::error::JoinError;
 use super::handle::Group;
-use super::join::{JoinOptions, Storage};
+use super::join::{JoinOptions, LocalReplica, Storage};
 use super::machine::{NoOp, StateMachine};
 use super::outputs::Retention;
 use super::registry::Groups;
@@ -39,7 +39,6 @@ pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct GroupBuilder<M: StateMachine> {
     options: JoinOptions,
     /// The log entries to skip.
-    skipped: BTreeSet<Position>,
     machine: M,
 }
 
@@ -78,8 +77,8 @@ impl Groups {
                 join_only: false,
                 command_timeout: COMMAND_TIMEOUT,
                 validators: Validators::default(),
+                skipped: BTreeSet::new(),
             },
-            skipped: BTreeSet::new(),
             machine: NoOp::default(),
         }
     }
@@ -113,7 +112,6 @@ impl<M: StateMachine> GroupBuilder<M> {
     pub fn with_state_machine<N: StateMachine>(self, machine: N) -> GroupBuilder<N> {
         GroupBuilder {
             options: self.options,
-            skipped: self.skipped,
             machine,
         }
     }
@@ -139,7 +137,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// # Ok(()) }
     /// ```
     pub fn skip_entry(mut self, entry: Position) -> Self {
-        self.skipped.insert(entry);
+        self.options.skipped.insert(entry);
         self
     }
 
@@ -391,12 +389,32 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// group.when().online().await?;
     /// # Ok(()) }
     /// ```
-    pub async fn join(mut self) -> Result<Group<M>, JoinError> {
-        let variation = self.options.groups.0.tasks.runtime().variation();
-        variation.apply_to(&mut self.options.config);
-        let machine = ErasedMachine::new(self.machine).skipping(self.skipped);
-        let machine = machine.with_variation(&variation);
-        let membership = self.options.join(machine).await?;
-        Ok(Group::new(Arc::new(membership)))
+    pub async fn join(self) -> Result<Group<M>, JoinError> {
+        let replica = LocalReplica {
+            preference: self.machine.leadership_preference(),
+            version: M::VERSION,
+            state: Box::new(Adapter::new(self.machine, self.options.config.clone())),
+        };
+        self.options.join(replica).await.map(Group::new)
+    }
+}
+
+impl GroupBuilder<NoOp> {
+    /// Joins the group with one of Smalti's own states, and announces the application's `version`.
+    ///
+    /// The handle must not be passed to the application. Use it with [`Group::execute_with`] and
+    /// [`Group::read_state`] instead of `execute` and `query`.
+    pub(crate) async fn join_with(
+        self,
+        state: Box<dyn ReplicatedState>,
+        preference: LeadershipPreference,
+        version: u32,
+    ) -> Result<Group, JoinError> {
+        let replica = LocalReplica {
+            state,
+            preference,
+            version,
+        };
+        self.options.join(replica).await.map(Group::new)
     }
 }

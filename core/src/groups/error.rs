@@ -3,10 +3,12 @@
 use std::fmt;
 
 use smalti_base::id::{GroupId, PeerId};
-use smalti_base::schema;
+use smalti_base::value::{DecodeError, EncodeError};
+use smalti_consensus::group::VersionLimit;
 use smalti_consensus::keys::WriteKeyMismatch;
 use smalti_consensus::{
-    COMMAND_LEN_MAX, ConfigError, Conflict, Generation, ReadError, StopReason, StorageError,
+    COMMAND_LEN_MAX, ConfigError, Conflict, Generation, ReadError, StateRefusal, StopReason,
+    StorageError,
 };
 
 pub use crate::task::stopped::Stopped;
@@ -141,6 +143,22 @@ impl From<StopReason> for Stopped {
     }
 }
 
+impl From<StateRefusal> for Stopped {
+    fn from(refusal: StateRefusal) -> Self {
+        match refusal {
+            StateRefusal::Version {
+                required,
+                supported,
+            } => Self::IncompatibleVersion {
+                required,
+                supported,
+            },
+            StateRefusal::Command(entry, error) => Self::UndecodableCommand { entry, error },
+            StateRefusal::State(reason) => Self::Refused(reason),
+        }
+    }
+}
+
 /// The error returned if a command produces no output.
 ///
 /// If the command is certainly not part of the group's history and never will be, the error
@@ -165,24 +183,26 @@ pub enum CommandError<C> {
         /// The command.
         command: C,
         /// The cause.
-        error: smalti_base::wire::EncodeError,
+        error: EncodeError,
     },
-    /// A voter runs another version of the application, which cannot decode the command without
-    /// losing data. The command was not applied, and can be executed once that voter is upgraded.
-    IncompatibleSchema {
+    /// The command [requires](super::StateMachine::required_version) a later version than that of a
+    /// voter, or of a connected member that could become a voter. The command was not applied, and
+    /// can be executed once that member is upgraded or removed.
+    IncompatibleVersion {
         /// The command.
         command: C,
-        /// The voter.
+        /// The member with the lowest version.
         peer: PeerId,
-        /// The schema difference. `remote` describes the voter's type.
-        difference: Box<schema::Difference>,
+        /// The version that the command requires.
+        required: u32,
+        /// The member's version, or `None` if the member is unreachable and its version is unknown.
+        supported: Option<u32>,
     },
     /// The encoded command exceeds the maximum of 8 MiB. It was not applied.
     TooLong {
         /// The command.
         command: C,
-        /// The encoded length in bytes. This includes an 8-byte type label and, for the first
-        /// commands of a type, the schema.
+        /// The encoded length in bytes.
         len: usize,
     },
     /// This node's queue of undecided commands is full. The command was not applied.
@@ -231,7 +251,24 @@ pub enum CommandError<C> {
     /// The command was applied exactly once, but its output is no longer retained.
     OutputLost,
     /// The command was applied exactly once, but this node cannot decode its output.
-    Undecodable(smalti_base::wire::DecodeError),
+    Undecodable(DecodeError),
+    /// The command was applied exactly once, but its output cannot be encoded. The string names the
+    /// type and the reason.
+    UnencodableOutput(String),
+}
+
+impl CommandError<()> {
+    /// Checks that a command may require the version `required`.
+    pub(super) fn check_version(limit: VersionLimit, required: u32) -> Result<(), Self> {
+        limit
+            .check(required)
+            .map_err(|oldest| Self::IncompatibleVersion {
+                command: (),
+                peer: oldest.peer,
+                required,
+                supported: oldest.version,
+            })
+    }
 }
 
 impl<C> CommandError<C> {
@@ -252,7 +289,7 @@ impl<C> CommandError<C> {
     pub fn into_command(self) -> Option<C> {
         match self {
             Self::Unencodable { command, .. }
-            | Self::IncompatibleSchema { command, .. }
+            | Self::IncompatibleVersion { command, .. }
             | Self::TooLong { command, .. }
             | Self::Busy(command)
             | Self::ReadOnly(command)
@@ -262,7 +299,10 @@ impl<C> CommandError<C> {
             | Self::Discarded { command, .. }
             | Self::Stopped { command, .. }
             | Self::Refused(command) => Some(command),
-            Self::Unknown | Self::OutputLost | Self::Undecodable(_) => None,
+            Self::Unknown
+            | Self::OutputLost
+            | Self::Undecodable(_)
+            | Self::UnencodableOutput(_) => None,
         }
     }
 
@@ -290,7 +330,11 @@ impl<C> CommandError<C> {
     pub const fn is_rejected(&self) -> bool {
         !matches!(
             self,
-            Self::Unknown | Self::Discarded { .. } | Self::OutputLost | Self::Undecodable(_)
+            Self::Unknown
+                | Self::Discarded { .. }
+                | Self::OutputLost
+                | Self::Undecodable(_)
+                | Self::UnencodableOutput(_)
         )
     }
 
@@ -301,14 +345,16 @@ impl<C> CommandError<C> {
                 command: change(command),
                 error,
             },
-            Self::IncompatibleSchema {
+            Self::IncompatibleVersion {
                 command,
                 peer,
-                difference,
-            } => CommandError::IncompatibleSchema {
+                required,
+                supported,
+            } => CommandError::IncompatibleVersion {
                 command: change(command),
                 peer,
-                difference,
+                required,
+                supported,
             },
             Self::TooLong { command, len } => CommandError::TooLong {
                 command: change(command),
@@ -339,6 +385,7 @@ impl<C> CommandError<C> {
             },
             Self::OutputLost => CommandError::OutputLost,
             Self::Undecodable(error) => CommandError::Undecodable(error),
+            Self::UnencodableOutput(reason) => CommandError::UnencodableOutput(reason),
         }
     }
 }
@@ -346,14 +393,23 @@ impl<C> CommandError<C> {
 impl<C> fmt::Display for CommandError<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unencodable { error, .. } => write!(f, "the command cannot be encoded: {error}"),
-            Self::IncompatibleSchema {
-                peer, difference, ..
-            } => write!(
-                f,
-                "member {} runs another version of the application, which cannot read the command: {difference}",
-                peer.short()
-            ),
+            Self::Unencodable { error, .. } => write!(f, "the command was not sent: {error}"),
+            Self::IncompatibleVersion {
+                peer,
+                required,
+                supported,
+                ..
+            } => {
+                let peer = peer.short();
+                write!(
+                    f,
+                    "the command requires version {required}, but member {peer} "
+                )?;
+                match supported {
+                    Some(version) => write!(f, "has version {version}; upgrade that member"),
+                    None => f.write_str("is unreachable; start or remove that member"),
+                }
+            }
             Self::TooLong { len, .. } => write!(
                 f,
                 "the encoded command ({len} bytes) exceeds the maximum of {COMMAND_LEN_MAX} \
@@ -388,10 +444,14 @@ impl<C> fmt::Display for CommandError<C> {
             Self::OutputLost => {
                 f.write_str("the command was applied, but its output is no longer retained")
             }
+            Self::UnencodableOutput(reason) => write!(
+                f,
+                "the command was applied, but its output is unavailable: {reason}"
+            ),
             Self::Undecodable(error) => {
                 write!(
                     f,
-                    "the command was applied, but its output cannot be decoded: {error}"
+                    "the command was applied, but its output is unavailable: {error}"
                 )
             }
         }
@@ -403,7 +463,7 @@ impl<C> fmt::Debug for CommandError<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = match self {
             Self::Unencodable { .. } => "Unencodable",
-            Self::IncompatibleSchema { .. } => "IncompatibleSchema",
+            Self::IncompatibleVersion { .. } => "IncompatibleVersion",
             Self::TooLong { .. } => "TooLong",
             Self::Busy(_) => "Busy",
             Self::NotLeader(_) => "NotLeader",
@@ -416,6 +476,7 @@ impl<C> fmt::Debug for CommandError<C> {
             Self::Unknown => "Unknown",
             Self::OutputLost => "OutputLost",
             Self::Undecodable(_) => "Undecodable",
+            Self::UnencodableOutput(_) => "UnencodableOutput",
         };
         write!(f, "{name}({self})")
     }
@@ -443,6 +504,9 @@ pub enum QueryError {
     /// The group has stopped on this node.
     #[error("the query was not answered: {0}")]
     Stopped(Stopped),
+    /// The collection contains a value that this node cannot decode.
+    #[error(transparent)]
+    Undecodable(crate::collections::UndecodableValue),
 }
 
 impl QueryError {

@@ -8,6 +8,7 @@ use smalti_consensus as consensus;
 use smalti_consensus::bonds::BondRefusal;
 use smalti_consensus::{Difference, Generation, Index, Position, RestoreError, Version};
 
+use super::adapter::state_of;
 use super::error::Stopped;
 use super::machine::Snapshot;
 
@@ -114,7 +115,7 @@ pub struct Discarded {
     /// The total number of commands that the discarded generation applied. This exceeds `commands`
     /// if this node had not caught up when the generation was discarded.
     pub total_commands: u64,
-    chunks: Vec<Bytes>,
+    pub(crate) chunks: Vec<Bytes>,
 }
 
 impl Discarded {
@@ -126,11 +127,6 @@ impl Discarded {
     pub fn state<S: Snapshot>(&self) -> Result<S, RestoreError> {
         S::from_chunks(state_of(&self.chunks))
     }
-}
-
-/// Returns the chunks without the first one, which holds the command schemas.
-fn state_of(chunks: &[Bytes]) -> &[Bytes] {
-    chunks.get(1..).unwrap_or_default()
 }
 
 impl From<consensus::Discarded> for Discarded {
@@ -170,7 +166,7 @@ pub struct Recovery {
     /// Whether it was proved that the previous generation could not continue. If `false`, an
     /// operator forced the recovery or [`recover_after`](consensus::Config::recover_after) expired.
     pub is_proved: bool,
-    chunks: Option<Vec<Bytes>>,
+    pub(crate) chunks: Option<Vec<Bytes>>,
 }
 
 impl Recovery {
@@ -194,7 +190,9 @@ impl Recovery {
     /// ```
     pub fn state<S: Snapshot>(&self) -> Result<Option<S>, RestoreError> {
         let chunks = self.chunks.as_deref();
-        chunks.map(|it| S::from_chunks(state_of(it))).transpose()
+        chunks
+            .map(|chunks| S::from_chunks(state_of(chunks)))
+            .transpose()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Encodes the snapshots of an application's state machine.
+//! Measures, checks and digests the snapshots of a replicated state.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -8,8 +8,6 @@ use smalti_base::id::Digest;
 use smalti_base::sync::IgnorePoison;
 use smalti_consensus::{CHUNK_LEN_MAX, CHUNKS_MAX, ChunkStream, FrozenState, Index};
 
-use super::bytewise::PendingDigests;
-use super::machine::Snapshot;
 use crate::runtime::Variation;
 
 /// The size in bytes above which a state is large. A small state is encoded and test-decoded at
@@ -50,40 +48,37 @@ impl SnapshotSizes {
     }
 }
 
-/// A snapshot of an application's state machine, with the command schemas.
-pub(super) struct FrozenSnapshot<S> {
-    pub(super) commands: Bytes,
-    /// The mutex lets a blocking thread share a snapshot that is not `Sync`.
-    pub(super) state: Arc<Mutex<S>>,
+/// The state digests that were computed while snapshots were encoded, and that the group has not
+/// collected yet.
+#[derive(Default)]
+pub(super) struct PendingDigests(Mutex<Vec<(Index, Digest)>>);
+
+impl PendingDigests {
+    fn record(&self, digest: (Index, Digest)) {
+        let mut all = self.0.lock().ignore_poison();
+        if all.last() != Some(&digest) {
+            all.push(digest);
+        }
+    }
+
+    pub(super) fn take(&self) -> Vec<(Index, Digest)> {
+        std::mem::take(&mut *self.0.lock().ignore_poison())
+    }
+}
+
+/// A snapshot of a replicated state.
+#[derive(Clone)]
+pub(super) struct FrozenSnapshot {
+    pub(super) state: Arc<dyn FrozenState>,
     /// Whether the state machine's state was large when its size was last known.
     pub(super) is_large: Arc<AtomicBool>,
     pub(super) sizes: SnapshotSizes,
     /// The index of the last applied command, and the destination of the state's digest. `None` if
-    /// other versions of the application may encode the same state differently.
+    /// other members may encode the same state differently.
     pub(super) digests: Option<(Index, Arc<PendingDigests>)>,
 }
 
-impl<S> Clone for FrozenSnapshot<S> {
-    fn clone(&self) -> Self {
-        Self {
-            commands: self.commands.clone(),
-            state: self.state.clone(),
-            is_large: self.is_large.clone(),
-            sizes: self.sizes,
-            digests: self.digests.clone(),
-        }
-    }
-}
-
-impl<S: Snapshot> FrozenSnapshot<S> {
-    fn lazy_chunks(&self, len: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
-        self.state.lock().ignore_poison().lazy_chunks(len)
-    }
-
-    fn exceeds(&self, limit: usize) -> Option<bool> {
-        self.state.lock().ignore_poison().exceeds(limit)
-    }
-
+impl FrozenSnapshot {
     fn record_digest(&self, digest: impl FnOnce() -> Digest) {
         if let Some((after, digests)) = &self.digests {
             digests.record((*after, digest()));
@@ -97,57 +92,58 @@ impl<S: Snapshot> FrozenSnapshot<S> {
         let is_short = self
             .sizes
             .short_chunk_len
-            .is_some_and(|short| self.exceeds(short * SHORT_CHUNKS_MAX) == Some(false));
-        let Some(state) = self.lazy_chunks(len).filter(|_| !is_short) else {
+            .is_some_and(|short| self.state.exceeds(short * SHORT_CHUNKS_MAX) == Some(false));
+        let Some(state) = self.state.large_chunks(len).filter(|_| !is_short) else {
             return match self.chunks(len) {
                 Some(chunks) => Box::new(chunks.into_iter().map(Some)),
                 None => Box::new(std::iter::once(None)),
             };
         };
-        let commands = std::iter::once(Some(self.commands.clone()));
-        let (mut state, mut sum) = (state.enumerate(), digest(&[]));
-        Box::new(commands.chain(std::iter::from_fn(move || {
+        let mut state = state.enumerate();
+        let mut sum = digest(&[]);
+        Box::new(std::iter::from_fn(move || {
             let Some((number, chunk)) = state.next() else {
                 self.record_digest(|| sum);
                 return None;
             };
-            if self.digests.is_some() {
-                sum = extend_digest(sum, &chunk);
+            if self.digests.is_some()
+                && let Some(chunk) = &chunk
+            {
+                sum = extend_digest(sum, chunk);
             }
-            Some(is_within_limit(number + 1).then_some(chunk))
-        })))
+            Some(chunk.filter(|_| is_within_limit(number + 1)))
+        }))
     }
 }
 
-impl<S: Snapshot> FrozenState for FrozenSnapshot<S> {
+impl FrozenState for FrozenSnapshot {
     /// Encodes the state, and decodes the chunks again as a check. A snapshot that cannot be
     /// restored must not replace the log.
     fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
-        let encode = |len| self.state.lock().ignore_poison().chunks(len);
-        let mut state = encode(len);
+        let mut state = self.state.chunks(len)?;
         let total = total_len(&state);
         self.is_large
             .store(self.sizes.is_large(&state), Ordering::Relaxed);
         self.record_digest(|| digest(&state));
         if let Some(short) = self.sizes.short_chunk_len(total) {
-            state = encode(short);
+            state = self.state.chunks(short)?;
         } else if state.len() > STATE_CHUNKS_MAX {
             drop(state);
-            state = encode(len.max(4 * total / STATE_CHUNKS_MAX));
+            state = self.state.chunks(len.max(4 * total / STATE_CHUNKS_MAX))?;
         }
         if !is_within_limit(state.len()) {
             return None;
         }
-        if let Err(error) = S::from_chunks(&state) {
+        if let Err(error) = self.state.check(&state) {
             tracing::error!(%error, "failed to decode a new snapshot; the log cannot be compacted");
             return None;
         }
-        state.insert(0, self.commands.clone());
         Some(state)
     }
 
     fn is_restorable(&self, len: usize) -> bool {
         let is_large = self
+            .state
             .exceeds(self.sizes.small_len_max)
             .unwrap_or_else(|| self.is_large());
         self.is_large.store(is_large, Ordering::Relaxed);
@@ -198,33 +194,11 @@ fn total_len(chunks: &[Bytes]) -> usize {
 /// Returns the digest with which members compare their states.
 pub(super) fn digest(state: &[Bytes]) -> Digest {
     let empty = Digest::from_bytes([0; 32]);
-    state.iter().fold(empty, |sum, it| extend_digest(sum, it))
+    state
+        .iter()
+        .fold(empty, |sum, chunk| extend_digest(sum, chunk))
 }
 
 fn extend_digest(sum: Digest, chunk: &[u8]) -> Digest {
     Digest::of("state of a group", &[sum.as_bytes(), chunk])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::groups::Serialized;
-
-    #[test]
-    fn the_first_large_serialized_state_is_not_encoded_at_its_snapshot_point() {
-        for (len, is_large) in [(1_000_000, false), (1_100_000, true)] {
-            let digests = Arc::<PendingDigests>::default();
-            let frozen = FrozenSnapshot {
-                commands: Bytes::new(),
-                state: Arc::new(Mutex::new(Serialized("x".repeat(len)))),
-                is_large: Arc::default(),
-                sizes: SnapshotSizes::new(&Variation::default()),
-                digests: Some((Index(1), digests.clone())),
-            };
-            assert!(frozen.is_restorable(64 << 10));
-            assert_eq!(frozen.is_large(), is_large);
-            // Encoding the state records its digest.
-            assert_eq!(digests.take().is_empty(), is_large);
-        }
-    }
 }

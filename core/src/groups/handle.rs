@@ -5,14 +5,15 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use smalti_base::id::{GroupId, PeerId};
-use smalti_base::schema::Schema;
 use smalti_consensus::{
-    Config, Generation, Index, LeadershipPreference, Position, Term, TransferError,
+    Config, Generation, Index, LeadershipPreference, Position, ReplicatedState, Term, TransferError,
 };
 use tokio::sync::oneshot;
 use tokio_util::sync::DropGuard;
 use tracing::Instrument;
 
+use super::adapter::Adapter;
+use super::codec::CommandCodec;
 use super::error::{CommandError, DeleteError, LeaveError, QueryError};
 use super::event::GroupEvent;
 use super::generation_changes::GenerationChange;
@@ -20,7 +21,7 @@ use super::inbox::Event;
 use super::machine::{NoOp, StateMachine};
 use super::membership::{Membership, SendMode};
 use super::operation::OperationRefused;
-use super::pending::{Executed, Pending, PendingMany};
+use super::pending::{ExecuteResult, Executed, Pending, PendingMany, Submitted, SubmittedMany};
 use super::query::{self, Consistency, Queried};
 use super::view::{Bonds, GroupConditions, GroupStatus};
 use crate::observer::{Activity, Outcome, Span};
@@ -205,26 +206,6 @@ impl<M: StateMachine> Group<M> {
         )
     }
 
-    /// See [`Membership::wait_for_voters`].
-    pub(crate) async fn wait_for_voters(&self) -> Result<(), CommandError<()>> {
-        self.membership.wait_for_voters().await
-    }
-
-    /// Checks that all voters can decode the `values` of a command, which are encoded in `schema`.
-    /// `present` lists any other schemas in which the values already in the state are encoded.
-    ///
-    /// # Errors
-    /// [`CommandError::IncompatibleSchema`] if a voter cannot decode a value.
-    pub(crate) fn check_values<'a>(
-        &self,
-        schema: &Schema,
-        values: &(impl Iterator<Item = &'a [u8]> + Clone),
-        present: &(impl Iterator<Item = &'a Schema> + Clone),
-    ) -> Result<(), CommandError<()>> {
-        let checked = self.membership.writer.check_values(schema, values, present);
-        checked.map_err(CommandError::from)
-    }
-
     /// Returns the watchable status.
     pub(crate) fn watched(&self) -> &Arc<Watched<GroupStatus>> {
         &self.membership.status
@@ -312,8 +293,8 @@ impl<M: StateMachine> Group<M> {
     ///   [`CommandError::is_rejected`] is `true`, and the error contains the command.
     /// - After [`CommandError::Unknown`], the command may have been applied.
     /// - After [`CommandError::Discarded`], the command has no effect in the surviving generation.
-    /// - After [`CommandError::OutputLost`] or [`CommandError::Undecodable`], the command was
-    ///   applied.
+    /// - After [`CommandError::OutputLost`], [`CommandError::UnencodableOutput`] or
+    ///   [`CommandError::Undecodable`], the command was applied.
     ///
     /// # Cancel safety
     /// If the future is dropped, the command may still be applied, at most once. The handle remains
@@ -333,8 +314,16 @@ impl<M: StateMachine> Group<M> {
         &self,
         command: M::Command,
     ) -> Result<Executed<M::Output>, CommandError<M::Command>> {
+        self.execute_with::<Adapter<M>>(command).await
+    }
+
+    /// Executes a command that `C` encodes. `C` must match the group's state.
+    pub(crate) async fn execute_with<C: CommandCodec>(
+        &self,
+        command: C::Command,
+    ) -> ExecuteResult<C> {
         let span = tracing::debug_span!("execute", group = %self.membership.name);
-        let pending = Pending::<M>::feed(&self.membership, command, None, SendMode::Ordered);
+        let pending = Submitted::<C>::feed(&self.membership, command, None, SendMode::Ordered);
         async { pending.await?.await }.instrument(span).await
     }
 
@@ -377,7 +366,8 @@ impl<M: StateMachine> Group<M> {
         command: M::Command,
     ) -> Result<Executed<M::Output>, CommandError<M::Command>> {
         let span = tracing::debug_span!("execute", group = %self.membership.name);
-        let pending = Pending::<M>::feed(&self.membership, command, Some(term), SendMode::Ordered);
+        let pending =
+            Submitted::<Adapter<M>>::feed(&self.membership, command, Some(term), SendMode::Ordered);
         async { pending.await?.await }.instrument(span).await
     }
 
@@ -410,8 +400,16 @@ impl<M: StateMachine> Group<M> {
         &self,
         commands: impl IntoIterator<Item = M::Command>,
     ) -> Vec<Result<Executed<M::Output>, CommandError<M::Command>>> {
+        self.execute_many_with::<Adapter<M>>(commands).await
+    }
+
+    /// Executes commands that `C` encodes. `C` must match the group's state.
+    pub(crate) async fn execute_many_with<C: CommandCodec>(
+        &self,
+        commands: impl IntoIterator<Item = C::Command>,
+    ) -> Vec<ExecuteResult<C>> {
         let span = tracing::debug_span!("execute", group = %self.membership.name);
-        let pending = PendingMany::<M>::feed(&self.membership, commands);
+        let pending = SubmittedMany::<C>::feed(&self.membership, commands);
         async { pending.await.await }.instrument(span).await
     }
 
@@ -422,9 +420,9 @@ impl<M: StateMachine> Group<M> {
     /// node.
     ///
     /// # Errors
-    /// Fails if the command cannot be encoded for all voters or is too long, if the group does not
-    /// come online within the command timeout, or if the group is sealed or has stopped. The
-    /// command was not sent after an error.
+    /// Fails if the command cannot be encoded, is too long or requires a version that a voter
+    /// lacks, if the group does not come online within the command timeout, or if the group is
+    /// sealed or has stopped. The command was not sent after an error.
     ///
     /// # Cancel safety
     /// This method is cancel safe. If its future is dropped before completion, the command is not
@@ -444,7 +442,9 @@ impl<M: StateMachine> Group<M> {
     pub async fn feed(&self, command: M::Command) -> Result<Pending<M>, CommandError<M::Command>> {
         // A loop that only feeds commands must not starve the other tasks.
         self.membership.cooperate().await;
-        Pending::feed(&self.membership, command, None, SendMode::CancelSafe).await
+        Submitted::feed(&self.membership, command, None, SendMode::CancelSafe)
+            .await
+            .map(Pending)
     }
 
     /// Submits commands in order, and returns a future for their results.
@@ -474,7 +474,7 @@ impl<M: StateMachine> Group<M> {
         commands: impl IntoIterator<Item = M::Command>,
     ) -> PendingMany<M> {
         self.membership.cooperate().await;
-        PendingMany::feed(&self.membership, commands).await
+        PendingMany(SubmittedMany::feed(&self.membership, commands).await)
     }
 
     /// Runs a read-only query on this node's replica of the state machine.
@@ -506,8 +506,18 @@ impl<M: StateMachine> Group<M> {
         query: M::Query,
         consistency: Consistency,
     ) -> Result<Queried<M::QueryResult>, QueryError> {
+        let read = |adapter: &Adapter<M>| adapter.machine.query(query);
+        self.read_state(consistency, read).await
+    }
+
+    /// Calls `read` with the group's state, whose type must be `S`.
+    pub(crate) async fn read_state<S: ReplicatedState, R: Send + 'static>(
+        &self,
+        consistency: Consistency,
+        read: impl FnOnce(&S) -> R + Send + 'static,
+    ) -> Result<Queried<R>, QueryError> {
         let mut observed = Span::start(Activity::Query(&self.membership.name));
-        let (query, answer) = query::erase::<M>(query);
+        let (query, answer) = query::erase(read);
         // If the group has stopped, the query is dropped and `answer` fails.
         self.membership
             .send_event(Event::Query { query, consistency });
@@ -731,5 +741,10 @@ impl<M: StateMachine> Group<M> {
     /// Waits until the group has ended on this node, after which the node may join it again.
     pub(crate) async fn ended(&self) {
         self.membership.ended().await;
+    }
+
+    /// Waits until this node has caught up once, as every command does before it is submitted.
+    pub(crate) async fn wait_for_voters(&self) -> Result<(), CommandError<()>> {
+        self.membership.wait_for_voters().await
     }
 }

@@ -48,6 +48,9 @@ pub enum Unavailable {
     /// The node has caught up, and is waiting either to become a voter or to learn that the group
     /// needs no further voter.
     AwaitingVote,
+    /// The collection contains this number of values that the node cannot decode. The node still
+    /// replicates and votes.
+    UndecodableValues(u64),
 }
 
 impl Unavailable {
@@ -75,6 +78,9 @@ impl Unavailable {
         if status.awaits_vote {
             return Some(Self::AwaitingVote);
         }
+        if status.is_ready && status.undecodable_values > 0 {
+            return Some(Self::UndecodableValues(status.undecodable_values));
+        }
         (!status.is_online).then_some(Self::CatchingUp)
     }
 
@@ -91,6 +97,7 @@ impl Unavailable {
             Self::NoLeader => "no_leader",
             Self::CatchingUp => "catching_up",
             Self::AwaitingVote => "awaiting_vote",
+            Self::UndecodableValues(_) => "undecodable_values",
         }
     }
 
@@ -110,6 +117,7 @@ impl Unavailable {
                 "choose a generation with `smalti group resolve GROUP --keep GENERATION`"
             }
             Self::NoLeader => "if this persists, check the network and the load of the voters",
+            Self::UndecodableValues(_) => "upgrade this node, or replace or remove the values",
             Self::CatchingUp | Self::AwaitingVote => {
                 "wait, and do not stop another node until this one is ready"
             }
@@ -139,6 +147,7 @@ impl fmt::Display for Unavailable {
             Self::NoLeader => f.write_str("no leader"),
             Self::CatchingUp => f.write_str("catching up"),
             Self::AwaitingVote => f.write_str("waiting to become a voter"),
+            Self::UndecodableValues(count) => write!(f, "undecodable values: {count}"),
         }
     }
 }

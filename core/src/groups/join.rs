@@ -1,7 +1,8 @@
 //! The steps of joining a group, independent of the state machine type.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 
 use smalti_base::id::{GroupId, Incarnation};
 use smalti_base::time::Duration;
@@ -9,8 +10,8 @@ use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{
-    Config, Identity, InstallError, LocalName, NodeName, Recovered, RestoreError,
-    StateMachine as _, StorageClass,
+    Config, Identity, InstallError, LeadershipPreference, LocalName, NodeName, Position, Recovered,
+    ReplicatedState, RestoreError, StorageClass,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -18,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 use super::announcement::Announcement;
 use super::authorization::Keyring;
 use super::backlog::CommandBacklog;
-use super::erased::ErasedMachine;
 use super::error::JoinError;
+use super::guarded::GuardedState;
 use super::inbox::{Event, Mailbox, MessageBytes};
 use super::membership::{BUDGET, Departure, Membership};
 use super::outputs::{EventStore, Retention};
@@ -69,6 +70,16 @@ pub(super) struct JoinOptions {
     pub(super) command_timeout: Duration,
     /// The tickets that members must have.
     pub(super) validators: Validators,
+    /// The log entries whose commands are skipped.
+    pub(super) skipped: BTreeSet<Position>,
+}
+
+/// This node's initial replica of a group.
+pub(super) struct LocalReplica {
+    pub(super) state: Box<dyn ReplicatedState>,
+    pub(super) preference: LeadershipPreference,
+    /// The application version that this node announces.
+    pub(super) version: u32,
 }
 
 impl JoinOptions {
@@ -78,12 +89,12 @@ impl JoinOptions {
     /// all the code that it runs, is compiled in each crate that awaits it.
     pub(super) fn join(
         self,
-        machine: ErasedMachine,
-    ) -> BoxFuture<'static, Result<Membership, JoinError>> {
-        Box::pin(self.run(machine))
+        replica: LocalReplica,
+    ) -> BoxFuture<'static, Result<Arc<Membership>, JoinError>> {
+        Box::pin(self.run(replica))
     }
 
-    async fn run(mut self, state: ErasedMachine) -> Result<Membership, JoinError> {
+    async fn run(mut self, replica: LocalReplica) -> Result<Arc<Membership>, JoinError> {
         let access = self.validate()?;
         let group = self.key.group_id(access.verifier().as_ref());
         if !self.groups.wait_until_vacant(group).await {
@@ -100,7 +111,9 @@ impl JoinOptions {
         let queued = Arc::new(MessageBytes::default());
         let mailbox = Arc::new(Mailbox::new(registration.events.clone(), queued.clone()));
         let (store, recovered) = self.open_store(group, mailbox.clone()).await?;
-        let machine = self.build_machine(group, &access, state, recovered).await?;
+        let machine = self
+            .build_machine(group, &access, replica, recovered)
+            .await?;
 
         let node = &self.groups.0;
         let disk = node.skipped.disk().await;
@@ -122,7 +135,7 @@ impl JoinOptions {
             groups: self.groups.clone(),
             group,
             tasks: node.tasks.clone(),
-            writer: machine.state().writer().clone(),
+            version_limit: Arc::new(Mutex::new(machine.version_limit())),
             machine,
             events: queue,
             queued,
@@ -146,11 +159,13 @@ impl JoinOptions {
         };
         let membership = self.membership(&registration, &parts, &access, event_store);
         self.spawn_worker(parts, access, registration.guard);
-        Ok(membership)
+        Ok(Arc::new(membership))
     }
 
     /// Completes and validates the options, and returns this node's access to the group.
     fn validate(&mut self) -> Result<WriteAccess, JoinError> {
+        let variation = self.groups.0.tasks.runtime().variation();
+        variation.apply_to(&mut self.config);
         self.config.storage = match self.storage {
             Storage::InMemory => StorageClass::Volatile,
             Storage::Durable => StorageClass::Durable,
@@ -237,24 +252,26 @@ impl JoinOptions {
         }
     }
 
-    /// Creates the protocol state machine from the application's `state` and the stored data.
+    /// Creates the protocol state machine from the initial `replica` and the stored data.
     async fn build_machine(
         &self,
         group: GroupId,
         access: &WriteAccess,
-        mut state: ErasedMachine,
+        replica: LocalReplica,
         recovered: Option<Recovered>,
-    ) -> Result<GroupMachine<ErasedMachine>, JoinError> {
+    ) -> Result<GroupMachine, JoinError> {
         let node = &self.groups.0;
         let identity = Identity {
             group,
             peer: node.local,
-            preference: state.leadership_preference(),
+            preference: replica.preference,
             name: node.name.as_deref().map(|name| LocalName {
                 name: NodeName::of(name),
                 since: node.started_at,
             }),
         };
+        let variation = node.tasks.runtime().variation();
+        let mut state = GuardedState::new(replica.state, &variation).skipping(self.skipped.clone());
         if let Some(generation) = recovered.as_ref().and_then(|it| it.hard_state.generation) {
             state = state.skipping(node.skipped.of(group, generation).await);
         }
@@ -262,7 +279,8 @@ impl JoinOptions {
         let (rng, small_len_max) = (self.groups.rng(), state.small_len_max());
         let snapshot = recovered.as_ref().and_then(|it| it.snapshot.as_ref());
         let is_large = snapshot.is_some_and(|it| it.is_large(small_len_max));
-        let build = move || GroupMachine::new(now, identity, config, recovered, state, rng);
+        let build =
+            move || GroupMachine::new(now, identity, config, recovered, Box::new(state), rng);
         let machine = if is_large {
             let built = run_blocking(&**node.tasks.runtime(), "group: load the state", build);
             built.await.ok_or(JoinError::ShuttingDown)?
@@ -275,6 +293,7 @@ impl JoinOptions {
                 InstallError::Storage(error) => JoinError::Storage { group, error },
             })?
             .with_max_events(self.retention.messages)
+            .with_application_version(replica.version)
             .with_readiness_check()
             .with_durable_events();
         Ok(match access {
@@ -298,7 +317,7 @@ impl JoinOptions {
             group: registration.group,
             name: registration.name.clone(),
             config: self.config.clone(),
-            writer: parts.writer.clone(),
+            version_limit: parts.version_limit.clone(),
             events: registration.events.clone(),
             status: registration.status.clone(),
             budget: parts.budget.clone(),
@@ -314,7 +333,7 @@ impl JoinOptions {
             local: self.groups.0.local,
             tasks: parts.tasks.clone(),
             command_timeout: self.command_timeout,
-            // A read-only member need not wait for the voters' schemas, because its commands are
+            // A read-only member need not wait for the voters' versions, because its commands are
             // always rejected.
             knows_voters: AtomicBool::new(!access.may_write()),
         }

@@ -1,14 +1,10 @@
 //! The traits that an application implements to replicate its state.
 
-use std::sync::Arc;
-
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::id::UniqueId;
-use smalti_base::schema::{Schema, TypeInfo};
-use smalti_base::wire::Values;
-use smalti_base::{schema, unique_id, wire};
+use smalti_base::{unique_id, value};
 use smalti_consensus::{
     ApplyContext, CHUNK_LEN, ChunkReader, LeadershipPreference, RestoreError, Version,
 };
@@ -64,14 +60,11 @@ use smalti_consensus::{
 /// assert_eq!(counter.apply(Add(2), context), 2);
 /// ```
 pub trait StateMachine: Send + 'static {
-    /// The type of the commands that change the state. A command must not be nested deeper than 256
-    /// levels (see [`decode_bounded`](smalti_base::wire::decode_bounded)).
+    /// The type of the commands that change the state. A command must not be nested more than 128
+    /// levels deep. It may contain a `HashMap`, but `apply` must not depend on the map's order.
     ///
-    /// The type may change between versions of the application, and both versions may run in the
-    /// group at the same time. Commands are decoded by the names of their fields and variants. A
-    /// command that a voter cannot decode without losing data is
-    /// [rejected](super::CommandError::IncompatibleSchema) before it is sent, so new commands
-    /// become usable once all voters are upgraded.
+    /// Commands are decoded by the names of their fields and variants. If you change the type,
+    /// raise [`VERSION`](Self::VERSION).
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// The result of a command. It is retained in encoded form until the caller has received it.
     type Output: Serialize + DeserializeOwned + Send + 'static;
@@ -82,30 +75,47 @@ pub trait StateMachine: Send + 'static {
     /// A point-in-time copy of the state.
     type Snapshot: Snapshot;
 
-    /// Whether commands describe their own encoding. The default is `false`.
+    /// The version of the commands, the state and the behaviour. The default is zero.
     ///
-    /// If this is `true`, commands have no schema label, which saves eight bytes each. The
-    /// application must then ensure that all of its versions can decode all commands.
-    const COMMANDS_DESCRIBE_THEMSELVES: bool = false;
+    /// Raise the version whenever one of them changes. Members with different versions can share a
+    /// group. A command that [requires](Self::required_version) a version is
+    /// [rejected](super::CommandError::IncompatibleVersion) until all voters have that version.
+    /// Once such a command is committed, a member with a lower version
+    /// [stops](super::Stopped::IncompatibleVersion), and its stored data is unchanged.
+    const VERSION: u32 = 0;
 
-    /// Returns the type of the values in self-describing commands, which members announce to each
-    /// other.
-    #[doc(hidden)]
-    fn values(&self) -> Option<TypeInfo> {
-        None
-    }
-
-    /// Returns a replacement for a command that was `encoded` with another version's `schema`. The
-    /// decoded command lacks the fields that this version does not know.
-    #[doc(hidden)]
-    fn foreign_command(_encoded: &[u8], _schema: &Arc<Schema>) -> Option<Self::Command> {
-        None
+    /// Returns the lowest [version](Self::VERSION) that can apply `command`. The result must not
+    /// exceed `VERSION`.
+    ///
+    /// The default returns `VERSION`, so an upgraded node can submit no command until all voters
+    /// are upgraded, and its first command prevents a rollback. Override this function to let
+    /// upgraded nodes submit the commands that older versions already know.
+    ///
+    /// # Examples
+    /// ```
+    /// enum Command {
+    ///     Deposit { amount: u64, note: Option<String> }, // Version 1 has added `note`.
+    ///     Freeze,                                        // Version 2 has added this variant.
+    /// }
+    ///
+    /// fn required_version(command: &Command) -> u32 {
+    ///     match command {
+    ///         Command::Deposit { note: None, .. } => 0,
+    ///         Command::Deposit { .. } => 1,
+    ///         Command::Freeze => 2,
+    ///     }
+    /// }
+    /// ```
+    #[must_use]
+    fn required_version(command: &Self::Command) -> u32 {
+        let _ = command;
+        Self::VERSION
     }
 
     /// Returns an id for the semantics of this state machine's commands.
     ///
-    /// Change the signature if an existing command changes its effect. Adding a command, or a field
-    /// of a command or of the state, does not require a new signature.
+    /// The signature distinguishes unrelated state machines. To change a state machine and retain
+    /// its state, raise its [`VERSION`](Self::VERSION) instead.
     ///
     /// The signature is not part of the group id, which is derived from the group's keys. A node
     /// whose signature differs from the group's does not form a second group. It stays offline,
@@ -189,29 +199,6 @@ pub trait StateMachine: Send + 'static {
         0
     }
 
-    /// Checks that a decoded snapshot [can be restored](Self::restore), if that requires more than
-    /// decoding it.
-    #[doc(hidden)]
-    fn can_restore(&self, _snapshot: &Self::Snapshot) -> Result<(), RestoreError> {
-        Ok(())
-    }
-
-    /// Returns whether the state may currently be unusable on this node. Later commands may repair
-    /// such a state, so it is [validated](Self::validate) only once the node has caught up.
-    #[doc(hidden)]
-    fn needs_validation(&self) -> bool {
-        false
-    }
-
-    /// Validates a state that is current. A failure is reported by [`refusal`](Self::refusal).
-    #[doc(hidden)]
-    fn validate(&self) {}
-
-    /// Prepares the state to be changed by a job on another thread. The job's changes are published
-    /// only after the job is complete.
-    #[doc(hidden)]
-    fn prepare_for_job(&self) {}
-
     /// Returns this member's initial leadership preference. It is read once, when the node joins.
     /// Use [`Group::set_leadership_preference`](super::Group::set_leadership_preference) to change
     /// it later. The default is [`LeadershipPreference::Normal`].
@@ -255,6 +242,9 @@ pub trait StateMachine: Send + 'static {
 pub trait Snapshot: Send + Sized + 'static {
     /// Whether equal states produce equal chunks on every member, so that a snapshot can be
     /// downloaded from several members in parallel. The default is `false`.
+    ///
+    /// Members with the same [version](StateMachine::VERSION) also compare digests of canonical
+    /// snapshots, and a member that differs from the majority [stops](super::Stopped::Diverged).
     const CANONICAL: bool = false;
 
     /// Encodes the state as a sequence of chunks of about `len` bytes each.
@@ -353,13 +343,26 @@ pub trait Snapshot: Send + Sized + 'static {
     fn from_lazy_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
         Self::from_chunks(&chunks.read_to_end()?)
     }
+
+    /// Checks that this state, which was decoded from `chunks`, retains all of their data. The
+    /// default does not check anything.
+    ///
+    /// A member calls this method for the snapshots of its own [version](StateMachine::VERSION).
+    /// [`Serialized`] uses it to detect a field that was added without a new version.
+    ///
+    /// # Errors
+    /// Fails if decoding has lost data. The snapshot is then not restored.
+    fn check_lossless(&self, chunks: ChunkReader) -> Result<(), RestoreError> {
+        let _ = chunks;
+        Ok(())
+    }
 }
 
 /// A [`Snapshot`] for a state that is small enough to be serialized as one value.
 ///
-/// The state must not be nested deeper than 256 levels (see
-/// [`decode_bounded`](smalti_base::wire::decode_bounded)). Its type may change between versions of
-/// the application, because it is decoded by the names of its fields and variants.
+/// The state must not be nested more than 128 levels deep, and must not contain `Some(None)` or
+/// `Some(())`. It is decoded by the names of its fields and variants, so its type may change with
+/// the [version](StateMachine::VERSION) of the state machine.
 ///
 /// See [`StateMachine`] for an example.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -367,11 +370,8 @@ pub struct Serialized<T>(pub T);
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> Snapshot for Serialized<T> {
     fn chunks(&self, len: usize) -> Vec<Bytes> {
-        let schema = Schema::of::<T>().to_bytes().unwrap_or_default();
         let mut encoded = BytesMut::new();
-        let written = wire::encode_into(&Bytes::from(schema), &mut encoded)
-            .and_then(|()| schema::encode_into(&self.0, &mut encoded));
-        if let Err(error) = written {
+        if let Err(error) = value::encode(&self.0, &mut encoded) {
             tracing::error!(%error, "failed to encode the state of a group");
             return Vec::new();
         }
@@ -383,45 +383,22 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Snapshot for Serialized<T
     }
 
     fn exceeds(&self, limit: usize) -> Option<bool> {
-        let encoded = postcard::serialize_with_flavor(&self.0, SizeLimit(limit));
-        Some(encoded == Err(postcard::Error::SerializeBufferFull))
+        Some(value::exceeds(&self.0, limit))
     }
 
     fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
-        let refused = |error: &dyn std::fmt::Display| RestoreError(error.to_string());
-        let whole = chunks.concat();
-        let mut values = Values::new(&whole);
-        let schema: Bytes = values.next().map_err(|error| refused(&error))?;
-        let own = Schema::of::<T>();
-        let is_own = schema.is_empty() || own.to_bytes().is_some_and(|own| own == schema);
-        let state = if is_own {
-            wire::decode_bounded(values.rest()).map_err(|error| refused(&error))?
-        } else {
-            let schema = Schema::from_bytes(&schema).map_err(|error| refused(&error))?;
-            schema::decode_as(values.rest(), &schema).map_err(|error| refused(&error))?
-        };
-        Ok(Self(state))
-    }
-}
-
-/// An encoder output that discards its bytes, and fails if they exceed the remaining number.
-struct SizeLimit(usize);
-
-impl postcard::ser_flavors::Flavor for SizeLimit {
-    type Output = ();
-
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        let left = self.0.checked_sub(bytes.len());
-        self.0 = left.ok_or(postcard::Error::SerializeBufferFull)?;
-        Ok(())
+        let state = value::decode(&chunks.concat());
+        state
+            .map(Self)
+            .map_err(|error| RestoreError(error.to_string()))
     }
 
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.try_extend(&[byte])
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
+    fn check_lossless(&self, chunks: ChunkReader) -> Result<(), RestoreError> {
+        value::check_lossless(&chunks.read_to_end()?.concat(), &self.0).map_err(|error| {
+            RestoreError(format!(
+                "{error}; raise `StateMachine::VERSION` if the type has changed"
+            ))
+        })
     }
 }
 

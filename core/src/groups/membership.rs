@@ -1,18 +1,19 @@
 //! The state that all handles of a group share, independent of the state machine type.
 
 use std::future::poll_fn;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use smalti_base::id::{GroupId, PeerId};
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
+use smalti_consensus::group::VersionLimit;
 use smalti_consensus::{Commands, Config, LeaveRefusal, StorageClass, Term};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::backlog::CommandBacklog;
 use super::calls::Outcomes;
-use super::commands::CommandWriter;
 use super::creation::{AfterDelete, Creation};
 use super::error::{CommandError, DeleteError, LeaveError, Stopped};
 use super::event::GroupEvent;
@@ -48,7 +49,7 @@ pub(super) struct Membership {
     pub(super) config: Config,
     pub(super) groups: Groups,
     pub(super) outputs: Arc<EventStore>,
-    pub(super) writer: Arc<CommandWriter>,
+    pub(super) version_limit: Arc<Mutex<VersionLimit>>,
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) status: Arc<Watched<GroupStatus>>,
     pub(super) budget: Arc<Semaphore>,
@@ -66,7 +67,7 @@ pub(super) struct Membership {
     pub(super) local: PeerId,
     pub(super) tasks: Tasks,
     pub(super) command_timeout: Duration,
-    /// Whether this node knows the voters' command types, which it needs to encode commands. They
+    /// Whether this node knows the voters' versions, which it needs to check commands. They
     /// are unknown until the node has been online once.
     pub(super) knows_voters: AtomicBool,
 }
@@ -92,7 +93,7 @@ impl Membership {
         self.events.send(event).is_ok()
     }
 
-    /// Waits until commands can be encoded for the voters, or the group has stopped.
+    /// Waits until the voters' versions are known, or the group has stopped.
     ///
     /// # Errors
     /// Fails after the command timeout, or if the generation is sealed.
@@ -101,7 +102,8 @@ impl Membership {
             return Ok(());
         }
         let mut edge = Edge::new(self.status.clone());
-        let is_settled = |it: &GroupStatus| it.is_online || it.awaits_vote || it.is_sealed();
+        let is_settled =
+            |status: &GroupStatus| status.is_ready || status.awaits_vote || status.is_sealed();
         let settled = poll_fn(|cx| edge.poll(cx, is_settled));
         let limit = self.command_timeout;
         let in_time = self.tasks.timeout(limit, "group online", settled).await;
@@ -117,6 +119,14 @@ impl Membership {
         }
         self.knows_voters.store(true, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Checks that all voters support a command that requires the version `required`.
+    pub(super) fn check_version(&self, required: u32) -> Result<(), CommandError<()>> {
+        if required == 0 {
+            return Ok(());
+        }
+        CommandError::check_version(*self.version_limit.lock().ignore_poison(), required)
     }
 
     /// Acquires `cost` permits from the budget and submits the commands. Returns `None` if the

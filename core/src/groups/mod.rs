@@ -48,7 +48,8 @@
 // | `view`, `event` | status, conditions and events |
 // | `generation_changes` | the history of generation changes |
 // | `machine` | the traits that applications implement |
-// | `bytewise`, `erased` | type erasure of state machines |
+// | `adapter`, `codec` | the encoding and the versions of commands, replies and snapshots |
+// | `guarded`, `frozen` | the wrappers that catch panics and check snapshots |
 // | `membership` | the state that the handles of a group share with its worker |
 // | `worker`, `inbox`, `calls` | the task that runs one group's consensus |
 // | `outputs` | the storage and transfer of emitted events |
@@ -60,24 +61,24 @@
 // | `skipped` | the log entries that an operator has told this node to skip |
 // | `multiplexer`, `links`, `peers` | bonds with the members of all groups |
 //
-// An application compiles `machine`, `bytewise`, `pending` and a few lines of `builder`, `handle`,
-// `query` and `erased` once per state machine type. Everything else, including consensus, is
+// An application compiles `machine`, `adapter`, `pending` and a few lines of `builder`, `handle`,
+// `query` and `guarded` once per state machine type. Everything else, including consensus, is
 // compiled once in this crate.
 
+mod adapter;
 mod announcement;
 mod authorization;
 mod backlog;
 mod backup;
 mod builder;
-mod bytewise;
 mod calls;
-mod commands;
+mod codec;
 mod creation;
-mod erased;
 mod error;
 mod event;
 mod frozen;
 mod generation_changes;
+mod guarded;
 mod handle;
 mod health;
 mod inbox;
@@ -108,6 +109,7 @@ pub(crate) use authorization::Keyring;
 pub use backup::{Backup, BackupError, InvalidBackup};
 pub(crate) use builder::COMMAND_TIMEOUT;
 pub use builder::GroupBuilder;
+pub(crate) use codec::{CommandCodec, push_output, push_refusal};
 pub(crate) use creation::{Registrations, Setup as CreationSetup, read_registrations};
 pub use error::{CommandError, DeleteError, JoinError, LeaveError, QueryError, Stopped};
 pub use event::{Discarded, GroupEvent, Recovery};

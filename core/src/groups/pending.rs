@@ -7,17 +7,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use smalti_base::wire;
 use smalti_consensus::{
     COMMAND_LEN_MAX, Commands, CommandsBuilder, Index, Outcome, Rejection, Term, Version,
 };
 use tokio::sync::oneshot;
 
-use super::bytewise::CommandReply;
+use super::adapter::Adapter;
 use super::calls::{CallResult, Outcomes};
-use super::commands::{CommandWriteError, CommandWriter};
+use super::codec::{CommandCodec, decode_reply};
 use super::error::CommandError;
 use super::machine::StateMachine;
 use super::membership::{BUDGET, Membership, SendMode};
@@ -71,32 +68,20 @@ impl<O> From<Executed<O>> for Version {
     }
 }
 
-/// The result of a command of `M`.
-type ExecuteResult<M> =
-    Result<Executed<<M as StateMachine>::Output>, CommandError<<M as StateMachine>::Command>>;
-
-impl From<CommandWriteError> for CommandError<()> {
-    fn from(write_error: CommandWriteError) -> Self {
-        match write_error {
-            CommandWriteError::Unencodable(error) => Self::Unencodable { command: (), error },
-            CommandWriteError::IncompatibleVoter(peer, difference) => Self::IncompatibleSchema {
-                command: (),
-                peer,
-                difference,
-            },
-        }
-    }
-}
+/// The result of a command that `C` has encoded.
+pub(super) type ExecuteResult<C> =
+    Result<Executed<<C as CommandCodec>::Output>, CommandError<<C as CommandCodec>::Command>>;
 
 /// Appends a command to a batch, and returns its cost in budget permits.
-fn encode<C: Serialize + DeserializeOwned + 'static>(
-    command: &C,
-    writer: &CommandWriter,
+fn encode<C: CommandCodec>(
+    command: &C::Command,
+    group: &Membership,
     to: &mut CommandsBuilder,
 ) -> Result<usize, CommandError<()>> {
+    group.check_version(C::required_version(command))?;
     let before = to.len_bytes();
-    let written = writer.write(command, to);
-    let len = written?;
+    let written = to.push_with(|out| C::encode(command, out));
+    let len = written.map_err(|error| CommandError::Unencodable { command: (), error })?;
     if len > COMMAND_LEN_MAX {
         return Err(CommandError::TooLong { command: (), len });
     }
@@ -105,16 +90,19 @@ fn encode<C: Serialize + DeserializeOwned + 'static>(
 }
 
 /// Converts the outcome of a call into the caller's result.
-fn result<C, O: DeserializeOwned>(
+fn result<C: CommandCodec>(
     group: &Membership,
-    command: C,
+    command: C::Command,
     ended: Option<CallResult<'_>>,
-) -> Result<Executed<O>, CommandError<C>> {
-    match ended {
-        Some(Ok((version, output))) => executed(command, version, output),
-        Some(Err(outcome)) => Err(error(group, outcome).map(|()| command)),
+) -> ExecuteResult<C> {
+    let result = match ended {
+        Some(Ok((version, reply))) => {
+            decode_reply::<C>(reply).map(|output| Executed { version, output })
+        }
+        Some(Err(outcome)) => Err(error(group, outcome)),
         None => Err(CommandError::Unknown),
-    }
+    };
+    result.map_err(|error| error.map(|()| command))
 }
 
 /// Converts an outcome without an output into an error.
@@ -146,21 +134,6 @@ fn error(group: &Membership, outcome: Outcome) -> CommandError<()> {
     }
 }
 
-/// Decodes the output of an applied command.
-fn executed<C, O: DeserializeOwned>(
-    command: C,
-    version: Version,
-    output: &[u8],
-) -> Result<Executed<O>, CommandError<C>> {
-    match wire::decode(output) {
-        Ok(CommandReply::Output(output)) => Ok(Executed { version, output }),
-        Ok(CommandReply::Undecodable | CommandReply::Unknown) => {
-            Err(CommandError::Refused(command))
-        }
-        Err(error) => Err(CommandError::Undecodable(error)),
-    }
-}
-
 /// Converts the result of a command for the simulator.
 fn observed<O, C>(result: &Result<Executed<O>, CommandError<C>>) -> observer::Outcome<'_> {
     match result {
@@ -175,13 +148,7 @@ fn observed<O, C>(result: &Result<Executed<O>, CommandError<C>>) -> observer::Ou
 ///
 /// Dropping the future does not cancel the command.
 #[must_use = "the result of the command is lost unless the future is awaited"]
-pub struct Pending<M: StateMachine> {
-    answer: oneshot::Receiver<Outcomes>,
-    /// Taken when the future completes.
-    command: Option<M::Command>,
-    group: Arc<Membership>,
-    span: Span,
-}
+pub struct Pending<M: StateMachine>(pub(super) Submitted<Adapter<M>>);
 
 impl<M: StateMachine> std::fmt::Debug for Pending<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -189,21 +156,38 @@ impl<M: StateMachine> std::fmt::Debug for Pending<M> {
     }
 }
 
-// No field is structurally pinned.
-impl<M: StateMachine> Unpin for Pending<M> {}
+impl<M: StateMachine> Future for Pending<M> {
+    type Output = Result<Executed<M::Output>, CommandError<M::Command>>;
 
-impl<M: StateMachine> Pending<M> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(cx)
+    }
+}
+
+/// The future of a submitted command, for any kind of state.
+pub(super) struct Submitted<C: CommandCodec> {
+    answer: oneshot::Receiver<Outcomes>,
+    /// Taken when the future completes.
+    command: Option<C::Command>,
+    group: Arc<Membership>,
+    span: Span,
+}
+
+// No field is structurally pinned.
+impl<C: CommandCodec> Unpin for Submitted<C> {}
+
+impl<C: CommandCodec> Submitted<C> {
     /// See [`Group::feed`](super::Group::feed).
     pub(super) async fn feed(
         group: &Arc<Membership>,
-        command: M::Command,
+        command: C::Command,
         term: Option<Term>,
         mode: SendMode,
-    ) -> Result<Self, CommandError<M::Command>> {
+    ) -> Result<Self, CommandError<C::Command>> {
         let mut span = Span::start(Activity::Command(&group.name));
         let ready = group.wait_for_voters().await;
-        let mut commands = group.writer.builder();
-        let cost = match ready.and_then(|()| encode(&command, &group.writer, &mut commands)) {
+        let mut commands = CommandsBuilder::default();
+        let cost = match ready.and_then(|()| encode::<C>(&command, group, &mut commands)) {
             Ok(cost) => cost,
             Err(error) => {
                 span.end(observer::Outcome::Failed(&error));
@@ -226,8 +210,8 @@ impl<M: StateMachine> Pending<M> {
     }
 }
 
-impl<M: StateMachine> Future for Pending<M> {
-    type Output = Result<Executed<M::Output>, CommandError<M::Command>>;
+impl<C: CommandCodec> Future for Submitted<C> {
+    type Output = Result<Executed<C::Output>, CommandError<C::Command>>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let outcomes = std::task::ready!(Pin::new(&mut self.answer).poll(cx));
@@ -235,7 +219,7 @@ impl<M: StateMachine> Future for Pending<M> {
         let mut result = Err(CommandError::Unknown);
         outcomes.unwrap_or_default().for_each_result(1, |ended| {
             if let Some(command) = command.take() {
-                result = self::result(&self.group, command, ended);
+                result = self::result::<C>(&self.group, command, ended);
             }
         });
         self.span.end(observed(&result));
@@ -248,17 +232,28 @@ impl<M: StateMachine> Future for Pending<M> {
 ///
 /// The results are in the order of the commands. Dropping the future does not cancel the commands.
 #[must_use = "the results of the commands are lost unless the future is awaited"]
-pub struct PendingMany<M: StateMachine> {
-    requests: VecDeque<SentBatch<M>>,
-    results: Vec<ExecuteResult<M>>,
-    group: Arc<Membership>,
-    span: Span,
-}
+pub struct PendingMany<M: StateMachine>(pub(super) SubmittedMany<Adapter<M>>);
 
 impl<M: StateMachine> std::fmt::Debug for PendingMany<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("PendingMany").finish_non_exhaustive()
     }
+}
+
+impl<M: StateMachine> Future for PendingMany<M> {
+    type Output = Vec<Result<Executed<M::Output>, CommandError<M::Command>>>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(cx)
+    }
+}
+
+/// The future of submitted commands, for any kind of state.
+pub(super) struct SubmittedMany<C: CommandCodec> {
+    requests: VecDeque<SentBatch<C>>,
+    results: Vec<ExecuteResult<C>>,
+    group: Arc<Membership>,
+    span: Span,
 }
 
 /// Commands that are submitted in one request.
@@ -277,20 +272,20 @@ impl<C> Default for CommandBatch<C> {
     }
 }
 
-struct SentBatch<M: StateMachine> {
-    request: CommandBatch<M::Command>,
+struct SentBatch<C: CommandCodec> {
+    request: CommandBatch<C::Command>,
     /// `None` if the group has stopped.
     answer: Option<oneshot::Receiver<Outcomes>>,
 }
 
 // No field is structurally pinned.
-impl<M: StateMachine> Unpin for PendingMany<M> {}
+impl<C: CommandCodec> Unpin for SubmittedMany<C> {}
 
-impl<M: StateMachine> PendingMany<M> {
+impl<C: CommandCodec> SubmittedMany<C> {
     /// See [`Group::feed_many`](super::Group::feed_many).
     pub(super) async fn feed(
         group: &Arc<Membership>,
-        commands: impl IntoIterator<Item = M::Command>,
+        commands: impl IntoIterator<Item = C::Command>,
     ) -> Self {
         let span = Span::start(Activity::Command(&group.name));
         let ready = group.wait_for_voters().await;
@@ -306,11 +301,12 @@ impl<M: StateMachine> PendingMany<M> {
             commands: Vec::with_capacity(count),
             refused: Vec::new(),
         };
-        let (mut encoded, mut cost) = (group.writer.builder(), 0);
+        let mut encoded = CommandsBuilder::default();
+        let mut cost = 0;
         for command in commands {
             let written = ready
                 .clone()
-                .and_then(|()| encode(&command, &group.writer, &mut encoded));
+                .and_then(|()| encode::<C>(&command, group, &mut encoded));
             match written {
                 Ok(command_cost) => cost += command_cost,
                 Err(error) => request.refused.push((request.commands.len(), error)),
@@ -321,15 +317,13 @@ impl<M: StateMachine> PendingMany<M> {
                 pending
                     .send(request, encoded.take(), std::mem::take(&mut cost))
                     .await;
-                // A voter with another version may have joined in the meantime.
-                encoded = group.writer.builder();
             }
         }
         pending.send(request, encoded.take(), cost).await;
         pending
     }
 
-    async fn send(&mut self, request: CommandBatch<M::Command>, encoded: Commands, cost: usize) {
+    async fn send(&mut self, request: CommandBatch<C::Command>, encoded: Commands, cost: usize) {
         let answer = if encoded.is_empty() {
             let (reply, answer) = oneshot::channel();
             // This cannot fail, because the receiver is still in scope.
@@ -344,7 +338,7 @@ impl<M: StateMachine> PendingMany<M> {
     }
 
     /// Appends the results of a request. `outcomes` is `None` if the group had stopped.
-    fn push_results(&mut self, request: CommandBatch<M::Command>, outcomes: Option<Outcomes>) {
+    fn push_results(&mut self, request: CommandBatch<C::Command>, outcomes: Option<Outcomes>) {
         let CommandBatch { commands, refused } = request;
         let sent = commands.len() - refused.len();
         let outcomes =
@@ -353,7 +347,7 @@ impl<M: StateMachine> PendingMany<M> {
         let mut commands = (0..).zip(commands);
         let mut refused = refused.into_iter().peekable();
         // Returns the next command that was sent, after recording the errors of unsent commands.
-        let mut next = |results: &mut Vec<ExecuteResult<M>>| loop {
+        let mut next = |results: &mut Vec<ExecuteResult<C>>| loop {
             let (index, command) = commands.next()?;
             match refused.next_if(|(at, _)| *at == index) {
                 Some((_, error)) => results.push(Err(error.map(|()| command))),
@@ -362,15 +356,15 @@ impl<M: StateMachine> PendingMany<M> {
         };
         outcomes.for_each_result(sent, |ended| {
             if let Some(command) = next(results) {
-                results.push(result(group, command, ended));
+                results.push(result::<C>(group, command, ended));
             }
         });
         next(results);
     }
 }
 
-impl<M: StateMachine> Future for PendingMany<M> {
-    type Output = Vec<ExecuteResult<M>>;
+impl<C: CommandCodec> Future for SubmittedMany<C> {
+    type Output = Vec<ExecuteResult<C>>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;

@@ -2,13 +2,12 @@
 
 use std::ops::Deref;
 
-use smalti_consensus::Version;
 use smalti_consensus::group::GroupMachine;
+use smalti_consensus::{ReplicatedState, Version};
 use tokio::sync::oneshot;
 
-use super::erased::ErasedMachine;
 use super::error::QueryError;
-use super::machine::StateMachine;
+use super::guarded::GuardedState;
 
 /// The consistency level of a read.
 ///
@@ -55,25 +54,21 @@ impl<R> Deref for Queried<R> {
     }
 }
 
-/// The result that the caller of a query of `M` receives.
-type QueryResponse<M> = Result<Queried<<M as StateMachine>::QueryResult>, QueryError>;
-
 /// A state that is recent enough for a query, and its version.
-pub(super) type QueryState<'a> = (&'a GroupMachine<ErasedMachine>, Option<Version>);
+pub(super) type QueryState<'a> = (&'a GroupMachine, Option<Version>);
 
 /// A type-erased query, which runs on the state and sends the result or the error to its caller.
 pub(super) type Query = Box<dyn FnOnce(Result<QueryState<'_>, QueryError>) + Send>;
 
-/// Erases the type of a query of `M`, and returns it with the receiver for its result.
-pub(super) fn erase<M: StateMachine>(
-    query: M::Query,
-) -> (Query, oneshot::Receiver<QueryResponse<M>>) {
+/// Converts a read of a state of type `S` to a query, and returns the receiver for its result.
+pub(super) fn erase<S: ReplicatedState, R: Send + 'static>(
+    read: impl FnOnce(&S) -> R + Send + 'static,
+) -> (Query, oneshot::Receiver<Result<Queried<R>, QueryError>>) {
     let (reply, answer) = oneshot::channel();
     let query = Box::new(move |state: Result<QueryState<'_>, QueryError>| {
         let answer = state.and_then(|(machine, version)| {
-            let result = machine
-                .state()
-                .query::<M>(query)
+            let result = GuardedState::of(machine)
+                .read(read)
                 .map_err(QueryError::Stopped)?;
             Ok(Queried { version, result })
         });

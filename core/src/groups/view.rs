@@ -60,6 +60,12 @@ pub struct GroupStatus {
     /// that were acknowledged before it learned of that leader. A node that has just joined also
     /// stays offline while it [waits to become a voter](Self::awaits_vote).
     pub is_online: bool,
+    /// Whether the node would be online if it could decode all values.
+    pub(crate) is_ready: bool,
+    /// The number of values in a collection that this node
+    /// [cannot decode](crate::collections::UndecodableValue). While there are any, the node is
+    /// offline and `applied` does not advance, although the node still replicates and votes.
+    pub undecodable_values: u64,
     /// Whether the node is caught up, but not online yet because the group may need it as a voter.
     /// Commands and queries already work. This usually lasts a few round trips, or up to 5 s if a
     /// voter is unreachable.
@@ -99,7 +105,9 @@ impl GroupStatus {
             committed: Index::ZERO,
             applied: Index::ZERO,
             commands: 0,
+            undecodable_values: 0,
             is_online: false,
+            is_ready: false,
             awaits_vote: false,
             generation_changes: 0,
             release: 0,
@@ -132,6 +140,8 @@ impl GroupStatus {
             applied: status.applied,
             commands: status.commands,
             is_online: status.is_ready,
+            is_ready: status.is_ready,
+            undecodable_values: 0,
             awaits_vote: status.awaits_vote,
             generation_changes: self.generation_changes,
             release: status.release,
@@ -150,6 +160,7 @@ impl GroupStatus {
             role: Role::Stopped,
             leader: None,
             is_online: false,
+            is_ready: false,
             awaits_vote: false,
             quorum_lost: None,
             conflict: None,

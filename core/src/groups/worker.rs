@@ -6,22 +6,23 @@ mod jobs;
 mod observed;
 mod paused;
 mod shutdown;
-mod validation;
+mod undecodable;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::BytesMut;
 use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant, wire};
 use smalti_consensus as consensus;
 use smalti_consensus::creation::{GroupInput, GroupOutput};
-use smalti_consensus::group::{DepartedMember, GroupMachine};
+use smalti_consensus::group::{DepartedMember, GroupMachine, VersionLimit};
 use smalti_consensus::{
     self, Claim, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Replaced,
-    StateMachine as _, StorageError, Term, Version, Write, WriteId,
+    ReplicatedState as _, StorageError, Term, Version, Write, WriteId,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -32,12 +33,11 @@ use self::paused::HeldEvents;
 use super::announcement::Announcement;
 use super::backup::Backup;
 use super::calls::{Outcomes, PendingCalls};
-use super::commands::CommandWriter;
 use super::creation::Creation;
-use super::erased::ErasedMachine;
 use super::error::{QueryError, Stopped};
 use super::event::GroupEvent;
 use super::generation_changes::{GenerationChange, GenerationChanges};
+use super::guarded::GuardedState;
 use super::inbox::{Event, LeaveRequest, MessageBytes};
 use super::log::GroupLog;
 use super::multiplexer::{BondMultiplexer, Outgoing};
@@ -69,8 +69,8 @@ pub(super) struct GroupWorkerParts {
     pub(super) group: GroupId,
     pub(super) name: Arc<str>,
     pub(super) tasks: Tasks,
-    pub(super) machine: GroupMachine<ErasedMachine>,
-    pub(super) writer: Arc<CommandWriter>,
+    pub(super) machine: GroupMachine,
+    pub(super) version_limit: Arc<Mutex<VersionLimit>>,
     pub(super) events: mpsc::UnboundedReceiver<Event>,
     pub(super) queued: Arc<MessageBytes>,
     pub(super) multiplexer: BondMultiplexer,
@@ -137,8 +137,8 @@ pub(super) struct GroupWorker {
     leavers: Vec<LeaveRequest>,
     stopped: Option<Stopped>,
     has_ended: bool,
-    /// Whether the state was still waiting for validation at the end of the last turn.
-    is_unvalidated: bool,
+    /// The number of undecodable values when the state was last available.
+    undecodable_values: u64,
     /// The log index at which the state is next reported to the simulator.
     next_report: Index,
     /// Open while this member leads the group.
@@ -167,7 +167,7 @@ impl GroupWorker {
             leavers: Vec::new(),
             stopped: None,
             has_ended: false,
-            is_unvalidated: false,
+            undecodable_values: 0,
             next_report: Index::ZERO,
             leadership: Span::default(),
             parts,
@@ -475,14 +475,13 @@ impl GroupWorker {
 
     /// Executes the state machine's outputs, and publishes the status.
     fn end_turn(&mut self) {
+        self.count_undecodable_values();
         let (started, applied) = (self.now(), self.parts.machine.status().applied);
         self.drain_outputs();
         if self.parts.machine.status().applied > applied {
             self.record_inline_apply(started);
         }
-        while self.state().is_some() && self.validate_state() {
-            self.drain_outputs();
-        }
+        self.count_undecodable_values();
         self.record_events();
         if let Some(state) = self.state() {
             state.publish(self.version());
@@ -490,15 +489,15 @@ impl GroupWorker {
                 self.read(query, self.version());
             }
         }
-        if let Some(reason) = self.state().and_then(ErasedMachine::failed).cloned() {
+        if let Some(reason) = self.state().and_then(GuardedState::failed).cloned() {
             self.stopped.get_or_insert(reason);
             if !mutant!(self.config(), TornStateReported) {
                 self.outgoing.clear();
                 return;
             }
         }
-        if let Some(decoders) = self.parts.machine.poll_decoders() {
-            self.parts.writer.set_readers(decoders);
+        if let Some(limit) = self.parts.machine.poll_version_limit() {
+            *self.parts.version_limit.lock().ignore_poison() = limit;
         }
         if observer::is_observed() && self.state().is_some() {
             self.report_state();
@@ -514,17 +513,7 @@ impl GroupWorker {
         let is_forming = status.generation.is_none();
         let waiting = self.wait.update(now, &self.parts.name, is_forming);
         let mut status = self.published.updated(&status, waiting);
-        if self.is_unvalidated {
-            // Do not advance the published applied index while the state is unvalidated. A caller
-            // that waits for that index expects its next read to see all entries up to it, but
-            // reads cannot see an unvalidated state.
-            let is_same = status.generation == self.published.generation;
-            status.applied = if is_same {
-                self.published.applied
-            } else {
-                Index::ZERO
-            };
-        }
+        self.report_undecodable_values(&mut status);
         self.parts.outputs.set_current(status.is_online);
         if status != self.published {
             let (leader, meter) = (&mut self.leader, &self.parts.meter);
@@ -554,13 +543,6 @@ impl GroupWorker {
             // member.
             if state.failed().is_some() && !mutant!(self.config(), TornStateReported) {
                 break;
-            }
-            // Both outputs prove that this node has caught up.
-            if matches!(
-                output,
-                Output::ReadReady(..) | Output::Ended(_, Outcome::Applied(..))
-            ) {
-                state.validate();
             }
             // A caller that receives an outcome must find its effect in the published state.
             if !mutant!(self.config(), OutcomeBeforeEffect) {

@@ -221,7 +221,8 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
         let mut command = None;
         let mut closed: Option<Stopped> = None;
         loop {
-            let view = self.table.view();
+            // The client never reads values, so it continues if one is undecodable.
+            let view = self.table.current();
             // Safety: read the clock after taking the view. The expiry of a lease is timed from
             // this moment, which must not be earlier than a renewal that the view contains.
             let moment = now(&*runtime);

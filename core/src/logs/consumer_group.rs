@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
-use std::future::poll_fn;
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -15,9 +14,9 @@ use smalti_collections::log::{
 use super::error::LogError;
 use super::fetch::MessageFetcher;
 use super::handle::Log;
-use crate::groups::{Consistency, Executed, Generation, GroupStatus};
+use super::member::{ClaimResult, LogMember};
+use crate::groups::{Consistency, Executed, Generation};
 use crate::runtime::BoxFuture;
-use crate::task::watched::Edge;
 
 /// The maximum number of messages that one command claims or acknowledges.
 const BATCH_MAX: usize = 4_096;
@@ -56,7 +55,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub async fn delete_consumer_group(&self, name: &str) -> Result<(), LogError> {
-        self.control(name, LogControl::Delete).await.map(drop)
+        self.member
+            .control(name, LogControl::Delete)
+            .await
+            .map(drop)
     }
 
     /// Returns the progress of the consumer group `name`. The read is linearizable.
@@ -74,39 +76,12 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// ```
     pub async fn consumer_group_status(&self, name: &str) -> Result<ConsumerStatus, LogError> {
         let name = name.to_owned();
-        let status = self.query(Consistency::Strong, move |it| {
-            it.status(&name, Queue::Messages, 0)
+        let status = self.member.query(Consistency::Strong, move |state| {
+            state.status(&name, Queue::Messages, 0)
         });
         Ok(status.await?.ok_or(LogRefusal::UnknownConsumerGroup)?.0)
     }
-
-    /// Waits until `queue` has messages, and claims up to `limit` of them.
-    async fn claim(self, name: Arc<str>, queue: Queue, limit: u32) -> ClaimResult {
-        loop {
-            // Claiming is a write, so wait until the local state shows a message.
-            let mut changes = Edge::new(self.group.watched().clone());
-            let progress = |it: &GroupStatus| (it.generation, it.applied, it.is_online);
-            let seen = progress(&changes.get());
-            let (group, end) = (
-                name.clone(),
-                self.group.event_store().status().lineage.end(),
-            );
-            let status = self.query(Consistency::Weak, move |it| it.status(&group, queue, end));
-            let (_, available) = status.await?.ok_or(LogRefusal::UnknownConsumerGroup)?;
-            if !(self.claims).admit(seen, (name.clone(), queue), available, limit) {
-                poll_fn(|cx| changes.poll(cx, |it| progress(it) != seen)).await?;
-                continue;
-            }
-            let claimed = self.control(&name, LogControl::Claim(queue, limit)).await;
-            let claimed = claimed.inspect_err(|_| self.claims.reset())?;
-            if !claimed.is_empty() {
-                return Ok(claimed);
-            }
-        }
-    }
 }
-
-type ClaimResult = Result<Executed<Vec<Claimed>>, LogError>;
 
 /// A builder that joins a consumer group, returned by [`Log::consumer_group`].
 ///
@@ -123,7 +98,7 @@ type ClaimResult = Result<Executed<Vec<Claimed>>, LogError>;
 /// # Ok(()) }
 /// ```
 #[must_use = "the consumer group is not joined until `join` is awaited"]
-pub struct ConsumerGroupBuilder<T: Serialize + DeserializeOwned + Send + 'static> {
+pub struct ConsumerGroupBuilder<T> {
     log: Log<T>,
     name: Arc<str>,
     settings: ConsumerSettings,
@@ -239,6 +214,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
             settings,
             start,
         } = self;
+        let log = log.member;
         let zeros = [
             ("ack_timeout", settings.ack_timeout == Some(Duration::ZERO)),
             ("max_deliveries", settings.max_deliveries == Some(0)),
@@ -249,8 +225,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
         }
         let std::ops::Range { start: first, end } = log.offsets().await?;
         let (offset, group) = (start.unwrap_or(first), name.clone());
-        let exists = log.query(Consistency::Weak, move |it| {
-            it.status(&group, queue, 0).is_some()
+        let exists = log.query(Consistency::Weak, move |state| {
+            state.status(&group, queue, 0).is_some()
         });
         match exists.await? {
             false if offset < first => return Err(LogError::NotRetained { offset, first }),
@@ -288,8 +264,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
 /// delivery.ack().await?;
 /// # Ok(()) }
 /// ```
-pub struct GroupConsumer<T: Serialize + DeserializeOwned + Send + 'static> {
-    log: Log<T>,
+pub struct GroupConsumer<T> {
+    log: LogMember,
     name: Arc<str>,
     queue: Queue,
     fetcher: MessageFetcher,
@@ -444,7 +420,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
             let (log, name) = (self.log.clone(), self.name.clone());
             Box::pin(async move {
                 let query = log.query(Consistency::Weak, move |state| {
-                    ended.retain(|it| !state.is_in_flight(&name, *it));
+                    ended.retain(|claimed| !state.is_in_flight(&name, *claimed));
                     ended
                 });
                 query.await
@@ -452,9 +428,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
         });
         let ended = checking.await;
         self.checking = None;
-        let (ended, generation) = (ended?, self.log.status().generation);
-        self.fetched
-            .retain(|it| Some(it.generation) == generation && !ended.contains(&it.claimed()));
+        let ended = ended?;
+        let generation = self.log.group.status().generation;
+        self.fetched.retain(|delivery| {
+            Some(delivery.generation) == generation && !ended.contains(&delivery.claimed())
+        });
         Ok(())
     }
 
@@ -470,7 +448,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
             let claimed = claiming.await;
             self.claiming = None;
             let Executed { version, output } = claimed?;
-            (self.claimed).extend(output.into_iter().map(|it| (version.generation, it)));
+            (self.claimed).extend(
+                output
+                    .into_iter()
+                    .map(|claimed| (version.generation, claimed)),
+            );
         }
         while self.fetched.len() < limit
             && let Some(&(generation, Claimed { offset, attempt })) = self.claimed.front()
@@ -517,7 +499,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
 /// # Ok(()) }
 /// ```
 #[must_use = "the message is delivered again unless it is acknowledged"]
-pub struct LogDelivery<T: Serialize + DeserializeOwned + Send + 'static> {
+pub struct LogDelivery<T> {
     /// The message.
     pub message: T,
     /// The offset of the message.
@@ -527,7 +509,7 @@ pub struct LogDelivery<T: Serialize + DeserializeOwned + Send + 'static> {
     /// The leader's wall-clock time when the message was appended.
     pub timestamp: WallTime,
     generation: Generation,
-    log: Log<T>,
+    log: LogMember,
     name: Arc<str>,
 }
 
@@ -608,7 +590,12 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogDelivery<T> {
         let (log, name, generation) = (self.log.clone(), self.name.clone(), self.generation);
         async move {
             // In another generation, the offset may belong to a different message.
-            if log.status().generation.is_some_and(|it| it != generation) {
+            if log
+                .group
+                .status()
+                .generation
+                .is_some_and(|current| current != generation)
+            {
                 return Err(LogRefusal::DeliveryEnded.into());
             }
             log.control(&name, control).await.map(drop)
@@ -616,21 +603,21 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogDelivery<T> {
     }
 }
 
-impl<T: Serialize + DeserializeOwned + Send + 'static> fmt::Debug for ConsumerGroupBuilder<T> {
+impl<T> fmt::Debug for ConsumerGroupBuilder<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("ConsumerGroupBuilder");
         debug.field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-impl<T: Serialize + DeserializeOwned + Send + 'static> fmt::Debug for GroupConsumer<T> {
+impl<T> fmt::Debug for GroupConsumer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("GroupConsumer");
         debug.field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-impl<T: Serialize + DeserializeOwned + Send + 'static> fmt::Debug for LogDelivery<T> {
+impl<T> fmt::Debug for LogDelivery<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LogDelivery")
             .field("offset", &self.offset)

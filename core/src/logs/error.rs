@@ -72,7 +72,7 @@ pub enum LogError {
         offset: u64,
     },
     /// This node's type cannot decode the message.
-    #[error("failed to decode the message at offset {offset}: {error}")]
+    #[error("cannot read the message at offset {offset}: {error}")]
     Undecodable {
         /// The offset of the message.
         offset: u64,

@@ -3,34 +3,31 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Range;
-use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::id::StoreId;
-use smalti_collections::log::{
-    Appended, Claimed, LogControl, LogRefusal, LogState, ProducerSequence,
-};
-use tokio::sync::oneshot;
+use smalti_collections::log::{Appended, LogControl, ProducerSequence};
 
-use super::claims::ClaimLimiter;
 use super::error::LogError;
 use super::fetch::MessageFetcher;
-use super::machine::{LogCommand, LogMachine, LogReply};
+use super::machine::Message;
+use super::member::{LogMember, offset};
 use super::outputs::OutputConsumerBuilder;
 use crate::Network;
 use crate::collections::{CollectionConfig, LOG_KIND};
 use crate::groups::{
-    CommandError, Consistency, DeleteError, Executed, Generation, Group, GroupBuilder,
-    GroupConditions, GroupStatus, LeadershipPreference, LeaveError, NoOp, OperationRefused,
-    Retention, Stopped,
+    Consistency, DeleteError, Generation, GroupBuilder, GroupConditions, GroupStatus, LeaveError,
+    OperationRefused, Retention,
 };
 
 /// A replicated, append-only sequence of messages.
 ///
 /// Every node that opens the log stores its retained messages. Clones share one membership, and
-/// dropping the last clone has the same effect as for a [`Group`]. Like the type of a group's
-/// commands, `T` may change between versions of the application.
+/// dropping the last clone has the same effect as for a [`Group`](crate::Group).
+///
+/// Members store the bytes that the producer has encoded, and never decode them. `T` may therefore
+/// differ between nodes, and only readers need a type that can decode the messages.
 ///
 /// # Examples
 /// ```no_run
@@ -41,9 +38,9 @@ use crate::groups::{
 /// # Ok(()) }
 /// ```
 #[doc(alias("topic", "jetstream", "kafka"))]
-pub struct Log<T: Serialize + DeserializeOwned + Send + 'static> {
-    pub(super) group: Group<LogMachine<T>>,
-    pub(super) claims: Arc<ClaimLimiter>,
+pub struct Log<T> {
+    pub(super) member: LogMember,
+    message: PhantomData<fn(T) -> T>,
 }
 
 /// A builder that opens a [`Log`], or consumes it without opening it.
@@ -125,21 +122,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
     /// # Ok(()) }
     /// ```
     pub async fn open(self) -> Result<Log<T>, LogError> {
-        let preference = match self.config.votes() {
-            true => LeadershipPreference::Normal,
-            false => LeadershipPreference::Observer,
-        };
-        let consensus = self
-            .config
-            .consensus(self.network.groups().default_config());
-        let group = self.group()?.with_retention(self.retention);
-        let machine = LogMachine::new(consensus, preference);
-        let group = group.with_state_machine(machine).join().await?;
-        group.when().online().await?;
-        // Otherwise, the first appends would wait for this, and could overtake each other.
-        group.wait_for_voters().await?;
-        let claims = Arc::default();
-        Ok(Log { group, claims })
+        let groups = self.network.groups();
+        Ok(Log {
+            member: LogMember::open(groups, self.id, self.config, self.retention).await?,
+            message: PhantomData,
+        })
     }
 
     /// Returns a builder for a consumer, which neither joins the log's group nor stores the log.
@@ -156,31 +143,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
     /// # Ok(()) }
     /// ```
     pub fn consumer(self) -> OutputConsumerBuilder<T> {
-        OutputConsumerBuilder::new(self.group().and_then(GroupBuilder::into_reader))
+        let group = self.config.group(self.network.groups(), LOG_KIND, self.id);
+        OutputConsumerBuilder::new(group.and_then(GroupBuilder::into_reader))
     }
-
-    fn group(&self) -> Result<GroupBuilder<NoOp>, crate::groups::JoinError> {
-        self.config.group(self.network.groups(), LOG_KIND, self.id)
-    }
-}
-
-/// Returns the result of an append.
-fn appended<C>(
-    result: Result<Executed<Result<LogReply, LogRefusal>>, CommandError<C>>,
-) -> Result<Appended, LogError> {
-    match result?.output? {
-        LogReply::Appended(appended) => Ok(appended),
-        _ => Err(CommandError::<()>::OutputLost.into()),
-    }
-}
-
-/// Returns the offset of an append without a sequence number.
-fn offset<C>(
-    result: Result<Executed<Result<LogReply, LogRefusal>>, CommandError<C>>,
-) -> Result<u64, LogError> {
-    Ok(appended(result)?
-        .offset()
-        .ok_or(CommandError::<()>::OutputLost)?)
 }
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
@@ -208,9 +173,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// many appends concurrently or use [`append_many`](Self::append_many).
     ///
     /// # Errors
-    /// [`LogError::Command`] if the message exceeds 8 MiB, if a voter cannot decode it, or if no
-    /// quorum commits it in time. Unless the error [is a rejection](CommandError::is_rejected), the
-    /// message may be in the log. Use [`append_once`](Self::append_once) to retry safely.
+    /// [`LogError::Command`] if the message cannot be encoded and decoded again, if it exceeds
+    /// 8 MiB, if a voter lacks this node's [version](CollectionConfig::with_version), or if no
+    /// quorum commits the message in time. Unless the error
+    /// [is a rejection](crate::groups::CommandError::is_rejected), the message may be in the log.
+    /// Use [`append_once`](Self::append_once) to retry safely.
     ///
     /// # Cancel safety
     /// If the future is dropped, the message may still be appended.
@@ -223,7 +190,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub async fn append(&self, message: T) -> Result<u64, LogError> {
-        offset(self.group.execute(LogCommand::Append(message)).await)
+        offset(self.member.append(None, Box::new(message)).await?)
     }
 
     /// Appends `messages` in order, and returns one result for each, like [`append`](Self::append).
@@ -249,9 +216,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
         &self,
         messages: impl IntoIterator<Item = T>,
     ) -> Vec<Result<u64, LogError>> {
-        let commands = messages.into_iter().map(LogCommand::Append);
-        let results = self.group.execute_many(commands).await;
-        results.into_iter().map(offset).collect()
+        let erase = |message| Box::new(message) as Box<dyn Message>;
+        let messages = messages.into_iter().map(erase).collect();
+        self.member.append_many(messages).await
     }
 
     /// Appends `message` unless the log has already seen `sequence` from `producer`.
@@ -263,8 +230,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// `StreamExt::buffered`. Separately spawned tasks run in any order.
     ///
     /// # Errors
-    /// - [`LogRefusal::OutOfSequence`] if an earlier message of the producer is not in the log.
-    /// - [`LogRefusal::InvalidName`] or [`LogRefusal::TooManyProducers`].
+    /// - [`OutOfSequence`](super::LogRefusal::OutOfSequence) if an earlier message of the producer
+    ///   is not in the log.
+    /// - [`InvalidName`](super::LogRefusal::InvalidName) or
+    ///   [`TooManyProducers`](super::LogRefusal::TooManyProducers).
     /// - [`LogError::Command`] under the same conditions as in [`append`](Self::append).
     ///
     /// # Cancel safety
@@ -287,8 +256,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
         message: T,
     ) -> Result<Appended, LogError> {
         let producer = producer.to_owned();
-        let command = LogCommand::AppendOnce(ProducerSequence { producer, sequence }, message);
-        appended(self.group.execute(command).await)
+        let id = ProducerSequence { producer, sequence };
+        self.member.append(Some(id), Box::new(message)).await
     }
 
     /// Returns the number of messages that `producer` has appended with
@@ -306,7 +275,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// ```
     pub async fn next_sequence(&self, producer: &str) -> Result<u64, LogError> {
         let producer = producer.to_owned();
-        self.query(Consistency::Strong, move |it| it.next_sequence(&producer))
+        self.member
+            .query(Consistency::Strong, move |state| {
+                state.next_sequence(&producer)
+            })
             .await
     }
 
@@ -323,7 +295,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub async fn forget_producer(&self, producer: &str) -> Result<(), LogError> {
-        self.control(producer, LogControl::ForgetProducer)
+        self.member
+            .control(producer, LogControl::ForgetProducer)
             .await
             .map(drop)
     }
@@ -341,9 +314,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub async fn offsets(&self) -> Result<Range<u64>, LogError> {
-        self.query(Consistency::Strong, |_| ()).await?;
-        let status = self.group.event_store().status();
-        Ok(status.first..status.lineage.end())
+        self.member.offsets().await
     }
 
     /// Returns the message at `offset` from this node's copy of the log.
@@ -367,12 +338,13 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub async fn read(&self, offset: u64) -> Result<T, LogError> {
-        let store = self.group.event_store();
+        let store = self.member.group.event_store();
         if offset >= store.status().lineage.end() {
-            self.query(Consistency::Strong, |_| ()).await?;
+            // This node may not have applied the message yet.
+            self.member.offsets().await?;
         }
-        let fetched = MessageFetcher::new(&self.group).fetch(offset).await;
-        Ok(fetched.map_err(|error| self.explain(error))?.0)
+        let fetched = MessageFetcher::new(&self.member.group).fetch(offset).await;
+        Ok(fetched.map_err(|error| self.member.explain(error))?.0)
     }
 
     /// Returns a builder for a consumer of this log.
@@ -385,7 +357,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub fn consumer(&self) -> OutputConsumerBuilder<T> {
-        self.group.outputs()
+        self.member.group.outputs()
     }
 
     /// Returns the id of the log's group, for admin commands and backups.
@@ -398,7 +370,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// ```
     #[must_use]
     pub fn group_id(&self) -> smalti_base::id::GroupId {
-        self.group.id()
+        self.member.group.id()
     }
 
     /// Returns this node's status in the log's group.
@@ -413,7 +385,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// ```
     #[must_use]
     pub fn status(&self) -> GroupStatus {
-        self.group.status()
+        self.member.group.status()
     }
 
     /// Returns a factory for conditions that wait for a state of the log's group.
@@ -426,11 +398,12 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// ```
     #[must_use]
     pub fn when(&self) -> GroupConditions {
-        self.group.when()
+        self.member.group.when()
     }
 
-    /// Forces a recovery after the log has lost its quorum, like [`Group::recover`]. Messages that
-    /// only the unreachable voters have are lost.
+    /// Forces a recovery after the log has lost its quorum, like
+    /// [`Group::recover`](crate::Group::recover). Messages that only the unreachable voters have
+    /// are lost.
     ///
     /// # Errors
     /// Fails without effect if the log has a leader, or if this node may only read.
@@ -444,10 +417,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub fn recover(&self) -> Result<(), OperationRefused> {
-        self.group.recover()
+        self.member.group.recover()
     }
 
-    /// Resolves a conflict by keeping one of its two generations, like [`Group::resolve`].
+    /// Resolves a conflict by keeping one of its two generations, like
+    /// [`Group::resolve`](crate::Group::resolve).
     ///
     /// # Errors
     /// Fails without effect if `keep` is not part of a conflict, or if this node may only read.
@@ -461,10 +435,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub fn resolve(&self, keep: Generation) -> Result<(), OperationRefused> {
-        self.group.resolve(keep)
+        self.member.group.resolve(keep)
     }
 
-    /// Leaves the log permanently and deletes this node's copy, like [`Group::leave`].
+    /// Leaves the log permanently and deletes this node's copy, like
+    /// [`Group::leave`](crate::Group::leave).
     ///
     /// # Errors
     /// Fails without effect if this node has the last durable copy, or if the remaining voters
@@ -477,10 +452,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub async fn leave(&self) -> Result<(), LeaveError> {
-        self.group.leave().await
+        self.member.group.leave().await
     }
 
-    /// Deletes the log and its messages on all nodes, like [`Group::delete`].
+    /// Deletes the log and its messages on all nodes, like
+    /// [`Group::delete`](crate::Group::delete).
     ///
     /// # Errors
     /// Fails if this node may only read. After a timeout, the log may still be deleted.
@@ -492,58 +468,22 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub async fn delete(&self) -> Result<(), DeleteError> {
-        self.group.delete().await
-    }
-
-    /// Executes a command for the producer or consumer group `name`.
-    pub(super) async fn control(
-        &self,
-        name: &str,
-        control: LogControl,
-    ) -> Result<Executed<Vec<Claimed>>, LogError> {
-        let command = LogCommand::Control(name.to_owned(), control);
-        let Executed { version, output } = self.group.execute(command).await?;
-        match output? {
-            LogReply::Claimed(output) => Ok(Executed { version, output }),
-            LogReply::Missed(messages) => Err(LogError::Missed { messages }),
-            LogReply::Appended(_) => Err(CommandError::<()>::OutputLost.into()),
-        }
-    }
-
-    pub(super) async fn query<R: Send + 'static>(
-        &self,
-        consistency: Consistency,
-        read: impl FnOnce(&LogState) -> R + Send + 'static,
-    ) -> Result<R, LogError> {
-        let (sender, result) = oneshot::channel();
-        let read = Box::new(|state: &LogState| drop(sender.send(read(state))));
-        self.group.query(read, consistency).await?;
-        Ok(result.await.map_err(|_| self.stop_reason())?)
-    }
-
-    fn stop_reason(&self) -> Stopped {
-        self.status().stopped.unwrap_or(Stopped::ShutDown)
-    }
-
-    /// Adds the reason to an error that only reports that the store has stopped.
-    pub(super) fn explain(&self, error: LogError) -> LogError {
-        match error {
-            LogError::Stopped(_) => self.stop_reason().into(),
-            error => error,
-        }
+        self.member.group.delete().await
     }
 }
 
-impl<T: Serialize + DeserializeOwned + Send + 'static> Clone for Log<T> {
+impl<T> Clone for Log<T> {
     fn clone(&self) -> Self {
-        let (group, claims) = (self.group.clone(), self.claims.clone());
-        Self { group, claims }
+        Self {
+            member: self.member.clone(),
+            message: PhantomData,
+        }
     }
 }
 
-impl<T: Serialize + DeserializeOwned + Send + 'static> fmt::Debug for Log<T> {
+impl<T> fmt::Debug for Log<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = self.group.name();
+        let name = self.member.group.name();
         f.debug_struct("Log")
             .field("name", name)
             .finish_non_exhaustive()

@@ -1,42 +1,52 @@
-//! Adapts a log to the `StateMachine` trait of groups.
+//! The replicated state of a log, and the encoding of its commands.
+//!
+//! Members store each message as the bytes of its producer, and never decode it. A member with
+//! another message type therefore neither stops at a message nor erases its unknown fields.
 
-use std::marker::PhantomData;
-use std::sync::Arc;
-
+use bytes::{Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use smalti_base::id::{Digest, UniqueId};
-use smalti_base::mutant;
-use smalti_base::schema::{Schema, decode_as};
-use smalti_base::wire::Values;
+use smalti_base::id::UniqueId;
+use smalti_base::value::{self, DecodeError, EncodeError};
+use smalti_base::wire;
 use smalti_collections::log::{
     Appended, Claimed, LogControl, LogRefusal, LogState, ProducerSequence,
 };
-
-use crate::collections::LOG_KIND;
-use crate::groups::{
-    ApplyContext, ConsensusConfig, LeadershipPreference, Serialized, StateMachine,
+use smalti_consensus::{
+    ApplyContext, ChunkReader, FrozenState, OutputsBuilder, ReplicatedState, RestoreError,
 };
 
-/// A command of a log. The group's command schemas let the type `T` change between versions.
-#[derive(Serialize, Deserialize)]
-pub(super) enum LogCommand<T> {
-    Append(T),
-    AppendOnce(ProducerSequence, T),
-    Control(String, LogControl),
-    /// An append by another version of the application. This variant is never encoded.
-    #[serde(skip)]
-    Foreign(Box<ForeignAppend>),
+use crate::collections::LOG_KIND;
+use crate::groups::{CommandCodec, ConsensusConfig, push_output, push_refusal};
+
+/// A message whose type is erased, so that only its encoder is compiled for each type.
+pub(super) trait Message: Send {
+    fn encode(&self, out: &mut BytesMut) -> Result<(), EncodeError>;
 }
 
-/// A message in its original encoding.
-///
-/// Safety: encoding the message again as the local type would erase the fields that this version
-/// does not know, and consumers of this member would receive a different message.
-pub(super) struct ForeignAppend {
-    id: Option<ProducerSequence>,
-    message: Vec<u8>,
-    command_schema: Arc<Schema>,
+impl<T: Serialize + DeserializeOwned + Send> Message for T {
+    fn encode(&self, out: &mut BytesMut) -> Result<(), EncodeError> {
+        // A message that its own type cannot decode would stop every consumer.
+        value::encode_readable(self, out).map(drop)
+    }
+}
+
+/// The part of a command that members decode.
+#[derive(Serialize, Deserialize)]
+pub(super) enum LogOperation {
+    /// Appends the rest of the command as a message.
+    Append {
+        required_version: u32,
+        id: Option<ProducerSequence>,
+    },
+    Control(String, LogControl),
+}
+
+/// A command on the node that submits it.
+pub(super) struct LogCommand {
+    pub(super) operation: LogOperation,
+    /// The message of an append.
+    pub(super) message: Option<Box<dyn Message>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -47,131 +57,230 @@ pub(super) enum LogReply {
     Missed(u64),
 }
 
-/// A function that reads the state.
-pub(super) type LogQuery = Box<dyn FnOnce(&LogState) + Send>;
+pub(super) type LogOutput = Result<LogReply, LogRefusal>;
 
-pub(super) struct LogMachine<T> {
-    state: LogState,
-    config: ConsensusConfig,
-    preference: LeadershipPreference,
-    /// The digest of the last foreign command schema, and the schema of its messages.
-    foreign: Option<(Digest, Schema)>,
-    message: PhantomData<fn(T) -> T>,
+impl CommandCodec for LogCommand {
+    type Command = Self;
+    type Output = LogOutput;
+
+    fn required_version(command: &Self) -> u32 {
+        match command.operation {
+            LogOperation::Append {
+                required_version, ..
+            } => required_version,
+            LogOperation::Control(..) => 0,
+        }
+    }
+
+    fn encode(command: &Self, out: &mut BytesMut) -> Result<(), EncodeError> {
+        wire::encode_into(&command.operation, out)
+            .expect("numbers and strings can always be encoded");
+        let message = command.message.as_deref();
+        message.map_or(Ok(()), |message| message.encode(out))
+    }
+
+    fn decode(output: &[u8]) -> Result<LogOutput, DecodeError> {
+        wire::decode(output).map_err(|error| DecodeError::of::<LogReply>(&error))
+    }
 }
 
-impl<T: Serialize + DeserializeOwned + 'static> LogMachine<T> {
-    pub(super) fn new(config: ConsensusConfig, preference: LeadershipPreference) -> Self {
+pub(super) struct LogMachine {
+    pub(super) state: LogState,
+    highest_required_version: u32,
+    config: ConsensusConfig,
+}
+
+impl LogMachine {
+    pub(super) fn new(config: ConsensusConfig) -> Self {
         Self {
             state: LogState::default(),
+            highest_required_version: 0,
             config,
-            preference,
-            foreign: None,
-            message: PhantomData,
         }
     }
 
-    fn append_foreign(
+    fn execute(
         &mut self,
-        append: ForeignAppend,
+        operation: LogOperation,
+        message: &[u8],
         context: ApplyContext,
-    ) -> Result<Appended, LogRefusal> {
-        let digest = append.command_schema.digest();
-        self.foreign.take_if(|(cached, _)| *cached != digest);
-        let (_, schema) = self.foreign.get_or_insert_with(|| {
-            let schema = append.command_schema.of_variant("Append");
-            (
-                digest,
-                schema.expect("all versions of a log have this command"),
-            )
-        });
-        let emit = || {
-            let emitted = if mutant!(self.config, MessageEncodedAgain)
-                && let Ok(message) = decode_as::<T>(&append.message, schema)
-            {
-                context.emit(&message)
-            } else {
-                context.emit_encoded(schema, &append.message)
-            };
-            emitted.map_err(|_| LogRefusal::TooLarge)
-        };
-        match append.id {
-            Some(id) => self.state.append_once(&self.config, id, &emit),
-            None => emit().map(Appended::New),
+    ) -> LogOutput {
+        match operation {
+            LogOperation::Append {
+                required_version,
+                id,
+            } => {
+                let emit = || {
+                    context
+                        .emit_encoded(message)
+                        .map_err(|_| LogRefusal::TooLarge)
+                };
+                let appended = match id {
+                    Some(id) => self.state.append_once(&self.config, id, &emit)?,
+                    None => Appended::New(emit()?),
+                };
+                if matches!(appended, Appended::New(_)) {
+                    self.require(required_version);
+                }
+                Ok(LogReply::Appended(appended))
+            }
+            LogOperation::Control(name, control) => {
+                if matches!(control, LogControl::Claim(..))
+                    && let missed @ 1.. = self.state.skip_missing(&name, context)
+                {
+                    return Ok(LogReply::Missed(missed));
+                }
+                let claimed = self.state.control(&self.config, (name, control), context)?;
+                Ok(LogReply::Claimed(claimed))
+            }
         }
+    }
+
+    fn require(&mut self, version: u32) {
+        self.highest_required_version = self.highest_required_version.max(version);
     }
 }
 
-impl<T: Serialize + DeserializeOwned + Send + 'static> StateMachine for LogMachine<T> {
-    type Command = LogCommand<T>;
-    type Output = Result<LogReply, LogRefusal>;
-    type Query = LogQuery;
-    type QueryResult = ();
-    type Snapshot = Serialized<LogState>;
-
+impl ReplicatedState for LogMachine {
     fn signature(&self) -> UniqueId {
         UniqueId::from(LOG_KIND)
     }
 
-    fn foreign_command(encoded: &[u8], schema: &Arc<Schema>) -> Option<LogCommand<T>> {
-        // The message is the last field, and `()` consumes no bytes.
-        let mut values = Values::new(encoded);
-        let id = match values.next().ok()? {
-            LogCommand::Append(()) => None,
-            LogCommand::AppendOnce(id, ()) => Some(id),
-            LogCommand::Control(..) | LogCommand::Foreign(_) => return None,
-        };
-        Some(LogCommand::Foreign(Box::new(ForeignAppend {
-            id,
-            message: values.rest().to_vec(),
-            command_schema: schema.clone(),
-        })))
+    fn apply(
+        &mut self,
+        context: ApplyContext,
+        commands: &mut dyn Iterator<Item = &[u8]>,
+        outputs: &mut OutputsBuilder,
+    ) {
+        for mut bytes in commands {
+            let Ok(operation) = wire::take(&mut bytes) else {
+                push_refusal(outputs);
+                continue;
+            };
+            let output = self.execute(operation, bytes, context);
+            push_output(outputs, |out| wire::encode_into(&output, out));
+        }
     }
 
-    fn apply(&mut self, command: LogCommand<T>, context: ApplyContext) -> Self::Output {
-        let emit = |message: &T| context.emit(message).map_err(|_| LogRefusal::TooLarge);
-        Ok(match command {
-            LogCommand::Append(message) => LogReply::Appended(Appended::New(emit(&message)?)),
-            LogCommand::AppendOnce(id, message) => {
-                LogReply::Appended((self.state).append_once(&self.config, id, &|| emit(&message))?)
-            }
-            LogCommand::Foreign(append) => {
-                LogReply::Appended(self.append_foreign(*append, context)?)
-            }
-            LogCommand::Control(name, control) => {
-                let is_claim = matches!(control, LogControl::Claim(..));
-                match is_claim.then(|| self.state.skip_missing(&name, context)) {
-                    Some(missed @ 1..) => LogReply::Missed(missed),
-                    _ => LogReply::Claimed(self.state.control(
-                        &self.config,
-                        (name, control),
-                        context,
-                    )?),
-                }
-            }
-        })
-    }
-
-    fn on_timer(&mut self, id: u64, context: ApplyContext) {
+    fn on_timer(&mut self, context: ApplyContext, id: u64) {
         self.state.on_timer(id, context);
     }
 
-    fn query(&self, read: LogQuery) {
-        read(&self.state);
+    fn is_canonical(&self) -> bool {
+        true
     }
 
-    fn snapshot(&self) -> Serialized<LogState> {
-        Serialized(self.state.clone())
+    fn highest_required_version(&self) -> u32 {
+        self.highest_required_version
     }
 
-    fn restore(&mut self, Serialized(state): Serialized<LogState>) {
-        self.state = state;
+    fn freeze(&self) -> Box<dyn FrozenState> {
+        Box::new(LogSnapshot {
+            highest_required_version: self.highest_required_version,
+            state: self.state.clone(),
+        })
     }
 
-    fn restore_backup(&mut self, Serialized(backup): Serialized<LogState>) {
-        self.state.restore_backup(backup);
+    fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
+        let snapshot = LogSnapshot::decode(&chunks.read_to_end()?)?;
+        self.state = snapshot.state;
+        self.highest_required_version = snapshot.highest_required_version;
+        Ok(())
     }
 
-    fn leadership_preference(&self) -> LeadershipPreference {
-        self.preference
+    fn restore_backup(&mut self, _: ApplyContext, chunks: &[Bytes]) -> Result<(), RestoreError> {
+        let backup = LogSnapshot::decode(chunks)?;
+        self.state.restore_backup(backup.state);
+        // A restore removes no messages, so it does not lower the version.
+        self.require(backup.highest_required_version);
+        Ok(())
+    }
+
+    fn check_backup(&self, chunks: &[Bytes]) -> Result<u32, RestoreError> {
+        Ok(LogSnapshot::decode(chunks)?.highest_required_version)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct LogSnapshot {
+    highest_required_version: u32,
+    state: LogState,
+}
+
+impl LogSnapshot {
+    fn decode(chunks: &[Bytes]) -> Result<Self, RestoreError> {
+        wire::decode(&chunks.concat()).map_err(|error| RestoreError(error.to_string()))
+    }
+}
+
+impl FrozenState for LogSnapshot {
+    fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
+        let encoded = Bytes::from(wire::encode(self).ok()?);
+        let chunks = encoded.chunks(len.max(1));
+        Some(chunks.map(|chunk| encoded.slice_ref(chunk)).collect())
+    }
+
+    fn exceeds(&self, limit: usize) -> Option<bool> {
+        Some(wire::encoded_len(self).ok()? > limit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn apply(log: &mut LogMachine, command: &[u8]) {
+        let mut outputs = OutputsBuilder::default();
+        log.apply(
+            ApplyContext::default(),
+            &mut [command].into_iter(),
+            &mut outputs,
+        );
+        assert_eq!(outputs.len(), 1);
+    }
+
+    /// Appends a message that no type can decode.
+    fn append(log: &mut LogMachine, sequence: u64, required_version: u32) {
+        let producer = "shop".to_owned();
+        let id = Some(ProducerSequence { producer, sequence });
+        let mut command = wire::encode(&LogOperation::Append {
+            required_version,
+            id,
+        })
+        .unwrap();
+        command.push(0xc1);
+        apply(log, &command);
+    }
+
+    #[test]
+    fn malformed_duplicate_and_rejected_commands_have_no_effect() {
+        let mut log = LogMachine::new(ConsensusConfig::default());
+        append(&mut log, 0, 1);
+        assert_eq!(log.state.next_sequence("shop"), 1);
+        let before = log.freeze().chunks(4);
+        append(&mut log, 0, 2);
+        append(&mut log, 5, 2);
+        for malformed in [&[][..], &[0], &[9, 9]] {
+            apply(&mut log, malformed);
+        }
+        assert_eq!(log.freeze().chunks(4), before);
+    }
+
+    #[test]
+    fn a_snapshot_replaces_the_required_version_but_a_backup_never_lowers_it() {
+        let mut log = LogMachine::new(ConsensusConfig::default());
+        append(&mut log, 0, 1);
+        append(&mut log, 1, 0);
+        let chunks = log.freeze().chunks(4).unwrap();
+        assert_eq!(log.check_backup(&chunks), Ok(1));
+        assert!(log.check_backup(&chunks[..1]).is_err());
+
+        append(&mut log, 2, 2);
+        log.restore_backup(ApplyContext::default(), &chunks)
+            .unwrap();
+        assert_eq!(log.highest_required_version(), 2);
+        log.restore(ChunkReader::new(&chunks)).unwrap();
+        assert_eq!(log.highest_required_version(), 1);
+        assert_eq!(log.freeze().chunks(4), Some(chunks));
     }
 }

@@ -27,7 +27,8 @@
 //! - **Durability:** an append is acknowledged after a quorum has committed it. A new member copies
 //!   the retained messages before it votes.
 //! - **Gap detection:** a consumer receives the number of missed messages, and stops if a recovery
-//!   or a restore has reused the offsets of messages that it has received.
+//!   or a restore has reused the offsets of messages that it has received. It also stops at a
+//!   message that it cannot decode.
 //! - **At-least-once delivery to consumer groups:** a message is retained and delivered until it is
 //!   acknowledged, either normally or as a dead letter.
 
@@ -37,6 +38,7 @@ mod error;
 mod fetch;
 mod handle;
 mod machine;
+mod member;
 mod outputs;
 
 pub use consumer_group::{ConsumerGroupBuilder, GroupConsumer, LogDelivery};

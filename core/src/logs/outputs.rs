@@ -4,8 +4,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use smalti_base::id::{Digest, PeerId, StreamId};
-use smalti_base::schema::{Compatibility, Schema};
+use smalti_base::id::{PeerId, StreamId};
 use smalti_consensus::events::{
     EventBatch, EventEpoch, EventPosition, EventRefusal, EventStart, FollowEnd, FollowStep,
     PositionError,
@@ -15,7 +14,6 @@ use smalti_messaging::streams::segment::{Header, Segment};
 use smalti_messaging::streams::{ProducerInstance, ProducerPosition};
 
 use super::error::LogError;
-use super::fetch::foreign_schema;
 use crate::groups::outputs::{EventClient, EventStore, Followed};
 use crate::groups::{
     Group, GroupBuilder, GroupCredentials, Groups, JoinError, StateMachine, Stopped,
@@ -31,10 +29,15 @@ use crate::task::warn_limited;
 /// or loses contact with the leader, the consumer continues at another member without a gap or a
 /// duplicate. [`Meta::sequence`](crate::streams::Meta::sequence) is the offset of a message.
 ///
-/// If messages are no longer retained or cannot be decoded, the consumer skips them and reports
+/// If messages are no longer retained, the consumer skips them and reports
 /// [`ConsumerEvent::Lagged`]. The consumer stops with [`Stopped::OffsetsReused`] if the group has
 /// lost messages that the consumer has received, and with [`Stopped::InvalidOffset`] if it starts
 /// beyond the end.
+///
+/// At a message that it cannot decode, the consumer stops with [`Stopped::UndecodableMessage`]. Its
+/// [position](Consumer::position) stays before that message, so an upgraded consumer receives it.
+/// To skip the message instead, [start at](Self::start_at) the next offset, or use
+/// [`skip_undecodable`](Self::skip_undecodable).
 ///
 /// # Examples
 /// ```no_run
@@ -52,6 +55,7 @@ pub struct OutputConsumerBuilder<E> {
     start: Result<EventStart, Position>,
     /// This node's events, if the builder was created by a member.
     local: Option<Arc<EventStore>>,
+    skips_undecodable: bool,
     message: PhantomData<fn() -> E>,
 }
 
@@ -101,6 +105,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
             target,
             start: Ok(EventStart::Last(0)),
             local: None,
+            skips_undecodable: false,
             message: PhantomData,
         }
     }
@@ -145,8 +150,28 @@ impl<E: Datum> OutputConsumerBuilder<E> {
     /// # Ok(()) }
     /// ```
     pub fn start_at(mut self, offset: u64) -> Self {
-        let (epoch, next) = (EventEpoch::NONE, offset);
-        self.start = Ok(EventStart::At(EventPosition { epoch, next }));
+        self.start = Ok(EventStart::At(EventPosition {
+            epoch: EventEpoch::NONE,
+            next: offset,
+        }));
+        self
+    }
+
+    /// Skips all messages that cannot be decoded, and reports them like the consumer of a stream.
+    /// By default, the consumer stops with [`Stopped::UndecodableMessage`].
+    ///
+    /// The [position](Consumer::position) passes a skipped message, so a consumer that resumes from
+    /// that position does not receive the message either.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// // A dashboard can ignore the kinds of message that it does not know.
+    /// let consumer = log.consumer().skip_undecodable().build()?;
+    /// # Ok(()) }
+    /// ```
+    pub const fn skip_undecodable(mut self) -> Self {
+        self.skips_undecodable = true;
         self
     }
 
@@ -181,7 +206,8 @@ impl<E: Datum> OutputConsumerBuilder<E> {
         if let EventStart::At(start) = start {
             position.set(key, to_producer_position(start));
         }
-        let (consumer, feed) = groups.streams::<Streams>().feed((stream, &name), position);
+        let streams = groups.streams::<Streams>();
+        let (consumer, feed) = streams.feed((stream, &name), position, self.skips_undecodable);
         if feed.close.is_cancelled() {
             return Err(JoinError::ShuttingDown.into());
         }
@@ -189,8 +215,6 @@ impl<E: Datum> OutputConsumerBuilder<E> {
             client: EventClient::new(groups, credentials, start),
             feed,
             name,
-            own: (E::schema(), E::fit),
-            schema: None,
             is_subscribed: false,
         };
         worker.spawn();
@@ -212,16 +236,21 @@ const fn to_producer_position(position: EventPosition) -> ProducerPosition {
     }
 }
 
+fn to_segment(batch: &EventBatch) -> Segment {
+    let header = Header {
+        first: batch.first,
+        count: batch.count,
+        at: batch.time.wall,
+    };
+    Segment::from_parts(header, &batch.bytes).expect("the follower has validated the events")
+}
+
 /// The task that passes a group's events to a consumer.
 struct OutputWorker {
     client: EventClient,
     feed: ConsumerFeed,
     /// The group's name in logs.
     name: Arc<str>,
-    /// The schema digest of the consumer's type, and its compatibility check.
-    own: (Digest, fn(&Schema) -> Compatibility),
-    /// The schema digest of the last events.
-    schema: Option<Digest>,
     is_subscribed: bool,
 }
 
@@ -230,7 +259,7 @@ impl OutputWorker {
         let (tasks, close) = (self.feed.tasks().clone(), self.feed.close.clone());
         tasks.spawn("consumer of outputs", async move {
             self.feed.failure = crate::select! {
-                () = close.cancelled() => None,
+                () = close.cancelled() => self.feed.stopped(),
                 reason = self.run() => Some(reason),
             };
             if let Some(reason) = &self.feed.failure {
@@ -266,7 +295,7 @@ impl OutputWorker {
                 self.feed.set_source(Some(peer));
                 return self.feed.emit(ConsumerEvent::Subscribed { peer });
             }
-            FollowStep::Events(batch) => (batch.events.position(), self.segment(peer, &batch)),
+            FollowStep::Events(batch) => (batch.position(), to_segment(&batch)),
             FollowStep::Missed(messages, position) => {
                 let (tasks, group) = (self.feed.tasks(), &self.name);
                 warn_limited!(tasks, %group, messages, "consumer missed removed or damaged messages");
@@ -281,26 +310,6 @@ impl OutputWorker {
     async fn push(&mut self, peer: PeerId, position: EventPosition, segment: Segment) {
         let position = to_producer_position(position);
         self.feed.push(peer, position, segment).await;
-    }
-
-    fn segment(&mut self, peer: PeerId, EventBatch { event_type, events }: &EventBatch) -> Segment {
-        if self.schema.replace(event_type.digest) != Some(event_type.digest) {
-            let (own, fit) = self.own;
-            let writer = foreign_schema(event_type, own);
-            if let Some(difference) = writer.iter().flat_map(|it| fit(it).differences).next() {
-                let (tasks, group) = (self.feed.tasks(), &self.name);
-                warn_limited!(tasks, %group, %difference, "cannot decode some messages of a group");
-                self.feed
-                    .emit(ConsumerEvent::SchemaDiffers { peer, difference });
-            }
-            self.feed.set_schema(writer);
-        }
-        let header = Header {
-            first: events.first,
-            count: events.count,
-            at: events.time.wall,
-        };
-        Segment::from_parts(header, &events.bytes).expect("the follower has validated the events")
     }
 
     fn ended(&mut self, peer: PeerId, end: FollowEnd) {

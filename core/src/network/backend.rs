@@ -13,13 +13,6 @@ use crate::runtime::{BoxFuture, Runtime};
 
 /// A [`Runtime`] that can host a whole node, including its optional metrics server.
 pub trait Backend: Runtime {
-    /// Returns whether the network is simulated, so that no real host can reach the node.
-    ///
-    /// Simulated nodes do not warn about a missing or short network secret. The default is `false`.
-    fn is_simulated(&self) -> bool {
-        false
-    }
-
     /// Binds an HTTP server for `metrics` to `address`.
     ///
     /// Returns the bound address and a future that serves requests for as long as it is polled.

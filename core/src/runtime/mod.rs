@@ -177,6 +177,12 @@ pub trait Entropy: Send + Sync + 'static {
     fn variation(&self) -> Variation {
         Variation::default()
     }
+
+    /// Returns whether the node runs in a simulation. A simulated node does not warn about a
+    /// missing secret, and checks that all its messages can be decoded. The default is `false`.
+    fn is_simulated(&self) -> bool {
+        false
+    }
 }
 
 /// Runs async tasks and blocking work.

@@ -176,27 +176,6 @@ impl StreamConditions {
     pub fn unsubscribed(&self) -> Subscribed {
         self.subscribed().unmet()
     }
-
-    /// Returns a condition that is met while there are no subscriptions and at least one peer has
-    /// an incompatible message type.
-    ///
-    /// The [stats](super::Producer::stats) describe the schema difference.
-    ///
-    /// # Errors
-    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
-    /// stopped.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// producer.when().incompatible().await?;
-    /// eprintln!("no consumer can decode the messages: {}", producer.stats());
-    /// # Ok(()) }
-    /// ```
-    pub fn incompatible(&self) -> Incompatible {
-        Incompatible(Edge::new(self.0.clone()), true)
-    }
 }
 
 impl fmt::Debug for StreamConditions {
@@ -267,69 +246,6 @@ impl Future for Online {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self(edge, online) = self.get_mut();
         edge.poll(cx, |subscriptions| subscriptions.is_online() == *online)
-    }
-}
-
-/// A future that resolves when a stream has no subscriptions and a peer has an incompatible message
-/// type. See [`StreamConditions`].
-///
-/// # Examples
-/// ```no_run
-/// # async fn example(producer: smalti::Producer<String>)
-/// #     -> Result<(), Box<dyn std::error::Error>> {
-/// producer.when().incompatible().await?;
-/// eprintln!("no consumer can decode the messages: {}", producer.stats());
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug)]
-#[must_use = "a condition does nothing unless it is awaited"]
-pub struct Incompatible(Edge<SubscriptionTable>, bool);
-
-impl Incompatible {
-    /// Negates the condition.
-    ///
-    /// # Errors
-    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
-    /// stopped.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// // Waits until a compatible consumer subscribes, or the incompatible ones leave.
-    /// producer.when().incompatible().unmet().await?;
-    /// # Ok(()) }
-    /// ```
-    pub const fn unmet(mut self) -> Self {
-        self.1 = !self.1;
-        self
-    }
-
-    /// Returns whether the condition is currently met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// if producer.when().incompatible().is_condition_met() {
-    ///     eprintln!("no consumer can decode the messages: {}", producer.stats());
-    /// }
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn is_condition_met(&self) -> bool {
-        self.0.get().incompatible().is_some() == self.1
-    }
-}
-
-impl Future for Incompatible {
-    type Output = Result<(), Stopped>;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self(edge, met) = self.get_mut();
-        edge.poll(cx, |subscriptions| {
-            subscriptions.incompatible().is_some() == *met
-        })
     }
 }
 

@@ -13,8 +13,9 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, PeerId, StreamId, Tag};
 use smalti_base::time::WallTime;
+use smalti_base::value::DecodeError;
 use smalti_discovery::{OneOrMany, PeerEntry, PeerInfo};
-use smalti_messaging::datum::{Datum, decode_with_schema};
+use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::consumer::{Config, ConsumerMachine, Event};
 use smalti_messaging::streams::history::{Position, Start};
 use smalti_messaging::streams::{Backoff, ConsumerNumber, Criteria, Subscribe};
@@ -52,7 +53,8 @@ const RECV_BATCH_MAX: usize = 16_384;
 ///
 /// A consumer that stops receiving applies backpressure to its producers, and producers without a
 /// history may disconnect it. Missed messages are reported by [`stats`](Self::stats) and
-/// [`events`](Self::events).
+/// [`events`](Self::events). They include messages that the consumer of a stream skips because it
+/// [cannot decode](Event::Undecodable) them.
 ///
 /// # Cancel safety
 /// The subscription belongs to the consumer, so dropping the future of [`recv`](Self::recv) or of a
@@ -76,6 +78,9 @@ pub struct Consumer<D> {
     current: Option<Delivery>,
     /// The position after the last fully consumed segment of each producer.
     position: Position,
+    skips_undecodable: bool,
+    /// The error for the undecodable message at which the consumer has stopped.
+    failure: Option<Stopped>,
     pub(super) table: Arc<Watched<SubscriptionTable>>,
     pub(super) events: broadcast::WeakSender<Event>,
     /// Cancelled to close the consumer.
@@ -206,6 +211,9 @@ impl<D: Datum> Consumer<D> {
     fn poll_recv(&mut self, cx: &Context<'_>) -> Poll<Option<(D, Meta)>> {
         loop {
             let Some(delivery) = &mut self.current else {
+                if self.failure.is_some() {
+                    return Poll::Ready(None);
+                }
                 match self.inbox.poll_take(cx) {
                     Poll::Ready(Some(delivery)) => self.current = Some(delivery),
                     Poll::Ready(None) => return Poll::Ready(None),
@@ -222,7 +230,7 @@ impl<D: Datum> Consumer<D> {
                 continue;
             };
             let producer = delivery.from.peer;
-            match decode_with_schema(bytes, delivery.from.writer.get()) {
+            match delivery.from.decode(bytes) {
                 Ok(message) => {
                     let meta = Meta {
                         producer,
@@ -231,9 +239,15 @@ impl<D: Datum> Consumer<D> {
                     };
                     return Poll::Ready(Some((message, meta)));
                 }
+                Err(error) if !self.skips_undecodable => self.stop_before(sequence, error),
                 // Skip the message, because later ones may still be decodable.
                 Err(error) => {
                     delivery.from.skip_undecodable(sequence, &error);
+                    self.emit(Event::Undecodable {
+                        peer: producer,
+                        sequence,
+                        error,
+                    });
                     self.emit(Event::Lagged {
                         peer: producer,
                         messages: 1,
@@ -282,7 +296,25 @@ impl<D> Consumer<D> {
         position
     }
 
-    fn emit(&self, event: Event) {
+    /// Stops the consumer at the message that it has just taken from the current segment.
+    #[cold]
+    fn stop_before(&mut self, offset: u64, error: DecodeError) {
+        // A position in a log names the epoch of the preceding message. At the start of a segment,
+        // that message may have another epoch, and the stored position is already correct.
+        if let Some(delivery) = self.current.take()
+            && offset > delivery.segment.first()
+            && let Some((key, mut position)) = delivery.position()
+        {
+            position.next = offset;
+            self.position.set(key, position);
+        }
+        let reason = Stopped::UndecodableMessage { offset, error };
+        self.table.end(reason.clone());
+        self.failure = Some(reason);
+        self.close.cancel();
+    }
+
+    pub(super) fn emit(&self, event: Event) {
         if let Some(events) = self.events.upgrade() {
             // Sending fails only if there are no receivers.
             let _ = events.send(event);
@@ -316,7 +348,7 @@ impl<D> Consumer<D> {
     /// ```
     #[must_use]
     pub fn stopped(&self) -> Option<Stopped> {
-        self.table.stopped()
+        self.failure.clone().or_else(|| self.table.stopped())
     }
 
     /// Returns a factory for conditions on this consumer's subscriptions.
@@ -434,6 +466,7 @@ pub(super) struct ConsumerParts {
     runtime: Arc<dyn Runtime>,
     /// The initial position.
     pub(super) position: Position,
+    pub(super) skips_undecodable: bool,
 }
 
 impl<D> From<ConsumerParts> for Consumer<D> {
@@ -446,6 +479,7 @@ impl<D> From<ConsumerParts> for Consumer<D> {
             close,
             runtime,
             position,
+            skips_undecodable,
         } = parts;
         let (current, message) = (None, PhantomData);
         Self {
@@ -453,6 +487,8 @@ impl<D> From<ConsumerParts> for Consumer<D> {
             inbox,
             current,
             position,
+            skips_undecodable,
+            failure: None,
             table,
             events,
             close,
@@ -767,8 +803,8 @@ impl<D: Datum> ConsumerBuilder<D> {
         self
     }
 
-    /// Requests a folded state with this schema digest, followed by the later messages.
-    pub(super) const fn with_state_schema(mut self, state: Digest) -> Self {
+    /// Requests a folded state whose type name has this digest, followed by the later messages.
+    pub(super) const fn with_state(mut self, state: Digest) -> Self {
         self.settings.config.state = Some(state);
         self
     }
@@ -889,7 +925,6 @@ impl Streams {
                     consumer: ConsumerNumber(self.0.consumers.fetch_add(1, Ordering::Relaxed)),
                     criteria: settings.criteria,
                 },
-                fit: D::fit,
                 excludes_local: settings.excludes_local,
                 has_producer_limit: settings.config.max_producers.is_some(),
                 machine: ConsumerMachine::new(settings.config, rng),
@@ -922,6 +957,7 @@ impl Streams {
             close: self.0.shutdown.child_token(),
             runtime: self.0.tasks.runtime().clone(),
             position: Position::default(),
+            skips_undecodable: true,
         }
     }
 

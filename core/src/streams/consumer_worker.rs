@@ -7,7 +7,6 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use smalti_base::id::PeerId;
 use smalti_base::liveness::Traffic;
-use smalti_base::schema::{Compatibility, Schema};
 use smalti_base::time::Instant;
 use smalti_discovery::Catalog;
 use smalti_messaging::streams::consumer::{
@@ -43,7 +42,6 @@ const EVENTS_MAX: usize = 256;
 /// The parameters of a consumer's worker.
 pub(super) struct ConsumerWorkerParams {
     pub(super) subscribe: Subscribe,
-    pub(super) fit: fn(&Schema) -> Compatibility,
     pub(super) machine: ConsumerMachine,
     pub(super) predicates: Vec<PeerPredicate>,
     pub(super) excludes_local: bool,
@@ -108,7 +106,6 @@ pub(super) fn start(
         connections: connections.clone(),
         discovery: discovery.clone(),
         subscribe: start.subscribe,
-        fit: start.fit,
         predicates: start.predicates,
         gate: start.gate,
         decisions: Decisions::new(),
@@ -163,7 +160,6 @@ struct ConsumerWorker {
     connections: Connections,
     discovery: Discovery,
     subscribe: Subscribe,
-    fit: fn(&Schema) -> Compatibility,
     predicates: Vec<PeerPredicate>,
     gate: Option<Gate>,
     /// The ticket validation results that were last reported to the state machine.
@@ -223,20 +219,6 @@ impl MachineHost for ConsumerWorker {
                 self.attempts.remove(&attempt);
                 Some(Input::Refused { attempt, refusal })
             }
-            Event::Incompatible {
-                attempt,
-                difference,
-            } => Some(Input::Incompatible {
-                attempt,
-                difference,
-            }),
-            Event::SchemaDiffers {
-                attempt,
-                difference,
-            } => Some(Input::SchemaDiffers {
-                attempt,
-                difference,
-            }),
             Event::Ended { attempt, code } => {
                 self.attempts.remove(&attempt)?;
                 Some(Input::Lost {
@@ -397,7 +379,6 @@ impl ConsumerWorker {
             start_at,
             tickets: self.discovery.ticket_version(),
             state: BytesMut::new(),
-            fit: self.fit,
             subscription,
             inbox: self.inbox.clone(),
             events: self.events.clone(),
@@ -413,21 +394,17 @@ impl ConsumerWorker {
                 self.counters.remove(&peer);
                 continue;
             };
-            let (state, difference) = match state {
-                State::Standby => (SubscriptionState::Standby, None),
-                State::Connecting => (SubscriptionState::Connecting, None),
-                State::Waiting => (SubscriptionState::Waiting, None),
-                State::Subscribed => (SubscriptionState::Subscribed, None),
-                State::Leaving => (SubscriptionState::Leaving, None),
-                State::BackingOff { .. } => (SubscriptionState::BackingOff, None),
-                State::Incompatible(difference) => {
-                    (SubscriptionState::Incompatible, Some(difference))
-                }
+            let state = match state {
+                State::Standby => SubscriptionState::Standby,
+                State::Connecting => SubscriptionState::Connecting,
+                State::Waiting => SubscriptionState::Waiting,
+                State::Subscribed => SubscriptionState::Subscribed,
+                State::Leaving => SubscriptionState::Leaving,
+                State::BackingOff { .. } => SubscriptionState::BackingOff,
             };
             let row = SubscriptionRow {
                 entry: entry(&self.catalog, &peer),
                 state,
-                difference: difference.map(Arc::new),
                 since: self.since.get(&peer).copied(),
                 counters: self.counters(peer).clone(),
             };

@@ -1,10 +1,7 @@
 //! The error types of streams.
 
 use std::fmt;
-use std::sync::Arc;
 
-use smalti_base::id::PeerId;
-use smalti_base::schema::Difference;
 use smalti_messaging::datum::EncodeError;
 use smalti_messaging::streams::CriteriaError;
 use smalti_messaging::streams::segment::DATUM_LEN_MAX;
@@ -45,16 +42,6 @@ pub enum TrySendError<D> {
     /// is subscribed.
     #[error("the producer is offline: not enough consumers are subscribed")]
     Offline(D),
-    /// No consumer is subscribed, and at least one consumer has an incompatible message type.
-    #[error("no consumer can decode the messages; the consumer on {} is incompatible: {difference}", peer.short())]
-    IncompatibleSchema {
-        /// The message.
-        message: D,
-        /// The node of one incompatible consumer.
-        peer: PeerId,
-        /// The schema difference. `remote` describes the consumer's type.
-        difference: Arc<Difference>,
-    },
     /// The queue is full, because the slowest consumer has fallen behind, or because a durable
     /// history or a fold has a backlog of 64 MiB.
     #[error("the queue is full")]
@@ -62,7 +49,7 @@ pub enum TrySendError<D> {
     /// The producer was closed, has stopped or could not be created.
     #[error("the producer is closed: {1}")]
     Closed(D, Stopped),
-    /// The message cannot be encoded.
+    /// The message cannot be encoded, or its own type cannot decode it.
     #[error("{error}")]
     Encode {
         /// The message.
@@ -87,7 +74,6 @@ impl<D> TrySendError<D> {
             Self::Offline(message)
             | Self::Full(message)
             | Self::Closed(message, _)
-            | Self::IncompatibleSchema { message, .. }
             | Self::Encode { message, .. }
             | Self::TooLarge { message, .. } => message,
         }
@@ -107,15 +93,7 @@ pub enum SendError {
     /// The producer was closed, has stopped or could not be created.
     #[error("the producer is closed: {0}")]
     Closed(Stopped),
-    /// No consumer is subscribed, and at least one consumer has an incompatible message type.
-    #[error("no consumer can decode the messages; the consumer on {} is incompatible: {difference}", peer.short())]
-    IncompatibleSchema {
-        /// The node of one incompatible consumer.
-        peer: PeerId,
-        /// The schema difference. `remote` describes the consumer's type.
-        difference: Arc<Difference>,
-    },
-    /// The message cannot be encoded.
+    /// The message cannot be encoded, or its own type cannot decode it.
     #[error(transparent)]
     Encode(EncodeError),
     /// The encoded message exceeds [`DATUM_LEN_MAX`].
@@ -132,9 +110,6 @@ impl SendError {
         match error {
             PushError::Encode(error) => Self::Encode(error),
             PushError::TooLarge(error) => Self::TooLarge { len: error.len },
-            PushError::IncompatibleSchema((peer, difference)) => {
-                Self::IncompatibleSchema { peer, difference }
-            }
             PushError::Offline | PushError::Full | PushError::Closed => Self::Closed(stopped()),
         }
     }

@@ -6,7 +6,6 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use smalti_base::id::{PeerId, StreamId};
-use smalti_base::schema::Schema;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::ProducerPosition;
 use smalti_messaging::streams::consumer::{AttemptId, Event};
@@ -44,9 +43,8 @@ pub(crate) struct ConsumerFeed {
     meter: Arc<StreamMeter>,
     /// The counters of the current source and of the earlier ones.
     counters: BTreeMap<PeerId, Arc<SubscriptionCounters>>,
-    /// The source of the last segment, with that segment's history and schema.
+    /// The source of the last segment, with that segment's history.
     subscription: Option<Arc<Subscription>>,
-    writer: Option<Schema>,
     /// Cancelled when the consumer is dropped or the node shuts down.
     pub(crate) close: CancellationToken,
     /// The reason that the consumer reports, if it is not closed by the application.
@@ -59,11 +57,13 @@ impl Streams {
         &self,
         (stream, name): (StreamId, &str),
         position: Position,
+        skips_undecodable: bool,
     ) -> (Consumer<D>, ConsumerFeed) {
         let (events, _) = broadcast::channel(BACKLOG);
         let capacity = Capacity::default().varied(self.0.tasks.runtime().variation());
         let mut parts = self.consumer_parts(stream, capacity, events.downgrade());
         parts.position = position;
+        parts.skips_undecodable = skips_undecodable;
         let feed = ConsumerFeed {
             streams: self.clone(),
             key: ConsumerFeed::position_key(stream),
@@ -73,7 +73,6 @@ impl Streams {
             meter: self.0.meters.open((stream, Direction::Consumed), name),
             counters: BTreeMap::new(),
             subscription: None,
-            writer: None,
             close: parts.close.clone(),
             failure: None,
         };
@@ -89,6 +88,11 @@ impl ConsumerFeed {
 
     pub(crate) fn tasks(&self) -> &Tasks {
         self.streams.tasks()
+    }
+
+    /// Returns the reason why the consumer has stopped itself, if it has.
+    pub(crate) fn stopped(&self) -> Option<Stopped> {
+        self.table.stopped()
     }
 
     /// Reports `event` to the application.
@@ -117,7 +121,6 @@ impl ConsumerFeed {
                     true => SubscriptionState::Subscribed,
                     false => SubscriptionState::Standby,
                 },
-                difference: None,
                 since: is_source.then(|| self.tasks().runtime().now()),
                 counters: counters.clone(),
             };
@@ -125,11 +128,6 @@ impl ConsumerFeed {
         }
         table.set_online(source.is_some());
         self.table.set(table);
-    }
-
-    /// Sets the schema of the following messages, or `None` if it is the consumer's own.
-    pub(crate) fn set_schema(&mut self, writer: Option<Schema>) {
-        (self.writer, self.subscription) = (writer, None);
     }
 
     /// Reports that `peer` lacks the next `messages` messages.
@@ -152,7 +150,7 @@ impl ConsumerFeed {
             self.inbox.begin(ATTEMPT, position);
             let mut from = Subscription::new(ATTEMPT, peer, self.counters(peer));
             from.position_key = self.key;
-            Arc::new(from.for_run(position.instance, self.writer.clone(), 0))
+            Arc::new(from.for_run(position.instance))
         });
         self.subscription = Some(from.clone());
         from.counters.add(segment.left().into(), segment.len());

@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smalti_base::id::Digest;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::value;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::history::Follower;
 use smalti_messaging::streams::producer::SubscriptionId;
@@ -43,7 +44,8 @@ const BATCH_LEN: usize = 1 << 20;
 ///
 /// The fold must be deterministic. The state may depend only on the messages and their order, and
 /// not on clocks, randomness or the iteration order of a hash map. Both nodes must use the same
-/// state type.
+/// fold. Smalti compares only the names of the state types, without module paths, so rename the
+/// type if the meaning of the state changes.
 ///
 /// # Examples
 /// ```
@@ -69,41 +71,56 @@ pub trait Fold<D>: Clone + Default + Serialize + DeserializeOwned + Send + Sync 
     fn fold(&mut self, message: D);
 }
 
+/// Returns the digest with which a view requests a state of type `S`. Different folds can have
+/// equally encoded states, such as a sum and a maximum, so the digest covers the type's name.
+pub(super) fn state_digest<S>() -> Digest {
+    Digest::of("folded state", &[value::type_name::<S>().as_bytes()])
+}
+
 /// A type-erased folded state.
 pub(super) trait ErasedFold: Send {
-    fn fold(&mut self, message: Bytes);
-    /// Encodes the state. Returns `None` if encoding fails or the result is too large.
+    /// Folds a message. Returns `None` if this message or an earlier one cannot be decoded.
+    fn fold(&mut self, message: Bytes) -> Option<()>;
+    /// Encodes the state. Returns `None` if folding or encoding has failed, or if the result is too
+    /// large.
     fn encode(&self) -> Option<Bytes>;
 }
 
 /// The state `S` of a producer of `D`.
 pub(super) struct Folded<D, S> {
-    state: S,
+    /// `None` after an undecodable message, because a state without that message would be wrong.
+    state: Option<S>,
     message: PhantomData<fn(D)>,
 }
 
 impl<D, S: Default> Default for Folded<D, S> {
     fn default() -> Self {
         Self {
-            state: S::default(),
+            state: Some(S::default()),
             message: PhantomData,
         }
     }
 }
 
 impl<D: Datum, S: Fold<D>> ErasedFold for Folded<D, S> {
-    fn fold(&mut self, message: Bytes) {
+    fn fold(&mut self, message: Bytes) -> Option<()> {
+        let state = self.state.as_mut()?;
         match D::decode(message) {
-            Ok(message) => self.state.fold(message),
+            Ok(message) => {
+                state.fold(message);
+                Some(())
+            }
             Err(error) => {
-                tracing::error!(%error, "failed to decode a sent message; the state omits it");
+                tracing::error!(%error, "failed to fold a sent message; refusing further views");
+                self.state = None;
+                None
             }
         }
     }
 
     fn encode(&self) -> Option<Bytes> {
         let mut out = BytesMut::new();
-        if let Err(error) = Datum::encode(&self.state, &mut out) {
+        if let Err(error) = Datum::encode(self.state.as_ref()?, &mut out) {
             tracing::error!(
                 %error,
                 state = type_name::<S>(),
@@ -125,8 +142,8 @@ impl<D: Datum, S: Fold<D>> ErasedFold for Folded<D, S> {
 
 /// The folded state of a producer, and its snapshot cache.
 pub(super) struct Folding {
-    /// The schema digest of the state type.
-    pub(super) schema: Digest,
+    /// The [`state_digest`] of the state type.
+    pub(super) digest: Digest,
     inner: Mutex<FoldingInner>,
     /// Limits concurrent state transfers, because states may be large and consumers may be slow.
     transfer_permits: Arc<Semaphore>,
@@ -157,7 +174,7 @@ pub(super) struct FoldSnapshot {
 impl Folding {
     pub(super) fn new<D: Datum, S: Fold<D>>() -> Self {
         Self {
-            schema: <S as Datum>::schema(),
+            digest: state_digest::<S>(),
             inner: Mutex::new(FoldingInner {
                 state: Box::new(Folded::<D, S>::default()),
                 encoded: None,
@@ -182,7 +199,7 @@ impl Folding {
             let (folding, of) = (self.clone(), fanout.clone());
             let folded = run_blocking(&*runtime, "fold messages", move || folding.advance(&of));
             if folded.await != Some(true) {
-                // The application's fold has panicked, which has already been reported. The stream
+                // The application's fold has failed, which has already been reported. The stream
                 // continues without it.
                 fanout.remove_follower(Follower::Fold);
                 return;
@@ -192,7 +209,7 @@ impl Folding {
         // not have taken its snapshot yet.
     }
 
-    /// Folds all pending messages. Returns `false` if the fold has panicked earlier.
+    /// Folds all pending messages. Returns `false` if the fold has failed.
     fn advance(&self, fanout: &Fanout) -> bool {
         self.inner
             .lock()
@@ -253,7 +270,7 @@ fn catch_up(state: &mut dyn ErasedFold, fanout: &Fanout) -> Option<u64> {
         }
         for mut segment in segments(frames.into_iter().flatten()) {
             while let Some((_, message)) = segment.take() {
-                state.fold(message);
+                state.fold(message)?;
             }
         }
         fanout.mark_processed(Follower::Fold, end);
@@ -391,5 +408,30 @@ where
         } else {
             self.0.insert(message.key(), message);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Total(u64);
+
+    impl Fold<u64> for Total {
+        fn fold(&mut self, amount: u64) {
+            self.0 += amount;
+        }
+    }
+
+    #[test]
+    fn a_state_that_lacks_a_message_is_never_encoded() {
+        let five = Bytes::from_static(&[5]);
+        let mut folded = Folded::<u64, Total>::default();
+        assert_eq!(folded.fold(five.clone()), Some(()));
+        assert_eq!(folded.encode(), Some(five.clone()));
+        assert_eq!(folded.fold(Bytes::new()), None);
+        assert_eq!(folded.fold(five), None);
+        assert_eq!(folded.encode(), None);
     }
 }

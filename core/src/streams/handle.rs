@@ -1,19 +1,19 @@
 //! The [`Streams`] handle, the registry of local producers, and the handling of subscription
 //! requests.
 
+use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
-use bytes::Bytes;
 use smalti_base::id::{Digest, PeerId, StreamId};
-use smalti_base::schema::{Difference, Schema};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
+use smalti_base::value;
 use smalti_base::wire::{Alpn, CloseCode};
 use smalti_discovery::{EntryVersion, LocalChange};
-use smalti_messaging::datum::Datum;
+use smalti_messaging::datum::{Datum, serde_schema};
 use smalti_messaging::streams::{
     HANDSHAKE_LEN_MAX, STREAMS_ALPN, StartAt, SubscribeFrom, SubscriptionRefusal,
 };
@@ -30,7 +30,7 @@ use crate::connections::{Connections, Listener, Permit};
 use crate::discovery::Discovery;
 use crate::meters::{Direction, StreamMeters, StreamMetrics};
 use crate::runtime::Disk;
-use crate::task::Tasks;
+use crate::task::{Tasks, warn_limited};
 use crate::tickets::{Gate, Gates};
 
 /// The maximum time to wait for a consumer's catalog entry and ticket validation. It is shorter
@@ -94,16 +94,17 @@ pub(super) struct ProducerRegistry {
 }
 
 pub(super) struct RegisteredProducer {
+    /// The message type, which the schema digest does not identify.
+    pub(super) type_id: TypeId,
+    pub(super) type_name: &'static str,
     pub(super) schema: Digest,
-    /// The encoded schema for consumers of other types, if the type has a description.
-    pub(super) description: Option<Bytes>,
     /// The name of the durable history.
     pub(super) history: Option<String>,
     pub(super) handle: Weak<ProducerGuard>,
     pub(super) requests: mpsc::Sender<Event>,
     pub(super) admission: Admission,
     pub(super) archive: Option<Arc<Archive>>,
-    /// The schema digest of the folded state.
+    /// The digest of the folded state's type name.
     pub(super) state: Option<Digest>,
     pub(super) generation: u64,
 }
@@ -120,7 +121,6 @@ pub(super) struct Admission {
 /// The data of a registered producer that is needed to handle a request.
 struct ProducerInfo {
     schema: Digest,
-    description: Option<Bytes>,
     requests: mpsc::Sender<Event>,
     admission: Admission,
     archive: Option<Arc<Archive>>,
@@ -151,10 +151,10 @@ pub(crate) fn start(
     streams
 }
 
-/// Returns the display name of a stream, which is the name of its id or otherwise of its message
+/// Returns the display name of a stream, which is the name of its id or otherwise of its serde
 /// type.
 pub(super) fn name<D: Datum>(stream: StreamId) -> String {
-    let by_type = || D::description().and_then(Schema::name).map(str::to_owned);
+    let by_type = || (D::schema() == serde_schema()).then(value::type_name::<D>);
     let name = stream.name().map(str::to_owned).or_else(by_type);
     name.unwrap_or_else(|| stream.short())
 }
@@ -203,21 +203,6 @@ impl Streams {
         streams
     }
 
-    /// Returns the incompatible consumers of this node's producers.
-    pub(crate) fn incompatible_consumers(&self) -> Vec<(StreamId, PeerId, Difference)> {
-        let registry = self.registry();
-        let producers = registry.producers.iter();
-        let produced = producers
-            .filter_map(|(stream, registered)| Some((*stream, registered.handle.upgrade()?)));
-        let incompatible_consumers = produced.flat_map(|(stream, handle)| {
-            let incompatible = handle.0.table.get().all_incompatible();
-            incompatible
-                .into_iter()
-                .map(move |(peer, difference)| (stream, peer, (*difference).clone()))
-        });
-        incompatible_consumers.collect()
-    }
-
     /// Accepts incoming subscription requests.
     async fn accept(self, listener: Listener<Subscriptions>) {
         let tasks = self.0.tasks.clone();
@@ -257,20 +242,15 @@ impl Streams {
                 .await;
             return;
         }
-        let mut schema_check = None;
-        let is_opaque =
-            produced.description.is_none() && request.subscribe.schema == Json::schema();
-        if produced.schema != request.subscribe.schema && !is_opaque {
-            let Some(description) = produced.description else {
-                let difference = Difference::of_digests(produced.schema, request.subscribe.schema);
-                let refusal = SubscriptionRefusal::IncompatibleSchema(difference);
-                request.refuse(refusal, &self.0.tasks).await;
-                return;
-            };
-            schema_check = request.describe(description, &self.0.tasks).await;
-            if schema_check.is_none() {
-                return;
-            }
+        // Bytes of another encoding could be misinterpreted without an error.
+        if ![produced.schema, Json::schema()].contains(&request.subscribe.schema) {
+            let stream = request.subscribe.stream.label();
+            let peer = peer.short();
+            warn_limited!(self.0.tasks, %stream, %peer, "consumer uses another encoding");
+            request
+                .refuse(SubscriptionRefusal::IncompatibleSchema, &self.0.tasks)
+                .await;
+            return;
         }
         self.await_admission(&peer, tickets, &produced.admission)
             .await;
@@ -285,9 +265,9 @@ impl Streams {
                 return;
             }
         }
-        let event = Event::SubscriptionRequest(Box::new(request), schema_check.map(Box::new));
+        let event = Event::SubscriptionRequest(Box::new(request));
         let sent = produced.requests.send(event).await;
-        if let Err(mpsc::error::SendError(Event::SubscriptionRequest(request, _))) = sent {
+        if let Err(mpsc::error::SendError(Event::SubscriptionRequest(request))) = sent {
             request
                 .refuse(SubscriptionRefusal::ShuttingDown, &self.0.tasks)
                 .await;
@@ -330,7 +310,6 @@ impl Streams {
         let registered = registry.producers.get(stream)?;
         Some(ProducerInfo {
             schema: registered.schema,
-            description: registered.description.clone(),
             requests: registered.requests.clone(),
             admission: registered.admission.clone(),
             archive: registered.archive.clone(),

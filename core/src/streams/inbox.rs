@@ -28,7 +28,7 @@ pub(super) struct Delivery {
 impl Delivery {
     /// Returns the approximate memory use in bytes.
     fn cost(&self) -> usize {
-        self.segment.len() + self.from.schema_bytes + DELIVERY_COST
+        self.segment.len() + DELIVERY_COST
     }
 
     /// Returns the producer and the position of the next message.

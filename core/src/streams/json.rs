@@ -1,21 +1,23 @@
 //! Consumes a stream of any type as JSON.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::{Bytes, BytesMut};
 use smalti_base::id::Digest;
-use smalti_base::schema::{Compatibility, Schema, to_json};
+use smalti_base::value;
 use smalti_messaging::datum::{Datum, DecodeError, EncodeError};
 
-/// A message of any type, converted to one line of JSON with the schema of its producer.
+/// A message of any type, converted to one line of JSON.
 ///
 /// Use this type to consume a stream whose type you do not know. It cannot be produced.
 ///
 /// The format is that of `serde_json`, with these exceptions:
-/// - Byte strings are base64 strings, and `[u8; 32]`, the encoding of ids, is a hexadecimal string.
+/// - Byte strings, and integers that require more than 64 bits, are base64 strings.
 /// - A map whose keys are not strings or integers is an array of `[key, value]` pairs.
 /// - Non-finite floats are the strings `"NaN"`, `"inf"` and `"-inf"`.
-/// - Data without a usable schema, such as [`Raw`](super::Raw), is `{"base64":"..."}`.
+/// - A unit struct is an empty array.
+/// - A message with a custom encoding, such as [`Raw`](super::Raw), is `{"base64":"..."}`.
 ///
 /// Control characters are escaped, so the text is safe to print.
 ///
@@ -40,27 +42,25 @@ impl fmt::Display for Json {
 }
 
 impl Datum for Json {
-    /// Producers recognize this digest, and accept the consumer even if they have no schema.
+    /// Producers recognize this digest, and accept the consumer regardless of their own digest.
     fn schema() -> Digest {
         Digest::of("any message", &[])
     }
 
-    fn fit(_: &Schema) -> Compatibility {
-        Compatibility {
-            is_readable: true,
-            differences: Vec::new(),
-        }
-    }
-
-    fn decode_as(bytes: Bytes, writer: &Schema) -> Result<Self, DecodeError> {
-        Ok(Self(to_json(&bytes, Some(writer))))
-    }
-
     fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        Ok(Self(to_json(&bytes, None)))
+        Ok(Self(value::to_json(&bytes)))
     }
 
     fn encode(&self, _: &mut BytesMut) -> Result<(), EncodeError> {
         Err(EncodeError::custom("`Json` can only be consumed"))
     }
+}
+
+/// Wraps a message of a custom encoding in a value that [`Json`] shows as `{"base64":"..."}`. The
+/// message itself could be valid MessagePack by coincidence.
+pub(super) fn wrap_opaque(message: Bytes) -> Bytes {
+    let mut out = BytesMut::new();
+    value::encode(&BTreeMap::from([("base64", message)]), &mut out)
+        .expect("a map of bytes can always be encoded");
+    out.freeze()
 }

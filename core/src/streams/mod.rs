@@ -36,7 +36,8 @@
 //!   were sent. There is no order between producers.
 //! - **At-most-once delivery:** a consumer receives no message twice. Messages that are sent while
 //!   it is disconnected are lost, unless the producer's history still retains them.
-//! - **Gap detection:** missed messages are reported as [`ConsumerEvent::Lagged`].
+//! - **Gap detection:** missed messages are reported as [`ConsumerEvent::Lagged`]. They include
+//!   messages that the consumer [cannot decode](ConsumerEvent::Undecodable), which it skips.
 //! - **Backpressure:** all queues are bounded, so sending waits for the slowest consumer. By
 //!   default, a consumer that blocks the queue for 1 s is disconnected, or served from the history
 //!   if there is one.
@@ -74,7 +75,7 @@ mod view;
 mod wakes;
 mod writer;
 
-pub use condition::{Incompatible, Online, StreamConditions, Subscribed, Subscribers};
+pub use condition::{Online, StreamConditions, Subscribed, Subscribers};
 pub use consumer::{Consumer, ConsumerBuilder, Meta};
 pub use error::{ConsumerError, NotSynced, SendError, TryRecvError, TrySendError};
 pub(crate) use feed::ConsumerFeed;
@@ -83,7 +84,6 @@ pub use handle::Streams;
 pub(crate) use handle::{Subscriptions, start};
 pub use json::Json;
 pub use producer::{Producer, ProducerBuilder, ProducerError};
-pub use smalti_base::schema::{Compatibility, Difference, ReadError, Schema};
 pub use smalti_messaging::datum::{Datum, DecodeError, EncodeError, Raw};
 pub use smalti_messaging::streams::consumer::Event as ConsumerEvent;
 pub use smalti_messaging::streams::criteria::{Field, Value};
@@ -96,7 +96,7 @@ pub use smalti_messaging::streams::{
 pub use subscription_table::{Stats, SubscriptionState, SubscriptionStats};
 pub use view::{StreamView, ViewBuilder};
 
-pub use crate::admin::inspection::{HistoryReport, IncompatibleConsumer, StreamReport};
+pub use crate::admin::inspection::{HistoryReport, StreamReport};
 pub use crate::discovery::EventsLagged;
 pub use crate::task::events::Events;
 pub use crate::task::stopped::Stopped;

@@ -1,5 +1,6 @@
 //! The public API of producers.
 
+use std::any::{TypeId, type_name};
 use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -8,14 +9,12 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::{fmt, vec};
 
-use bytes::Bytes;
 use futures_sink::Sink;
-use smalti_base::id::{Digest, PeerId, StreamId};
-use smalti_base::schema::Schema;
+use smalti_base::id::{PeerId, StreamId};
 use smalti_discovery::{LocalChange, PeerInfo, STREAMS_MAX, StreamInfo};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::ProducerInstance;
-use smalti_messaging::streams::history::{History, MessageType};
+use smalti_messaging::streams::history::History;
 use smalti_messaging::streams::producer::{Config, Event, ProducerMachine};
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
@@ -50,9 +49,7 @@ const SEND_BATCH_LEN: usize = 256;
 ///
 /// A producer implements [`Sink`]. While the producer is [offline](ProducerBuilder::online_when) or
 /// its queue is full, sending through the sink waits, whereas [`try_send`](Self::try_send) returns
-/// an error. However, if the producer is offline and all known consumers have an incompatible type,
-/// the sink also returns an error instead of waiting. The error describes the schema difference,
-/// and the send can be retried.
+/// an error.
 ///
 /// Clones are handles to the same producer. Messages sent through one handle arrive in order. They
 /// are transmitted automatically, so flushing has no effect.
@@ -105,8 +102,7 @@ impl<D: Datum> Producer<D> {
     /// # Errors
     /// On any error, the message has not been sent and is returned in the error.
     ///
-    /// - [`TrySendError::Offline`] if the producer is offline, or
-    ///   [`TrySendError::IncompatibleSchema`] if it is offline and has only incompatible consumers.
+    /// - [`TrySendError::Offline`] if the producer is offline.
     /// - [`TrySendError::Full`] if the queue is full.
     /// - [`TrySendError::Closed`] if this handle or the producer is closed.
     /// - [`TrySendError::Encode`] or [`TrySendError::TooLarge`] if the message cannot be encoded or
@@ -126,11 +122,6 @@ impl<D: Datum> Producer<D> {
         }
         self.push(&message, false).map_err(|error| match error {
             PushError::Offline => TrySendError::Offline(message),
-            PushError::IncompatibleSchema((peer, difference)) => TrySendError::IncompatibleSchema {
-                message,
-                peer,
-                difference,
-            },
             PushError::Full => TrySendError::Full(message),
             PushError::Closed => TrySendError::Closed(message, self.close_reason()),
             PushError::Encode(error) => TrySendError::Encode { message, error },
@@ -147,9 +138,8 @@ impl<D: Datum> Producer<D> {
     /// [`Consumer::recv_many`](super::Consumer::recv_many).
     ///
     /// # Errors
-    /// Returns [`SendError`] if the producer is closed or has only incompatible consumers, or if a
-    /// message cannot be encoded or exceeds 16 MiB. All messages before the failed one have been
-    /// sent, and none after it.
+    /// Returns [`SendError`] if the producer is closed, or if a message cannot be encoded or
+    /// exceeds 16 MiB. All messages before the failed one have been sent, and none after it.
     ///
     /// # Cancel safety
     /// If the future is dropped, a prefix of `messages` has been sent and the rest is dropped. The
@@ -703,8 +693,8 @@ impl<D: Datum> ProducerBuilder<D> {
     ///
     /// The state is held in memory and starts as `S::default()`. Its encoding must not exceed 64
     /// MiB. The fold runs in the background, and applies backpressure once its backlog reaches 64
-    /// MiB. If the fold panics, views are refused from then on, but ordinary consumers are
-    /// unaffected.
+    /// MiB. If the fold panics or cannot decode a message, views are refused from then on, but
+    /// ordinary consumers are unaffected.
     ///
     /// This option cannot be combined with a durable history or with
     /// [`with_undelivered_sink`](Self::with_undelivered_sink).
@@ -749,7 +739,7 @@ impl<D: Datum> ProducerBuilder<D> {
     ///
     /// # Errors
     /// - [`ProducerError::AlreadyExists`], which contains a handle to the existing producer, or
-    ///   [`ProducerError::SchemaDiffers`] if this node already produces the stream.
+    ///   [`ProducerError::TypeDiffers`] if this node already produces the stream.
     /// - [`ProducerError::NoEgress`], [`ProducerError::HistoryAndUndelivered`] or
     ///   [`ProducerError::FoldWithDurableHistory`] if the options are invalid.
     /// - [`ProducerError::NoDataDir`], [`ProducerError::HistoryName`] or
@@ -786,16 +776,16 @@ pub enum ProducerError<D> {
     /// The default stream id is derived from the type's name, so two types with the same name
     /// require [explicit ids](ProducerBuilder::with_stream_id).
     #[error(
-        "this node already produces stream {} with a different type; set another id with \
-         `with_stream_id`", stream.short()
+        "this node already produces stream {} with type `{existing}` instead of `{requested}`; \
+         set another id with `with_stream_id`", stream.short()
     )]
-    SchemaDiffers {
+    TypeDiffers {
         /// The stream.
         stream: StreamId,
-        /// The schema digest of the existing producer.
-        existing: Digest,
-        /// The schema digest of the requested producer.
-        requested: Digest,
+        /// The message type of the existing producer.
+        existing: &'static str,
+        /// The message type of the requested producer.
+        requested: &'static str,
     },
     /// The egress limit is zero.
     #[error("the egress limit must be greater than zero")]
@@ -898,14 +888,13 @@ impl Streams {
         if let Some(existing) = registry.producers.get(&stream)
             && let Some(handle) = existing.handle.upgrade()
         {
-            return Err(if existing.schema == schema {
+            return Err(if existing.type_id == TypeId::of::<D>() {
                 ProducerError::AlreadyExists(Producer::new(handle))
             } else {
-                let (existing, requested) = (existing.schema, schema);
-                ProducerError::SchemaDiffers {
+                ProducerError::TypeDiffers {
                     stream,
-                    existing,
-                    requested,
+                    existing: existing.type_name,
+                    requested: type_name::<D>(),
                 }
             });
         }
@@ -923,7 +912,6 @@ impl Streams {
             Err(DiscoveryError::ShuttingDown) => return Err(ProducerError::ShuttingDown),
             Err(_) => return Err(ProducerError::TooMany(registry.producers.len())),
         }
-        let message_type = message_type::<D>();
         // With a history, no consumer is required, because late consumers can replay it.
         let minimum = usize::from(history.is_none());
         let online_when = settings.online_when;
@@ -939,7 +927,7 @@ impl Streams {
                 folding: settings.folding.map(Arc::new),
                 disk: self.0.disk.clone(),
                 selects: selects::<D>,
-                message_type: message_type.clone(),
+                schema,
             },
             app_events.downgrade(),
         );
@@ -966,7 +954,7 @@ impl Streams {
             let writing = archive.clone().write(ArchiveWriterParams {
                 fanout: core.fanout.clone(),
                 retire: core.retire.clone(),
-                message_type: message_type.clone(),
+                schema,
                 instance,
                 predecessor: registry.histories.insert(name.clone(), finished.clone()),
                 _finished: finished.drop_guard(),
@@ -995,11 +983,12 @@ impl Streams {
             },
         );
         let archive = core.archive.clone();
-        let state = core.folding.as_ref().map(|folding| folding.schema);
+        let state = core.folding.as_ref().map(|folding| folding.digest);
         let handle = Arc::new(ProducerGuard(core));
         let registered = RegisteredProducer {
             schema,
-            description: message_type.description,
+            type_id: TypeId::of::<D>(),
+            type_name: type_name::<D>(),
             history: stored,
             handle: Arc::downgrade(&handle),
             requests,
@@ -1055,20 +1044,12 @@ impl Streams {
             folding: None,
             disk: DataDir::default(),
             selects: selects::<D>,
-            message_type: message_type::<D>(),
+            schema: D::schema(),
         };
         let (ended, _) = broadcast::channel(1);
         let core = self.core(D::stream_id(), &empty_config, ended.downgrade());
         core.fanout.close();
         core.table.end(reason);
         Producer::new(Arc::new(ProducerGuard(core)))
-    }
-}
-
-fn message_type<D: Datum>() -> MessageType {
-    let description = D::description().and_then(Schema::to_bytes);
-    MessageType {
-        schema: D::schema(),
-        description: description.map(Bytes::from),
     }
 }

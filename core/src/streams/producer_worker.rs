@@ -5,15 +5,13 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use smalti_base::id::{PeerId, UniqueId};
-use smalti_base::schema::Difference;
 use smalti_base::time::WallTime;
 use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
 use smalti_messaging::streams::history::Origin;
 use smalti_messaging::streams::producer::{Input, Output, ProducerMachine, SubscriptionId};
 use smalti_messaging::streams::{
-    Criteria, ProducerPosition, SchemaCheck, StartAt, Subscribe, SubscriptionRefusal,
-    producer as machine,
+    Criteria, ProducerPosition, StartAt, Subscribe, producer as machine,
 };
 use tokio::sync::{broadcast, mpsc, oneshot};
 
@@ -29,14 +27,12 @@ use super::writer::{AcceptedSubscription, WaitlistDecision, WriterControl, serve
 use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
 use crate::runtime::TimeSource;
+use crate::task::Tasks;
 use crate::task::driver::{MachineHost, drive};
-use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
 
 /// The capacity of the worker's event queue. Subscription requests wait while it is full.
 const EVENTS_MAX: usize = 256;
-/// The maximum number of incompatible consumers that are tracked.
-const INCOMPATIBLE_MAX: usize = 1_024;
 
 /// The parameters of a producer's worker.
 pub(super) struct ProducerWorkerParams {
@@ -89,7 +85,7 @@ pub(super) fn start(
         });
     }
     let online = online_when.is_met(&SubscriptionTable::default());
-    core.fanout.set_online(online, None);
+    core.fanout.set_online(online);
     let worker = ProducerWorker {
         tasks: tasks.clone(),
         core,
@@ -110,7 +106,6 @@ pub(super) fn start(
         next_id: 0,
         table: SubscriptionTable::default(),
         table_changed: true,
-        incompatible: 0,
         follow_ups: VecDeque::new(),
         draining: false,
         ended: false,
@@ -186,8 +181,6 @@ struct ProducerWorker {
     next_id: u64,
     table: SubscriptionTable,
     table_changed: bool,
-    /// The number of tracked incompatible consumers.
-    incompatible: usize,
     follow_ups: VecDeque<Input>,
     draining: bool,
     ended: bool,
@@ -199,52 +192,10 @@ impl MachineHost for ProducerWorker {
 
     fn input(&mut self, event: Event) -> Option<Input> {
         match event {
-            Event::IncompatibleLeft(key) => {
-                self.table.remove(&key);
-                self.table_changed = true;
-                self.incompatible -= 1;
-                None
-            }
-            Event::SubscriptionRequest(request, schema_check) => {
+            Event::SubscriptionRequest(request) => {
                 let request = *request;
                 let id = SubscriptionId(self.next_id);
                 self.next_id += 1;
-                let peer = request.peer;
-                let stream = self.core.stream.label();
-                match schema_check.map(|it| *it) {
-                    None | Some(SchemaCheck::Readable(None)) => {}
-                    Some(SchemaCheck::Readable(Some(difference))) => {
-                        let difference = difference.shortened();
-                        warn_limited!(
-                            self.tasks,
-                            %stream,
-                            peer = %peer.short(),
-                            %difference,
-                            "consumer cannot decode some messages"
-                        );
-                        self.follow_ups.push_back(Input::SchemaDiffers {
-                            peer,
-                            difference,
-                            is_readable: true,
-                        });
-                    }
-                    Some(SchemaCheck::Unreadable(difference)) => {
-                        let difference = difference.shortened();
-                        warn_limited!(
-                            self.tasks,
-                            %stream,
-                            peer = %peer.short(),
-                            %difference,
-                            "consumer has an incompatible schema"
-                        );
-                        self.track_incompatible(id, request, difference.clone());
-                        return Some(Input::SchemaDiffers {
-                            peer,
-                            difference,
-                            is_readable: false,
-                        });
-                    }
-                }
                 let input = Input::Subscribe {
                     id,
                     peer: request.peer,
@@ -355,9 +306,7 @@ impl MachineHost for ProducerWorker {
         if std::mem::take(&mut self.table_changed) {
             let online = !self.draining && self.online_when.is_met(&self.table);
             self.table.set_online(online);
-            self.core
-                .fanout
-                .set_online(online, self.table.incompatible());
+            self.core.fanout.set_online(online);
             self.core.table.set(self.table.clone());
         }
         // Remove subscriptions from the queue only after updating the online status. Otherwise the
@@ -441,7 +390,6 @@ impl ProducerWorker {
         let row = SubscriptionRow {
             entry: entry(&self.catalog, &peer),
             state: SubscriptionState::Subscribed,
-            difference: None,
             since: Some(TimeSource::now(&*self.core.runtime)),
             counters: counters.clone(),
         };
@@ -518,39 +466,6 @@ impl ProducerWorker {
         first.map_or(HistoryStart::Unavailable, |next| {
             HistoryStart::From(ProducerPosition { instance, next }.into())
         })
-    }
-
-    /// Tracks an incompatible consumer until it disconnects.
-    fn track_incompatible(
-        &mut self,
-        id: SubscriptionId,
-        request: SubscriptionRequest,
-        difference: Difference,
-    ) {
-        if self.incompatible >= INCOMPATIBLE_MAX {
-            let tasks = self.tasks.clone();
-            self.tasks.spawn("refuse", async move {
-                let refusal = SubscriptionRefusal::IncompatibleSchema(difference.reversed());
-                request.refuse(refusal, &tasks).await;
-            });
-            return;
-        }
-        self.incompatible += 1;
-        let key = key(request.peer, id);
-        let row = SubscriptionRow {
-            entry: entry(&self.catalog, &request.peer),
-            state: SubscriptionState::Incompatible,
-            difference: Some(Arc::new(difference)),
-            since: None,
-            counters: Arc::default(),
-        };
-        self.table.set(key, row);
-        self.table_changed = true;
-        let (retire, events) = (self.core.retire.clone(), self.events.clone());
-        self.tasks.spawn("incompatible consumer", async move {
-            request.hold_open(retire).await;
-            let _ = events.send(Event::IncompatibleLeft(key)).await;
-        });
     }
 
     fn add_to_waiting_list(&mut self, id: SubscriptionId, max: u64) {

@@ -5,23 +5,21 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::{Buf, BytesMut};
-use smalti_base::schema::{Compatibility, Difference, Schema};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Chunks, CloseCode, decode, encode_frame};
 use smalti_discovery::EntryVersion;
-use smalti_messaging::datum::Datum;
+use smalti_messaging::datum::serde_schema;
 use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, Segment, has_messages, parse_marker,
 };
 use smalti_messaging::streams::{
-    HANDSHAKE_LEN_MAX, Marker, ProducerPosition, Reply, STREAMS_ALPN, SchemaCheck, StartAt,
-    Subscribe, SubscribeFrom, SubscriptionRefusal,
+    HANDSHAKE_LEN_MAX, Marker, ProducerPosition, Reply, STREAMS_ALPN, StartAt, Subscribe,
+    SubscribeFrom, SubscriptionRefusal,
 };
 use tokio::sync::mpsc;
 
 use super::folding::STATE_LEN_MAX;
 use super::inbox::{ConsumerInbox, Delivery};
-use super::json::Json;
 use super::subscription::{Event, Subscription};
 use crate::connections::framed::{FrameReadError, FrameReader, write_all};
 use crate::connections::{ConnectionGuard, Connections, LinkError};
@@ -30,9 +28,6 @@ use crate::task::{Tasks, warn_limited};
 
 /// The time within which a connected producer must reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The approximate ratio of a decoded schema's memory use to its encoded size.
-const SCHEMA_COST: usize = 8;
 
 /// The maximum number of buffered bytes that may still reference the network packets in which they
 /// arrived. Above this limit, segments are copied out of their packets. A reference keeps the whole
@@ -52,8 +47,6 @@ pub(super) struct SubscriptionReader {
     pub(super) tickets: Option<EntryVersion>,
     /// The received chunks of a view's initial state.
     pub(super) state: BytesMut,
-    /// Checks whether the consumer's type can decode another schema.
-    pub(super) fit: fn(&Schema) -> Compatibility,
     pub(super) subscription: Arc<Subscription>,
     pub(super) inbox: Arc<ConsumerInbox>,
     pub(super) events: mpsc::Sender<Event>,
@@ -97,9 +90,11 @@ struct SubscriptionStream {
 impl SubscriptionReader {
     pub(super) async fn run(mut self) {
         let cancelled = self.subscription.cancelled.clone();
+        let invalidated = self.subscription.invalidated.clone();
         let end = crate::select! {
             // The worker cancelled the subscription, so no event is needed.
             () = cancelled.cancelled() => return,
+            () = invalidated.cancelled() => SubscriptionEnd::Code(CloseCode::STREAM_SCHEMA_DIFFERS),
             result = self.read() => match result {
                 Ok(()) => SubscriptionEnd::Code(CloseCode::STREAM_ENDED),
                 Err(end) => end,
@@ -214,24 +209,10 @@ impl SubscriptionReader {
     ) -> Result<(), SubscriptionEnd> {
         let (end, is_live) = match marker {
             Marker::Until { end, is_live } => (end, is_live),
-            Marker::Run {
-                position,
-                missing,
-                schema,
-                description,
-            } => {
-                let description = description.unwrap_or_default();
-                let schema_bytes = description.len() * SCHEMA_COST;
-                let is_opaque = description.is_empty() && self.subscribe.schema == Json::schema();
-                let writer = if schema == self.subscribe.schema || is_opaque {
-                    None
-                } else {
-                    let writer = Schema::from_bytes(&description);
-                    Some(writer.map_err(|error| violation(guard, &error))?)
-                };
+            Marker::Run { position, missing } => {
                 self.report_missing(missing).await?;
                 *progress = Progress::new(position.next);
-                self.switch_run(position, writer, schema_bytes).await;
+                self.switch_run(position).await;
                 return Ok(());
             }
             Marker::State {
@@ -260,18 +241,10 @@ impl SubscriptionReader {
         Ok(())
     }
 
-    /// Switches to another run of the producer. `writer` is the run's schema if that differs from
-    /// the consumer's.
-    async fn switch_run(
-        &mut self,
-        position: ProducerPosition,
-        writer: Option<Schema>,
-        schema_bytes: usize,
-    ) {
+    /// Switches to another run of the producer.
+    async fn switch_run(&mut self, position: ProducerPosition) {
         let attempt = self.subscription.attempt;
-        let in_new_run = self
-            .subscription
-            .for_run(position.instance, writer, schema_bytes);
+        let in_new_run = self.subscription.for_run(position.instance);
         self.subscription = Arc::new(in_new_run);
         self.inbox.enter(attempt, position);
         self.put(Segment::empty(position.next)).await;
@@ -314,86 +287,28 @@ impl SubscriptionReader {
             return Err(StreamError::Reset(CloseCode::TIMED_OUT).into());
         };
         let (mut halves, mut reply) = request?;
-        if let Reply::Described(schema) = &reply {
-            self.check_schema(schema, &mut halves, guard).await?;
-            reply = read_reply(&mut halves.frames, guard).await?;
-        }
         if let Reply::Waiting { max } = reply {
             let attempt = self.subscription.attempt;
             self.emit(Event::Waiting { attempt, max }).await;
             reply = read_reply(&mut halves.frames, guard).await?;
         }
         match reply {
-            Reply::Accepted(accepted) => Ok((halves, accepted)),
-            Reply::Refused(refusal) => Err(SubscriptionEnd::Refused(refusal)),
-            Reply::Waiting { .. } | Reply::Described(_) => {
+            Reply::Accepted(accepted, schema) => {
+                let _ = self.subscription.is_opaque.set(schema != serde_schema());
+                Ok((halves, accepted))
+            }
+            Reply::Refused(refusal) => {
+                if refusal == SubscriptionRefusal::IncompatibleSchema {
+                    let stream = self.subscribe.stream.label();
+                    let peer = self.subscription.peer.short();
+                    warn_limited!(self.tasks, %stream, %peer, "producer uses another encoding");
+                }
+                Err(SubscriptionEnd::Refused(refusal))
+            }
+            Reply::Waiting { .. } => {
                 Err(violation(guard, &"the producer repeated a handshake reply"))
             }
         }
-    }
-
-    /// Checks the producer's schema and sends the result. If the schema is incompatible, the
-    /// producer normally sends no further reply. It replies only when it ends, or if it already
-    /// tracks too many incompatible consumers.
-    async fn check_schema(
-        &self,
-        schema: &[u8],
-        halves: &mut SubscriptionStream,
-        guard: &ConnectionGuard,
-    ) -> Result<(), SubscriptionEnd> {
-        let writer = Schema::from_bytes(schema).map_err(|error| violation(guard, &error))?;
-        let Compatibility {
-            is_readable,
-            differences,
-        } = (self.fit)(&writer);
-        let difference = differences.into_iter().next().map(Difference::shortened);
-        // A view must decode every message, or its state would be wrong.
-        let is_lossless = difference.is_none() || !matches!(self.start_at, StartAt::State(_));
-        let is_readable = is_readable && is_lossless;
-        let attempt = self.subscription.attempt;
-        let stream = self.subscribe.stream.label();
-        let peer = self.subscription.peer.short();
-        let reversed = difference.clone().map(Difference::reversed);
-        let result = match (is_readable, reversed) {
-            (false, Some(difference)) => SchemaCheck::Unreadable(difference),
-            (_, reversed) => SchemaCheck::Readable(reversed),
-        };
-        // The schema must be set before the first message is delivered.
-        let _ = self.subscription.writer.set(writer);
-        let mut frame = BytesMut::new();
-        encode_frame(&result, HANDSHAKE_LEN_MAX, &mut frame).map_err(LinkError::from)?;
-        write_all(&mut halves.send, &mut frame.freeze()).await?;
-        let Some(difference) = difference else {
-            return Ok(());
-        };
-        if is_readable {
-            warn_limited!(
-                self.tasks,
-                %stream,
-                %peer,
-                %difference,
-                "cannot decode some messages of a producer"
-            );
-            self.emit(Event::SchemaDiffers {
-                attempt,
-                difference,
-            })
-            .await;
-        } else {
-            warn_limited!(
-                self.tasks,
-                %stream,
-                %peer,
-                %difference,
-                "producer has an incompatible schema"
-            );
-            self.emit(Event::Incompatible {
-                attempt,
-                difference,
-            })
-            .await;
-        }
-        Ok(())
     }
 
     /// Sends the request and returns the first reply.

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use smalti_base::wire::encode_frame;
-use smalti_messaging::streams::{REPLY_LEN_MAX, Reply};
+use smalti_messaging::streams::{HANDSHAKE_LEN_MAX, Reply};
 
 use crate::connections::framed::write_all;
 use crate::runtime::{SendStream, StreamError};
@@ -28,7 +28,7 @@ impl ReplyWriter {
     pub(super) async fn reply(&mut self, reply: &Reply) -> Result<(), StreamError> {
         let mut frames = BytesMut::from(&self.unsent[..]);
         // No reply can exceed the size limit.
-        encode_frame(reply, REPLY_LEN_MAX, &mut frames).map_err(|_| StreamError::Closed)?;
+        encode_frame(reply, HANDSHAKE_LEN_MAX, &mut frames).map_err(|_| StreamError::Closed)?;
         self.unsent = frames.freeze();
         write_all(&mut self.send, &mut self.unsent).await
     }
@@ -90,10 +90,13 @@ mod tests {
     #[test]
     fn a_cancelled_reply_is_completed_before_the_next_one() {
         let waiting = Reply::Waiting { max: 300 };
-        let accepted = Reply::Accepted(ProducerPosition {
-            instance: ProducerInstance::from_bytes([7; 32]),
-            next: 9,
-        });
+        let accepted = Reply::Accepted(
+            ProducerPosition {
+                instance: ProducerInstance::from_bytes([7; 32]),
+                next: 9,
+            },
+            smalti_messaging::datum::serde_schema(),
+        );
         let mut cx = Context::from_waker(Waker::noop());
         for written in 0..8 {
             let window = Window::default();
@@ -103,7 +106,7 @@ mod tests {
             let is_done = pin!(reply_writer.reply(&waiting)).poll(&mut cx).is_ready();
             window.open(1_000);
             assert!(pin!(reply_writer.reply(&accepted)).poll(&mut cx).is_ready());
-            let mut frames = FrameBuffer::new(REPLY_LEN_MAX);
+            let mut frames = FrameBuffer::new(HANDSHAKE_LEN_MAX);
             frames.push(window.received());
             for expected in [&waiting, &accepted] {
                 let frame = frames.next_frame().unwrap().unwrap();

@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
-use smalti_base::id::StreamId;
-use smalti_base::schema::Schema;
-use smalti_messaging::datum::{Datum, decode_with_schema};
+use smalti_base::id::{Digest, StreamId};
+use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::Criteria;
 use smalti_messaging::streams::egress::BURST;
-use smalti_messaging::streams::history::{Follower, History, MessageType, Selects};
+use smalti_messaging::streams::history::{Follower, History, Selects};
 use smalti_messaging::streams::producer::Event;
 use smalti_messaging::streams::segment::SEGMENT_LEN;
 use tokio::sync::broadcast;
@@ -20,6 +19,7 @@ use super::capacity::Capacity;
 use super::fanout::Fanout;
 use super::folding::Folding;
 use super::subscription_table::SubscriptionTable;
+use crate::encoder::MessageEncoder;
 use crate::meters::Retained;
 use crate::runtime::Runtime;
 use crate::task::stopped::Stopped;
@@ -58,7 +58,7 @@ pub(super) struct ProducerCore {
     pub(super) max_egress: Option<u64>,
     /// Evaluates criteria on retained messages.
     pub(super) selects: Selects,
-    pub(super) message_type: MessageType,
+    pub(super) schema: Digest,
     /// The files of the history, if it is durable.
     pub(super) archive: Option<Arc<Archive>>,
     /// The state into which the messages are folded, if there is one.
@@ -76,17 +76,12 @@ pub(super) struct ProducerCoreConfig {
     pub(super) folding: Option<Arc<Folding>>,
     pub(super) disk: DataDir,
     pub(super) selects: Selects,
-    pub(super) message_type: MessageType,
+    pub(super) schema: Digest,
 }
 
-/// Returns whether `criteria` match an encoded message. `writer` is the message's schema if that
-/// differs from the schema of `D`.
-pub(super) fn selects<D: Datum>(
-    criteria: &Criteria,
-    encoded: Bytes,
-    writer: Option<&Schema>,
-) -> bool {
-    decode_with_schema::<D>(encoded, writer).is_ok_and(|message| message.is_wanted(criteria))
+/// Returns whether `criteria` match an encoded message, or `None` if it cannot be decoded.
+pub(super) fn selects<D: Datum>(criteria: &Criteria, encoded: Bytes) -> Option<bool> {
+    Some(D::decode(encoded).ok()?.is_wanted(criteria))
 }
 
 impl ProducerCoreConfig {
@@ -110,7 +105,8 @@ impl ProducerCore {
         events: broadcast::WeakSender<Event>,
     ) -> Self {
         let segment_len = queue.segment_len();
-        let mut fanout = Fanout::new(queue.capacity, segment_len, queue.collects_undelivered);
+        let mut fanout = Fanout::new(queue.capacity, segment_len, queue.collects_undelivered)
+            .with_encoder(MessageEncoder::new(&*runtime));
         let mut archive = None;
         if let Some(history) = &queue.history {
             let disk = history.name.as_ref().map(|_| Follower::Disk);
@@ -131,7 +127,7 @@ impl ProducerCore {
             runtime,
             max_egress: queue.max_egress,
             selects: queue.selects,
-            message_type: queue.message_type.clone(),
+            schema: queue.schema,
             archive,
             folding: queue.folding.clone(),
             senders: AtomicU64::new(0),

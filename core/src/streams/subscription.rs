@@ -1,19 +1,20 @@
 //! The consumer's side of a subscription, and the events that a consumer's worker receives.
 
+use std::any::TypeId;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
-use smalti_base::schema::{Difference, Schema};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
-use smalti_messaging::datum::DecodeError;
+use smalti_messaging::datum::{Datum, DecodeError};
 use smalti_messaging::streams::consumer::AttemptId;
 use smalti_messaging::streams::{ProducerInstance, ProducerPosition, SubscriptionRefusal};
 use tokio_util::sync::CancellationToken;
 
+use super::json::{Json, wrap_opaque};
 use super::subscription_table::SubscriptionCounters;
 use crate::connections::ConnectionGuard;
 use crate::tickets::Decisions;
@@ -29,16 +30,16 @@ pub(super) struct Subscription {
     pub(super) cancelled: CancellationToken,
     /// Cancelled to ask the producer to send its queued messages and then end the subscription.
     pub(super) leave: CancellationToken,
+    /// Cancelled by a view that cannot decode the snapshot or a message, to subscribe again later.
+    pub(super) invalidated: CancellationToken,
     /// The connection, once it is established.
     pub(super) guard: OnceLock<Arc<ConnectionGuard>>,
-    /// The producer's schema, if it differs from the consumer's.
-    pub(super) writer: OnceLock<Schema>,
+    /// Whether the producer's messages have a custom encoding.
+    pub(super) is_opaque: OnceLock<bool>,
     /// The producer's run, once the producer has accepted the subscription.
     pub(super) instance: OnceLock<ProducerInstance>,
     /// The initial state of a view, until the view takes it.
     state: Mutex<Option<Bytes>>,
-    /// The approximate memory use in bytes of an earlier run's schema.
-    pub(super) schema_bytes: usize,
     /// Whether a decoding error has been logged as a warning.
     has_warned: AtomicBool,
 }
@@ -56,11 +57,11 @@ impl Subscription {
             counters,
             cancelled: CancellationToken::new(),
             leave: CancellationToken::new(),
+            invalidated: CancellationToken::new(),
             guard: OnceLock::new(),
-            writer: OnceLock::new(),
+            is_opaque: OnceLock::new(),
             instance: OnceLock::new(),
             state: Mutex::default(),
-            schema_bytes: 0,
             has_warned: AtomicBool::new(false),
         }
     }
@@ -75,12 +76,7 @@ impl Subscription {
     }
 
     /// Returns a copy of the subscription for the messages of another run of the producer.
-    pub(super) fn for_run(
-        &self,
-        instance: ProducerInstance,
-        writer: Option<Schema>,
-        schema_bytes: usize,
-    ) -> Self {
+    pub(super) fn for_run(&self, instance: ProducerInstance) -> Self {
         Self {
             attempt: self.attempt,
             peer: self.peer,
@@ -88,18 +84,28 @@ impl Subscription {
             counters: self.counters.clone(),
             cancelled: self.cancelled.clone(),
             leave: self.leave.clone(),
+            invalidated: self.invalidated.clone(),
             guard: self.guard.clone(),
-            writer: writer.map_or_else(OnceLock::new, OnceLock::from),
+            is_opaque: self.is_opaque.clone(),
             instance: OnceLock::from(instance),
             state: Mutex::default(),
-            schema_bytes,
             has_warned: AtomicBool::new(self.has_warned.load(Ordering::Relaxed)),
         }
     }
 
+    /// Decodes a message of this subscription.
+    #[inline]
+    pub(super) fn decode<D: Datum>(&self, bytes: Bytes) -> Result<D, DecodeError> {
+        // Only `Json` can subscribe to a producer that has another encoding.
+        if TypeId::of::<D>() == TypeId::of::<Json>() && self.is_opaque.get() == Some(&true) {
+            return D::decode(wrap_opaque(bytes));
+        }
+        D::decode(bytes)
+    }
+
     /// Counts and logs a message that is skipped because it cannot be decoded.
     pub(super) fn skip_undecodable(&self, sequence: u64, error: &DecodeError) {
-        self.counters.miss(1);
+        self.counters.skip_undecodable();
         let peer = self.peer.short();
         if self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::debug!(%peer, sequence, %error, "skipped a message that cannot be decoded");
@@ -137,14 +143,6 @@ pub(super) enum Event {
     Refused {
         attempt: AttemptId,
         refusal: SubscriptionRefusal,
-    },
-    Incompatible {
-        attempt: AttemptId,
-        difference: Difference,
-    },
-    SchemaDiffers {
-        attempt: AttemptId,
-        difference: Difference,
     },
     Ended {
         attempt: AttemptId,

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use im::OrdMap;
 use im::ordmap::DiffItem;
 use smalti_base::id::PeerId;
-use smalti_base::schema::Difference;
 use smalti_base::time::{Duration, Instant};
 use smalti_discovery::{Catalog, PeerEntry};
 
@@ -32,8 +31,6 @@ pub(super) struct SubscriptionRow {
     /// The peer's catalog entry, if the peer is in the catalog.
     pub(super) entry: Option<Arc<PeerEntry>>,
     pub(super) state: SubscriptionState,
-    /// The schema difference, if the types are incompatible.
-    pub(super) difference: Option<Arc<Difference>>,
     /// The time at which the subscription started.
     pub(super) since: Option<Instant>,
     pub(super) counters: Arc<SubscriptionCounters>,
@@ -49,7 +46,6 @@ impl PartialEq for SubscriptionRow {
         };
         entries
             && self.state == other.state
-            && self.difference == other.difference
             && self.since == other.since
             && Arc::ptr_eq(&self.counters, &other.counters)
     }
@@ -61,6 +57,7 @@ pub(super) struct SubscriptionCounters {
     messages: AtomicU64,
     bytes: AtomicU64,
     missing: AtomicU64,
+    undecodable: AtomicU64,
     /// The node's totals for all subscriptions of the stream.
     meter: Arc<StreamMeter>,
 }
@@ -83,6 +80,12 @@ impl SubscriptionCounters {
     pub(super) fn miss(&self, messages: u64) {
         self.missing.fetch_add(messages, Ordering::Relaxed);
         self.meter.record_missed(messages);
+    }
+
+    /// Counts a message that is missed because it cannot be decoded.
+    pub(super) fn skip_undecodable(&self) {
+        self.miss(1);
+        self.undecodable.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) fn has_missed(&self) -> bool {
@@ -136,22 +139,6 @@ impl SubscriptionTable {
         changes.collect()
     }
 
-    /// Returns an incompatible peer, if there is one and no peer is subscribed.
-    pub(super) fn incompatible(&self) -> Option<(PeerId, Arc<Difference>)> {
-        if self.subscribed > 0 {
-            return None;
-        }
-        let mut rows = self.rows.iter();
-        rows.find_map(|(key, row)| Some((key.0, row.difference.clone()?)))
-    }
-
-    /// Returns all incompatible peers.
-    pub(super) fn all_incompatible(&self) -> Vec<(PeerId, Arc<Difference>)> {
-        let rows = self.rows.iter();
-        let incompatible = rows.filter_map(|(key, row)| Some((key.0, row.difference.clone()?)));
-        incompatible.collect()
-    }
-
     /// Returns the peer of each active subscription.
     pub(super) fn peers(&self) -> impl Iterator<Item = PeerId> {
         let subscribed = self.rows.iter().filter(|(_, row)| row.is_subscribed());
@@ -199,10 +186,10 @@ impl SubscriptionTable {
         let rows = self.rows.iter().map(|(key, row)| SubscriptionStats {
             peer: key.0,
             state: row.state,
-            difference: row.difference.as_deref().cloned(),
             messages: row.counters.messages.load(Ordering::Relaxed),
             bytes: row.counters.bytes.load(Ordering::Relaxed),
             lagged: row.counters.missing.load(Ordering::Relaxed),
+            undecodable: row.counters.undecodable.load(Ordering::Relaxed),
             uptime: row.since.map(|since| now.since(since)),
         });
         Stats(rows.collect())
@@ -216,7 +203,6 @@ impl SubscriptionTable {
             SubscriptionRow {
                 entry: Some(entry),
                 state,
-                difference: None,
                 since: None,
                 counters: Arc::default(),
             },
@@ -262,8 +248,6 @@ pub enum SubscriptionState {
     /// The producer refused or ended the subscription, or is unreachable. The consumer retries
     /// after a delay.
     BackingOff,
-    /// The consumer cannot decode the producer's message type.
-    Incompatible,
 }
 
 impl fmt::Display for SubscriptionState {
@@ -275,7 +259,6 @@ impl fmt::Display for SubscriptionState {
             Self::Subscribed => "subscribed",
             Self::Leaving => "leaving",
             Self::BackingOff => "backing off",
-            Self::Incompatible => "incompatible",
         })
     }
 }
@@ -332,9 +315,6 @@ pub struct SubscriptionStats {
     pub peer: PeerId,
     /// The state of the subscription.
     pub state: SubscriptionState,
-    /// The schema difference, if the state is [`Incompatible`](SubscriptionState::Incompatible).
-    /// `remote` describes the peer's type.
-    pub difference: Option<Difference>,
     /// The number of messages received, or written to the connection. For a consumer, this is the
     /// total of all subscriptions to the producer.
     pub messages: u64,
@@ -343,6 +323,8 @@ pub struct SubscriptionStats {
     /// The number of messages that the consumer is known to have missed. Always zero for a
     /// producer.
     pub lagged: u64,
+    /// The number of missed messages that the consumer has skipped because it cannot decode them.
+    pub undecodable: u64,
     /// The age of the subscription, or `None` if it is not active.
     pub uptime: Option<Duration>,
 }
@@ -352,10 +334,10 @@ impl fmt::Display for SubscriptionStats {
         let Self {
             peer,
             state,
-            difference,
             messages,
             bytes,
             lagged,
+            undecodable,
             uptime,
         } = self;
         write!(
@@ -367,8 +349,8 @@ impl fmt::Display for SubscriptionStats {
         if *lagged > 0 {
             write!(f, ", {lagged} missed")?;
         }
-        if let Some(difference) = difference {
-            write!(f, ", {difference}")?;
+        if *undecodable > 0 {
+            write!(f, " ({undecodable} undecodable)")?;
         }
         match uptime {
             Some(uptime) => write!(f, ", for {:.1} s", uptime.as_secs_f64()),
@@ -405,36 +387,24 @@ mod tests {
         let stats = SubscriptionStats {
             peer: PeerId::from_bytes([0xab; 32]),
             state: SubscriptionState::Subscribed,
-            difference: None,
             messages: 1_234,
             bytes: 5 * 1_024 * 1_024 + 300 * 1_024,
             lagged: 0,
+            undecodable: 0,
             uptime: Some(Duration::from_millis(3_440)),
         };
         let ended = SubscriptionStats {
             state: SubscriptionState::BackingOff,
             bytes: 1_023,
             lagged: 7,
-            uptime: None,
-            ..stats.clone()
-        };
-        let incompatible = SubscriptionStats {
-            state: SubscriptionState::Incompatible,
-            difference: Some(Difference {
-                path: "Order.price".to_owned(),
-                remote: "u32".to_owned(),
-                local: "String".to_owned(),
-            }),
-            messages: 0,
-            bytes: 0,
+            undecodable: 2,
             uptime: None,
             ..stats.clone()
         };
         assert_eq!(
-            Stats(vec![stats, ended, incompatible]).to_string(),
+            Stats(vec![stats, ended]).to_string(),
             "ababababab subscribed, 1234 messages, 5.3 MiB, for 3.4 s\n\
-             ababababab backing off, 1234 messages, 1023 B, 7 missed\n\
-             ababababab incompatible, 0 messages, 0 B, `Order.price`: u32 there, String here"
+             ababababab backing off, 1234 messages, 1023 B, 7 missed (2 undecodable)"
         );
     }
 }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use smalti_base::id::{PeerId, StreamId};
 use smalti_base::sync::IgnorePoison;
 use smalti_discovery::PeerInfo;
-use smalti_messaging::datum::{Datum, decode_with_schema};
+use smalti_messaging::datum::{Datum, DecodeError};
 use smalti_messaging::streams::consumer::Event;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::condition::StreamConditions;
 use super::consumer::{Consumer, ConsumerBuilder};
 use super::error::ConsumerError;
-use super::folding::Fold;
+use super::folding::{Fold, state_digest};
 use super::handle::Streams;
 use super::inbox::Delivery;
 use super::subscription::Subscription;
@@ -34,6 +34,10 @@ use crate::watch;
 /// Each producer with a matching [fold](super::ProducerBuilder::with_fold) sends a snapshot of its
 /// state, followed by its messages, which the view folds locally. If the view misses a message, it
 /// requests a new snapshot.
+///
+/// A view never skips a message. If it [cannot decode](Event::Undecodable) a message or a snapshot,
+/// it retains the previous state, unsubscribes from that producer, and requests a new snapshot
+/// within 5 s.
 ///
 /// Clones share the same states. Dropping the last clone unsubscribes.
 ///
@@ -296,7 +300,7 @@ pub struct ViewBuilder<D, S> {
 impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
     fn new(consumer: ConsumerBuilder<D>) -> Self {
         Self {
-            consumer: consumer.with_state_schema(<S as Datum>::schema()),
+            consumer: consumer.with_state(state_digest::<S>()),
             state: PhantomData,
         }
     }
@@ -420,13 +424,7 @@ async fn follow<D: Datum, S: Fold<D>>(
                     begun.insert(from.peer, from.clone());
                     states.lock().insert(from.peer, Arc::new(state));
                 }
-                Some(Err(error)) => {
-                    tracing::error!(
-                        peer = %from.peer.short(),
-                        %error,
-                        "failed to decode the state of a stream"
-                    );
-                }
+                Some(Err(error)) => invalidate(&consumer, from, delivery.segment.first(), error),
                 // The application's code has panicked, which has already been reported.
                 None => return,
             }
@@ -437,16 +435,21 @@ async fn follow<D: Datum, S: Fold<D>>(
         // snapshot already includes the messages of earlier subscriptions.
         if begun
             .get(&from.peer)
-            .is_some_and(|it| Arc::ptr_eq(it, from))
+            .is_some_and(|current| Arc::ptr_eq(current, from))
+            && !from.invalidated.is_cancelled()
         {
-            fold_segment::<D, S>(&states, delivery);
+            fold_segment(&consumer, &states, delivery);
             changed.send_modify(|changes| *changes += 1);
         }
     }
 }
 
 /// Folds the messages of a segment.
-fn fold_segment<D: Datum, S: Fold<D>>(states: &ViewStates<S>, mut delivery: Delivery) {
+fn fold_segment<D: Datum, S: Fold<D>>(
+    consumer: &Consumer<D>,
+    states: &ViewStates<S>,
+    mut delivery: Delivery,
+) {
     let mut states = states.lock();
     let Some(state) = states.get_mut(&delivery.from.peer) else {
         return;
@@ -454,9 +457,27 @@ fn fold_segment<D: Datum, S: Fold<D>>(states: &ViewStates<S>, mut delivery: Deli
     // The state is cloned only if the application still holds a snapshot of it.
     let state = Arc::make_mut(state);
     while let Some((sequence, bytes)) = delivery.segment.take() {
-        match decode_with_schema::<D>(bytes, delivery.from.writer.get()) {
+        match delivery.from.decode(bytes) {
             Ok(message) => state.fold(message),
-            Err(error) => delivery.from.skip_undecodable(sequence, &error),
+            Err(error) => return invalidate(consumer, &delivery.from, sequence, error),
         }
     }
+}
+
+/// Ends a subscription whose snapshot or message cannot be decoded. Folding its later messages
+/// would create a state that the producer never had.
+fn invalidate<D>(consumer: &Consumer<D>, from: &Subscription, sequence: u64, error: DecodeError) {
+    let peer = from.peer;
+    tracing::warn!(
+        stream = %consumer.stream_id().label(),
+        peer = %peer.short(),
+        %error,
+        "view cannot decode a snapshot or a message; requesting a new snapshot"
+    );
+    consumer.emit(Event::Undecodable {
+        peer,
+        sequence,
+        error,
+    });
+    from.invalidated.cancel();
 }

@@ -227,7 +227,9 @@ async fn write(
         accepted.next = taken.next;
         snapshot = Some(taken);
     }
-    reply_writer.reply(&Reply::Accepted(accepted)).await?;
+    reply_writer
+        .reply(&Reply::Accepted(accepted, core.schema))
+        .await?;
     let mut sending = SubscriptionSender {
         subscription,
         send: &mut reply_writer.send,
@@ -292,7 +294,7 @@ impl SubscriptionSender<'_> {
         let mut replay = Replay::new(
             subscription.origin,
             subscription.instance,
-            core.message_type.clone(),
+            core.schema,
             subscription.criteria.clone(),
             core.selects,
         );

@@ -1,6 +1,6 @@
 //! The error that all waits return.
 
-use smalti_base::schema;
+use smalti_base::value::DecodeError;
 use smalti_consensus::{Difference, Index, Position, StorageError};
 
 /// The reason why a node, or one of its groups, collections or streams, has stopped.
@@ -53,11 +53,32 @@ pub enum Stopped {
     /// The state machine or the task that runs it has panicked.
     #[error("the state machine has panicked: {0}; its state on this node is lost")]
     Panicked(String),
-    /// The group has committed a command that other members can decode but this version of the
-    /// application cannot. Restart the node with a version that supports the command. The node's
-    /// stored data is unchanged.
-    #[error("this node cannot decode a command that other members of the group can decode: {0}")]
-    IncompatibleSchema(Box<schema::Difference>),
+    /// The group has committed a command that requires a later
+    /// [version](crate::groups::StateMachine::VERSION) of the state machine. The node's stored data
+    /// is unchanged.
+    #[error(
+        "the group requires version {required} of the state machine, but this node has version \
+         {supported}; upgrade this node"
+    )]
+    IncompatibleVersion {
+        /// The version that the command requires.
+        required: u32,
+        /// This node's version.
+        supported: u32,
+    },
+    /// The group has committed a command that this node cannot decode without losing data. Usually,
+    /// the command type has changed without a new [version](crate::groups::StateMachine::VERSION).
+    /// The node's stored data is unchanged.
+    #[error(
+        "cannot apply entry {entry} of the log: {error}; run a build that supports the command, \
+         and raise `StateMachine::VERSION` whenever the commands change"
+    )]
+    UndecodableCommand {
+        /// The position of the entry.
+        entry: Position,
+        /// The cause.
+        error: DecodeError,
+    },
     /// The state machine panicked while applying this log entry. The entry's result was not
     /// acknowledged.
     ///
@@ -91,6 +112,18 @@ pub enum Stopped {
     OffsetsReused {
         /// The offset from which the group's history may differ from the consumer's.
         offset: u64,
+    },
+    /// A consumer of a log or of a group's outputs cannot decode its next message. The consumer's
+    /// position is before that message.
+    #[error(
+        "cannot read the message at offset {offset}: {error}; upgrade this consumer, or start it \
+         at the next offset to skip the message"
+    )]
+    UndecodableMessage {
+        /// The offset of the message.
+        offset: u64,
+        /// The cause.
+        error: DecodeError,
     },
     /// A consumer of a log or of a group's outputs was started beyond the end.
     #[error("offset {offset} is beyond the end of the log, whose next offset is {end}")]

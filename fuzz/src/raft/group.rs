@@ -37,7 +37,7 @@ pub(super) struct Network {
     pub(super) headers: BTreeMap<usize, (Incarnation, Run, Option<Generation>)>,
 }
 
-impl Hooks<Registers> for Network {
+impl Hooks for Network {
     fn send(&mut self, packet: Packet, wire: &mut VecDeque<Packet>) {
         let envelope = &packet.envelope;
         if !matches!(envelope.relay, Some(Relay::From(_))) {
@@ -65,7 +65,7 @@ pub(super) fn post(packet: Packet, wire: &mut VecDeque<Packet>) {
 /// The cluster and its clients.
 pub(super) struct Group {
     pub(super) setup: Setup,
-    pub(super) cluster: Cluster<Registers, Network>,
+    pub(super) cluster: Cluster<Network>,
     /// Crashed nodes that had left the group, and never start again.
     departed: BTreeSet<usize>,
     /// The number of commands of each node in its current run.

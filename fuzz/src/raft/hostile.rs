@@ -625,7 +625,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 pong: hello.ping,
                 ..self.hello()
             })),
-            Message::Schema(_)
+            Message::AppVersion(_)
             | Message::StateDigest { .. }
             | Message::Vote(_)
             | Message::AppendReply(_)

@@ -15,7 +15,7 @@ use std::io;
 use std::ops::Range;
 
 use smalti_base::id::Digest;
-use smalti_base::wire::{self, Values};
+use smalti_base::wire;
 use smalti_core::runtime::DiskFile;
 
 use super::file::{DATABASE_AT, PAGE_LEN, UNSYNCED_AT, UNSYNCED_LEN};
@@ -75,7 +75,7 @@ pub(super) fn rewrite(file: &dyn DiskFile) -> io::Result<()> {
 fn recorded(file: &dyn DiskFile) -> io::Result<Option<Vec<Range<u64>>>> {
     let mut record = [0; UNSYNCED_LEN];
     file.read_at(UNSYNCED_AT, &mut record)?;
-    match Values::new(&record).next::<(Digest, Vec<Range<u64>>)>() {
+    match wire::take::<(Digest, Vec<Range<u64>>)>(&mut &record[..]) {
         Ok((sum, written)) if sum == checksum(file, &written)? => Ok(Some(written)),
         _ => Ok(None),
     }

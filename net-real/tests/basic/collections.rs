@@ -113,9 +113,12 @@ async fn durable_map_survives_a_restart_and_rejects_other_types() {
         .with_config(durable())
         .online_writer();
     let error = bounded(opened).await.unwrap_err();
-    assert!(matches!(error, OpenError::Schema(_)), "{error}");
+    assert!(matches!(error, OpenError::Undecodable(_)), "{error}");
     let message = error.to_string();
-    assert!(message.contains("String there, u64 here"), "{message}");
+    assert!(
+        message.contains("at 0: failed to decode `u64`"),
+        "{message}"
+    );
     let opened = Map::<u32, String>::builder(&network, "durable")
         .with_config(durable())
         .online_writer();

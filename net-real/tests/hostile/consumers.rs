@@ -132,11 +132,11 @@ async fn a_later_subscription_of_one_consumer_replaces_the_earlier() {
     let producer = network.streams().produce::<Raw>();
     let peer = Peer::new(&network, &producer).await;
     let (mut first, reply) = peer.subscribe(1, None).await;
-    assert!(matches!(reply, Reply::Accepted(_)), "{reply:?}");
+    assert!(matches!(reply, Reply::Accepted(..)), "{reply:?}");
     let (_another, reply) = peer.subscribe(2, None).await;
-    assert!(matches!(reply, Reply::Accepted(_)), "{reply:?}");
+    assert!(matches!(reply, Reply::Accepted(..)), "{reply:?}");
     let (_second, reply) = peer.subscribe(1, None).await;
-    assert!(matches!(reply, Reply::Accepted(_)), "{reply:?}");
+    assert!(matches!(reply, Reply::Accepted(..)), "{reply:?}");
     assert_eq!(first.code().await, CloseCode::REPLACED);
     assert_eq!(producer.stats().len(), 2);
 }
@@ -153,7 +153,7 @@ async fn new_criteria_beyond_the_limit_are_refused_but_known_ones_are_accepted()
         assert!(number < 1_000, "the limit was not enforced");
         let (mut subscription, reply) = peer.subscribe(number, criteria(number)).await;
         match reply {
-            Reply::Accepted(_) => subscriptions.push(subscription),
+            Reply::Accepted(..) => subscriptions.push(subscription),
             Reply::Refused(refusal @ SubscriptionRefusal::TooManyCriteria { max }) => {
                 assert_eq!(refusal.code(), CloseCode::STREAM_NO_CAPACITY);
                 assert!(!subscription.read().await.expect("the stream ends cleanly"));
@@ -164,7 +164,7 @@ async fn new_criteria_beyond_the_limit_are_refused_but_known_ones_are_accepted()
     };
     assert_eq!(subscriptions.len() as u64, max);
     let (_subscription, reply) = peer.subscribe(max, criteria(0)).await;
-    assert!(matches!(reply, Reply::Accepted(_)), "{reply:?}");
+    assert!(matches!(reply, Reply::Accepted(..)), "{reply:?}");
 }
 
 #[tokio::test]
@@ -175,7 +175,7 @@ async fn waiting_consumer_is_notified_when_the_producer_shuts_down() {
     let producer = producer.build().unwrap();
     let peer = Peer::new(&network, &producer).await;
     let (mut first, reply) = peer.subscribe(1, None).await;
-    assert!(matches!(reply, Reply::Accepted(_)), "{reply:?}");
+    assert!(matches!(reply, Reply::Accepted(..)), "{reply:?}");
     let (mut second, reply) = peer.subscribe(2, None).await;
     assert_eq!(reply, Reply::Waiting { max: 1 });
     drop(producer);

@@ -11,7 +11,7 @@ use crate::NodeIndex;
 const RETAINED_MAX: usize = 4_096;
 
 /// Identifies a state by group, generation, log index and application version.
-type StateKey = (GroupId, Digest, u64, Digest);
+type StateKey = (GroupId, Digest, u64, u32);
 
 /// Compares the state digests that group members report.
 ///
@@ -35,7 +35,12 @@ impl DivergenceCheck {
     /// Compares the state of `node` with that of the first member that applied the same entry.
     pub(super) fn compare(&mut self, node: NodeIndex, held: &ReplicaState) {
         let entry = held.version.index.0;
-        let key = (held.group, held.version.generation.0, entry, held.commands);
+        let key = (
+            held.group,
+            held.version.generation.0,
+            entry,
+            held.encoding_version,
+        );
         let (first, first_host) = *self.held.entry(key).or_insert_with(|| {
             self.order.push_back(key);
             (held.state, node)

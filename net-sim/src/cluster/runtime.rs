@@ -112,6 +112,10 @@ impl Entropy for SimRuntime {
     fn variation(&self) -> Variation {
         self.variation
     }
+
+    fn is_simulated(&self) -> bool {
+        true
+    }
 }
 
 impl Spawner for SimRuntime {
@@ -184,11 +188,7 @@ impl Stores for SimRuntime {
     }
 }
 
-impl Backend for SimRuntime {
-    fn is_simulated(&self) -> bool {
-        true
-    }
-}
+impl Backend for SimRuntime {}
 
 impl Transport for SimRuntime {
     fn bind(&self, config: EndpointConfig) -> BoxFuture<'_, Result<Arc<dyn Endpoint>, BindError>> {

@@ -782,7 +782,7 @@ impl Simulation {
     /// ```no_run
     /// # use smalti_sim::Simulation;
     /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
-    /// // The state machine serializes a `HashMap` in its snapshots.
+    /// // The state machine serializes a `HashSet` in its snapshots.
     /// simulation.states_may_differ().run()?;
     /// # Ok(()) }
     /// ```

@@ -15,9 +15,11 @@ mod migration;
 mod online;
 mod recovering;
 mod roles;
-mod schema;
 mod split_brain;
 mod ttl;
+mod types;
+mod undecodable;
+mod values;
 mod warm_start;
 
 use std::future::pending;

@@ -11,8 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use smalti_core::Network;
 use smalti_core::collections::{
-    Cell, CollectionConfig, Map, Once, OpenError, PriorityQueue, SchemaConflict, Value,
-    Vec as List, Writer,
+    Cell, CollectionConfig, Map, Once, OpenError, PriorityQueue, Value, Vec as List, Writer,
 };
 use smalti_core::groups::{ConsensusConfig, Storage};
 use smalti_sim::{AppResult, Simulation, sleep};
@@ -166,7 +165,7 @@ async fn release(network: &Network, number: u32, stored: Stored, is_complete: bo
             once,
         } = AllCollections::<Required>::open(network, stored).await;
         for error in [map.err(), list.err(), queue.err(), cell.err(), once.err()] {
-            assert_names_the_field(error);
+            assert_lacks_the_currency(error);
         }
         // The previous release still finds all data.
         let map = AllCollections::<Optional>::open(network, stored)
@@ -179,11 +178,18 @@ async fn release(network: &Network, number: u32, stored: Stored, is_complete: bo
 }
 
 #[track_caller]
-fn assert_names_the_field(error: Option<OpenError>) {
-    let Some(OpenError::Schema(SchemaConflict::IncompatibleSchema(error))) = error else {
+fn assert_lacks_the_currency(error: Option<OpenError>) {
+    let Some(OpenError::Undecodable(error)) = error else {
         panic!("{error:?}");
     };
-    assert!(error.to_string().contains("currency"), "{error}");
+    // The field is either missing or `None`.
+    let message = error.to_string();
+    assert!(
+        message.contains("`currency`")
+            || message.contains("expected a string")
+            || message.contains("Null"),
+        "{message}"
+    );
 }
 
 fn migrate_one_node(stored: Stored, is_complete: bool) {
@@ -332,7 +338,7 @@ fn a_premature_upgrade_of_one_node_does_not_block_the_others() {
             shared.releases[0].set(2);
             control.restart("a");
             control.wait_until(|| shared.error.borrow().is_some()).await;
-            assert_names_the_field(shared.error.take());
+            assert_lacks_the_currency(shared.error.take());
             shared.writes.iter().for_each(|it| it.set(0));
             control.wait_until(|| writes(&shared.writes[1..])).await;
         }

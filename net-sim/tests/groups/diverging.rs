@@ -46,8 +46,6 @@ impl StateMachine for FaultyCounter {
     type QueryResult = u64;
     type Snapshot = CounterSnapshot;
 
-    const COMMANDS_DESCRIBE_THEMSELVES: bool = true;
-
     fn signature(&self) -> UniqueId {
         unique_id!("count that may be broken")
     }

@@ -32,5 +32,7 @@ mod recovering;
 mod slow_links;
 mod split_brain;
 mod successors;
+mod upgrades;
+mod values;
 mod voters;
 mod wide_area;

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::SinkExt;
 use futures_util::future::{Either, select};
 use serde::{Deserialize, Serialize};
@@ -22,7 +23,7 @@ enum Trouble {
 function!(Half = fn(u64) -> Result<u64, Trouble>, "half");
 function!(Count = fn(u64) -> u64, "count");
 function!(Slow = fn(u64) -> u64, "slow");
-function!(Size = fn(Vec<u8>) -> Vec<u8>, "size");
+function!(Size = fn(Bytes) -> Bytes, "size");
 function!(Pay = fn(u64) -> u64, "pay");
 function!(Draw = fn(u64) -> u64, "draw", idempotent);
 
@@ -141,18 +142,19 @@ fn queued_large_requests_do_not_block_execution() {
                         clock.sleep(MS(10)).await;
                         // Respond to a short request with twice the maximum reply size.
                         let reply = if bytes.len() < LEN { 32 << 20 } else { 1 };
-                        Ok(vec![0; reply])
+                        Ok(vec![0; reply].into())
                     }
                 });
             serve(vec![size]).await
         };
         let caller = |network: Network| async move {
             let size = Size::caller(&network).build();
-            let calls = (0..30).map(|_| size.call(vec![0; LEN]));
+            let calls = (0..30).map(|_| size.call(vec![0; LEN].into()));
             for reply in futures_util::future::join_all(calls).await {
-                assert_eq!(reply, Ok(vec![0]));
+                assert_eq!(reply, Ok(vec![0].into()));
             }
-            assert_eq!(size.call(Vec::new()).await, Err(CallError::NoReply));
+            let error = size.call(Bytes::new()).await.unwrap_err();
+            assert!(matches!(error, CallError::UnencodableReply(_)), "{error}");
             Ok(())
         };
         Simulation::new(seed)

@@ -132,7 +132,7 @@ fn a_lagging_watch_receives_a_snapshot_and_ends_with_the_collection() {
 }
 
 #[test]
-fn each_value_is_shown_with_the_schema_of_its_writer() {
+fn each_value_is_shown_with_the_fields_of_its_writer() {
     #[derive(Clone, PartialEq, serde::Serialize, serde::Deserialize)]
     struct Old {
         price: u32,

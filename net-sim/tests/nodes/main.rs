@@ -5,6 +5,7 @@ mod cancel;
 mod cancellation;
 mod churn;
 mod declarations;
+mod encodings;
 mod failover;
 mod first_contact;
 mod functions;

@@ -41,17 +41,9 @@ fn changes_are_visible_without_yielding() {
         let handler = network.functions().handler::<u64, u64, ()>("echo");
         let handler = handler.serve(|number, _| async move { Ok(number) })?;
         let function = handler.function();
-        assert!(
-            ServedFunctions::of(&discovery.me())
-                .get(&function)
-                .is_some()
-        );
+        assert!(ServedFunctions::of(&discovery.me()).contains(&function));
         drop(handler);
-        assert!(
-            ServedFunctions::of(&discovery.me())
-                .get(&function)
-                .is_none()
-        );
+        assert!(!ServedFunctions::of(&discovery.me()).contains(&function));
 
         network.shutdown().await;
         assert_eq!(discovery.add_tags(tag), Err(Error::ShuttingDown));

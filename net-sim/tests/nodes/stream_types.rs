@@ -11,8 +11,7 @@ use futures_util::SinkExt;
 use serde::{Deserialize, Serialize};
 use smalti_core::Network;
 use smalti_core::streams::{
-    ConsumerEvent, Criteria, History, ProducerEvent, SendError, Start, SubscriptionState,
-    TrySendError,
+    ConsumerEvent, Criteria, Events, Fold, History, Start, SubscriptionRefusal,
 };
 use smalti_sim::Simulation;
 
@@ -52,15 +51,6 @@ mod new {
     }
 }
 
-mod foreign {
-    use super::{Deserialize, Serialize};
-
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    pub(super) struct Order {
-        pub(super) id: String,
-    }
-}
-
 /// Returns the orders that the new version sends. The old version cannot decode the second one.
 fn orders() -> [new::Order; 3] {
     [new::Side::Buy, new::Side::Cross, new::Side::Sell].map(|side| new::Order {
@@ -71,16 +61,32 @@ fn orders() -> [new::Order; 3] {
     })
 }
 
+/// Returns the sequence number and the error of the next undecodable message.
+async fn undecodable(events: &mut Events<ConsumerEvent>) -> (u64, String) {
+    loop {
+        let event = events.recv().await.unwrap().unwrap();
+        if let ConsumerEvent::Undecodable {
+            sequence, error, ..
+        } = event
+        {
+            return (sequence, error.to_string());
+        }
+    }
+}
+
 #[test]
 fn a_stream_is_served_across_versions_of_its_type() {
     Simulation::new(1)
         .service("new", |network| async move {
             let mut producer = network.streams().produce::<new::Order>();
-            let mut events = producer.events();
             for order in orders() {
                 producer.send(order).await?;
             }
-            let mut consumer = network.streams().consume::<new::Order>();
+            let mut consumer = network
+                .streams()
+                .consumer::<new::Order>()
+                .exclude_local()
+                .build()?;
             let order = consumer.recv().await.ok_or("the stream has ended")?;
             let expected = new::Order {
                 side: new::Side::Sell,
@@ -89,16 +95,6 @@ fn a_stream_is_served_across_versions_of_its_type() {
                 note: None,
             };
             assert_eq!(order, expected);
-            // Both sides are notified of the schema difference.
-            loop {
-                if let Some(ProducerEvent::SchemaDiffers { difference, .. }) =
-                    events.recv().await.transpose()?
-                {
-                    let expected_text = "`Order.side::Cross`: unknown there, a variant here";
-                    assert_eq!(difference.to_string(), expected_text);
-                    break;
-                }
-            }
             std::future::pending().await
         })
         .host("old", |network| async move {
@@ -108,21 +104,15 @@ fn a_stream_is_served_across_versions_of_its_type() {
                 let order = consumer.recv().await.ok_or("the stream has ended")?;
                 assert_eq!(order, old::Order { id: 5, side });
             }
-            let (mut differences, mut missing) = (Vec::new(), 0);
-            while missing == 0 {
-                match events.recv().await.ok_or("the stream has ended")?? {
-                    ConsumerEvent::SchemaDiffers { difference, .. } => {
-                        differences.push(difference.to_string());
-                    }
-                    ConsumerEvent::Lagged { messages, .. } => missing += messages,
-                    _ => {}
-                }
-            }
-            assert_eq!(missing, 1);
-            assert_eq!(
-                differences,
-                ["`Order.side::Cross`: a variant there, unknown here"]
+            let (sequence, error) = undecodable(&mut events).await;
+            assert_eq!(sequence, 1);
+            assert!(
+                error.contains("`Order`: unknown variant `Cross`"),
+                "{error}"
             );
+            let stats = consumer.stats();
+            assert_eq!((stats[0].lagged, stats[0].undecodable), (1, 1));
+            drop(consumer);
             let mut producer = network.streams().produce::<old::Order>();
             let side = old::Side::Sell;
             producer.send(old::Order { id: 9, side }).await?;
@@ -133,70 +123,83 @@ fn a_stream_is_served_across_versions_of_its_type() {
         .expect("each reads the other's orders");
 }
 
-#[test]
-fn send_fails_with_reason_if_all_consumers_are_incompatible() {
-    let expected_text = "`Order.id`: String there, u64 here";
-    Simulation::new(1)
-        .service("foreign", |network| async move {
-            let consumer = network.streams().consume::<foreign::Order>();
-            assert_eq!(consumer.when().incompatible().await, Ok(()));
-            assert!(!consumer.is_online());
-            std::future::pending::<()>().await;
-            drop(consumer);
-            Ok(())
-        })
-        .host("producer", move |network| async move {
-            let mut producer = network.streams().produce::<old::Order>();
-            let side = old::Side::Buy;
-            let order = old::Order { id: 1, side };
-            let SendError::IncompatibleSchema { difference, .. } =
-                producer.send(order.clone()).await.unwrap_err()
-            else {
-                return Err("expected an incompatible schema".into());
-            };
-            assert_eq!(difference.to_string(), expected_text);
-            let error = producer.try_send(order.clone()).unwrap_err();
-            assert!(
-                matches!(error, TrySendError::IncompatibleSchema { .. }),
-                "{error}"
-            );
-            let stats = producer.stats();
-            assert_eq!(stats[0].state, SubscriptionState::Incompatible);
-            assert!(stats.to_string().ends_with(expected_text), "{stats}");
-            Ok(())
-        })
-        .run()
-        .expect("the producer should fail immediately");
+/// The sum of the ids of all orders.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Total(u64);
+
+impl Fold<old::Order> for Total {
+    fn fold(&mut self, order: old::Order) {
+        self.0 += order.id;
+    }
+}
+
+impl Fold<new::Order> for Total {
+    fn fold(&mut self, order: new::Order) {
+        self.0 += u64::try_from(order.id).unwrap();
+    }
 }
 
 #[test]
-fn producer_resumes_once_a_compatible_consumer_subscribes() {
+fn a_view_requests_a_snapshot_instead_of_skipping_a_message() {
     Simulation::new(1)
-        .host("foreign", |network| async move {
-            let consumer = network.streams().consume::<foreign::Order>();
-            tokio::time::sleep(Duration::from_secs(20)).await;
-            drop(consumer);
-            let mut consumer = network.streams().consume::<old::Order>();
-            let order = consumer.recv().await.ok_or("the stream has ended")?;
-            assert_eq!(order.id, 2);
-            Ok(())
-        })
-        .service("producer", |network| async move {
-            let mut producer = network.streams().produce::<old::Order>();
-            let side = old::Side::Buy;
-            let order = |id| old::Order {
-                id,
-                side: side.clone(),
-            };
-            assert!(producer.send(order(1)).await.is_err());
-            // Once the incompatible consumer has left, `send` waits for a subscriber again.
-            while producer.send(order(2)).await.is_err() {
-                tokio::time::sleep(Duration::from_secs(1)).await;
+        .host("node", |network| async move {
+            let streams = network.streams();
+            let producer = streams.producer::<new::Order>();
+            let mut producer = producer.with_fold::<Total>().build()?;
+            let mut view = streams.view::<old::Order, Total>().build()?;
+            let mut events = view.events();
+            view.changed().await?;
+            producer.send_many(orders()).await?;
+            assert_eq!(undecodable(&mut events).await.0, 1);
+            loop {
+                match view.get(&streams.local_id()).unwrap().0 {
+                    0 | 5 => view.changed().await?,
+                    15 => return Ok(()),
+                    total => panic!("the view has a total of {total}"),
+                }
             }
-            std::future::pending().await
         })
         .run()
-        .expect("the second consumer gets the order");
+        .unwrap();
+}
+
+#[test]
+fn a_view_reports_a_state_of_another_type() {
+    mod other {
+        #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+        pub(super) struct Total(String);
+
+        #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+        pub(super) struct Highest(u64);
+    }
+    impl Fold<old::Order> for other::Total {
+        fn fold(&mut self, _: old::Order) {}
+    }
+    impl Fold<old::Order> for other::Highest {
+        fn fold(&mut self, _: old::Order) {}
+    }
+    Simulation::new(1)
+        .host("node", |network| async move {
+            let streams = network.streams();
+            let producer = streams.producer::<old::Order>();
+            let _producer = producer.with_fold::<Total>().build()?;
+
+            let view = streams.view::<old::Order, other::Total>().build()?;
+            let (_, error) = undecodable(&mut view.events()).await;
+            assert!(error.contains("`Total`"), "{error}");
+            view.when().unsubscribed().await?;
+            assert!(view.all().is_empty());
+
+            let view = streams.view::<old::Order, other::Highest>().build()?;
+            let refused = ConsumerEvent::Refused {
+                peer: streams.local_id(),
+                refusal: SubscriptionRefusal::NoState,
+            };
+            assert_eq!(view.events().recv().await, Some(Ok(refused)));
+            Ok(())
+        })
+        .run()
+        .unwrap();
 }
 
 #[test]

@@ -18,10 +18,11 @@ use smalti_sim::Simulation;
 const BAD: u64 = 5;
 const LAST: u64 = 199;
 
-/// A number that is encoded with enough padding for the stream to span several segments.
-struct Number(u64);
+/// A number that is encoded with enough padding for the stream to span several segments. Only a
+/// strict decoder rejects [`BAD`].
+struct Number<const IS_STRICT: bool>(u64);
 
-impl Datum for Number {
+impl<const IS_STRICT: bool> Datum for Number<IS_STRICT> {
     fn schema() -> Digest {
         Digest::of("number", &[])
     }
@@ -34,7 +35,7 @@ impl Datum for Number {
 
     fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
         match bytes.get_u64_le() {
-            BAD => Err(DecodeError::custom("a bad number")),
+            BAD if IS_STRICT => Err(DecodeError::custom("a bad number")),
             number => Ok(Self(number)),
         }
     }
@@ -46,7 +47,7 @@ fn undecodable_message_is_skipped_and_reported() {
         .service("producer", |network| async move {
             let mut producer = network
                 .streams()
-                .producer::<Number>()
+                .producer::<Number<false>>()
                 .with_stream_id("numbers")
                 .build()
                 .map_err(|error| error.to_string())?;
@@ -58,7 +59,7 @@ fn undecodable_message_is_skipped_and_reported() {
         .host("consumer", |network| async move {
             let mut consumer = network
                 .streams()
-                .consumer::<Number>()
+                .consumer::<Number<true>>()
                 .with_stream_id("numbers")
                 .build()?;
             let mut events = consumer.events();

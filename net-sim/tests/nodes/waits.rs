@@ -54,7 +54,7 @@ fn every_wait_fails_and_every_stream_ends_when_the_node_shuts_down() {
             vec![
                 producer.when().subscribed().boxed_local(),
                 producer.when().online().boxed_local(),
-                consumer.when().incompatible().boxed_local(),
+                consumer.when().subscribed().boxed_local(),
                 consumer.when().online().boxed_local(),
                 group.when().is_follower().boxed_local(),
                 group.when().committed().reaches(Index(99)).boxed_local(),

@@ -8,12 +8,14 @@ use smalti_core::collections::{
     VecChange,
 };
 
+use crate::values::{Payload, number};
+
 /// The map under test. The following aliases instantiate the other kinds of collections.
-pub(super) type Numbers = Map<u64, u64>;
-pub(super) type Value = Cell<u64>;
-pub(super) type Decision = Once<u64>;
-pub(super) type List = Vec<u64>;
-pub(super) type Queue = PriorityQueue<u64, u64, u64>;
+pub(super) type Numbers = Map<u64, Payload>;
+pub(super) type Value = Cell<Payload>;
+pub(super) type Decision = Once<Payload>;
+pub(super) type List = Vec<Payload>;
+pub(super) type Queue = PriorityQueue<u64, u64, Payload>;
 pub(super) type NumberSet = Set<u64>;
 
 /// Two keys of the map that are always written together, with the same value.
@@ -72,15 +74,15 @@ impl Modelled for Numbers {
     type Plain = BTreeMap<u64, u64>;
 
     fn plain(&self) -> Self::Plain {
-        self.iter().map(|(key, value)| (*key, *value)).collect()
+        self.iter().map(|(key, value)| (*key, value.0)).collect()
     }
 
     fn apply_change(
         contents: &mut Self::Plain,
-        change: MapChange<u64, u64>,
+        change: MapChange<u64, Payload>,
     ) -> Result<ItemEffect, String> {
         match change {
-            MapChange::Inserted(key, value) => drop(contents.insert(key, value)),
+            MapChange::Inserted(key, Payload(value)) => drop(contents.insert(key, value)),
             MapChange::Removed(key) => {
                 let removed = contents.remove(&key);
                 removed.ok_or(format!("key {key} was removed but is not present"))?;
@@ -134,11 +136,14 @@ impl Modelled for Value {
     type Plain = Option<u64>;
 
     fn plain(&self) -> Self::Plain {
-        self.read().copied()
+        number(self.read().copied())
     }
 
-    fn apply_change(contents: &mut Self::Plain, change: Option<u64>) -> Result<ItemEffect, String> {
-        *contents = change;
+    fn apply_change(
+        contents: &mut Self::Plain,
+        change: Option<Payload>,
+    ) -> Result<ItemEffect, String> {
+        *contents = number(change);
         Ok(ItemEffect::Nothing)
     }
 }
@@ -147,10 +152,13 @@ impl Modelled for Decision {
     type Plain = Option<u64>;
 
     fn plain(&self) -> Self::Plain {
-        self.read().copied()
+        number(self.read().copied())
     }
 
-    fn apply_change(contents: &mut Self::Plain, change: u64) -> Result<ItemEffect, String> {
+    fn apply_change(
+        contents: &mut Self::Plain,
+        Payload(change): Payload,
+    ) -> Result<ItemEffect, String> {
         match contents.replace(change) {
             None => Ok(ItemEffect::Nothing),
             Some(before) => Err(format!("{change} was written after {before}")),
@@ -162,15 +170,15 @@ impl Modelled for List {
     type Plain = std::vec::Vec<u64>;
 
     fn plain(&self) -> Self::Plain {
-        self.iter().copied().collect()
+        self.iter().map(|item| item.0).collect()
     }
 
     fn apply_change(
         contents: &mut Self::Plain,
-        change: VecChange<u64>,
+        change: VecChange<Payload>,
     ) -> Result<ItemEffect, String> {
         match change {
-            VecChange::Inserted(at, item) if at <= contents.len() => {
+            VecChange::Inserted(at, Payload(item)) if at <= contents.len() => {
                 contents.insert(at, item);
                 Ok(ItemEffect::Added(item))
             }
@@ -208,16 +216,16 @@ impl Modelled for Queue {
     fn plain(&self) -> Self::Plain {
         let entries = self.iter_asc();
         entries
-            .map(|(priority, key, value)| (*key, (*priority, *value)))
+            .map(|(priority, key, value)| (*key, (*priority, value.0)))
             .collect()
     }
 
     fn apply_change(
         contents: &mut Self::Plain,
-        change: QueueChange<u64, u64, u64>,
+        change: QueueChange<u64, u64, Payload>,
     ) -> Result<ItemEffect, String> {
         match change {
-            QueueChange::Inserted(priority, key, value) => {
+            QueueChange::Inserted(priority, key, Payload(value)) => {
                 Ok(match contents.insert(key, (priority, value)) {
                     None => ItemEffect::Added(key),
                     Some(_) => ItemEffect::Nothing,
@@ -283,9 +291,9 @@ mod tests {
         let mut set = BTreeSet::from([1]);
         assert!(NumberSet::apply_change(&mut set, SetChange::Inserted(1)).is_err());
         assert!(NumberSet::apply_change(&mut set, SetChange::Removed(2)).is_err());
-        assert!(Decision::apply_change(&mut Some(3), 4).is_err());
+        assert!(Decision::apply_change(&mut Some(3), Payload(4)).is_err());
         let mut list = vec![1, 2];
-        assert!(List::apply_change(&mut list, VecChange::Inserted(3, 9)).is_err());
+        assert!(List::apply_change(&mut list, VecChange::Inserted(3, Payload(9))).is_err());
         assert!(List::apply_change(&mut list, VecChange::Removed(2)).is_err());
         assert!(List::apply_change(&mut list, VecChange::Truncated(2)).is_err());
         assert!(List::apply_change(&mut list, VecChange::Swapped(1, 1)).is_err());

@@ -221,6 +221,7 @@ impl<C: Kind> CollectionClient<C> {
         let mut record = self.record.borrow_mut();
         let view = match result {
             Ok(view) => view,
+            Err(QueryError::Undecodable(value)) => return Err(value.to_string()),
             Err(QueryError::Stopped(reason)) => return Err(reason.to_string()),
             Err(_) => {
                 // A failed read has observed nothing.

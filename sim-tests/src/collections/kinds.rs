@@ -15,6 +15,7 @@ use super::handle::CollectionClient;
 use super::items::RemovalEnd;
 use super::slots::{Slot, SlotHistory, SlotOp, SlotResult};
 use super::world::{EVICTED, LOST_RACE};
+use crate::values::{Payload, number};
 
 /// The number of map keys, and of set items, that are written individually.
 const KEYS: u64 = 3;
@@ -118,10 +119,7 @@ fn random_keys(rng: &mut ChaCha8Rng) -> impl Iterator<Item = u64> + use<> {
 }
 
 /// Returns the result of one operation of a batch.
-fn batch_result<R: serde::de::DeserializeOwned>(
-    results: &Results,
-    result_index: &ResultIndex<R>,
-) -> R {
+fn batch_result<R>(results: &Results, result_index: &ResultIndex<R>) -> R {
     let result = results.get(result_index);
     result.expect("the index belongs to this batch")
 }
@@ -145,7 +143,7 @@ impl<C: Kind> RecordedBatch<C> {
         }
     }
 
-    fn add<R: serde::de::DeserializeOwned + 'static>(
+    fn add<R: 'static>(
         &mut self,
         access: (Slot, SlotOp),
         result_index: ResultIndex<R>,
@@ -180,6 +178,16 @@ fn end_blind_write<C: Kind>(
     })
 }
 
+/// Converts the previous value of a slot into an observation.
+fn held(value: Option<Payload>) -> SlotResult {
+    SlotResult::held(number(value))
+}
+
+/// Converts the result of a conditional write into an observation.
+fn exchanged(result: Result<Option<Payload>, Option<Payload>>) -> SlotResult {
+    SlotResult::exchanged(result.map(number).map_err(number))
+}
+
 impl Kind for Numbers {
     named!("map");
 
@@ -188,7 +196,7 @@ impl Kind for Numbers {
     }
 
     fn held(&self, slot: Slot) -> Option<u64> {
-        self.get(&slot).copied()
+        number(self.get(&slot).copied())
     }
 
     async fn write(
@@ -201,25 +209,23 @@ impl Kind for Numbers {
             0 => {
                 let value = below(rng, 4);
                 let indices = handle.begin(&[(key, SlotOp::Write(Some(value)))]);
-                let result = writer.insert(key, value).await;
-                handle.end(&indices, &result, |previous| {
-                    vec![SlotResult::held(*previous)]
-                })
+                let result = writer.insert(key, Payload(value)).await;
+                handle.end(&indices, &result, |previous| vec![held(*previous)])
             }
             1 => {
                 let indices = handle.begin(&[(key, SlotOp::Write(None))]);
                 let result = writer.remove(key).await;
-                handle.end(&indices, &result, |previous| {
-                    vec![SlotResult::held(*previous)]
-                })
+                handle.end(&indices, &result, |previous| vec![held(*previous)])
             }
             2 | 3 => {
                 let (expected, new) = (random_value(rng), random_value(rng));
                 let indices = handle.begin(&[(key, SlotOp::Exchange(expected, new))]);
-                let result = flatten_exchange(writer.compare_exchange(key, expected, new).await);
-                handle.end(&indices, &result, |result| {
-                    vec![SlotResult::exchanged(*result)]
-                })
+                let result = flatten_exchange(
+                    writer
+                        .compare_exchange(key, expected.map(Payload), new.map(Payload))
+                        .await,
+                );
+                handle.end(&indices, &result, |result| vec![exchanged(*result)])
             }
             4 => {
                 let acts = Self::slots().iter().map(|key| (*key, SlotOp::Put(None)));
@@ -231,8 +237,11 @@ impl Kind for Numbers {
                 let entries: Vec<_> = random_keys(rng).map(|key| (key, below(rng, 4))).collect();
                 let acts = entries
                     .iter()
-                    .map(|(key, it)| (*key, SlotOp::Put(Some(*it))));
+                    .map(|(key, value)| (*key, SlotOp::Put(Some(*value))));
                 let indices = handle.begin(&acts.collect::<Vec<_>>());
+                let entries = entries
+                    .into_iter()
+                    .map(|(key, value)| (key, Payload(value)));
                 let result = writer.extend(entries).await;
                 end_blind_write(handle, &indices, &result)
             }
@@ -247,12 +256,8 @@ impl Kind for Numbers {
                 let value = handle.world().number();
                 let mut recorded = RecordedBatch::new(writer.batch());
                 for key in PAIRED_KEYS {
-                    let result_index = recorded.batch.insert(key, value);
-                    recorded.add(
-                        (key, SlotOp::Write(Some(value))),
-                        result_index,
-                        SlotResult::held,
-                    );
+                    let result_index = recorded.batch.insert(key, Payload(value));
+                    recorded.add((key, SlotOp::Write(Some(value))), result_index, held);
                 }
                 recorded.commit(handle, writer).await
             }
@@ -264,21 +269,21 @@ impl Kind for Numbers {
                     let batch = &mut recorded.batch;
                     match (chance(rng, 500_000), new) {
                         (true, _) => {
-                            let result_index = batch.compare_exchange(key, expected, new);
+                            let result_index = batch.compare_exchange(
+                                key,
+                                expected.map(Payload),
+                                new.map(Payload),
+                            );
                             let act = SlotOp::Exchange(expected, new);
-                            recorded.add((key, act), result_index, SlotResult::exchanged);
+                            recorded.add((key, act), result_index, exchanged);
                         }
                         (false, Some(value)) => {
-                            let result_index = batch.insert(key, value);
-                            recorded.add((key, SlotOp::Write(new)), result_index, SlotResult::held);
+                            let result_index = batch.insert(key, Payload(value));
+                            recorded.add((key, SlotOp::Write(new)), result_index, held);
                         }
                         (false, None) => {
                             let result_index = batch.remove(key);
-                            recorded.add(
-                                (key, SlotOp::Write(None)),
-                                result_index,
-                                SlotResult::held,
-                            );
+                            recorded.add((key, SlotOp::Write(None)), result_index, held);
                         }
                     }
                 }
@@ -368,7 +373,7 @@ impl Kind for Value {
     }
 
     fn held(&self, _slot: Slot) -> Option<u64> {
-        self.read().copied()
+        number(self.read().copied())
     }
 
     async fn write(
@@ -379,25 +384,23 @@ impl Kind for Value {
         match (below(rng, 2), random_value(rng)) {
             (0, Some(value)) => {
                 let indices = handle.begin(&[(0, SlotOp::Write(Some(value)))]);
-                let result = writer.write(value).await;
-                handle.end(&indices, &result, |previous| {
-                    vec![SlotResult::held(*previous)]
-                })
+                let result = writer.write(Payload(value)).await;
+                handle.end(&indices, &result, |previous| vec![held(*previous)])
             }
             (0, None) => {
                 let indices = handle.begin(&[(0, SlotOp::Write(None))]);
                 let result = writer.clear().await;
-                handle.end(&indices, &result, |previous| {
-                    vec![SlotResult::held(*previous)]
-                })
+                handle.end(&indices, &result, |previous| vec![held(*previous)])
             }
             (_, new) => {
                 let expected = random_value(rng);
                 let indices = handle.begin(&[(0, SlotOp::Exchange(expected, new))]);
-                let result = flatten_exchange(writer.compare_exchange(expected, new).await);
-                handle.end(&indices, &result, |result| {
-                    vec![SlotResult::exchanged(*result)]
-                })
+                let result = flatten_exchange(
+                    writer
+                        .compare_exchange(expected.map(Payload), new.map(Payload))
+                        .await,
+                );
+                handle.end(&indices, &result, |result| vec![exchanged(*result)])
             }
         }
     }
@@ -411,7 +414,7 @@ impl Kind for Decision {
     }
 
     fn held(&self, _slot: Slot) -> Option<u64> {
-        self.read().copied()
+        number(self.read().copied())
     }
 
     async fn write(
@@ -421,11 +424,11 @@ impl Kind for Decision {
     ) -> Option<Version> {
         let value = handle.world().number();
         let indices = handle.begin(&[(0, SlotOp::Exchange(None, Some(value)))]);
-        let result = flatten_exchange(writer.write(value).await);
+        let result = flatten_exchange(writer.write(Payload(value)).await);
         handle.end(&indices, &result, |result| {
             let seen = match *result {
                 Ok(()) => SlotResult::held(None),
-                Err(winner) => {
+                Err(Payload(winner)) => {
                     handle.world().reach(LOST_RACE);
                     SlotResult::exchanged(Err(Some(winner)))
                 }
@@ -465,17 +468,17 @@ impl Kind for List {
                 2 | 3 => {
                     let index = handle.begin_take(RemovalEnd::First);
                     let result = writer.pop_front().await;
-                    handle.end_take(index, &result, |item| *item)
+                    handle.end_take(index, &result, |item| number(*item))
                 }
                 4 | 5 => {
                     let index = handle.begin_take(RemovalEnd::Last);
                     let result = writer.pop_back().await;
-                    handle.end_take(index, &result, |item| *item)
+                    handle.end_take(index, &result, |item| number(*item))
                 }
                 _ => {
                     let index = handle.begin_take(RemovalEnd::Any);
                     let result = writer.remove(below(rng, len + 1) as usize).await;
-                    handle.end_take(index, &result, |item| Some(*item))
+                    handle.end_take(index, &result, |item| Some(item.0))
                 }
             };
         }
@@ -488,31 +491,33 @@ impl Kind for List {
         match below(rng, 5) {
             0 => {
                 let item = handle.begin_put(false);
-                let result = writer.push_front(item).await;
+                let result = writer.push_front(Payload(item)).await;
                 handle.put(&[item], &result)
             }
             1 => {
                 let item = handle.begin_put(false);
-                let result = writer.insert(below(rng, len + 2) as usize, item).await;
+                let result = writer
+                    .insert(below(rng, len + 2) as usize, Payload(item))
+                    .await;
                 handle.put(&[item], &result)
             }
             2 => {
                 let items = [true; 3].map(|is_behind| handle.begin_put(is_behind));
-                let result = writer.extend(items).await;
+                let result = writer.extend(items.map(Payload)).await;
                 handle.put(&items, &result)
             }
             3 => {
                 // Concurrent pushes are applied in the order in which they were called.
                 let pushes = (0..3).map(|_| async {
                     let item = handle.begin_put(true);
-                    let result = writer.push_back(item).await;
+                    let result = writer.push_back(Payload(item)).await;
                     handle.put(&[item], &result)
                 });
                 join_all(pushes).await.into_iter().flatten().last()
             }
             _ => {
                 let item = handle.begin_put(true);
-                let result = writer.push_back(item).await;
+                let result = writer.push_back(Payload(item)).await;
                 handle.put(&[item], &result)
             }
         }
@@ -538,13 +543,15 @@ impl Kind for Queue {
                 handle.put(&[], &result)
             }
             (1, Some((_, key, _))) => {
-                let result = writer.update_value(*key, priority).await;
+                let result = writer.update_value(*key, Payload(priority)).await;
                 handle.put(&[], &result)
             }
             (2, _) => {
                 let keys = [false; 3].map(|is_behind| handle.begin_put(is_behind));
                 let eviction = is_limited.then(|| handle.begin_bulk_remove(false));
-                let result = writer.extend(keys.map(|key| (priority, key, 0))).await;
+                let result = writer
+                    .extend(keys.map(|key| (priority, key, Payload(0))))
+                    .await;
                 handle.note(&result, |items, fate| {
                     keys.iter()
                         .for_each(|key| items.put(*key, fate.map(|_| ())));
@@ -563,10 +570,10 @@ impl Kind for Queue {
                 // A full queue evicts its first entry, which may be the new one.
                 let key = handle.begin_put(false);
                 let eviction = is_limited.then(|| handle.begin_take(RemovalEnd::First));
-                let result = writer.insert(priority, key, 0).await;
+                let result = writer.insert(priority, key, Payload(0)).await;
                 handle.note(&result, |items, fate| {
                     items.put(key, fate.map(|_| ()));
-                    let evicted = |inserted: &Inserted<u64, u64, u64>| {
+                    let evicted = |inserted: &Inserted<u64, u64, Payload>| {
                         let (_, key, _) = inserted.evicted?;
                         handle.world().reach(EVICTED);
                         Some(key)

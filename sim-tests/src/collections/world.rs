@@ -117,6 +117,7 @@ struct RunState {
 
 impl RunContext {
     pub(super) fn new(seed: u64, setting: CollectionSetting, findings: Findings) -> Self {
+        crate::values::seed_hash_order(seed);
         Self(Rc::new(RunState {
             setting,
             streams: Streams::new(seed).branch("applications"),
@@ -212,8 +213,8 @@ impl RunContext {
     fn check<C>(&self, error: &WriteError<C>) -> bool {
         match error {
             WriteError::OutOfBounds(_) => self.reach(OUT_OF_BOUNDS),
-            WriteError::Schema(_) => self.fail(format!(
-                "schema error although all hosts use the same type: {error}"
+            WriteError::IncompatibleKey(_) | WriteError::Undecodable(_) => self.fail(format!(
+                "type error although all hosts use the same type: {error}"
             )),
             WriteError::Command(command) => match **command {
                 CommandError::Refused(_)

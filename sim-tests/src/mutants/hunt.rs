@@ -83,6 +83,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         Mutant::OutcomeBeforeEffect
         | Mutant::TornStateReported
         | Mutant::QueryWithinTurn
+        | Mutant::RequiredVersionIgnored
+        | Mutant::LossyCommandApplied
+        | Mutant::LossySnapshotRestored
         | Mutant::GenerationReportedBeforeDurable
         | Mutant::StoreRetainedAfterLeave
         | Mutant::DepartedOmitsVoters
@@ -105,6 +108,11 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LostJobRetried
         | Mutant::CancelledJobStarted
         | Mutant::WaiterOvertakes
+        | Mutant::ValueEncodedAgain
+        | Mutant::MismatchNotReported
+        | Mutant::UndecodableValueShown
+        | Mutant::KeyEncodingUnchecked
+        | Mutant::UnverifiedKeysAccepted
         | Mutant::RenewedSessionExpired
         | Mutant::StaleUpdateApplied
         | Mutant::RestoreLowersToken
@@ -126,7 +134,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::EventEpochIgnored
         | Mutant::StaleSourceRetained
         | Mutant::ReadErrorIsDamage
-        | Mutant::MessageEncodedAgain
         | Mutant::StaleRetryAccepted
         // The sans-IO campaigns have no bootstrap peers, readers or members with other options.
         | Mutant::DifferencesIgnored

@@ -71,11 +71,12 @@ fn message(message: &Message, to: &mut TraceHasher) {
             (hello.ping, hello.pong, hello.recovered, hello.intent).hash(to);
             (hello.leader, hello.commit, hello.sealed, hello.winner).hash(to);
         }
-        Message::Schema(described) => {
-            (described.of, described.run).hash(to);
-            (&described.schema, &described.filled).hash(to);
-        }
-        Message::StateDigest { index, digest } => (index, digest).hash(to),
+        Message::AppVersion(announced) => (announced.of, announced.run, announced.version).hash(to),
+        Message::StateDigest {
+            index,
+            version,
+            digest,
+        } => (index, version, digest).hash(to),
         Message::PreVote(request) | Message::RequestVote(request) => {
             vote_request(request, to);
         }

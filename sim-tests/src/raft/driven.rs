@@ -16,7 +16,7 @@ use smalti_consensus::{
 
 /// A state machine and its driver.
 pub(super) struct MemberDriver {
-    raft: GroupMachine<Registers>,
+    raft: GroupMachine,
     /// The time for which inputs are batched before outputs are polled. With zero, outputs are
     /// polled after each input.
     batch_window: Duration,
@@ -78,7 +78,7 @@ pub(super) enum MessageSummary {
 }
 
 impl MemberDriver {
-    pub(super) const fn new(raft: GroupMachine<Registers>, batch_window: Duration) -> Self {
+    pub(super) const fn new(raft: GroupMachine, batch_window: Duration) -> Self {
         Self {
             raft,
             batch_window,
@@ -117,9 +117,9 @@ impl MemberDriver {
 }
 
 impl Deref for MemberDriver {
-    type Target = GroupMachine<Registers>;
+    type Target = GroupMachine;
 
-    fn deref(&self) -> &GroupMachine<Registers> {
+    fn deref(&self) -> &GroupMachine {
         &self.raft
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_consensus::testing::Recorded as _;
+use smalti_consensus::testing::{Recorded as _, Registers};
 use smalti_consensus::{
     CallId, Configuration, Generation, Index, LeadershipPreference, Member, Payload,
 };
@@ -693,7 +693,11 @@ fn divergence(
                 status.applied
             ));
         }
-        let seen = (node, status.applied, machine.state().digest());
+        let seen = (
+            node,
+            status.applied,
+            machine.state().downcast::<Registers>().digest(),
+        );
         let (other, applied, digest) = *first.get_or_insert(seen);
         if (applied, digest) != (seen.1, seen.2) {
             return Some(format!(

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use smalti_base::id::{Incarnation, PeerId};
+use smalti_consensus::testing::Registers;
 use smalti_consensus::{GenerationPhase, Position, Role, Status, Term};
 use smalti_sim::NodeIndex;
 use smalti_sim::time::SimTime;
@@ -54,7 +55,10 @@ impl RaftCluster {
         watch.has_new_incarnation = host.seen.me.is_some_and(|me| me != status.me);
         self.harness.begin_check(machine);
         if let Some(generation) = &status.generation {
-            let (state, seen) = (machine.state(), self.node(node).seen.effects);
+            let (state, seen) = (
+                machine.state().downcast::<Registers>(),
+                self.node(node).seen.effects,
+            );
             self.successors.observe_start(generation, node, state, seen);
         }
         let mut evidence = std::mem::take(&mut self.watches[node.0 as usize].evidence);
@@ -65,7 +69,7 @@ impl RaftCluster {
             self.report_coverage(node, machine, &status);
         }
         for (read, version) in self.harness.finish_check(machine) {
-            let value = |key| machine.state().value(key);
+            let value = |key| machine.state().downcast::<Registers>().value(key);
             let (leads, coverage) = (status.role == Role::Leader, &mut self.coverage);
             self.clients
                 .read_ready((node, read), version, value, leads, now, coverage);

@@ -15,9 +15,10 @@ use smalti_core::groups::{CommandError, ConsensusConfig, GroupKey, StateMachine,
 use smalti_core::{Consistency::Strong, Network};
 use smalti_messaging::datum::Datum;
 
+use super::new_writes::VersionedCollections;
 use super::reports::{CountTarget, NodeReport};
 
-/// The state machine signature, which both versions share because they behave identically.
+/// The state machine signature, which both versions share so that they join the same group.
 pub(super) const SIGNATURE: UniqueId = unique_id!("ledger of the versions 1");
 
 /// The interval between two commands, and between two heartbeats.
@@ -116,10 +117,11 @@ async fn count<V: AppVersion>(
         .with_key(GroupKey::from_bytes([8; 32]))
         .with_state_machine(V::Machine::default())
         .with_storage(Storage::Durable)
-        .with_consensus_config(config)
+        .with_consensus_config(config.clone())
         .with_command_timeout(COMMAND_TIMEOUT)
         .join()
         .await?;
+    let versioned = VersionedCollections::<V>::open(network, durable(config)).await?;
     group.when().online().await?;
     let mut number = loop {
         if let Ok(counts) = group.query((), Strong).await {
@@ -135,23 +137,13 @@ async fn count<V: AppVersion>(
             // The group had no leader for a while. Retrying the number is safe, because duplicates
             // are ignored.
             Err(CommandError::TimedOut(_) | CommandError::Unknown) => {}
-            // Writes are rejected briefly after a voter joins, until that voter has reported which
-            // fields its version sets. The harness checks that this lasts no longer than a
-            // failover.
-            Err(CommandError::IncompatibleSchema { .. }) => {}
             Err(error) => return Err(format!("number {number}: {error}").into()),
         }
         if harness.should_try_new_command()
             && let Some(new_command) = V::new_command(writer)
         {
-            match group.execute(new_command).await {
-                Ok(_) => harness.report(NodeReport::Tried(None)),
-                Err(error @ CommandError::IncompatibleSchema { .. }) => {
-                    harness.report(NodeReport::Tried(Some(error.to_string())));
-                }
-                Err(CommandError::TimedOut(_) | CommandError::Unknown) => {}
-                Err(error) => return Err(format!("the new command failed: {error}").into()),
-            }
+            let writes = versioned.try_writes(&group, new_command, writer).await?;
+            harness.report(NodeReport::Tried(writes));
         }
         if let Ok(counts) = group.query((), smalti_core::Consistency::Weak).await {
             harness.report(NodeReport::Holds(CountTarget::Group, counts.result));
@@ -160,20 +152,24 @@ async fn count<V: AppVersion>(
     }
 }
 
-/// Stores the latest number of each writer in a map.
+fn durable(config: ConsensusConfig) -> CollectionConfig {
+    CollectionConfig::default()
+        .with_storage(Storage::Durable)
+        .with_consensus_config(config)
+        .with_command_timeout(COMMAND_TIMEOUT)
+}
+
+/// Stores the latest number of each writer in a map. The map has no version, so both versions of
+/// the application write to it throughout the upgrade.
 async fn write_map<V: AppVersion>(
     network: &Network,
     writer: u32,
     config: ConsensusConfig,
     harness: &Arc<dyn Harness>,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let config = CollectionConfig::default()
-        .with_storage(Storage::Durable)
-        .with_consensus_config(config)
-        .with_command_timeout(COMMAND_TIMEOUT);
     let id = "notes of the versions";
     let map = Map::<u32, V::Note>::builder(network, id)
-        .with_config(config)
+        .with_config(durable(config))
         .online_writer()
         .await?;
     let next = |note: &V::Note| V::number(note) + 1;

@@ -1,11 +1,15 @@
 //! The new version, in which fields are added, reordered and widened, and which has an additional
 //! command.
 
+use std::collections::HashMap;
+
 use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
 use smalti_core::groups::{ApplyContext, Serialized, StateMachine};
+use ulid::Ulid;
 
 use super::application::{AppVersion, Counts, SIGNATURE};
+use crate::values::{Payload, SeededState};
 
 /// The second version.
 pub struct New;
@@ -28,15 +32,16 @@ pub enum Op {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Count {
     note: Option<String>,
-    number: u128,
-    #[serde(default)]
-    is_urgent: bool,
+    number: Payload,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    is_urgent: Option<bool>,
     writer: u64,
 }
 
 /// The heartbeat message.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Tick {
+    payload: Payload,
     #[serde(default)]
     load: f32,
     #[serde(rename = "writer")]
@@ -46,6 +51,7 @@ pub struct Tick {
 /// The value type of the map.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Note {
+    payload: Payload,
     text: Option<String>,
     number: u64,
     #[serde(default)]
@@ -57,7 +63,12 @@ pub struct Note {
 pub struct Ledger {
     #[serde(default)]
     skipped: u64,
+    /// The number of commands since the upgrade became permanent.
+    #[serde(default)]
+    commands: u64,
     next: Counts,
+    /// The id of each writer's latest command.
+    latest: HashMap<u64, Ulid, SeededState>,
 }
 
 impl AppVersion for New {
@@ -70,18 +81,19 @@ impl AppVersion for New {
     fn count(writer: u32, number: u64) -> Op {
         Op::Count(Count {
             note: None,
-            number: number.into(),
-            is_urgent: false,
+            number: Payload(number),
+            is_urgent: None,
             writer: writer.into(),
         })
     }
 
     fn new_command(writer: u32) -> Option<Op> {
-        Some(Op::Skip { writer, by: 0 })
+        Some(Op::Skip { writer, by: 1 })
     }
 
     fn tick(writer: u32) -> Tick {
         Tick {
+            payload: Payload(writer.into()),
             load: 0.5,
             from: writer,
         }
@@ -93,6 +105,7 @@ impl AppVersion for New {
 
     fn note(number: u64) -> Note {
         Note {
+            payload: Payload(number),
             text: Some(format!("{number}")),
             number,
             weight: 0.5,
@@ -111,18 +124,36 @@ impl StateMachine for Ledger {
     type QueryResult = Counts;
     type Snapshot = Serialized<Self>;
 
+    const VERSION: u32 = 1;
+
+    fn required_version(op: &Op) -> u32 {
+        match op {
+            Op::Count(Count {
+                note: None,
+                is_urgent: None,
+                ..
+            }) => 0,
+            Op::Count(_) | Op::Skip { .. } => 1,
+        }
+    }
+
     fn signature(&self) -> UniqueId {
         SIGNATURE
     }
 
-    fn apply(&mut self, op: Op, _context: ApplyContext) {
+    fn apply(&mut self, op: Op, context: ApplyContext) {
         match op {
             Op::Count(Count { writer, number, .. }) => {
-                // The values of both versions fit into the narrower types.
-                self.next.note(writer as u32, number as u64);
+                // The values of both versions fit into the narrower type.
+                self.next.note(writer as u32, number.0);
+                self.latest.insert(writer, Ulid::from_parts(number.0, 0));
             }
             Op::Skip { by, .. } => self.skipped += by,
         }
+        // The old version does not count commands, so counting earlier would cause divergence.
+        let is_upgraded = context.highest_required_version >= 1;
+        assert_eq!(is_upgraded, self.skipped > 0, "the version in use is wrong");
+        self.commands += u64::from(is_upgraded);
     }
 
     fn query(&self, (): ()) -> Counts {

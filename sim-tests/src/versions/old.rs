@@ -1,10 +1,14 @@
 //! The version that all nodes run initially.
 
+use std::collections::HashMap;
+
 use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
 use smalti_core::groups::{ApplyContext, Serialized, StateMachine};
+use ulid::Ulid;
 
 use super::application::{AppVersion, Counts, SIGNATURE};
+use crate::values::{Payload, SeededState};
 
 /// The first version.
 pub struct Old;
@@ -20,18 +24,20 @@ pub enum Op {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Count {
     writer: u32,
-    number: u64,
+    number: Payload,
 }
 
 /// The heartbeat message.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Tick {
+    payload: Payload,
     writer: u32,
 }
 
 /// The value type of the map.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Note {
+    payload: Payload,
     number: u32,
 }
 
@@ -39,6 +45,8 @@ pub struct Note {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Ledger {
     next: Counts,
+    /// The id of each writer's latest command.
+    latest: HashMap<u32, Ulid, SeededState>,
 }
 
 impl AppVersion for Old {
@@ -49,7 +57,10 @@ impl AppVersion for Old {
     const NAME: &'static str = "old";
 
     fn count(writer: u32, number: u64) -> Op {
-        Op::Count(Count { writer, number })
+        Op::Count(Count {
+            writer,
+            number: Payload(number),
+        })
     }
 
     fn new_command(_writer: u32) -> Option<Op> {
@@ -57,7 +68,10 @@ impl AppVersion for Old {
     }
 
     fn tick(writer: u32) -> Tick {
-        Tick { writer }
+        Tick {
+            payload: Payload(writer.into()),
+            writer,
+        }
     }
 
     fn writer(tick: &Tick) -> u32 {
@@ -66,7 +80,10 @@ impl AppVersion for Old {
 
     fn note(number: u64) -> Note {
         let number = u32::try_from(number).expect("a test does not count that far");
-        Note { number }
+        Note {
+            payload: Payload(number.into()),
+            number,
+        }
     }
 
     fn number(note: &Note) -> u64 {
@@ -86,7 +103,8 @@ impl StateMachine for Ledger {
     }
 
     fn apply(&mut self, Op::Count(Count { writer, number }): Op, _context: ApplyContext) {
-        self.next.note(writer, number);
+        self.next.note(writer, number.0);
+        self.latest.insert(writer, Ulid::from_parts(number.0, 0));
     }
 
     fn query(&self, (): ()) -> Counts {

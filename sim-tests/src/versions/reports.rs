@@ -30,11 +30,21 @@ pub enum NodeReport {
     Heard(u32),
     /// The node has applied these counts.
     Holds(CountTarget, Counts),
-    /// The result of a command that only the new version knows: `None` if it was executed, or the
-    /// error if it was rejected.
-    Tried(Option<String>),
+    /// The node has tried the writes that require the new version.
+    Tried(NewWrites),
     /// The node has failed with this error.
     Failed(String),
+}
+
+/// The results of one attempt to write with the new version to a group, a map and a log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewWrites {
+    /// A target that has accepted its write, if any.
+    pub accepted_by: Option<String>,
+    /// The error of a write that was rejected because of its version, if any.
+    pub rejection: Option<String>,
+    /// Whether a write has no result, so that the attempt must be repeated.
+    pub has_timed_out: bool,
 }
 
 /// The accumulated reports of all nodes.
@@ -46,7 +56,7 @@ pub struct ReportLog {
     /// The number of heartbeats per receiver and sender since the last [mark](Self::mark).
     heartbeats: BTreeMap<(u32, u32), u64>,
     /// The result of the latest new command.
-    tried: Option<Option<String>>,
+    tried: Option<NewWrites>,
     failure: Option<String>,
 }
 
@@ -89,7 +99,8 @@ impl ReportLog {
             NodeReport::Holds(target, counts) => {
                 self.holds.insert((target, node), counts);
             }
-            NodeReport::Tried(refused) => self.tried = Some(refused),
+            NodeReport::Tried(writes) if writes.has_timed_out => {}
+            NodeReport::Tried(writes) => self.tried = Some(writes),
             NodeReport::Failed(reason) => {
                 self.failure
                     .get_or_insert_with(|| format!("node {node}: {reason}"));
@@ -128,9 +139,8 @@ impl ReportLog {
         there.map(|(_, count)| count).sum()
     }
 
-    /// Takes the result of the latest new command, if there has been one since the last call. The
-    /// inner value is the error, or `None` if the command was executed.
-    pub const fn take_tried(&mut self) -> Option<Option<String>> {
+    /// Takes the result of the latest new command, if there has been one since the last call.
+    pub const fn take_tried(&mut self) -> Option<NewWrites> {
         self.tried.take()
     }
 

@@ -11,9 +11,10 @@ use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{AppResult, Control, Simulation};
 
 use super::application::{Harness, serve};
-use super::reports::{NodeReport, PauseMeter, ReportLog};
+use super::reports::{NewWrites, NodeReport, PauseMeter, ReportLog};
 use super::{New, Old};
 use crate::cluster::{Findings, name, observe};
+use crate::values::seed_hash_order;
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `versions`.
@@ -119,6 +120,7 @@ impl Scenario for Rolling {
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
+        seed_hash_order(seed);
         let hosts = options.nodes(HOSTS) as usize;
         let rng = &mut Streams::new(seed).stream("versions");
         let mut config = ConsensusConfig::default().with_mutant(options.mutant);
@@ -145,7 +147,7 @@ impl Scenario for Rolling {
         )];
         let shared = SharedState::default();
         shared.lock().is_new = vec![false; hosts];
-        let limit = (REJOIN_TIMEOUT + DOWN_MAX) * (steps.len() as u32 + 2);
+        let limit = (REJOIN_TIMEOUT + DOWN_MAX) * (steps.len() as u32 + 3);
         let mut simulation = Simulation::new(seed)
             .faults(FaultPlan::default())
             .duration(limit);
@@ -222,7 +224,7 @@ impl RollingRun {
         // All hosts run the new version, so the new command must be accepted. Retry for a while,
         // because the last host may not have announced its version to every node yet.
         let begun = self.control.elapsed();
-        while let Some(reason) = self.try_new_command().await? {
+        while let Some(reason) = self.try_new_command().await?.rejection {
             if self.control.elapsed() - begun > GAP_MAX {
                 return Err(format!(
                     "all voters know the new command, but it was rejected: {reason}"
@@ -230,20 +232,27 @@ impl RollingRun {
             }
         }
         self.findings.reach(ACCEPTED);
+        self.converge("after the new command").await?;
+        // The restarted host must restore the version that is in use.
+        self.control.crash(name(0));
+        self.check_available_for(DOWN_MAX, "after the upgrade")
+            .await?;
+        self.control.restart(name(0));
         self.converge("at the end").await
     }
 
     /// Checks that a new command is rejected.
     async fn expect_rejection(&self, when: &str) -> Result<(), String> {
-        let reason = self.try_new_command().await?;
-        reason.map(drop).ok_or_else(|| {
-            format!("{when}: the group executed a command that a voter does not know")
-        })
+        match self.try_new_command().await?.accepted_by {
+            Some(target) => Err(format!(
+                "{when}: the {target} executed a command that a voter does not know"
+            )),
+            None => Ok(()),
+        }
     }
 
-    /// Instructs the upgraded hosts to submit a new command. Returns the error if the command was
-    /// rejected.
-    async fn try_new_command(&self) -> Result<Option<String>, String> {
+    /// Instructs the upgraded hosts to submit the writes that require the new version.
+    async fn try_new_command(&self) -> Result<NewWrites, String> {
         {
             let mut state = self.shared.lock();
             // Discard late results of the previous attempt.

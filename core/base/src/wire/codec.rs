@@ -1,81 +1,13 @@
-//! Encoding and decoding of values with postcard.
+//! Encoding and decoding of protocol messages with postcard.
 
 use bytes::BytesMut;
 use postcard::ser_flavors::Flavor;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
-/// The error returned if a value cannot be encoded. Nothing was sent or written.
-///
-/// The wire format is not self-describing, so it does not support every serde attribute.
+/// The error returned if a protocol message cannot be encoded. Nothing was sent or written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum EncodeError {
-    /// The `Serialize` implementation returned an error.
-    #[error("the value cannot be encoded: {0}")]
-    Failed(postcard::Error),
-    /// The value omits a field because of `#[serde(skip_serializing_if)]`.
-    #[error(
-        "field `{field}` of `{type_name}` is skipped, which the format does not support; remove \
-         `skip_serializing_if`"
-    )]
-    SkippedField {
-        /// The name of the struct or variant.
-        type_name: &'static str,
-        /// The name of the field.
-        field: &'static str,
-    },
-    /// The length of a map or sequence is not known in advance. This includes structs that have a
-    /// field with `#[serde(flatten)]`.
-    #[error(
-        "a map or sequence has an unknown length; remove `flatten`, or collect the elements \
-         before sending"
-    )]
-    UnknownLength,
-    /// The type requires a self-describing format, as with `#[serde(untagged)]`,
-    /// `#[serde(tag = "..")]` and `#[serde(flatten)]`.
-    #[error(
-        "`{type_name}` cannot be read back, because the format is not self-describing; remove \
-         `untagged`, `tag` or `flatten`"
-    )]
-    SelfDescribing {
-        /// The name of the type, or of a type that contains it.
-        type_name: Box<str>,
-    },
-    /// A variant would be decoded as a different variant, because an earlier variant has
-    /// `#[serde(skip)]`.
-    #[error(
-        "`{type_name}::{variant}` would be decoded as another variant; move variants with `skip` to the \
-         end of the enum"
-    )]
-    VariantShifted {
-        /// The name of the enum.
-        type_name: &'static str,
-        /// The name of an affected variant.
-        variant: &'static str,
-    },
-    /// The type's `Deserialize` implementation rejects the output of its `Serialize`
-    /// implementation.
-    #[error("`{type_name}` cannot be read back: {error}")]
-    Unreadable {
-        /// The name of the type.
-        type_name: Box<str>,
-        /// The decoding error.
-        error: DecodeError,
-    },
-    /// Decoding the encoded value produces a different value.
-    #[error(
-        "`{type_name}` changes when it is decoded and encoded again; replace any `HashMap` or \
-         `HashSet` with `BTreeMap` or `BTreeSet`, and check that `Serialize` and `Deserialize` match"
-    )]
-    RoundTripMismatch {
-        /// The name of the type.
-        type_name: Box<str>,
-    },
-    /// The type's `Serialize` or `Deserialize` implementation panicked.
-    #[error("the value's `Serialize` or `Deserialize` implementation panicked")]
-    Panicked,
-}
+#[error("the value cannot be encoded: {0}")]
+pub struct EncodeError(postcard::Error);
 
 /// The error returned if bytes are not an encoded value of the expected type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -87,76 +19,36 @@ pub enum DecodeError {
     /// The value is followed by this number of extra bytes.
     #[error("{0} trailing bytes after the value")]
     TrailingBytes(usize),
-    /// The value is nested more than 256 levels deep, or has over a million more elements than the
-    /// input has bytes. These limits apply to application types. See
-    /// [`decode_bounded`](super::decode_bounded).
-    #[error("the value nests too deeply, or has far more elements than bytes")]
-    Unbounded,
 }
 
 /// Encodes `value`.
 ///
 /// # Errors
-/// Returns [`EncodeError::Failed`] if serialization fails, which never happens for Smalti's own
+/// Returns [`EncodeError`] if serialization fails, which never happens for Smalti's own
 /// messages.
 pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, EncodeError> {
-    postcard::to_stdvec(value).map_err(EncodeError::Failed)
+    postcard::to_stdvec(value).map_err(EncodeError)
 }
 
 /// Appends the encoding of `value` to `out`.
 ///
 /// # Errors
-/// Returns [`EncodeError::Failed`] if serialization fails. `out` may then end with a partial
+/// Returns [`EncodeError`] if serialization fails. `out` may then end with a partial
 /// encoding, which the caller must truncate.
 pub fn encode_into<T: Serialize + ?Sized>(
     value: &T,
     out: &mut BytesMut,
 ) -> Result<(), EncodeError> {
-    postcard::serialize_with_flavor(value, Appender(out)).map_err(EncodeError::Failed)
+    postcard::serialize_with_flavor(value, Appender(out)).map_err(EncodeError)
 }
 
 /// Returns the length of the encoding of `value` in bytes.
 ///
 /// # Errors
-/// Returns [`EncodeError::Failed`] if serialization fails.
+/// Returns [`EncodeError`] if serialization fails.
 pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> Result<usize, EncodeError> {
     postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default())
-        .map_err(EncodeError::Failed)
-}
-
-/// Returns whether the encoding of `value` equals `bytes`. The comparison does not allocate, and
-/// stops at the first difference.
-pub fn is_encoded_as<T: Serialize + ?Sized>(value: &T, bytes: &[u8]) -> bool {
-    postcard::serialize_with_flavor(value, Comparer(bytes)) == Ok(true)
-}
-
-/// A postcard flavor that compares the output with the remaining expected bytes.
-struct Comparer<'a>(&'a [u8]);
-
-impl Flavor for Comparer<'_> {
-    type Output = bool;
-
-    #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        match self.0.split_first() {
-            Some((first, rest)) if *first == byte => {
-                self.0 = rest;
-                Ok(())
-            }
-            _ => Err(postcard::Error::SerializeBufferFull),
-        }
-    }
-
-    #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        let rest = self.0.strip_prefix(bytes);
-        self.0 = rest.ok_or(postcard::Error::SerializeBufferFull)?;
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<bool> {
-        Ok(self.0.is_empty())
-    }
+        .map_err(EncodeError)
 }
 
 /// A postcard flavor that appends whole slices. Postcard's own flavor for growable buffers appends
@@ -190,7 +82,7 @@ impl Flavor for Appender<'_> {
 ///
 /// # Errors
 /// Returns a [`DecodeError`] if the value is malformed or is followed by more bytes.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
     let (value, rest) = postcard::take_from_bytes(bytes).map_err(DecodeError::Malformed)?;
     if rest.is_empty() {
         Ok(value)
@@ -199,12 +91,21 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     }
 }
 
+/// Decodes a value from the start of `bytes`, and advances `bytes` past that value.
+///
+/// # Errors
+/// Returns [`DecodeError::Malformed`] if the value is malformed. `bytes` is then unchanged.
+pub fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, DecodeError> {
+    let (value, rest) = postcard::take_from_bytes(bytes).map_err(DecodeError::Malformed)?;
+    *bytes = rest;
+    Ok(value)
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
-    use serde::Deserialize;
 
     use super::*;
 
@@ -243,8 +144,6 @@ mod tests {
             encode_into(&shape, &mut appended).unwrap();
             prop_assert_eq!(&appended[1..], &bytes[..]);
             prop_assert_eq!(encoded_len(&shape).unwrap(), bytes.len());
-            prop_assert!(is_encoded_as(&shape, &bytes));
-            prop_assert!(!is_encoded_as(&shape, &bytes[1..]) && !is_encoded_as(&shape, &appended));
         }
 
         #[test]

@@ -1,11 +1,10 @@
 //! The wire format: the codec, frames and their limits, and close codes.
 //!
-//! Values are encoded with postcard, and every frame has a length prefix. Decoding never panics,
+//! Messages are encoded with postcard, and every frame has a length prefix. Decoding never panics,
 //! rejects trailing bytes, and allocates only in proportion to the received bytes. Application
-//! types, which may be recursive, are decoded with [`decode_bounded`].
+//! types use the [`value`](crate::value) codec instead.
 
 mod alpn;
-mod bounded;
 pub mod bounded_list;
 mod chunks;
 mod close;
@@ -16,12 +15,9 @@ mod host_addr;
 mod peer_addr;
 
 pub use alpn::{Alpn, Side};
-pub use bounded::{DEPTH_MAX, FREE_ELEMENTS, Values, decode_bounded};
 pub use chunks::Chunks;
 pub use close::CloseCode;
-pub use codec::{
-    DecodeError, EncodeError, decode, encode, encode_into, encoded_len, is_encoded_as,
-};
+pub use codec::{DecodeError, EncodeError, decode, encode, encode_into, encoded_len, take};
 pub use frame::{
     FRAME_HEADER_LEN, FrameBuffer, FrameError, append_frame, append_header, encode_frame,
 };

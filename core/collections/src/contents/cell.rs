@@ -1,18 +1,16 @@
 //! The type-erased contents and operations of a cell.
 
-use smalti_consensus::RestoreError;
-
 use super::AnyChange;
 use super::kind::ContentsKind;
 use crate::Reply;
 use crate::caller::CommandCaller;
 use crate::codec::{
-    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, field, only_field,
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, encoded, field,
     unknown_variant,
 };
 use crate::command::OperationFailure;
+use crate::element::AnyKey;
 use crate::history::ChangeCollector;
-use crate::snapshot::malformed;
 use crate::value::{AnyValue, ExpectedValue, ValueType};
 
 /// The type-erased contents of a cell.
@@ -67,7 +65,10 @@ impl Encode for CellOperation {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         match self {
             Self::Write(new) => (0_u32, new).encode(to),
-            Self::CompareExchange { expected, new } => (1_u32, expected, new).encode(to),
+            Self::CompareExchange { expected, new } => {
+                ExpectedValue::register(expected.as_ref(), None, to)?;
+                (1_u32, expected.is_some(), new).encode(to)
+            }
         }
     }
 }
@@ -75,15 +76,11 @@ impl Encode for CellOperation {
 impl Decode for CellOperation {
     type Types = ValueType;
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        value_type: ValueType,
-        _depth: u32,
-    ) -> Result<Self, ElementDecodeError> {
+    fn decode(from: &mut Decoder<'_>, value_type: ValueType) -> Result<Self, ElementDecodeError> {
         Ok(match from.next()? {
-            0_u32 => Self::Write(only_field(from, value_type)?),
+            0_u32 => Self::Write(field(from, value_type)?),
             1 => Self::CompareExchange {
-                expected: field(from, value_type)?,
+                expected: field(from, ())?,
                 new: field(from, value_type)?,
             },
             _ => return Err(unknown_variant()),
@@ -99,21 +96,29 @@ impl ContentsKind for Cell {
         (self.value_type, self.value_type)
     }
 
+    fn compared_value(&self, _key: Option<&AnyKey>) -> Option<&AnyValue> {
+        self.value.as_ref()
+    }
+
+    fn undecodable_count(&self) -> u64 {
+        self.value.as_ref().map_or(0, AnyValue::undecodable_count)
+    }
+
     fn execute_operation(
         &mut self,
         operation: CellOperation,
-        caller: &mut CommandCaller,
+        caller: &mut CommandCaller<'_>,
         changes: &mut ChangeCollector<AnyChange>,
     ) -> Result<Reply, OperationFailure> {
         Ok(match operation {
-            CellOperation::Write(new) => caller.reply(&self.write(new, changes)),
+            CellOperation::Write(new) => encoded(&self.write(new, changes)),
             CellOperation::CompareExchange { expected, new } => {
-                let result = if caller.expects_optional(expected.as_ref(), self.value.as_ref()) {
+                let result = if caller.expects(expected.as_ref(), self.value.as_ref()) {
                     Ok(self.write(new, changes))
                 } else {
                     Err(&self.value)
                 };
-                caller.reply(&result)
+                encoded(&result)
             }
         })
     }
@@ -122,10 +127,12 @@ impl ContentsKind for Cell {
         self.value.into_iter()
     }
 
-    fn restore_item(&mut self, item: AnyValue) -> Result<(), RestoreError> {
+    fn restore_item(&mut self, item: AnyValue) -> Result<(), ElementDecodeError> {
         match self.value.replace(item) {
             None => Ok(()),
-            Some(_) => Err(malformed("the cell has more than one value")),
+            Some(_) => Err(ElementDecodeError::Malformed(
+                "the cell has more than one value",
+            )),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{Encode, EncodePurpose, Encoder};
+use crate::codec::encoded;
 use crate::element::AnyKey;
 use crate::value::AnyValue;
 
@@ -33,8 +33,8 @@ impl AnyChange {
             return 0;
         };
         match change {
-            QueueChange::Inserted(priority, key, value) => encoded_size(&(priority, key, value)),
-            QueueChange::Removed(key) => encoded_size(key),
+            QueueChange::Inserted(priority, key, value) => encoded(&(priority, key, value)).len(),
+            QueueChange::Removed(key) => encoded(key).len(),
             QueueChange::Cleared => 0,
         }
     }
@@ -42,17 +42,10 @@ impl AnyChange {
     /// Returns the encoded size of the change for an expired key, which no command accounts for.
     pub(crate) fn expired_size(&self) -> usize {
         match self {
-            Self::Map(MapChange::Removed(key)) => encoded_size(key),
+            Self::Map(MapChange::Removed(key)) => encoded(key).len(),
             _ => 0,
         }
     }
-}
-
-fn encoded_size(elements: &dyn Encode) -> usize {
-    let mut encoded = Encoder::new(EncodePurpose::Size);
-    let appended = elements.encode(&mut encoded);
-    appended.expect("a decoded value must be encodable");
-    encoded.bytes.len()
 }
 
 /// A change of a `Map`.

@@ -3,20 +3,15 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use smalti_base::schema::ReadError;
 use smalti_base::time::Duration;
-use smalti_consensus::RestoreError;
 
 use super::AnyChange;
 use crate::caller::CommandCaller;
-use crate::codec::{Decode, Decoder, ElementDecodeError, Encode, Encoder, unknown_variant};
-use crate::command::{Command, OperationFailure, Outcome, RESULTS_LEN_MAX};
-use crate::element::{AnyKey, type_mismatch};
-use crate::fingerprint::Fingerprint;
+use crate::codec::{Decode, Decoder, ElementDecodeError, Encode, Encoder};
+use crate::command::{Command, OperationFailure, Outcome, RESULTS_LEN_MAX, Response};
+use crate::element::{AnyKey, KeyType, type_mismatch};
 use crate::history::ChangeCollector;
-use crate::order::KeyOrderCheck;
-use crate::schemas::{Schemas, ValueSchema};
-use crate::{ElementEncodeError, Reply};
+use crate::{AnyValue, ElementEncodeError, Reply};
 
 /// The contents of a collection of any kind and any element types.
 ///
@@ -26,18 +21,19 @@ pub trait Contents: Any + Send + Sync {
     fn copy(&self) -> Arc<dyn Contents>;
 
     /// Applies a command atomically and records its changes. `now` is the time on the group's
-    /// monotonic clock.
+    /// monotonic clock, and `from` reads the command's operations. If these contain an undecodable
+    /// value, an empty `last_complete` receives the previous contents.
     ///
     /// # Errors
-    /// Fails without a change if the local element types reject the command. Members with other
-    /// types may have applied it.
+    /// Fails without a change if the operations cannot be decoded.
     fn apply(
         &mut self,
-        command: &Command,
-        context: SchemaContext<'_>,
+        command: &Command<'_>,
+        from: &mut Decoder<'_>,
         now: Duration,
         changes: &mut ChangeCollector<AnyChange>,
-    ) -> Result<Outcome, ReadError>;
+        last_complete: &mut Option<Arc<dyn Contents>>,
+    ) -> Result<Response, ElementDecodeError>;
 
     /// Returns the number of elements, or zero for a kind that is never large.
     fn item_count(&self) -> usize;
@@ -49,40 +45,21 @@ pub trait Contents: Any + Send + Sync {
     ///
     /// # Errors
     /// Fails if the item is malformed, is out of order, or is rejected by the local types.
-    fn restore_next(&mut self, from: &mut Decoder<'_>) -> Result<(), RestoreItemError>;
+    fn restore_next(&mut self, from: &mut Decoder<'_>) -> Result<(), ElementDecodeError>;
 
-    /// Returns the lowest key of the key type with the given index.
-    fn lowest(&self, key_type: u8) -> Option<&AnyKey>;
+    /// Returns the types of priorities and keys, in the order of their indexes.
+    fn key_types(&self) -> Vec<KeyType>;
+
+    /// Returns the value that a condition on `key` refers to.
+    fn value(&self, key: Option<&AnyKey>) -> Option<&AnyValue>;
+
+    /// Returns the number of values that the local type cannot decode. O(1).
+    fn undecodable_values(&self) -> u64;
 }
 
 /// Encodes the next snapshot item on each call, and returns `None` after the last one.
 pub(crate) type ItemCursor =
     Box<dyn FnMut(&mut Encoder) -> Option<Result<(), ElementEncodeError>> + Send>;
-
-/// The schemas that are needed to apply a command: the collection's, the writer's and the local
-/// one.
-#[derive(Clone, Copy)]
-pub struct SchemaContext<'a> {
-    pub(crate) schemas: &'a Schemas,
-    pub(crate) writer: &'a Arc<ValueSchema>,
-    pub(crate) ours: Fingerprint,
-    /// Whether values that the local type cannot decode are accepted.
-    pub(crate) is_lenient: bool,
-}
-
-/// The reason why a snapshot item cannot be restored.
-pub enum RestoreItemError {
-    /// The item is malformed or out of order.
-    Malformed(RestoreError),
-    /// The local types reject the item.
-    Refused(ReadError),
-}
-
-impl From<RestoreError> for RestoreItemError {
-    fn from(error: RestoreError) -> Self {
-        Self::Malformed(error)
-    }
-}
 
 /// The contents of one kind of collection.
 pub(crate) trait ContentsKind: Clone + Send + Sync + 'static {
@@ -104,11 +81,18 @@ pub(crate) trait ContentsKind: Clone + Send + Sync + 'static {
         0
     }
 
-    /// See [`Contents::lowest`]. The default is for kinds without keys.
-    fn lowest_key(&self, key_type: u8) -> Option<&AnyKey> {
-        let _ = key_type;
+    /// See [`Contents::key_types`]. The default is for kinds without keys.
+    fn ordered_types(&self) -> Vec<KeyType> {
+        Vec::new()
+    }
+
+    /// See [`Contents::value`]. The default is for kinds without conditions.
+    fn compared_value(&self, _key: Option<&AnyKey>) -> Option<&AnyValue> {
         None
     }
+
+    /// See [`Contents::undecodable_values`].
+    fn undecodable_count(&self) -> u64;
 
     /// Executes an operation and records its changes.
     ///
@@ -117,7 +101,7 @@ pub(crate) trait ContentsKind: Clone + Send + Sync + 'static {
     fn execute_operation(
         &mut self,
         operation: Self::Operation,
-        caller: &mut CommandCaller,
+        caller: &mut CommandCaller<'_>,
         changes: &mut ChangeCollector<AnyChange>,
     ) -> Result<Reply, OperationFailure>;
 
@@ -128,7 +112,7 @@ pub(crate) trait ContentsKind: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the item is out of order.
-    fn restore_item(&mut self, item: Self::Item) -> Result<(), RestoreError>;
+    fn restore_item(&mut self, item: Self::Item) -> Result<(), ElementDecodeError>;
 }
 
 impl<K: ContentsKind> Contents for K {
@@ -138,54 +122,46 @@ impl<K: ContentsKind> Contents for K {
 
     fn apply(
         &mut self,
-        command: &Command,
-        context: SchemaContext<'_>,
+        command: &Command<'_>,
+        from: &mut Decoder<'_>,
         now: Duration,
         changes: &mut ChangeCollector<AnyChange>,
-    ) -> Result<Outcome, ReadError> {
-        let operations = match operations::<K::Operation>(command, context, self.types().0, self) {
-            Ok(operations) => operations,
-            Err(ElementDecodeError::Malformed(_)) => return Ok(Outcome::Malformed),
-            Err(ElementDecodeError::Unordered) => return Ok(Outcome::Unordered),
-            Err(ElementDecodeError::Refused(error)) => return Err(error),
-        };
-        let mut caller = CommandCaller::new(command, context.ours, now);
-        // A single operation fails before it changes anything. A longer batch needs a copy for
-        // rollback, which is cheap because the contents are a persistent data structure.
+        last_complete: &mut Option<Arc<dyn Contents>>,
+    ) -> Result<Response, ElementDecodeError> {
+        // Each operation consumes at least one byte, so the input size bounds this loop.
+        let mut operations = Vec::new();
+        while !from.rest.is_empty() {
+            operations.push(K::Operation::decode(from, self.types().0)?);
+        }
+        if operations.len() != command.count as usize || from.conditions != command.conditions.len()
+        {
+            return Err(ElementDecodeError::Malformed("the command is incomplete"));
+        }
+        if from.has_undecodable {
+            last_complete.get_or_insert_with(|| self.copy());
+        }
+        // A single operation changes nothing if it fails or finds a mismatch. A longer batch needs
+        // a copy for rollback, which is cheap because the contents are a persistent data structure.
         let before = (operations.len() > 1).then(|| self.clone());
-        let mut replies = Vec::with_capacity(operations.len());
-        let mut replies_len = 0;
-        for operation in operations {
-            let failed = match self.execute_operation(operation, &mut caller, changes) {
-                Ok(reply) => {
-                    replies_len += reply.encoded.len();
-                    replies.push(reply);
-                    let are_too_long = before.is_some() && replies_len > RESULTS_LEN_MAX;
-                    are_too_long.then_some(Outcome::ResultsTooLong)
-                }
-                Err(failure) => Some(failure.at(replies.len() as u32)),
-            };
-            if let Some(failed) = failed {
-                if let Some(before) = before {
-                    *self = before;
-                }
-                // Report pending comparisons instead of the failure, because the outcome may differ
-                // once the writer has resolved them.
-                return Ok(match caller.pending_comparisons.is_empty() {
-                    true => failed,
-                    false => Outcome::PendingComparison(caller.pending_comparisons),
-                });
+        let mut caller = CommandCaller {
+            now,
+            conditions: &command.conditions,
+            mismatches: Vec::new(),
+        };
+        let mut outcome = execute_all(self, operations, &mut caller, changes);
+        let mismatches = caller.mismatches;
+        if let Some(before) = before {
+            if matches!(outcome, Outcome::Applied(_)) && !mismatches.is_empty() {
+                outcome = Outcome::Resubmit;
+            }
+            if !matches!(outcome, Outcome::Applied(_)) {
+                *self = before;
             }
         }
-        if caller.pending_comparisons.is_empty() {
-            return Ok(Outcome::Applied(replies));
-        }
-        // Roll back the batch. A single operation needs no rollback, because its pending comparison
-        // counted as a mismatch and it therefore changed nothing.
-        if let Some(before) = before {
-            *self = before;
-        }
-        Ok(Outcome::PendingComparison(caller.pending_comparisons))
+        Ok(Response {
+            outcome,
+            mismatches,
+        })
     }
 
     fn item_count(&self) -> usize {
@@ -197,55 +173,45 @@ impl<K: ContentsKind> Contents for K {
         Box::new(move |to| Some(items.next()?.encode(to)))
     }
 
-    fn restore_next(&mut self, from: &mut Decoder<'_>) -> Result<(), RestoreItemError> {
-        let item = K::Item::decode(from, self.types().1, 0).map_err(|error| match error {
-            ElementDecodeError::Refused(error) => RestoreItemError::Refused(error),
-            ElementDecodeError::Malformed(error) => {
-                RestoreItemError::Malformed(RestoreError(error.to_string()))
-            }
-            ElementDecodeError::Unordered => {
-                RestoreItemError::Malformed(RestoreError("the keys cannot be ordered".to_owned()))
-            }
-        })?;
-        Ok(self.restore_item(item)?)
+    fn restore_next(&mut self, from: &mut Decoder<'_>) -> Result<(), ElementDecodeError> {
+        self.restore_item(K::Item::decode(from, self.types().1)?)
     }
 
-    fn lowest(&self, key_type: u8) -> Option<&AnyKey> {
-        self.lowest_key(key_type)
+    fn key_types(&self) -> Vec<KeyType> {
+        self.ordered_types()
+    }
+
+    fn value(&self, key: Option<&AnyKey>) -> Option<&AnyValue> {
+        self.compared_value(key)
+    }
+
+    fn undecodable_values(&self) -> u64 {
+        self.undecodable_count()
     }
 }
 
-/// Decodes the operations of a command.
-///
-/// # Errors
-/// All members agree on whether the operations are malformed. Operations that only the local types
-/// reject produce a different error.
-fn operations<O: Decode>(
-    command: &Command,
-    context: SchemaContext<'_>,
-    types: O::Types,
-    contents: &dyn Contents,
-) -> Result<Vec<O>, ElementDecodeError> {
-    let decode = |is_skipping| {
-        let mut from = Decoder::new(&command.operations, context.schemas, Some(context.writer));
-        from.is_skipping = is_skipping;
-        from.is_lenient = context.is_lenient;
-        from.order = (!is_skipping).then(|| KeyOrderCheck::of(contents));
-        // Each operation consumes at least one byte, so the input size bounds this loop.
-        let mut operations = Vec::new();
-        while !from.values.is_empty() {
-            operations.push(O::decode(&mut from, types, 0)?);
+/// Executes operations until one fails.
+fn execute_all<K: ContentsKind>(
+    contents: &mut K,
+    operations: Vec<K::Operation>,
+    caller: &mut CommandCaller<'_>,
+    changes: &mut ChangeCollector<AnyChange>,
+) -> Outcome {
+    let count = operations.len();
+    let mut replies = Vec::with_capacity(count);
+    let mut replies_len = 0;
+    for (index, operation) in (0..).zip(operations) {
+        let reply = match contents.execute_operation(operation, caller, changes) {
+            Ok(reply) => reply,
+            Err(failure) => return failure.at(index),
+        };
+        replies_len += reply.len();
+        if count > 1 && replies_len > RESULTS_LEN_MAX {
+            return Outcome::ResultsTooLong;
         }
-        match operations.len() == command.count as usize {
-            true => Ok(operations),
-            false => Err(unknown_variant()),
-        }
-    };
-    decode(false).map_err(|error| match (error, decode(true)) {
-        (error @ ElementDecodeError::Malformed(_), _)
-        | (_, Err(error @ ElementDecodeError::Malformed(_))) => error,
-        (error, _) => error,
-    })
+        replies.push(reply);
+    }
+    Outcome::Applied(replies)
 }
 
 /// Downcasts contents to their concrete kind.

@@ -3,20 +3,18 @@
 use std::ops::Bound;
 
 use smalti_base::time::Duration;
-use smalti_consensus::RestoreError;
 
 use super::deadlines::{Deadlines, KeyExpiry};
 use super::kind::ContentsKind;
 use super::{AnyChange, Probe};
 use crate::caller::CommandCaller;
 use crate::codec::{
-    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, field, only_field,
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, encoded, field,
     unknown_variant,
 };
 use crate::command::OperationFailure;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
-use crate::snapshot::malformed;
 use crate::value::{AnyValue, ExpectedValue, ValueType};
 use crate::{MapChange, Reply};
 
@@ -35,6 +33,8 @@ type MapTypes = (KeyType, ValueType);
 pub struct Map {
     entries: im::OrdMap<AnyKey, AnyValue>,
     deadlines: Deadlines,
+    /// The number of values that the local type cannot decode.
+    undecodable: u64,
     types: MapTypes,
 }
 
@@ -47,6 +47,7 @@ impl Map {
         Self {
             entries: im::OrdMap::new(),
             deadlines: Deadlines::default(),
+            undecodable: 0,
             types,
         }
     }
@@ -97,7 +98,12 @@ impl Map {
     /// Removes up to `EXPIRED_MAX` keys that are due at `now`, earliest first.
     pub(crate) fn expire(&mut self, now: Duration, changes: &mut MapChanges) {
         for _ in 0..EXPIRED_MAX {
-            let Some((_, key)) = self.deadlines.first().filter(|it| it.0 <= now).cloned() else {
+            let Some((_, key)) = self
+                .deadlines
+                .first()
+                .filter(|(deadline, _)| *deadline <= now)
+                .cloned()
+            else {
                 break;
             };
             self.remove(key, changes);
@@ -113,11 +119,15 @@ impl Map {
     ) -> Option<AnyValue> {
         self.deadlines.set(&key, expiry);
         changes.push(|| AnyChange::Map(MapChange::Inserted(key.clone(), value.clone())));
-        self.entries.insert(key, value)
+        self.undecodable += value.undecodable_count();
+        let previous = self.entries.insert(key, value)?;
+        self.undecodable -= previous.undecodable_count();
+        Some(previous)
     }
 
     fn remove(&mut self, key: AnyKey, changes: &mut MapChanges) -> Option<AnyValue> {
         let previous = self.entries.remove(&key)?;
+        self.undecodable -= previous.undecodable_count();
         self.deadlines.set(&key, None);
         changes.push(|| AnyChange::Map(MapChange::Removed(key)));
         Some(previous)
@@ -128,11 +138,11 @@ impl Map {
         key: AnyKey,
         expected: Option<&ExpectedValue>,
         new: Option<AnyValue>,
-        caller: &mut CommandCaller,
+        caller: &mut CommandCaller<'_>,
         changes: &mut MapChanges,
     ) -> Result<Option<AnyValue>, Option<AnyValue>> {
         let present = self.entries.get(&key);
-        if !caller.expects_optional(expected, present) {
+        if !caller.expects(expected, present) {
             return Err(present.cloned());
         }
         Ok(match new {
@@ -190,11 +200,17 @@ impl Encode for MapOperation {
         match self {
             Self::Insert(key, value) => (0_u32, key, value).encode(to),
             Self::Extend(entries) => (1_u32, entries).encode(to),
-            Self::CompareExchange { key, expected, new } => (2_u32, key, expected, new).encode(to),
+            Self::CompareExchange { key, expected, new } => {
+                ExpectedValue::register(expected.as_ref(), Some(key), to)?;
+                (2_u32, key, expected.is_some(), new).encode(to)
+            }
             Self::Remove(key) => (3_u32, key).encode(to),
             Self::RemoveMany(keys) => (4_u32, keys).encode(to),
             Self::Clear => 5_u32.encode(to),
-            Self::Require { key, expected } => (6_u32, key, expected).encode(to),
+            Self::Require { key, expected } => {
+                ExpectedValue::register(expected.as_ref(), Some(key), to)?;
+                (6_u32, key, expected.is_some()).encode(to)
+            }
             Self::InsertWithTtl(key, value, ttl) => (7_u32, key, value, ttl).encode(to),
             Self::InsertIfAbsent(key, value, ttl) => (8_u32, key, value, ttl).encode(to),
             Self::SetTtl(key, ttl) => (9_u32, key, ttl).encode(to),
@@ -205,25 +221,21 @@ impl Encode for MapOperation {
 impl Decode for MapOperation {
     type Types = MapTypes;
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        (key, value): MapTypes,
-        _depth: u32,
-    ) -> Result<Self, ElementDecodeError> {
+    fn decode(from: &mut Decoder<'_>, (key, value): MapTypes) -> Result<Self, ElementDecodeError> {
         Ok(match from.next()? {
             0_u32 => Self::Insert(field(from, key)?, field(from, value)?),
-            1 => Self::Extend(only_field(from, (key, value))?),
+            1 => Self::Extend(field(from, (key, value))?),
             2 => Self::CompareExchange {
                 key: field(from, key)?,
-                expected: field(from, value)?,
+                expected: field(from, ())?,
                 new: field(from, value)?,
             },
-            3 => Self::Remove(only_field(from, key)?),
-            4 => Self::RemoveMany(only_field(from, key)?),
+            3 => Self::Remove(field(from, key)?),
+            4 => Self::RemoveMany(field(from, key)?),
             5 => Self::Clear,
             6 => Self::Require {
                 key: field(from, key)?,
-                expected: field(from, value)?,
+                expected: field(from, ())?,
             },
             7 => Self::InsertWithTtl(field(from, key)?, field(from, value)?, field(from, ())?),
             8 => Self::InsertIfAbsent(field(from, key)?, field(from, value)?, field(from, ())?),
@@ -242,58 +254,64 @@ impl ContentsKind for Map {
         (self.types, (key, value, ((), ())))
     }
 
-    fn lowest_key(&self, _: u8) -> Option<&AnyKey> {
-        self.entries.get_min().map(|(key, _)| key)
+    fn ordered_types(&self) -> Vec<KeyType> {
+        vec![self.types.0]
+    }
+
+    fn compared_value(&self, key: Option<&AnyKey>) -> Option<&AnyValue> {
+        self.entries.get(key?)
+    }
+
+    fn undecodable_count(&self) -> u64 {
+        self.undecodable
     }
 
     fn execute_operation(
         &mut self,
         operation: MapOperation,
-        caller: &mut CommandCaller,
+        caller: &mut CommandCaller<'_>,
         changes: &mut MapChanges,
     ) -> Result<Reply, OperationFailure> {
         let now = caller.now;
         let expiry = |ttl: Duration| (now.saturating_add(ttl), ttl);
         Ok(match operation {
-            MapOperation::Insert(key, value) => {
-                caller.reply(&self.insert(key, value, None, changes))
-            }
+            MapOperation::Insert(key, value) => encoded(&self.insert(key, value, None, changes)),
             MapOperation::InsertWithTtl(key, value, ttl) => {
-                caller.reply(&self.insert(key, value, Some(expiry(ttl)), changes))
+                encoded(&self.insert(key, value, Some(expiry(ttl)), changes))
             }
             MapOperation::InsertIfAbsent(key, value, ttl) => {
                 let present = self.entries.get(&key).cloned();
                 if present.is_none() {
                     self.insert(key, value, ttl.map(expiry), changes);
                 }
-                caller.reply(&present.map_or(Ok(()), Err))
+                encoded(&present.map_or(Ok(()), Err))
             }
             MapOperation::SetTtl(key, ttl) => {
                 let is_present = self.entries.contains_key(&key);
                 if is_present {
                     self.deadlines.set(&key, ttl.map(expiry));
                 }
-                caller.reply(&is_present)
+                encoded(&is_present)
             }
             MapOperation::Extend(entries) => {
                 let before = self.len();
                 for (key, value) in entries {
                     self.insert(key, value, None, changes);
                 }
-                caller.reply(&((self.len() - before) as u64))
+                encoded(&((self.len() - before) as u64))
             }
             MapOperation::CompareExchange { key, expected, new } => {
                 let expected = expected.as_ref();
                 let exchanged = self.compare_exchange(key, expected, new, caller, changes);
-                caller.reply(&exchanged)
+                encoded(&exchanged)
             }
-            MapOperation::Remove(key) => caller.reply(&self.remove(key, changes)),
+            MapOperation::Remove(key) => encoded(&self.remove(key, changes)),
             MapOperation::RemoveMany(keys) => {
                 let before = self.len();
                 for key in keys {
                     self.remove(key, changes);
                 }
-                caller.reply(&((before - self.len()) as u64))
+                encoded(&((before - self.len()) as u64))
             }
             MapOperation::Clear => {
                 let before = self.len();
@@ -301,13 +319,13 @@ impl ContentsKind for Map {
                     *self = Self::new(self.types);
                     changes.push(|| AnyChange::Map(MapChange::Cleared));
                 }
-                caller.reply(&(before as u64))
+                encoded(&(before as u64))
             }
             MapOperation::Require { key, expected } => {
-                if !caller.may_hold(expected.as_ref(), self.entries.get(&key)) {
+                if !caller.expects(expected.as_ref(), self.entries.get(&key)) {
                     return Err(OperationFailure::ConditionFailed);
                 }
-                caller.reply(&())
+                encoded(&())
             }
         })
     }
@@ -324,11 +342,14 @@ impl ContentsKind for Map {
         })
     }
 
-    fn restore_item(&mut self, (key, value, expiry): Self::Item) -> Result<(), RestoreError> {
+    fn restore_item(&mut self, (key, value, expiry): Self::Item) -> Result<(), ElementDecodeError> {
         if (self.entries.get_max()).is_some_and(|(last, _)| *last >= key) {
-            return Err(malformed("keys are not in ascending order"));
+            return Err(ElementDecodeError::Malformed(
+                "the keys do not ascend in the order of the local type",
+            ));
         }
         self.deadlines.set(&key, expiry);
+        self.undecodable += value.undecodable_count();
         self.entries.insert(key, value);
         Ok(())
     }

@@ -22,7 +22,7 @@ mod vec;
 pub use cell::{Cell, CellOperation};
 pub use change::{AnyChange, AnyEntry, Inserted, MapChange, QueueChange, SetChange, VecChange};
 pub(crate) use kind::ContentsKind;
-pub use kind::{Contents, RestoreItemError, SchemaContext, downcast_contents};
+pub use kind::{Contents, downcast_contents};
 pub use map::{Entries, Map, MapOperation};
 pub use once::{Once, OnceOperation};
 pub use probe::{Probe, comparator, is_ordered};

@@ -1,13 +1,11 @@
 //! The type-erased contents and operations of a write-once cell.
 
-use smalti_consensus::RestoreError;
-
 use super::kind::ContentsKind;
 use super::{AnyChange, Cell};
 use crate::Reply;
 use crate::caller::CommandCaller;
 use crate::codec::{
-    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, only_field,
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, encoded, field,
     unknown_variant,
 };
 use crate::command::OperationFailure;
@@ -46,13 +44,9 @@ impl Encode for OnceOperation {
 impl Decode for OnceOperation {
     type Types = ValueType;
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        of: ValueType,
-        _depth: u32,
-    ) -> Result<Self, ElementDecodeError> {
+    fn decode(from: &mut Decoder<'_>, of: ValueType) -> Result<Self, ElementDecodeError> {
         match from.next()? {
-            0_u32 => Ok(Self::Write(only_field(from, of)?)),
+            0_u32 => Ok(Self::Write(field(from, of)?)),
             _ => Err(unknown_variant()),
         }
     }
@@ -66,10 +60,14 @@ impl ContentsKind for Once {
         self.0.types()
     }
 
+    fn undecodable_count(&self) -> u64 {
+        self.0.undecodable_count()
+    }
+
     fn execute_operation(
         &mut self,
         OnceOperation::Write(value): OnceOperation,
-        caller: &mut CommandCaller,
+        _caller: &mut CommandCaller<'_>,
         changes: &mut ChangeCollector<AnyChange>,
     ) -> Result<Reply, OperationFailure> {
         let written = match &self.0.value {
@@ -80,14 +78,14 @@ impl ContentsKind for Once {
                 Ok(())
             }
         };
-        Ok(caller.reply(&written))
+        Ok(encoded(&written))
     }
 
     fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static {
         self.0.into_items()
     }
 
-    fn restore_item(&mut self, item: AnyValue) -> Result<(), RestoreError> {
+    fn restore_item(&mut self, item: AnyValue) -> Result<(), ElementDecodeError> {
         self.0.restore_item(item)
     }
 }

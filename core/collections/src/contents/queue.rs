@@ -4,20 +4,18 @@ use std::cmp::Ordering;
 use std::ops::Bound;
 
 use equivalent::{Comparable, Equivalent};
-use smalti_consensus::RestoreError;
 
 use super::kind::ContentsKind;
 use super::map::Entries;
 use super::{AnyChange, Probe, is_ordered};
 use crate::caller::CommandCaller;
 use crate::codec::{
-    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, field, only_field,
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, encoded, field,
     unknown_variant,
 };
 use crate::command::OperationFailure;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
-use crate::snapshot::malformed;
 use crate::value::{AnyValue, ExpectedValue, ValueType};
 use crate::{QueueChange, Reply};
 
@@ -40,6 +38,8 @@ pub struct PriorityQueue {
     /// The keys of `entries`, ordered by priority.
     order: im::OrdSet<(AnyKey, AnyKey)>,
     capacity: Option<u64>,
+    /// The number of values that the local type cannot decode.
+    undecodable: u64,
     types: QueueTypes,
 }
 
@@ -50,6 +50,7 @@ impl PriorityQueue {
             entries: im::OrdMap::new(),
             order: im::OrdSet::new(),
             capacity: None,
+            undecodable: 0,
             types,
         }
     }
@@ -129,8 +130,10 @@ impl PriorityQueue {
         key: AnyKey,
         value: AnyValue,
     ) -> Option<(AnyKey, AnyValue)> {
+        self.undecodable += value.undecodable_count();
         let previous = self.entries.insert(key.clone(), (priority.clone(), value));
-        if let Some((previous, _)) = &previous {
+        if let Some((previous, replaced)) = &previous {
+            self.undecodable -= replaced.undecodable_count();
             self.order.remove(&(previous.clone(), key.clone()));
         }
         self.order.insert((priority, key));
@@ -145,6 +148,7 @@ impl PriorityQueue {
         changes: &mut QueueChanges,
     ) -> Option<AnyKey> {
         let (previous, value) = self.entries.remove(&key)?;
+        self.undecodable -= value.undecodable_count();
         let order_key = (previous, key);
         self.order.remove(&order_key);
         let (previous, key) = order_key;
@@ -161,11 +165,14 @@ impl PriorityQueue {
     ) -> Option<AnyValue> {
         let (priority, value) = self.entries.get_mut(key)?;
         changes.push(|| inserted(priority, key, &new));
+        self.undecodable += new.undecodable_count();
+        self.undecodable -= value.undecodable_count();
         Some(std::mem::replace(value, new))
     }
 
     fn remove(&mut self, key: &AnyKey, changes: &mut QueueChanges) -> Option<(AnyKey, AnyValue)> {
         let (priority, value) = self.entries.remove(key)?;
+        self.undecodable -= value.undecodable_count();
         self.order.remove(&(priority.clone(), key.clone()));
         changes.push(|| AnyChange::Queue(QueueChange::Removed(key.clone())));
         Some((priority, value))
@@ -197,11 +204,11 @@ impl PriorityQueue {
         key: &AnyKey,
         expected: &ExpectedValue,
         new: Option<AnyValue>,
-        caller: &mut CommandCaller,
+        caller: &mut CommandCaller<'_>,
         changes: &mut QueueChanges,
     ) -> Result<(), Option<AnyValue>> {
         match self.entries.get(key) {
-            Some((_, present)) if caller.expects(expected, present) => {
+            Some((_, present)) if caller.expects(Some(expected), Some(present)) => {
                 match new {
                     Some(new) => drop(self.update_value(key, new, changes)),
                     None => drop(self.remove(key, changes)),
@@ -329,13 +336,14 @@ impl Encode for QueueOperation {
             Self::UpdatePriority(key, priority) => (2_u32, key, priority).encode(to),
             Self::UpdateValue(key, value) => (3_u32, key, value).encode(to),
             Self::CompareExchangeValue { key, expected, new } => {
-                (4_u32, key, expected, new).encode(to)
+                ExpectedValue::register(Some(expected), Some(key), to)?;
+                (4_u32, key, new).encode(to)
             }
             Self::Remove(key) => (5_u32, key).encode(to),
             Self::RemoveKeys(keys) => (6_u32, keys).encode(to),
             Self::RemoveRange(start, end) => (7_u32, start, end).encode(to),
-            Self::PopMin => 8_u32.encode(to),
-            Self::PopMax => 9_u32.encode(to),
+            Self::PopMin => to.pop(8),
+            Self::PopMax => to.pop(9),
             Self::SetCapacity(capacity) => (10_u32, capacity).encode(to),
             Self::Clear => 11_u32.encode(to),
             Self::InsertIfAbsent(priority, key, value) => (12_u32, priority, key, value).encode(to),
@@ -346,11 +354,7 @@ impl Encode for QueueOperation {
 impl Decode for QueueOperation {
     type Types = QueueTypes;
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        types: QueueTypes,
-        _depth: u32,
-    ) -> Result<Self, ElementDecodeError> {
+    fn decode(from: &mut Decoder<'_>, types: QueueTypes) -> Result<Self, ElementDecodeError> {
         let (priority, key, value) = types;
         Ok(match from.next()? {
             0_u32 => Self::Insert(
@@ -358,20 +362,20 @@ impl Decode for QueueOperation {
                 field(from, key)?,
                 field(from, value)?,
             ),
-            1 => Self::Extend(only_field(from, types)?),
+            1 => Self::Extend(field(from, types)?),
             2 => Self::UpdatePriority(field(from, key)?, field(from, priority)?),
             3 => Self::UpdateValue(field(from, key)?, field(from, value)?),
             4 => Self::CompareExchangeValue {
                 key: field(from, key)?,
-                expected: field(from, value)?,
+                expected: field(from, ())?,
                 new: field(from, value)?,
             },
-            5 => Self::Remove(only_field(from, key)?),
-            6 => Self::RemoveKeys(only_field(from, key)?),
+            5 => Self::Remove(field(from, key)?),
+            6 => Self::RemoveKeys(field(from, key)?),
             7 => Self::RemoveRange(field(from, priority)?, field(from, priority)?),
             8 => Self::PopMin,
             9 => Self::PopMax,
-            10 => Self::SetCapacity(only_field(from, ())?),
+            10 => Self::SetCapacity(field(from, ())?),
             11 => Self::Clear,
             12 => Self::InsertIfAbsent(
                 field(from, priority)?,
@@ -397,7 +401,6 @@ impl Decode for QueueItem {
     fn decode(
         from: &mut Decoder<'_>,
         (priority, key, value): QueueTypes,
-        _depth: u32,
     ) -> Result<Self, ElementDecodeError> {
         Ok(match from.next()? {
             0_u32 => Self::Capacity(from.next()?),
@@ -428,73 +431,77 @@ impl ContentsKind for PriorityQueue {
         (self.types, self.types)
     }
 
-    fn lowest_key(&self, order_key: u8) -> Option<&AnyKey> {
-        match order_key {
-            PRIORITY_KEY_TYPE => self.order.get_min().map(|(priority, _)| priority),
-            _ => self.entries.get_min().map(|(key, _)| key),
-        }
+    fn ordered_types(&self) -> Vec<KeyType> {
+        vec![self.types.0, self.types.1]
+    }
+
+    fn compared_value(&self, key: Option<&AnyKey>) -> Option<&AnyValue> {
+        self.entries.get(key?).map(|(_, value)| value)
+    }
+
+    fn undecodable_count(&self) -> u64 {
+        self.undecodable
     }
 
     fn execute_operation(
         &mut self,
         operation: QueueOperation,
-        caller: &mut CommandCaller,
+        caller: &mut CommandCaller<'_>,
         changes: &mut QueueChanges,
     ) -> Result<Reply, OperationFailure> {
         Ok(match operation {
             QueueOperation::Insert(priority, key, value) => {
                 let previous = self.insert(priority, key, value, changes);
                 // This tuple has the same encoding as `Inserted`.
-                caller.reply(&(previous, self.evict(changes)))
+                encoded(&(previous, self.evict(changes)))
             }
             QueueOperation::InsertIfAbsent(priority, key, value) => {
                 if let Some(present) = self.entries.get(&key) {
-                    return Ok(caller.reply(&Err::<(), _>(present.clone())));
+                    return Ok(encoded(&Err::<(), _>(present.clone())));
                 }
                 self.insert(priority, key, value, changes);
-                caller.reply(&Ok::<_, ()>(self.evict(changes)))
+                encoded(&Ok::<_, ()>(self.evict(changes)))
             }
             QueueOperation::Extend(entries) => {
                 for (priority, key, value) in entries {
                     self.insert(priority, key, value, changes);
                 }
-                caller.reply(&self.evict_all(changes))
+                encoded(&self.evict_all(changes))
             }
             QueueOperation::UpdatePriority(key, priority) => {
-                caller.reply(&self.update_priority(key, priority, changes))
+                encoded(&self.update_priority(key, priority, changes))
             }
             QueueOperation::UpdateValue(key, value) => {
-                caller.reply(&self.update_value(&key, value, changes))
+                encoded(&self.update_value(&key, value, changes))
             }
             QueueOperation::CompareExchangeValue { key, expected, new } => {
                 let exchanged = self.compare_exchange_value(&key, &expected, new, caller, changes);
-                caller.reply(&exchanged)
+                encoded(&exchanged)
             }
-            QueueOperation::Remove(key) => caller.reply(&self.remove(&key, changes)),
+            QueueOperation::Remove(key) => encoded(&self.remove(&key, changes)),
             QueueOperation::RemoveKeys(keys) => {
                 let keys = keys.iter();
                 let removed = keys.filter_map(|key| self.remove(key, changes));
-                caller.reply(&(removed.count() as u64))
+                encoded(&(removed.count() as u64))
             }
             QueueOperation::RemoveRange(start, end) => {
-                caller.reply(&self.remove_range((start, end), changes))
+                encoded(&self.remove_range((start, end), changes))
             }
-            QueueOperation::PopMin => caller.reply(&self.pop_min(changes)),
-            QueueOperation::PopMax => {
-                caller.reply(&self.pop(self.order.get_max().cloned(), changes))
-            }
+            QueueOperation::PopMin => encoded(&self.pop_min(changes)),
+            QueueOperation::PopMax => encoded(&self.pop(self.order.get_max().cloned(), changes)),
             QueueOperation::SetCapacity(capacity) => {
                 self.capacity = capacity;
-                caller.reply(&self.evict_all(changes))
+                encoded(&self.evict_all(changes))
             }
             QueueOperation::Clear => {
                 let before = self.len();
                 if before > 0 {
                     self.entries = im::OrdMap::new();
                     self.order = im::OrdSet::new();
+                    self.undecodable = 0;
                     changes.push(|| AnyChange::Queue(QueueChange::Cleared));
                 }
-                caller.reply(&(before as u64))
+                encoded(&(before as u64))
             }
         })
     }
@@ -512,11 +519,13 @@ impl ContentsKind for PriorityQueue {
         capacity.into_iter().chain(entries)
     }
 
-    fn restore_item(&mut self, item: QueueItem) -> Result<(), RestoreError> {
+    fn restore_item(&mut self, item: QueueItem) -> Result<(), ElementDecodeError> {
         match item {
             QueueItem::Capacity(capacity) => {
                 if self.capacity.is_some() || !self.is_empty() {
-                    return Err(malformed("the capacity is not the first item"));
+                    return Err(ElementDecodeError::Malformed(
+                        "the capacity is not the first item",
+                    ));
                 }
                 self.capacity = Some(capacity);
             }
@@ -525,12 +534,14 @@ impl ContentsKind for PriorityQueue {
                     .capacity
                     .is_some_and(|limit| self.len() as u64 >= limit)
                 {
-                    return Err(malformed("the number of entries exceeds the capacity"));
+                    return Err(ElementDecodeError::Malformed(
+                        "the number of entries exceeds the capacity",
+                    ));
                 }
                 let last = self.order.get_max();
                 let is_ordered = last.is_none_or(|(p, k)| (p, k) < (&priority, &key));
                 if !is_ordered || self.put_entry(priority, key, value).is_some() {
-                    return Err(malformed(
+                    return Err(ElementDecodeError::Malformed(
                         "entries are not in ascending order or contain a duplicate key",
                     ));
                 }

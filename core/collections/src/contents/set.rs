@@ -1,19 +1,16 @@
 //! The type-erased contents and operations of a set.
 
-use smalti_consensus::RestoreError;
-
 use super::kind::ContentsKind;
 use super::map::Entries;
 use super::{AnyChange, Probe};
 use crate::caller::CommandCaller;
 use crate::codec::{
-    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, only_field,
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, encoded, field,
     unknown_variant,
 };
 use crate::command::OperationFailure;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
-use crate::snapshot::malformed;
 use crate::{Reply, SetChange};
 
 /// The collector of changes.
@@ -115,16 +112,12 @@ impl Encode for SetOperation {
 impl Decode for SetOperation {
     type Types = KeyType;
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        item: KeyType,
-        _depth: u32,
-    ) -> Result<Self, ElementDecodeError> {
+    fn decode(from: &mut Decoder<'_>, item: KeyType) -> Result<Self, ElementDecodeError> {
         Ok(match from.next()? {
-            0_u32 => Self::Insert(only_field(from, item)?),
-            1 => Self::Extend(only_field(from, item)?),
-            2 => Self::Remove(only_field(from, item)?),
-            3 => Self::RemoveMany(only_field(from, item)?),
+            0_u32 => Self::Insert(field(from, item)?),
+            1 => Self::Extend(field(from, item)?),
+            2 => Self::Remove(field(from, item)?),
+            3 => Self::RemoveMany(field(from, item)?),
             4 => Self::Clear,
             _ => return Err(unknown_variant()),
         })
@@ -139,34 +132,38 @@ impl ContentsKind for Set {
         (self.item, self.item)
     }
 
-    fn lowest_key(&self, _: u8) -> Option<&AnyKey> {
-        self.items.get_min()
+    fn ordered_types(&self) -> Vec<KeyType> {
+        vec![self.item]
+    }
+
+    fn undecodable_count(&self) -> u64 {
+        0
     }
 
     fn execute_operation(
         &mut self,
         operation: SetOperation,
-        caller: &mut CommandCaller,
+        _caller: &mut CommandCaller<'_>,
         changes: &mut SetChanges,
     ) -> Result<Reply, OperationFailure> {
         let mut count =
             |items: Vec<AnyKey>, one: fn(&mut Self, AnyKey, &mut SetChanges) -> bool| {
                 let items = items.into_iter();
                 let changed = items.filter_map(|item| one(self, item, changes).then_some(()));
-                caller.reply(&(changed.count() as u64))
+                encoded(&(changed.count() as u64))
             };
         Ok(match operation {
             SetOperation::Extend(items) => count(items, Self::insert),
             SetOperation::RemoveMany(items) => count(items, Self::remove),
-            SetOperation::Insert(item) => caller.reply(&self.insert(item, changes)),
-            SetOperation::Remove(item) => caller.reply(&self.remove(item, changes)),
+            SetOperation::Insert(item) => encoded(&self.insert(item, changes)),
+            SetOperation::Remove(item) => encoded(&self.remove(item, changes)),
             SetOperation::Clear => {
                 let before = self.len();
                 if before > 0 {
                     self.items = im::OrdSet::new();
                     changes.push(|| AnyChange::Set(SetChange::Cleared));
                 }
-                caller.reply(&(before as u64))
+                encoded(&(before as u64))
             }
         })
     }
@@ -179,9 +176,11 @@ impl ContentsKind for Set {
         self.items.into_iter()
     }
 
-    fn restore_item(&mut self, item: AnyKey) -> Result<(), RestoreError> {
+    fn restore_item(&mut self, item: AnyKey) -> Result<(), ElementDecodeError> {
         if self.items.get_max().is_some_and(|last| *last >= item) {
-            return Err(malformed("items are not in ascending order"));
+            return Err(ElementDecodeError::Malformed(
+                "the items do not ascend in the order of the local type",
+            ));
         }
         self.items.insert(item);
         Ok(())

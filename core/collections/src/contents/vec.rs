@@ -2,14 +2,12 @@
 
 use std::vec::Vec as StdVec;
 
-use smalti_consensus::RestoreError;
-
 use super::AnyChange;
 use super::kind::ContentsKind;
 use super::map::Entries;
 use crate::caller::CommandCaller;
 use crate::codec::{
-    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, field, only_field,
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, encoded, field,
     unknown_variant,
 };
 use crate::command::OperationFailure;
@@ -24,6 +22,8 @@ type VecChanges = ChangeCollector<AnyChange>;
 #[derive(Clone)]
 pub struct Vec {
     items: im::Vector<AnyValue>,
+    /// The number of values that the local type cannot decode.
+    undecodable: u64,
     item: ValueType,
 }
 
@@ -31,7 +31,11 @@ impl Vec {
     /// Creates an empty collection.
     pub fn new(item: ValueType) -> Self {
         let items = im::Vector::new();
-        Self { items, item }
+        Self {
+            items,
+            undecodable: 0,
+            item,
+        }
     }
 
     /// Returns whether there are no elements.
@@ -78,6 +82,7 @@ impl Vec {
         for item in items {
             let position = self.len();
             changes.push(|| AnyChange::Vec(VecChange::Inserted(position, item.clone())));
+            self.undecodable += item.undecodable_count();
             self.items.push_back(item);
         }
         first
@@ -88,7 +93,10 @@ impl Vec {
         let before = self.len() as u64;
         if len < before {
             // The cast is lossless, because `len` is below the current length.
-            self.items.truncate(len as usize);
+            let removed = self.items.split_off(len as usize);
+            if self.undecodable > 0 {
+                self.undecodable -= removed.iter().map(AnyValue::undecodable_count).sum::<u64>();
+            }
             changes.push(|| AnyChange::Vec(VecChange::Truncated(len as usize)));
         }
         before.saturating_sub(len)
@@ -130,8 +138,8 @@ impl Encode for VecOperation {
         match self {
             Self::PushBack(item) => (0_u32, item).encode(to),
             Self::PushFront(item) => (1_u32, item).encode(to),
-            Self::PopBack => 2_u32.encode(to),
-            Self::PopFront => 3_u32.encode(to),
+            Self::PopBack => to.pop(2),
+            Self::PopFront => to.pop(3),
             Self::Insert(index, item) => (4_u32, index, item).encode(to),
             Self::Remove(index) => (5_u32, index).encode(to),
             Self::Swap(a, b) => (6_u32, a, b).encode(to),
@@ -145,21 +153,17 @@ impl Encode for VecOperation {
 impl Decode for VecOperation {
     type Types = ValueType;
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        item: ValueType,
-        _depth: u32,
-    ) -> Result<Self, ElementDecodeError> {
+    fn decode(from: &mut Decoder<'_>, item: ValueType) -> Result<Self, ElementDecodeError> {
         Ok(match from.next()? {
-            0_u32 => Self::PushBack(only_field(from, item)?),
-            1 => Self::PushFront(only_field(from, item)?),
+            0_u32 => Self::PushBack(field(from, item)?),
+            1 => Self::PushFront(field(from, item)?),
             2 => Self::PopBack,
             3 => Self::PopFront,
             4 => Self::Insert(from.next()?, field(from, item)?),
             5 => Self::Remove(from.next()?),
             6 => Self::Swap(from.next()?, from.next()?),
             7 => Self::Truncate(from.next()?),
-            8 => Self::Extend(only_field(from, item)?),
+            8 => Self::Extend(field(from, item)?),
             9 => Self::Clear,
             _ => return Err(unknown_variant()),
         })
@@ -174,10 +178,14 @@ impl ContentsKind for Vec {
         (self.item, self.item)
     }
 
+    fn undecodable_count(&self) -> u64 {
+        self.undecodable
+    }
+
     fn execute_operation(
         &mut self,
         operation: VecOperation,
-        caller: &mut CommandCaller,
+        _caller: &mut CommandCaller<'_>,
         changes: &mut VecChanges,
     ) -> Result<Reply, OperationFailure> {
         let len = self.len();
@@ -185,37 +193,43 @@ impl ContentsKind for Vec {
         // Check every index before changing anything, because `im::Vector` panics on an index that
         // is out of bounds.
         Ok(match operation {
-            VecOperation::PushBack(item) => caller.reply(&self.extend([item], changes)),
-            VecOperation::Extend(items) => caller.reply(&self.extend(items, changes)),
+            VecOperation::PushBack(item) => encoded(&self.extend([item], changes)),
+            VecOperation::Extend(items) => encoded(&self.extend(items, changes)),
             VecOperation::PushFront(item) => {
                 changes.push(|| AnyChange::Vec(VecChange::Inserted(0, item.clone())));
+                self.undecodable += item.undecodable_count();
                 self.items.push_front(item);
-                caller.reply(&())
+                encoded(&())
             }
             VecOperation::PopBack => {
                 let popped = self.items.pop_back();
-                if popped.is_some() {
+                if let Some(item) = &popped {
+                    self.undecodable -= item.undecodable_count();
                     changes.push(removed(len - 1));
                 }
-                caller.reply(&popped)
+                encoded(&popped)
             }
             VecOperation::PopFront => {
                 let popped = self.items.pop_front();
-                if popped.is_some() {
+                if let Some(item) = &popped {
+                    self.undecodable -= item.undecodable_count();
                     changes.push(removed(0));
                 }
-                caller.reply(&popped)
+                encoded(&popped)
             }
             VecOperation::Insert(index, item) => {
                 let position = self.position(index, len.saturating_add(1))?;
                 changes.push(|| AnyChange::Vec(VecChange::Inserted(position, item.clone())));
+                self.undecodable += item.undecodable_count();
                 self.items.insert(position, item);
-                caller.reply(&())
+                encoded(&())
             }
             VecOperation::Remove(index) => {
                 let position = self.position(index, len)?;
                 changes.push(removed(position));
-                caller.reply(&self.items.remove(position))
+                let item = self.items.remove(position);
+                self.undecodable -= item.undecodable_count();
+                encoded(&item)
             }
             VecOperation::Swap(a, b) => {
                 let (position_a, position_b) = (self.position(a, len)?, self.position(b, len)?);
@@ -223,10 +237,10 @@ impl ContentsKind for Vec {
                     changes.push(|| AnyChange::Vec(VecChange::Swapped(position_a, position_b)));
                     self.items.swap(position_a, position_b);
                 }
-                caller.reply(&())
+                encoded(&())
             }
-            VecOperation::Truncate(len) => caller.reply(&self.truncate(len, changes)),
-            VecOperation::Clear => caller.reply(&self.truncate(0, changes)),
+            VecOperation::Truncate(len) => encoded(&self.truncate(len, changes)),
+            VecOperation::Clear => encoded(&self.truncate(0, changes)),
         })
     }
 
@@ -238,7 +252,8 @@ impl ContentsKind for Vec {
         self.items.into_iter()
     }
 
-    fn restore_item(&mut self, item: AnyValue) -> Result<(), RestoreError> {
+    fn restore_item(&mut self, item: AnyValue) -> Result<(), ElementDecodeError> {
+        self.undecodable += item.undecodable_count();
         self.items.push_back(item);
         Ok(())
     }

@@ -3,21 +3,19 @@
 use std::sync::Arc;
 
 use smalti_base::id::PeerId;
-use smalti_consensus::RestoreError;
 
 use super::table::{
     Claim, ClaimId, LeaseOperation, LeaseRequest, LeaseTable, Session, SessionId, Update,
 };
 use crate::caller::CommandCaller;
 use crate::codec::{
-    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, field, put,
+    Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, encoded, field, put,
     unknown_variant,
 };
 use crate::command::OperationFailure;
 use crate::contents::ContentsKind;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
-use crate::snapshot::malformed;
 use crate::value::{AnyValue, ValueType};
 use crate::{AnyChange, Reply};
 
@@ -35,7 +33,6 @@ impl Decode for LeaseRequest {
     fn decode(
         from: &mut Decoder<'_>,
         (key, value): LeaseTypes,
-        _: u32,
     ) -> Result<Self, ElementDecodeError> {
         let (id, may_wait) = from.next()?;
         Ok(Self {
@@ -62,11 +59,7 @@ impl Encode for LeaseOperation {
 impl Decode for LeaseOperation {
     type Types = LeaseTypes;
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        types: LeaseTypes,
-        _: u32,
-    ) -> Result<Self, ElementDecodeError> {
+    fn decode(from: &mut Decoder<'_>, types: LeaseTypes) -> Result<Self, ElementDecodeError> {
         match from.next()? {
             0_u32 => Ok(Self::Update(Update {
                 header: from.next()?,
@@ -103,7 +96,6 @@ impl Decode for Item {
     fn decode(
         from: &mut Decoder<'_>,
         (key, value): LeaseTypes,
-        _: u32,
     ) -> Result<Self, ElementDecodeError> {
         match from.next()? {
             0_u32 => Ok(Self::LastToken(from.next()?)),
@@ -126,34 +118,43 @@ impl ContentsKind for LeaseTable {
         (self.types, self.types)
     }
 
-    fn lowest_key(&self, _: u8) -> Option<&AnyKey> {
-        self.queues.get_min().map(|(key, _)| key)
+    fn ordered_types(&self) -> Vec<KeyType> {
+        vec![self.types.0]
+    }
+
+    fn undecodable_count(&self) -> u64 {
+        self.undecodable
     }
 
     fn execute_operation(
         &mut self,
         operation: LeaseOperation,
-        caller: &mut CommandCaller,
+        _caller: &mut CommandCaller<'_>,
         changes: &mut ChangeCollector<AnyChange>,
     ) -> Result<Reply, OperationFailure> {
-        Ok(caller.reply(&self.execute(operation, changes)))
+        Ok(encoded(&self.execute(operation, changes)))
     }
 
     fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static {
         let last_token = (self.last_token > 0).then_some(Item::LastToken(self.last_token));
         let sessions = self.sessions.into_iter();
-        let sessions =
-            sessions.map(|(id, it)| Item::Session((id, it.owner, it.ttl_ms, it.sequence)));
+        let sessions = sessions.map(|(id, session)| {
+            Item::Session((id, session.owner, session.ttl_ms, session.sequence))
+        });
         let claims = self.queues.into_iter().flat_map(|(key, queue)| {
-            let item = |it: &Claim| {
-                Item::Claim((it.token, it.session, it.id), key.clone(), it.value.clone())
+            let item = |claim: &Claim| {
+                Item::Claim(
+                    (claim.token, claim.session, claim.id),
+                    key.clone(),
+                    claim.value.clone(),
+                )
             };
             queue.iter().map(item).collect::<Vec<_>>()
         });
         last_token.into_iter().chain(sessions).chain(claims)
     }
 
-    fn restore_item(&mut self, item: Item) -> Result<(), RestoreError> {
+    fn restore_item(&mut self, item: Item) -> Result<(), ElementDecodeError> {
         let is_valid = match item {
             Item::LastToken(token) => std::mem::replace(&mut self.last_token, token) == 0,
             Item::Session((id, owner, ttl_ms, sequence)) => {
@@ -167,10 +168,11 @@ impl ContentsKind for LeaseTable {
             }
             Item::Claim((token, session, id), key, value) => {
                 let owner = self.sessions.get_mut(&session);
-                let is_new =
-                    owner.is_some_and(|it| it.claims.insert(id, (key.clone(), token)).is_none());
+                let is_new = owner
+                    .is_some_and(|owner| owner.claims.insert(id, (key.clone(), token)).is_none());
                 let queue = Arc::make_mut(self.queues.entry(key).or_default());
                 let is_last = queue.back().is_none_or(|last| last.token < token);
+                self.undecodable += value.undecodable_count();
                 queue.push_back(Claim {
                     token,
                     session,
@@ -180,8 +182,8 @@ impl ContentsKind for LeaseTable {
                 is_new && is_last && token <= self.last_token
             }
         };
-        is_valid
-            .then_some(())
-            .ok_or_else(|| malformed("the lease table is inconsistent"))
+        is_valid.then_some(()).ok_or(ElementDecodeError::Malformed(
+            "the lease table is inconsistent",
+        ))
     }
 }

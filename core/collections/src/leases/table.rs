@@ -107,7 +107,9 @@ pub struct LeaseTable {
     pub(super) sessions: im::OrdMap<SessionId, Session>,
     /// No queue is empty, and each is sorted by token.
     pub(super) queues: im::OrdMap<AnyKey, Arc<VecDeque<Claim>>>,
-    pub(super) types: (KeyType, ValueType),
+    /// The number of values that the local type cannot decode.
+    pub(super) undecodable: u64,
+    pub(crate) types: (KeyType, ValueType),
     #[cfg(feature = "testing")]
     pub(super) mutant: Option<Mutant>,
 }
@@ -120,14 +122,18 @@ impl LeaseTable {
             last_token: 0,
             sessions: im::OrdMap::new(),
             queues: im::OrdMap::new(),
+            undecodable: 0,
             types,
             #[cfg(feature = "testing")]
             mutant: None,
         }
     }
 
-    pub(crate) const fn element_types(&self) -> (KeyType, ValueType) {
-        self.types
+    /// Returns the keys and values of all holders and waiters.
+    pub(crate) fn claims(&self) -> impl Iterator<Item = (&AnyKey, &AnyValue)> {
+        self.queues
+            .iter()
+            .flat_map(|(key, queue)| queue.iter().map(move |claim| (key, &claim.value)))
     }
 
     /// Returns the value of the holder of `key`.
@@ -198,7 +204,7 @@ impl LeaseTable {
                     let is_unchanged = self
                         .sessions
                         .get(&id)
-                        .is_some_and(|it| it.sequence == sequence);
+                        .is_some_and(|session| session.sequence == sequence);
                     if is_unchanged || mutant!(self, RenewedSessionExpired) {
                         self.close(id, changes);
                     }
@@ -261,12 +267,13 @@ impl LeaseTable {
         let Some(owner) = self
             .sessions
             .get_mut(&session)
-            .filter(|it| !it.claims.contains_key(&id))
+            .filter(|session| !session.claims.contains_key(&id))
         else {
             return;
         };
         let token = self.last_token.saturating_add(1);
         self.last_token = token;
+        self.undecodable += value.undecodable_count();
         owner.claims.insert(id, (key.clone(), token));
         let queue = Arc::make_mut(self.queues.entry(key.clone()).or_default());
         let position = match mutant!(self, WaiterOvertakes) {
@@ -293,25 +300,30 @@ impl LeaseTable {
         claim: ClaimId,
         changes: &mut ChangeCollector<AnyChange>,
     ) {
-        let claims = self.sessions.get_mut(&session).map(|it| &mut it.claims);
+        let claims = self
+            .sessions
+            .get_mut(&session)
+            .map(|session| &mut session.claims);
         let Some((key, token)) = claims.and_then(|claims| claims.remove(&claim)) else {
             return;
         };
         let Some(queue) = self.queues.get_mut(&key).map(Arc::make_mut) else {
             return;
         };
-        let was_holder = queue.front().is_some_and(|it| it.token == token);
-        queue.retain(|it| it.token != token);
+        let position = queue.iter().position(|claim| claim.token == token);
+        if let Some(claim) = position.and_then(|position| queue.remove(position)) {
+            self.undecodable -= claim.value.undecodable_count();
+        }
         if queue.is_empty() {
             self.queues.remove(&key);
         }
-        if was_holder {
+        if position == Some(0) {
             changes.push(|| self.describe(&key));
         }
     }
 
     fn close(&mut self, id: SessionId, changes: &mut ChangeCollector<AnyChange>) {
-        let claims = self.sessions.get(&id).map(|it| it.claims.clone());
+        let claims = self.sessions.get(&id).map(|session| session.claims.clone());
         // Release the newest claim first. Otherwise, releasing a holder could briefly grant its key
         // to a waiter of the same session.
         for claim in claims.unwrap_or_default().keys().rev() {

@@ -6,8 +6,9 @@ use smalti_base::{Mutant, MutantTest, assert_noticed};
 
 use super::client::REQUEST_BYTES_MAX;
 use super::*;
-use crate::element::ElementDecoder;
+use crate::element::KeyType;
 use crate::history::ChangeCollector;
+use crate::value::ValueType;
 use crate::{AnyChange, AnyKey, AnyValue};
 
 const TTL: Duration = Duration::from_secs(12);
@@ -20,8 +21,7 @@ struct Cluster {
 
 impl Cluster {
     fn new(mutant: Option<Mutant>) -> Self {
-        let mut table =
-            LeaseTable::new((ElementDecoder::key::<u32>(1), ElementDecoder::value::<()>()));
+        let mut table = LeaseTable::new((KeyType::of::<u32>(0), ValueType::of::<()>()));
         table.mutant = mutant;
         let client = |node: u8| {
             let settings = Settings {

@@ -73,8 +73,8 @@ pub enum LogRefusal {
     /// The delivery has timed out or was completed, so another member may have the message.
     #[error("the delivery has already ended")]
     DeliveryEnded,
-    /// A member cannot store the message, which its type encodes to more than 8 MiB.
-    #[error("the message cannot be encoded within the maximum of 8 MiB")]
+    /// The encoded message has more than 8 MiB.
+    #[error("the message exceeds the maximum of 8 MiB")]
     TooLarge,
 }
 

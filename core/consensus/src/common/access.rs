@@ -16,7 +16,7 @@ use super::types::Index;
 pub(crate) const fn reader_may_send(message: &Message) -> bool {
     match message {
         // The sender describes itself.
-        Message::Hello(_) | Message::Schema(_) | Message::StateDigest { .. } => true,
+        Message::Hello(_) | Message::AppVersion(_) | Message::StateDigest { .. } => true,
         // The sender's progress determines the entries that it receives next. Only the progress of
         // voters counts towards a quorum.
         Message::AppendReply(_) | Message::HeartbeatReply { .. } => true,

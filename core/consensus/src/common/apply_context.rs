@@ -2,9 +2,8 @@
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use smalti_base::schema::Schema;
 use smalti_base::time::{Duration, WallTime};
-use smalti_base::wire;
+use smalti_base::value::{self, EncodeError};
 
 use super::effects::Effects;
 use super::types::{Index, Term};
@@ -43,6 +42,13 @@ pub struct ApplyContext<'a> {
     /// it to measure durations. It does not advance while all members are down. It decreases only
     /// if a backup is restored, which also restores this clock.
     pub elapsed: Duration,
+    /// The version of the application that the command requires, according to its writer. For a
+    /// timer, it equals [`highest_required_version`](Self::highest_required_version).
+    pub required_version: u32,
+    /// The highest version that this command or any earlier one has required. Every member that
+    /// applies the command has at least this version. Enable new behaviour and new events only from
+    /// that version on, so that a replay of old commands has the old effects.
+    pub highest_required_version: u32,
     /// The current release of the group's internal rules. Applications can ignore it.
     pub release: u16,
     pub(crate) effects: Option<&'a Effects>,
@@ -54,7 +60,7 @@ pub struct ApplyContext<'a> {
 pub enum EmitError {
     /// The event cannot be encoded.
     #[error(transparent)]
-    Unencodable(wire::EncodeError),
+    Unencodable(EncodeError),
     /// The encoded event exceeds 8 MiB.
     #[error("event of {len} bytes exceeds the maximum of {EVENT_LEN_MAX} bytes")]
     TooLarge {
@@ -115,14 +121,16 @@ impl ApplyContext<'_> {
     where
         E: Serialize + DeserializeOwned + 'static,
     {
-        self.effects.map_or(Ok(0), |effects| effects.emit(event))
+        self.effects.map_or(Ok(0), |effects| {
+            effects.push(&mut |out| value::encode_readable(event, out).map(drop))
+        })
     }
 
-    /// Emits an event that is already encoded with `schema`.
+    /// Emits an event that is already encoded.
     #[doc(hidden)]
-    pub fn emit_encoded(&self, schema: &Schema, event: &[u8]) -> Result<u64, EmitError> {
+    pub fn emit_encoded(&self, event: &[u8]) -> Result<u64, EmitError> {
         self.effects.map_or(Ok(0), |effects| {
-            effects.push(schema, &mut |out| {
+            effects.push(&mut |out| {
                 out.extend_from_slice(event);
                 Ok(())
             })
@@ -202,7 +210,8 @@ impl ApplyContext<'_> {
     /// }
     /// ```
     pub fn set_timer(&self, id: u64, delay: Duration) -> Result<(), TooManyTimers> {
-        self.effects.map_or(Ok(()), |it| it.set_timer(id, delay))
+        self.effects
+            .map_or(Ok(()), |effects| effects.set_timer(id, delay))
     }
 
     /// Cancels the timer `id`, and returns whether it was set.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use smalti_base::id::Digest;
 
 use super::io::StopReason;
-use super::state_machine::RestoreError;
+use super::replicated_state::RestoreError;
 use super::store::{StorageError, chunk_digest};
 
 /// A store's reference to a chunk on disk. The chunk remains readable while the handle exists.

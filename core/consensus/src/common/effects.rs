@@ -1,21 +1,17 @@
 //! The time, the timers and the events of a state machine.
 
 use std::cell::RefCell;
-use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use smalti_base::schema::{self, Schema};
 use smalti_base::time::{Duration, WallTime};
-use smalti_base::wire;
+use smalti_base::{value, wire};
 
 use super::apply_context::{ApplyContext, EmitError, TIMERS_MAX, TooManyTimers};
 use super::entry::{EventLimits, LogTime};
 use super::types::{Index, Term};
-use crate::events::{
-    EVENT_LEN_MAX, EncodedEvents, EventBatch, EventEpoch, EventLineage, EventType,
-};
+use crate::events::{EVENT_LEN_MAX, EventBatch, EventEpoch, EventLineage};
 
 /// The size in bytes at which a batch takes no further event.
 const BATCH_LEN: usize = 64 << 10;
@@ -140,8 +136,6 @@ struct EffectsInner {
     /// The events that are not in a batch yet, and their number.
     buffer: BytesMut,
     count: u32,
-    /// The type of the last event.
-    event_type: Option<Arc<EventType>>,
 }
 
 fn micros(duration: Duration) -> u64 {
@@ -151,32 +145,19 @@ fn micros(duration: Duration) -> u64 {
 impl EffectsInner {
     /// Moves the buffered events into a batch.
     fn seal(&mut self) {
-        let Some(event_type) = self.event_type.as_ref().filter(|_| self.count > 0) else {
+        if self.count == 0 {
             return;
-        };
+        }
         let count = std::mem::take(&mut self.count);
-        let events = EncodedEvents {
+        let batch = EventBatch {
             first: self.state.lineage.end() - u64::from(count),
             count,
             epoch: self.epoch,
             time: self.state.time,
             bytes: self.buffer.split().freeze(),
         };
-        let event_type = event_type.clone();
-        self.batches_len += events.bytes.len();
-        self.batches.push(EventBatch { event_type, events });
-    }
-
-    fn set_type(&mut self, schema: &Schema) {
-        let current = self.event_type.as_ref();
-        if current.is_none_or(|current| current.digest != schema.digest()) {
-            self.seal();
-            let event_type = EventType {
-                digest: schema.digest(),
-                description: schema.to_bytes().map(Bytes::from),
-            };
-            self.event_type = Some(Arc::new(event_type));
-        }
+        self.batches_len += batch.bytes.len();
+        self.batches.push(batch);
     }
 }
 
@@ -268,10 +249,10 @@ impl Effects {
     /// assert!(effects.take_events::<u32>()?.is_empty());
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn take_events<E: DeserializeOwned>(&self) -> Result<Vec<E>, wire::DecodeError> {
+    pub fn take_events<E: DeserializeOwned>(&self) -> Result<Vec<E>, value::DecodeError> {
         let batches = self.take_batches().into_iter();
-        let events = batches.flat_map(|batch| batch.events.iter());
-        events.map(|(_, it)| wire::decode_bounded(&it)).collect()
+        let events = batches.flat_map(|batch| batch.iter());
+        events.map(|(_, event)| value::decode(&event)).collect()
     }
 
     pub(crate) fn from_state(state: EffectsState) -> Self {
@@ -323,22 +304,11 @@ impl Effects {
         inner.state.restore(stored);
     }
 
-    pub(super) fn emit<E>(&self, event: &E) -> Result<u64, EmitError>
-    where
-        E: Serialize + DeserializeOwned + 'static,
-    {
-        self.push(Schema::of::<E>(), &mut |out| {
-            schema::encode_into(event, out)
-        })
-    }
-
     pub(super) fn push(
         &self,
-        schema: &Schema,
-        encode: &mut dyn FnMut(&mut BytesMut) -> Result<(), wire::EncodeError>,
+        encode: &mut dyn FnMut(&mut BytesMut) -> Result<(), value::EncodeError>,
     ) -> Result<u64, EmitError> {
         let inner = &mut *self.0.borrow_mut();
-        inner.set_type(schema);
         if inner.buffer.len() >= BATCH_LEN {
             inner.seal();
         }

@@ -191,6 +191,16 @@ impl Batch {
     }
 }
 
+/// The recipient of the commands in a batch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) enum CommandKind {
+    /// Commands of the replicated state.
+    #[default]
+    Application,
+    /// The [steps](crate::RestoreStep) that restore a backup.
+    Restore,
+}
+
 /// Encoded commands, stored consecutively in one shared buffer.
 ///
 /// Each command is prefixed with its length plus one, as a little-endian `u32`. A prefix of zero
@@ -198,7 +208,7 @@ impl Batch {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commands {
     count: u32,
-    label: u64,
+    kind: CommandKind,
     bytes: Bytes,
 }
 
@@ -218,10 +228,10 @@ impl Commands {
         self.count == 0
     }
 
-    /// Returns the label that tells the state machine how to interpret the commands.
+    /// Returns the kind of the commands.
     #[must_use]
-    pub const fn label(&self) -> u64 {
-        self.label
+    pub(crate) const fn kind(&self) -> CommandKind {
+        self.kind
     }
 
     /// Returns the encoded size in bytes, including the length prefixes.
@@ -272,27 +282,28 @@ impl Commands {
                 break len;
             }
         };
-        let (left, label) = (iter.count, self.label);
+        let left = iter.count;
+        let kind = self.kind;
         let first = Self {
             count: self.count - left,
-            label,
+            kind,
             bytes: self.bytes.slice(..taken),
         };
         let others = Self {
             count: left,
-            label,
+            kind,
             bytes: self.bytes.slice(taken..),
         };
         (first, others)
     }
 
-    /// Concatenates `parts`, which must share one label. Copies unless there is only one part.
+    /// Concatenates `parts`, which must share one kind. Copies unless there is only one part.
     pub(crate) fn concat(parts: &mut Vec<Self>) -> Self {
         if parts.len() == 1 {
             return parts.pop().unwrap_or_default();
         }
         let len = parts.iter().map(Self::len_bytes).sum();
-        let label = parts.first().map_or(0, Self::label);
+        let kind = parts.first().map(Self::kind).unwrap_or_default();
         let mut bytes = BytesMut::with_capacity(len);
         let mut count = 0;
         for part in parts.drain(..) {
@@ -301,7 +312,7 @@ impl Commands {
         }
         Self {
             count,
-            label,
+            kind,
             bytes: bytes.freeze(),
         }
     }
@@ -340,24 +351,18 @@ impl<'a> Iterator for CommandsIter<'a> {
 #[derive(Debug, Default)]
 pub struct CommandsBuilder {
     count: u32,
-    label: u64,
+    kind: CommandKind,
     bytes: BytesMut,
 }
 
 impl CommandsBuilder {
-    /// Creates a builder whose commands have this [label](Commands::label). The default is zero.
+    /// Creates a builder for commands of this kind.
     #[must_use]
-    pub fn with_label(label: u64) -> Self {
+    pub(crate) fn with_kind(kind: CommandKind) -> Self {
         Self {
-            label,
+            kind,
             ..Self::default()
         }
-    }
-
-    /// Returns the label of the commands.
-    #[must_use]
-    pub const fn label(&self) -> u64 {
-        self.label
     }
 
     /// Adds a command. The caller must ensure that it has at most [`COMMAND_LEN_MAX`] bytes.
@@ -413,12 +418,12 @@ impl CommandsBuilder {
         self.bytes.len()
     }
 
-    /// Returns the collected commands and empties the builder, which retains its label.
+    /// Returns the collected commands and empties the builder, which retains its kind.
     #[must_use]
     pub fn take(&mut self) -> Commands {
         Commands {
             count: std::mem::take(&mut self.count),
-            label: self.label,
+            kind: self.kind,
             bytes: self.bytes.split().freeze(),
         }
     }

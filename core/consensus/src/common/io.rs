@@ -377,7 +377,7 @@ pub struct Recovery {
     /// the recovery or `recover_after` elapsed.
     pub is_proved: bool,
     /// The member's previous state, as chunks for
-    /// [`StateMachine::restore`](crate::StateMachine::restore). It is `None` if the new generation
+    /// [`ReplicatedState::restore`](crate::ReplicatedState::restore). It is `None` if the new generation
     /// includes every entry that the member knew to be committed.
     pub state: Option<Vec<Bytes>>,
 }
@@ -394,7 +394,7 @@ pub struct Discarded {
     /// The total number of client commands that the generation has applied. It exceeds `commands`
     /// if the member learned that the generation had ended before applying all of its entries.
     pub total_commands: u64,
-    /// The state, as chunks for [`StateMachine::restore`](crate::StateMachine::restore).
+    /// The state, as chunks for [`ReplicatedState::restore`](crate::ReplicatedState::restore).
     pub state: Vec<Bytes>,
 }
 
@@ -405,6 +405,6 @@ pub struct Replaced {
     pub version: Version,
     /// The encoded timers and the offset of the next event.
     pub effects: Bytes,
-    /// The state, as chunks for [`StateMachine::restore`](crate::StateMachine::restore).
+    /// The state, as chunks for [`ReplicatedState::restore`](crate::ReplicatedState::restore).
     pub state: Vec<Bytes>,
 }

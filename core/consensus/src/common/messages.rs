@@ -88,7 +88,7 @@ impl Envelope {
             // A member ignores other messages until it has the sender's hello, so they must not
             // overtake the hello, nor should the hello overtake the schema.
             Message::Hello(_)
-            | Message::Schema(_)
+            | Message::AppVersion(_)
             | Message::PreVote(_)
             | Message::RequestVote(_)
             | Message::Vote(_)
@@ -123,12 +123,14 @@ pub enum Message {
     /// Describes the sender. Sent when a bond is established and when the description changes, and
     /// repeated until the addressee acknowledges it. Processed in any generation.
     Hello(Box<Hello>),
-    /// The schema of a member's commands. Processed in any generation and incarnation.
-    Schema(Box<CommandSchema>),
+    /// The version of a member's application. Processed in any generation and incarnation.
+    AppVersion(Box<VersionAnnouncement>),
     /// A digest of the sender's state at a log index. Processed in any incarnation.
     StateDigest {
         /// The index of the last entry that the state includes.
         index: Index,
+        /// See [`ReplicatedState::encoding_version`](crate::ReplicatedState::encoding_version).
+        version: u32,
         /// The digest of the state.
         digest: Digest,
     },
@@ -418,18 +420,16 @@ impl Message {
     }
 }
 
-/// The schema of a member's command type.
+/// The version of a member's application.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CommandSchema {
-    /// The member that uses the schema. It is either the sender or a member to which the addressee
+pub struct VersionAnnouncement {
+    /// The member that runs the version. It is either the sender or a member to which the addressee
     /// may not be connected.
     pub of: Member,
-    /// The run in which the member uses the schema.
+    /// The run in which the member runs the version.
     pub run: Run,
-    /// The encoded schema.
-    pub schema: Bytes,
-    /// The schema positions of the fields that have a default value.
-    pub filled: Vec<(u32, u32, u32)>,
+    /// The version.
+    pub version: u32,
 }
 
 /// The lifecycle phase of a member, which the leader considers when it selects the voters.

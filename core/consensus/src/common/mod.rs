@@ -15,9 +15,9 @@ mod messages;
 mod name;
 mod outputs;
 mod placement;
+mod replicated_state;
 mod restoring;
 mod rules;
-mod state_machine;
 mod status;
 mod store;
 mod surviving_state;
@@ -47,16 +47,16 @@ pub use io::{
     Rejection, Replaced, StopReason, TransferError, WriteId,
 };
 pub use messages::{
-    Append, AppendOutcome, AppendReply, CommandSchema, Envelope, ForceReason, Hello, Intent, Merge,
-    Message, Priority, ProbeMessage, RecoveryPromise, Relay, Vote, VoteRequest,
+    Append, AppendOutcome, AppendReply, Envelope, ForceReason, Hello, Intent, Merge, Message,
+    Priority, ProbeMessage, RecoveryPromise, Relay, VersionAnnouncement, Vote, VoteRequest,
 };
 pub(crate) use name::SharedNames;
 pub use name::{LocalName, NodeName};
 pub use outputs::{Outputs, OutputsBuilder};
 pub use placement::{MoveReason, Survey};
+pub use replicated_state::{ChunkStream, FrozenState, ReplicatedState, RestoreError, StateRefusal};
 pub use restoring::{RestoreOutcome, RestoreStep};
 pub use rules::{Difference, RULES_RELEASE, Rules, SharedOptions};
-pub use state_machine::{ChunkStream, FrozenState, RestoreError, StateMachine};
 pub use status::{Identity, Role, Status};
 pub(crate) use store::chunk_digest;
 pub use store::{

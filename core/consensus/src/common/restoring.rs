@@ -10,11 +10,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::Digest;
 use smalti_base::{text, wire};
 
-use super::entry::{Commands, CommandsBuilder};
-
-/// The [label](Commands::label) of restore steps. Application commands use a 64-bit hash of their
-/// schema as the label, so they could have this label only through a hash collision.
-const LABEL: u64 = u64::MAX;
+use super::entry::{CommandKind, Commands, CommandsBuilder};
 
 /// One step of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,7 +67,7 @@ impl RestoreStep {
     /// Never panics, because a step can always be encoded.
     #[must_use]
     pub fn command(&self) -> Commands {
-        let mut command = CommandsBuilder::with_label(LABEL);
+        let mut command = CommandsBuilder::with_kind(CommandKind::Restore);
         let written = command.push_with(|buffer| wire::encode_into(self, buffer));
         written.expect("numbers and byte strings can always be encoded");
         command.take()
@@ -80,6 +76,6 @@ impl RestoreStep {
     /// Returns whether `commands` are restore steps.
     #[must_use]
     pub const fn is_restore(commands: &Commands) -> bool {
-        commands.label() == LABEL
+        matches!(commands.kind(), CommandKind::Restore)
     }
 }

@@ -1,10 +1,7 @@
 //! Batches of encoded events.
 
-use std::sync::Arc;
-
 use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
-use smalti_base::id::Digest;
 
 use super::lineage::{EventEpoch, EventPosition};
 use crate::LogTime;
@@ -12,19 +9,9 @@ use crate::LogTime;
 /// The maximum size of an encoded event in bytes.
 pub const EVENT_LEN_MAX: usize = crate::COMMAND_LEN_MAX;
 
-/// The type with which a member has encoded events. Members that run different versions of the
-/// application can encode the same event with different types.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EventType {
-    /// The digest of the schema.
-    pub digest: Digest,
-    /// The encoded schema, if the type has a description.
-    pub description: Option<Bytes>,
-}
-
 /// Consecutive events of one log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EncodedEvents {
+pub struct EventBatch {
     /// The offset of the first event.
     pub first: u64,
     /// The number of events.
@@ -37,22 +24,13 @@ pub struct EncodedEvents {
     pub bytes: Bytes,
 }
 
-/// Encoded events, and the type that is required to decode them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct EventBatch {
-    /// The type of the events.
-    pub event_type: Arc<EventType>,
-    /// The events.
-    pub events: EncodedEvents,
-}
-
 /// Removes the next event from `bytes`, or returns `None` if the bytes are truncated.
 fn take_event(bytes: &mut Bytes) -> Option<Bytes> {
     let len = bytes.try_get_u32_le().ok()? as usize;
     (len <= bytes.len()).then(|| bytes.split_to(len))
 }
 
-impl EncodedEvents {
+impl EventBatch {
     /// Returns the offset after the last event.
     #[must_use]
     pub const fn end(&self) -> u64 {
@@ -83,31 +61,27 @@ impl EncodedEvents {
         let has_offsets = self.first.checked_add(self.count.into()).is_some();
         self.count > 0 && has_offsets && is_complete && rest.is_empty()
     }
-}
 
-impl EventBatch {
     /// Returns the events with offsets in `from..until`, or `None` if there are none.
     #[must_use]
     pub fn slice(&self, from: u64, until: u64) -> Option<Self> {
-        let all = &self.events;
-        let (first, end) = (from.max(all.first), until.min(all.end()));
+        let first = from.max(self.first);
+        let end = until.min(self.end());
         if first >= end {
             return None;
         }
         let byte_at = |offset: u64| -> usize {
-            if offset == all.end() {
-                return all.bytes.len();
+            if offset == self.end() {
+                return self.bytes.len();
             }
-            let before = all.iter().take((offset - all.first) as usize);
+            let before = self.iter().take((offset - self.first) as usize);
             before.map(|(_, event)| 4 + event.len()).sum()
         };
-        let events = EncodedEvents {
+        Some(Self {
             first,
             count: (end - first) as u32,
-            bytes: all.bytes.slice(byte_at(first)..byte_at(end)),
-            ..*all
-        };
-        let event_type = self.event_type.clone();
-        Some(Self { event_type, events })
+            bytes: self.bytes.slice(byte_at(first)..byte_at(end)),
+            ..*self
+        })
     }
 }

@@ -1,12 +1,11 @@
 //! The state machine of a node that reads a group's events from one member after another.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 
-use super::batch::{EventBatch, EventType};
+use super::batch::EventBatch;
 use super::lineage::{EventPosition, PositionError};
 use super::protocol::{EventRefusal, EventReply, EventStart};
 
@@ -55,7 +54,6 @@ pub struct EventFollower {
     start: EventStart,
     /// The offset of the next event, while a subscription is active.
     next: Option<u64>,
-    event_type: Option<Arc<EventType>>,
     /// The number of times that each member has failed since the last progress.
     failures: BTreeMap<PeerId, u32>,
     /// The members that cannot read the next event, each with the position at which it can continue
@@ -72,7 +70,6 @@ impl EventFollower {
         Self {
             start,
             next: None,
-            event_type: None,
             failures: BTreeMap::new(),
             lacking: BTreeMap::new(),
             avoided: BTreeSet::new(),
@@ -126,8 +123,8 @@ impl EventFollower {
     /// # Errors
     ///
     /// Fails if the subscription has ended. The caller must then call [`ended`](Self::ended).
-    pub fn handle(&mut self, reply: EventReply) -> Result<Option<FollowStep>, FollowEnd> {
-        Ok(Some(match (reply, self.next) {
+    pub fn handle(&mut self, reply: EventReply) -> Result<FollowStep, FollowEnd> {
+        Ok(match (reply, self.next) {
             (EventReply::Refused(refusal), _) => return Err(FollowEnd::Refused(refusal)),
             (EventReply::Started(position), None) => {
                 if matches!(self.start, EventStart::At(at) if at.next != position.next) {
@@ -136,16 +133,12 @@ impl EventFollower {
                 (self.start, self.next) = (EventStart::At(position), Some(position.next));
                 FollowStep::Started(position)
             }
-            (EventReply::Type(event_type), Some(_)) => {
-                self.event_type = Some(Arc::new(event_type));
-                return Ok(None);
-            }
             (EventReply::Events(events), Some(next)) => {
-                let is_valid = events.first == next && events.is_well_formed();
-                let event_type = self.event_type.clone().filter(|_| is_valid);
-                let event_type = event_type.ok_or(FollowEnd::Violation("invalid events"))?;
+                if events.first != next || !events.is_well_formed() {
+                    return Err(FollowEnd::Violation("invalid events"));
+                }
                 self.advance(events.position());
-                FollowStep::Events(EventBatch { event_type, events })
+                FollowStep::Events(events)
             }
             (EventReply::Trimmed(position), Some(next)) if position.next > next => {
                 self.advance(position);
@@ -153,13 +146,12 @@ impl EventFollower {
             }
             (EventReply::Live, Some(_)) => FollowStep::Live,
             _ => return Err(FollowEnd::Violation("unexpected reply")),
-        }))
+        })
     }
 
     /// Records that the subscription to `peer` has ended.
     pub fn ended(&mut self, peer: PeerId, end: FollowEnd) {
         let next = self.next.take();
-        self.event_type = None;
         let failures = self.failures.entry(peer).or_default();
         *failures = failures.saturating_add(1);
         if let FollowEnd::Refused(EventRefusal::Damaged { until, voters }) = end

@@ -8,7 +8,7 @@ mod follower;
 mod lineage;
 mod protocol;
 
-pub use self::batch::{EVENT_LEN_MAX, EncodedEvents, EventBatch, EventType};
+pub use self::batch::{EVENT_LEN_MAX, EventBatch};
 pub use self::follower::{EventFollower, FollowEnd, FollowStep};
 pub use self::lineage::{EventEpoch, EventLineage, EventPosition, PositionError};
 pub use self::protocol::{EVENTS_ALPN, EventRefusal, EventReply, EventRequest, EventStart};

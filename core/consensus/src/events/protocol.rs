@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
 use smalti_base::wire::Alpn;
 
-use super::batch::{EncodedEvents, EventType};
+use super::batch::EventBatch;
 use super::lineage::{EventPosition, PositionError};
 use crate::keys::{MemberProof, OperatorProof};
 
@@ -66,10 +66,8 @@ pub enum EventReply {
     Proof(MemberProof),
     /// The position at which the subscription starts.
     Started(EventPosition),
-    /// The type of the following events.
-    Type(EventType),
     /// The next events.
-    Events(EncodedEvents),
+    Events(EventBatch),
     /// The events before this position are no longer retained.
     Trimmed(EventPosition),
     /// The reader has caught up for the first time.

@@ -13,9 +13,7 @@ use smalti_base::time::Instant;
 
 use crate::raft::{Log, Raft};
 use crate::replica::SnapshotPoint;
-use crate::{
-    Certificate, ChunkStream, FrozenState, Generation, Index, LogSegment, Manifest, Position, Term,
-};
+use crate::{Certificate, ChunkStream, Generation, Index, LogSegment, Manifest, Position, Term};
 
 /// The maximum number of certificates that a read-only member stores. One is the latest certificate
 /// at or below its commit index, and the others cover entries that it is about to receive.
@@ -154,29 +152,20 @@ fn extend(range: &mut LogSegment, raft: &Raft, above: Index, through: Index) {
 
 /// The snapshot points that a read-only member retains, because certificates name them or may name
 /// them soon.
-pub(crate) struct RetainedBases<F> {
-    points: BTreeMap<Position, SnapshotPoint<F>>,
+#[derive(Default)]
+pub(crate) struct RetainedBases {
+    points: BTreeMap<Position, SnapshotPoint>,
     /// The position of the last point that a leader has requested.
     explicit: Option<Position>,
     /// Whether a certificate has arrived since the last turn.
     pub(super) has_new_certificate: bool,
 }
 
-impl<F> Default for RetainedBases<F> {
-    fn default() -> Self {
-        Self {
-            points: BTreeMap::new(),
-            explicit: None,
-            has_new_certificate: false,
-        }
-    }
-}
-
-impl<F: FrozenState> RetainedBases<F> {
+impl RetainedBases {
     /// Adds the member's `latest` and `explicit` points, and drops the points that are obsolete.
     pub(super) fn update(
         &mut self,
-        (latest, explicit): (Option<&SnapshotPoint<F>>, Option<&SnapshotPoint<F>>),
+        (latest, explicit): (Option<&SnapshotPoint>, Option<&SnapshotPoint>),
         certificates: &Certificates,
         log: &Log,
     ) {
@@ -213,7 +202,7 @@ impl<F: FrozenState> RetainedBases<F> {
         usable.chain(self.explicit.map(|it| it.index)).min()
     }
 
-    pub(super) fn get_mut(&mut self, position: Position) -> Option<&mut SnapshotPoint<F>> {
+    pub(super) fn get_mut(&mut self, position: Position) -> Option<&mut SnapshotPoint> {
         self.points.get_mut(&position)
     }
 

@@ -23,7 +23,6 @@ use std::cell::Cell;
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Incarnation, PeerId};
-use smalti_base::schema::TypeInfo;
 use smalti_base::time::Instant;
 use smalti_base::{Machine, mutant};
 
@@ -43,16 +42,16 @@ use super::divergence::StateDigests;
 use super::held_events::HeldEvents;
 use super::readiness::ReadinessCheck;
 use super::reads::{PendingReads, ReadOrigin};
-use super::schemas::Schemas;
 use super::shared_options::Capabilities;
 use super::state::Group;
+use super::versions::Versions;
 use crate::keys::WriteKey;
 use crate::raft::{CatchUp, Liveness, ReadIndexOrigin, SnapshotCache, SnapshotWriter};
 use crate::replica::{Replica, SessionClient};
 use crate::{
     Config, Entry, ForceReason, Identity, Index, Input, InstallError, Merge, Message, Output,
-    Payload, RULES_RELEASE, ReadError, ReadId, Recovered, RestoreError, Run, SessionOwner,
-    StateMachine, Status, StopReason, StorageError, Version, WriteId,
+    Payload, RULES_RELEASE, ReadError, ReadId, Recovered, ReplicatedState, RestoreError, Run,
+    SessionOwner, Status, StopReason, StorageError, Version, WriteId,
 };
 
 /// The maximum number of uncommitted entries on a leader. Further commands are dropped, and their
@@ -69,9 +68,9 @@ const FULL_CHECK_EVERY: u32 = 1_024;
 /// A driver runs it like any other [`Machine`], but may also pass several inputs before it drains
 /// the outputs. Those inputs are then batched into one disk write and one append for each member.
 /// The processing of such a batch is called a *turn*.
-pub struct GroupMachine<S: StateMachine> {
+pub struct GroupMachine {
     group: Group,
-    replica: Replica<S>,
+    replica: Replica,
     client: SessionClient,
     term_bound: TermBound,
     transfer: Option<TransferRequest>,
@@ -81,13 +80,12 @@ pub struct GroupMachine<S: StateMachine> {
     switch: Option<GenerationSwitch>,
     clock: LogClock,
     certifier: Certifier,
-    bases: RetainedBases<S::Frozen>,
+    bases: RetainedBases,
     snapshot_cache: SnapshotCache,
     saving: SnapshotWriter,
     large: LargeSnapshots,
     background: Background,
-    command_type: Option<TypeInfo>,
-    schemas: Schemas,
+    versions: Versions,
     digests: StateDigests,
     readiness: Option<ReadinessCheck>,
     held_events: Option<HeldEvents>,
@@ -106,7 +104,7 @@ pub struct GroupMachine<S: StateMachine> {
     checks: Cell<u32>,
 }
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     /// Creates a member that starts at `now` from the `recovered` contents of its store.
     ///
     /// `state` is the application's state before any command. `rng` must differ from the generator
@@ -122,7 +120,7 @@ impl<S: StateMachine> GroupMachine<S> {
         identity: Identity,
         config: Config,
         recovered: Option<Recovered>,
-        state: S,
+        state: Box<dyn ReplicatedState>,
         rng: ChaCha8Rng,
     ) -> Result<Self, InstallError> {
         Self::with_release(RULES_RELEASE, now, identity, config, recovered, state, rng)
@@ -140,7 +138,7 @@ impl<S: StateMachine> GroupMachine<S> {
         identity: Identity,
         config: Config,
         recovered: Option<Recovered>,
-        state: S,
+        state: Box<dyn ReplicatedState>,
         rng: ChaCha8Rng,
     ) -> Result<Self, InstallError> {
         if let Some(recovered) = &recovered {
@@ -186,8 +184,7 @@ impl<S: StateMachine> GroupMachine<S> {
             saving: SnapshotWriter::new(storage, saved),
             large: LargeSnapshots::default(),
             background: Background::default(),
-            command_type: None,
-            schemas: Schemas::new(identity.peer),
+            versions: Versions::new(identity.peer),
             digests: StateDigests::default(),
             readiness: None,
             held_events: None,
@@ -270,7 +267,7 @@ impl<S: StateMachine> GroupMachine<S> {
     ///
     /// Panics if the state is [lent](Self::is_state_lent) to a job.
     #[must_use]
-    pub const fn state(&self) -> &S {
+    pub fn state(&self) -> &dyn ReplicatedState {
         self.replica.state()
     }
 
@@ -511,8 +508,8 @@ impl<S: StateMachine> GroupMachine<S> {
 
     fn bonded(&mut self, now: Instant, peer: PeerId, may_write: bool) {
         self.group.connected(now, peer, may_write);
-        self.schemas.connection_changed(peer);
-        self.announce_schemas(peer);
+        self.versions.connection_changed(peer);
+        self.announce_versions(peer);
         self.sources_changed(now);
     }
 
@@ -549,7 +546,7 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 }
 
-impl<S: StateMachine> Machine for GroupMachine<S> {
+impl Machine for GroupMachine {
     type Input = Input;
     type Output = Output;
 
@@ -589,7 +586,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
                 let was_responsive =
                     known.is_some_and(|known| known.liveness == Liveness::Reachable);
                 self.group.disconnected(now, peer);
-                self.schemas.connection_changed(peer);
+                self.versions.connection_changed(peer);
                 self.snapshot_cache.forget(&peer);
                 self.sources_changed(now);
                 if was_responsive {

@@ -18,7 +18,7 @@
 //! | Leaving permanently, and answering afterwards | `leaving`, `departed` |
 //! | Permission to stop during a rolling restart | `stopping` |
 //! | Options that members must share | `shared_options` |
-//! | The command types of the other members | `schemas` |
+//! | The application versions of the other members | `versions` |
 //! | Detecting diverged replicas | `divergence` |
 //! | Readiness and delayed events | `readiness`, `held_events` |
 //! | Strong reads of this node | `reads` |
@@ -45,18 +45,18 @@ mod reads;
 mod recovery;
 mod recovery_probe;
 mod relay;
-mod schemas;
 mod shared_options;
 mod state;
 mod stopping;
 mod successors;
+mod versions;
 
 pub use self::departed::{DepartedMember, DepartedReply};
 pub use self::machine::{
     ChunkRead, EncodeJob, EncodedPart, EventStatus, ExcessEvents, FinishedStateJob, GroupMachine,
     RequiredEvents, StateJob,
 };
-pub use self::schemas::{CommandType, Decoders};
+pub use self::versions::{MemberVersion, VersionLimit};
 
 #[cfg(test)]
 mod tests;

@@ -73,7 +73,7 @@ const fn is_relayable(message: &Message) -> bool {
         // These messages concern read-only members, whose messages are never relayed.
         Message::Certified(_) => false,
         // These messages apply only to directly connected peers.
-        Message::Schema(_) | Message::StateDigest { .. } | Message::Quiesce { .. } => false,
+        Message::AppVersion(_) | Message::StateDigest { .. } | Message::Quiesce { .. } => false,
         // These messages are not exchanged between a leader and a member of its generation.
         Message::Merge(_) | Message::FetchState { .. } | Message::Recovery(_) => false,
     }

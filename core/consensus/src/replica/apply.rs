@@ -15,9 +15,9 @@ use super::snapshot::{Frozen, ParsedSnapshot, SnapshotPoint, parse};
 use crate::events::EventEpoch;
 use crate::{
     Ancestor, ApplyContext, Batch, CHUNK_LEN, ChunkReader, CommandsIter, Config, Configuration,
-    ConflictDecision, Effects, EffectsState, Entry, FrozenState, Generation, Index, InstallError,
-    LogTime, Outputs, OutputsBuilder, Payload, Position, RULES_RELEASE, Replaced, RestoreError,
-    RestoreStep, Rules, Sequence, SessionId, SessionOwner, Snapshot, StateMachine, StorageClass,
+    ConflictDecision, Effects, EffectsState, Entry, Generation, Index, InstallError, LogTime,
+    Outputs, OutputsBuilder, Payload, Position, RULES_RELEASE, Replaced, ReplicatedState,
+    RestoreError, RestoreStep, Rules, Sequence, SessionId, SessionOwner, Snapshot, StorageClass,
     Summary, Version,
 };
 
@@ -35,12 +35,13 @@ const TIMERS_PER_ENTRY_MAX: usize = 4_096;
 const LENT: &str = "the state is not used while it is lent";
 
 /// The state machine, the sessions and the applied position.
-pub(crate) struct Replica<S: StateMachine> {
+pub(crate) struct Replica {
     config: Config,
     owner: SessionOwner,
     /// The application's state, or `None` while it is [lent](Self::lend) to a background job.
-    state: Option<S>,
+    state: Option<Box<dyn ReplicatedState>>,
     is_canonical: bool,
+    encoding_version: u32,
     small_len_max: u64,
     sessions: Sessions,
     restoring: PendingRestore,
@@ -54,9 +55,9 @@ pub(crate) struct Replica<S: StateMachine> {
     rules: Rules,
     /// The latest release of the rules that this member supports.
     supported_release: u16,
-    latest: Option<SnapshotPoint<S::Frozen>>,
+    latest: Option<SnapshotPoint>,
     /// The point at the last [`Payload::SnapshotPoint`], until the member takes it.
-    explicit: Option<SnapshotPoint<S::Frozen>>,
+    explicit: Option<SnapshotPoint>,
     /// The total size of the entries that were applied in this generation.
     log_bytes: u64,
     /// Durable states that restores have replaced, and that have no backup yet.
@@ -87,16 +88,21 @@ pub(crate) enum Applied {
     UnknownSession(SessionId),
 }
 
-impl<S: StateMachine> Replica<S> {
+impl Replica {
     /// Creates a replica with an empty log. `state` is the initial state, and `owner` is the
     /// current run of this node.
-    pub(crate) fn new(config: Config, owner: SessionOwner, state: S) -> Self {
+    pub(crate) fn new(
+        config: Config,
+        owner: SessionOwner,
+        state: Box<dyn ReplicatedState>,
+    ) -> Self {
         // These placeholder rules apply until the genesis entry replaces them.
         let rules = Rules::new(0, state.signature(), &config);
         Self {
             config,
             owner,
             is_canonical: state.is_canonical(),
+            encoding_version: state.encoding_version(),
             small_len_max: state.small_len_max(),
             state: Some(state),
             sessions: Sessions::default(),
@@ -213,8 +219,8 @@ impl<S: StateMachine> Replica<S> {
     }
 
     /// Returns the application's state. Panics if a background job holds the state.
-    pub(crate) const fn state(&self) -> &S {
-        self.state.as_ref().expect(LENT)
+    pub(crate) fn state(&self) -> &dyn ReplicatedState {
+        self.state.as_deref().expect(LENT)
     }
 
     /// Moves the application's state into a copy of this replica, which a background job can
@@ -248,12 +254,17 @@ impl<S: StateMachine> Replica<S> {
         self.state.is_none()
     }
 
-    /// See [`StateMachine::is_canonical`].
+    /// See [`ReplicatedState::is_canonical`].
     pub(crate) const fn is_canonical(&self) -> bool {
         self.is_canonical
     }
 
-    /// See [`StateMachine::small_len_max`].
+    /// See [`ReplicatedState::encoding_version`].
+    pub(crate) const fn encoding_version(&self) -> u32 {
+        self.encoding_version
+    }
+
+    /// See [`ReplicatedState::small_len_max`].
     pub(crate) const fn small_len_max(&self) -> u64 {
         self.small_len_max
     }
@@ -310,12 +321,12 @@ impl<S: StateMachine> Replica<S> {
         self.latest.as_ref().map(SnapshotPoint::position)
     }
 
-    pub(crate) const fn latest_point(&self) -> Option<&SnapshotPoint<S::Frozen>> {
+    pub(crate) const fn latest_point(&self) -> Option<&SnapshotPoint> {
         self.latest.as_ref()
     }
 
     /// Returns the last point that a leader has requested with an entry, once.
-    pub(crate) const fn take_explicit_point(&mut self) -> Option<SnapshotPoint<S::Frozen>> {
+    pub(crate) const fn take_explicit_point(&mut self) -> Option<SnapshotPoint> {
         self.explicit.take()
     }
 
@@ -451,7 +462,7 @@ impl<S: StateMachine> Replica<S> {
         context.release = self.rules.release;
         let due = std::iter::from_fn(|| self.effects.pop_due_timer());
         for id in due.take(TIMERS_PER_ENTRY_MAX) {
-            self.state.as_mut().expect(LENT).on_timer(context, id);
+            self.state.as_deref_mut().expect(LENT).on_timer(context, id);
         }
     }
 
@@ -460,7 +471,7 @@ impl<S: StateMachine> Replica<S> {
         context.release = self.rules.release;
         let backed_up = self.version().filter(|_| self.needs_backup());
         let session_bytes_max = self.rules().session_bytes_max;
-        let (config, state) = (&self.config, self.state.as_mut().expect(LENT));
+        let (config, state) = (&self.config, self.state.as_deref_mut().expect(LENT));
         let id = batch.session;
         // Recreating a session that has ended would allow its commands to be applied again.
         if mutant!(config, SessionImplicit) && self.sessions.get(id).is_none() {
@@ -491,9 +502,6 @@ impl<S: StateMachine> Replica<S> {
             });
         }
         let are_steps = RestoreStep::is_restore(&batch.commands);
-        if !are_steps {
-            state.expect(batch.commands.label());
-        }
         let mut commands = if is_gap {
             CommandsIter::default()
         } else {
@@ -507,7 +515,8 @@ impl<S: StateMachine> Replica<S> {
             if mutant!(config, AppliedTwice)
                 && let Some(command) = command
             {
-                state.apply(context, command);
+                let outputs = &mut OutputsBuilder::default();
+                state.apply(context, &mut std::iter::once(command), outputs);
             }
             if is_own {
                 report(Applied::Ended {
@@ -523,7 +532,7 @@ impl<S: StateMachine> Replica<S> {
             let outputs = if are_steps {
                 // Back up the old state if possible. The restore proceeds even if that state cannot
                 // be encoded, because a restore is the way to repair it.
-                let mut on_replace = |state: &S| {
+                let mut on_replace = |state: &dyn ReplicatedState| {
                     is_restored = true;
                     self.replaced
                         .extend(backup(state, &self.effects, backed_up));
@@ -566,7 +575,7 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    fn frozen(&self, generation: Generation) -> Frozen<S::Frozen> {
+    fn frozen(&self, generation: Generation) -> Frozen {
         Frozen {
             generation,
             position: self.applied,
@@ -602,7 +611,7 @@ impl<S: StateMachine> Replica<S> {
     }
 
     /// Returns the latest snapshot point if its state is large and is not encoded in memory.
-    pub(crate) fn large_point(&self) -> Option<&Frozen<S::Frozen>> {
+    pub(crate) fn large_point(&self) -> Option<&Frozen> {
         self.latest.as_ref()?.as_large()
     }
 
@@ -673,7 +682,11 @@ impl<S: StateMachine> Replica<S> {
         if let Some(difference) = difference {
             return Err(RestoreError(difference.to_string()).into());
         }
-        let restored = self.state.as_mut().expect(LENT).restore(state.clone());
+        let restored = self
+            .state
+            .as_deref_mut()
+            .expect(LENT)
+            .restore(state.clone());
         // If the disk has failed, report that cause instead of the decoder's error.
         state.check()?;
         restored?;
@@ -714,8 +727,8 @@ impl<S: StateMachine> Replica<S> {
 }
 
 /// Returns a backup of `state`, unless `version` is `None` or the state could not be restored.
-fn backup<S: StateMachine>(
-    state: &S,
+fn backup(
+    state: &dyn ReplicatedState,
     effects: &Effects,
     version: Option<Version>,
 ) -> Option<Replaced> {
@@ -728,8 +741,8 @@ fn backup<S: StateMachine>(
 
 /// Applies the remaining commands and returns their outputs. Stops early if the outputs are so
 /// large that the first ones may have to be evicted before more are produced.
-fn run<S: StateMachine>(
-    state: &mut S,
+fn run(
+    state: &mut dyn ReplicatedState,
     context: ApplyContext,
     commands: &mut CommandsIter<'_>,
 ) -> Outputs {
@@ -743,7 +756,7 @@ fn run<S: StateMachine>(
             taken += usize::from(!is_cancelled);
             command
         });
-        state.apply_batch(context, &mut next.fuse(), &mut outputs);
+        state.apply(context, &mut next.fuse(), &mut outputs);
         // A failed state machine produces no outputs. The worker that drives it discards these
         // placeholders.
         while outputs.len() < before + taken {
@@ -767,24 +780,29 @@ pub(crate) mod testing {
     use smalti_base::wire;
 
     use super::*;
-    use crate::{CommandsBuilder, Genesis, Member, Run, Term};
+    use crate::{CommandsBuilder, FrozenState, Genesis, Member, Run, Term};
 
     /// A state machine that appends each command to a list, and outputs its position in the list.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub(crate) struct TestList(pub(crate) im::Vector<(u64, Bytes)>);
 
-    impl StateMachine for TestList {
-        type Frozen = Self;
-
-        fn apply(&mut self, context: ApplyContext, command: &[u8]) -> Bytes {
-            let ordinal = self.0.len() as u64;
-            let command = Bytes::copy_from_slice(command);
-            self.0.push_back((context.index.0, command));
-            Bytes::copy_from_slice(&ordinal.to_le_bytes())
+    impl ReplicatedState for TestList {
+        fn apply(
+            &mut self,
+            context: ApplyContext,
+            commands: &mut dyn Iterator<Item = &[u8]>,
+            outputs: &mut OutputsBuilder,
+        ) {
+            for command in commands {
+                let ordinal = self.0.len() as u64;
+                let command = Bytes::copy_from_slice(command);
+                self.0.push_back((context.index.0, command));
+                outputs.push(&ordinal.to_le_bytes());
+            }
         }
 
-        fn freeze(&self) -> Self {
-            self.clone()
+        fn freeze(&self) -> Box<dyn FrozenState> {
+            Box::new(self.clone())
         }
 
         fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
@@ -868,22 +886,22 @@ mod tests {
     use super::*;
     use crate::{Run, chunk_digest};
 
-    fn replica(me: u8, snapshot_interval: u64) -> Replica<TestList> {
+    fn replica(me: u8, snapshot_interval: u64) -> Replica {
         let config = Config {
             snapshot_interval,
             ..Config::default()
         };
-        Replica::new(config, owner(me), TestList::default())
+        Replica::new(config, owner(me), Box::new(TestList::default()))
     }
 
-    fn apply(replica: &mut Replica<TestList>, entry: &Entry) -> Vec<Applied> {
+    fn apply(replica: &mut Replica, entry: &Entry) -> Vec<Applied> {
         let mut reports = Vec::new();
         replica.apply(entry, &mut |applied| reports.extend(split_report(applied)));
         reports
     }
 
     /// Applies a genesis entry with the replica's own configuration.
-    fn apply_first(replica: &mut Replica<TestList>) -> Vec<Applied> {
+    fn apply_first(replica: &mut Replica) -> Vec<Applied> {
         let creation = genesis_with(&replica.config);
         apply(replica, &creation)
     }
@@ -909,7 +927,7 @@ mod tests {
     }
 
     /// Applies `payloads` as the next entries, and returns all reports.
-    fn apply_all(replica: &mut Replica<TestList>, payloads: Vec<Payload>) -> Vec<Applied> {
+    fn apply_all(replica: &mut Replica, payloads: Vec<Payload>) -> Vec<Applied> {
         let entries = payloads.into_iter().zip(replica.applied.index.0 + 1..);
         entries
             .flat_map(|(payload, index)| apply(replica, &entry(index, payload)))
@@ -917,7 +935,7 @@ mod tests {
     }
 
     /// Returns a replica of peer 1 in which peer 1 has session 2 and peer 2 has session 3.
-    fn with_sessions(snapshot_interval: u64) -> Replica<TestList> {
+    fn with_sessions(snapshot_interval: u64) -> Replica {
         let mut replica = replica(1, snapshot_interval);
         assert_eq!(apply_first(&mut replica), []);
         let opened = apply_all(
@@ -950,9 +968,10 @@ mod tests {
         Some(Outputs::of(Index(index), [None]))
     }
 
-    fn items(replica: &Replica<TestList>) -> Vec<&[u8]> {
+    fn items(replica: &Replica) -> Vec<&[u8]> {
         replica
             .state()
+            .downcast::<TestList>()
             .0
             .iter()
             .map(|(_, item)| &item[..])
@@ -1061,7 +1080,7 @@ mod tests {
             snapshot_bytes: 1_000,
             ..Config::default()
         };
-        let new = || Replica::new(config.clone(), owner(1), TestList::default());
+        let new = || Replica::new(config.clone(), owner(1), Box::new(TestList::default()));
         let mut replica = new();
         apply_first(&mut replica);
         let mut points = Vec::new();
@@ -1214,7 +1233,11 @@ mod tests {
             ),
         ] {
             assert!(before.install(&snapshot).is_err(), "{description}");
-            assert_eq!(*before.state(), TestList::default(), "{description}");
+            assert_eq!(
+                *before.state().downcast::<TestList>(),
+                TestList::default(),
+                "{description}"
+            );
             assert_eq!(before.sessions, Sessions::default(), "{description}");
             assert_eq!(before.applied.index, Index(1), "{description}");
         }
@@ -1402,7 +1425,7 @@ mod tests {
                 if let Some(outputs) = outputs && let Some(output) = outputs.get(0) {
                     let index = outputs.index();
                     let ordinal = u64::from_le_bytes(output[..].try_into().unwrap());
-                    let (at, command) = &replica.state().0[ordinal as usize];
+                    let (at, command) = &replica.state().downcast::<TestList>().0[ordinal as usize];
                     prop_assert_eq!(*at, index.0);
                     let name = format!("{}:{}", session.0, sequence);
                     prop_assert_eq!(&command[..], name.as_bytes());
@@ -1414,7 +1437,7 @@ mod tests {
         fn replica_started_from_a_snapshot_matches_the_others(steps in steps(), interval in 1..20u64) {
             let (entries, _) = log(&steps);
             let mut whole = replica(1, interval);
-            let mut started: Option<Replica<TestList>> = None;
+            let mut started: Option<Replica> = None;
             for entry in &entries {
                 let reports = apply(&mut whole, entry);
                 if let Some(started) = &mut started {
@@ -1426,7 +1449,8 @@ mod tests {
                 }
             }
             let Some(mut started) = started else { return Ok(()) };
-            prop_assert_eq!(&started.state, &whole.state);
+            let [restored, original] = [&started, &whole].map(|replica| replica.state());
+            prop_assert_eq!(restored.downcast::<TestList>(), original.downcast::<TestList>());
             prop_assert_eq!(&started.sessions, &whole.sessions);
             prop_assert_eq!(started.commands(), whole.commands());
             prop_assert_eq!(started.applied(), whole.applied());

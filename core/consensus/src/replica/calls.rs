@@ -657,7 +657,7 @@ impl SessionClient {
         let mut parts = Vec::new();
         while self.may_pack(has_lingered) {
             let first = Sequence(self.front.0 + self.sent.len() as u64);
-            let (mut count, mut bytes, mut label) = (0, 0, None);
+            let (mut count, mut bytes, mut kind) = (0, 0, None);
             while count < BATCH_COUNT_MAX
                 && bytes < BATCH_BYTES_MAX
                 && let Some(queued) = self.queue.pop_front()
@@ -666,7 +666,7 @@ impl SessionClient {
                     self.holes -= 1;
                     continue;
                 }
-                if *label.get_or_insert(queued.commands.label()) != queued.commands.label() {
+                if *kind.get_or_insert(queued.commands.kind()) != queued.commands.kind() {
                     self.queue.push_front(queued);
                     break;
                 }
@@ -780,7 +780,7 @@ impl InFlightBatch {
     /// Replaces cancelled commands with placeholders. `front` is the sequence number of the first
     /// call in `sent`.
     fn remove_cancelled(&mut self, front: Sequence, sent: &VecDeque<SentCall>) {
-        let mut commands = CommandsBuilder::with_label(self.batch.commands.label());
+        let mut commands = CommandsBuilder::with_kind(self.batch.commands.kind());
         let numbers = self.batch.first.0..;
         for (number, command) in numbers.zip(self.batch.commands.iter()) {
             let at = number.checked_sub(front.0).map(|at| at as usize);
@@ -1409,8 +1409,8 @@ mod tests {
         now: Instant,
         client: SessionClient,
         config: Config,
-        local: Replica<TestList>,
-        remote: Replica<TestList>,
+        local: Replica,
+        remote: Replica,
         leader: Option<Member>,
         term: Term,
         link: Vec<Message>,
@@ -1473,8 +1473,8 @@ mod tests {
             let mut world = Self {
                 now: Instant::ZERO,
                 client: client(),
-                local: Replica::new(config.clone(), owner(1), TestList::default()),
-                remote: Replica::new(config.clone(), owner(9), TestList::default()),
+                local: Replica::new(config.clone(), owner(1), Box::new(TestList::default())),
+                remote: Replica::new(config.clone(), owner(9), Box::new(TestList::default())),
                 config,
                 leader: leader(),
                 term: Term(1),
@@ -1614,12 +1614,16 @@ mod tests {
         /// Checks that each outcome is accurate, and that commands were applied in order and at
         /// most once.
         fn check(&self) {
-            assert_eq!(self.local.state(), self.remote.state());
+            assert_eq!(
+                self.local.state().downcast::<TestList>(),
+                self.remote.state().downcast::<TestList>()
+            );
             assert_eq!(self.local.sessions(), self.remote.sessions());
             let call = |command: &Bytes| u64::from_le_bytes(command[..].try_into().unwrap());
             let list: Vec<(u64, u64)> = self
                 .local
                 .state()
+                .downcast::<TestList>()
                 .0
                 .iter()
                 .map(|(index, command)| (*index, call(command)))

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use smalti_base::wire;
 
 use crate::{
-    ApplyContext, CommandsIter, Outputs, OutputsBuilder, RestoreOutcome, RestoreStep, SessionId,
-    StateMachine, StoredEffects,
+    ApplyContext, CommandsIter, Outputs, OutputsBuilder, ReplicatedState, RestoreOutcome,
+    RestoreStep, SessionId, StoredEffects,
 };
 
 /// The received parts of a backup. Cloning is cheap regardless of their number.
@@ -30,13 +30,13 @@ impl PendingRestore {
     }
 
     /// Applies all `steps` of one session. Calls `on_replace` before a step replaces the state.
-    pub(super) fn apply<S: StateMachine>(
+    pub(super) fn apply(
         &mut self,
-        state: &mut S,
+        state: &mut dyn ReplicatedState,
         context: ApplyContext,
         session: SessionId,
         steps: &mut CommandsIter<'_>,
-        on_replace: &mut dyn FnMut(&S),
+        on_replace: &mut dyn FnMut(&dyn ReplicatedState),
     ) -> Outputs {
         let mut outputs = OutputsBuilder::default();
         for step in steps {
@@ -52,13 +52,13 @@ impl PendingRestore {
         outputs.finish(context.index)
     }
 
-    fn step<S: StateMachine>(
+    fn step(
         &mut self,
-        state: &mut S,
+        state: &mut dyn ReplicatedState,
         context: ApplyContext,
         session: SessionId,
         step: &[u8],
-        on_replace: &mut dyn FnMut(&S),
+        on_replace: &mut dyn FnMut(&dyn ReplicatedState),
     ) -> RestoreOutcome {
         match wire::decode(step) {
             Ok(RestoreStep::Part { after, bytes }) => self.add_part(session, after, bytes),
@@ -141,7 +141,7 @@ mod tests {
 
     /// A single member with one session.
     struct Member {
-        replica: Replica<TestList>,
+        replica: Replica,
         log: Vec<Entry>,
         next: u64,
         config: Config,
@@ -151,7 +151,7 @@ mod tests {
         fn new(config: Config) -> Self {
             let machine = Rules::default().machine;
             let mut member = Self {
-                replica: Replica::new(config.clone(), owner(1), TestList::default()),
+                replica: Replica::new(config.clone(), owner(1), Box::new(TestList::default())),
                 log: Vec::new(),
                 next: 1,
                 config,
@@ -208,7 +208,7 @@ mod tests {
     fn check_identical_restore(config: Config) {
         let mut member = Member::new(config);
         member.command(b"kept");
-        let state = member.replica.state().clone();
+        let state = member.replica.state().downcast::<TestList>().clone();
         let bytes = RestoreStep::encode_state(
             &crate::EffectsState::default().encode(),
             &state.chunks(4).unwrap(),
@@ -217,7 +217,11 @@ mod tests {
         member.command(b"undone");
         assert_eq!(member.part(0, &first), RestoreOutcome::Done);
         member.append(Payload::SnapshotPoint);
-        let mut late = Replica::new(member.config.clone(), owner(2), TestList::default());
+        let mut late = Replica::new(
+            member.config.clone(),
+            owner(2),
+            Box::new(TestList::default()),
+        );
         let snapshot = member.replica.snapshot().unwrap();
         late.install(&snapshot).unwrap();
         let common = member.log.len();
@@ -228,13 +232,16 @@ mod tests {
             member.step(&RestoreStep::Commit { digest }),
             RestoreOutcome::Done
         );
-        assert_eq!(*member.replica.state(), state);
+        assert_eq!(*member.replica.state().downcast::<TestList>(), state);
         member.command(b"after it");
         for entry in &member.log[common..] {
             late.apply(entry, &mut |_| {});
         }
-        assert_eq!(late.state(), member.replica.state());
-        assert_eq!(late.state().0.len(), 2);
+        assert_eq!(
+            late.state().downcast::<TestList>(),
+            member.replica.state().downcast::<TestList>()
+        );
+        assert_eq!(late.state().downcast::<TestList>().0.len(), 2);
     }
 
     #[test]
@@ -246,7 +253,7 @@ mod tests {
     fn incomplete_or_invalid_backup_changes_nothing() {
         let mut member = Member::new(Config::default());
         member.command(b"kept");
-        let state = member.replica.state().clone();
+        let state = member.replica.state().downcast::<TestList>().clone();
         let bytes = RestoreStep::encode_state(
             &crate::EffectsState::default().encode(),
             &[Bytes::from_static(b"\xff")],
@@ -261,7 +268,7 @@ mod tests {
         // The backup is complete, but is not a valid state.
         assert_eq!(member.part(0, &bytes), RestoreOutcome::Done);
         assert!(matches!(member.step(&put), RestoreOutcome::Refused(_)));
-        assert_eq!(*member.replica.state(), state);
+        assert_eq!(*member.replica.state().downcast::<TestList>(), state);
     }
 
     #[test]

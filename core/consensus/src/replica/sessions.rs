@@ -9,7 +9,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::wire;
-use smalti_base::wire::Values;
 
 use crate::{Index, Outputs, SEQUENCE_MAX, Sequence, SessionId, SessionOwner};
 
@@ -149,8 +148,8 @@ impl Sessions {
     /// # Errors
     ///
     /// Fails if the table is malformed or inconsistent.
-    pub(crate) fn read(values: &mut Values<'_>, through: Index) -> Result<Self, SessionsError> {
-        let sessions: Vec<(SessionId, EncodedSession)> = values.next()?;
+    pub(crate) fn read(bytes: &mut &[u8], through: Index) -> Result<Self, SessionsError> {
+        let sessions: Vec<(SessionId, EncodedSession)> = wire::take(bytes)?;
         let mut table = Self::default();
         let mut previous = None;
         for (id, session) in sessions {
@@ -416,9 +415,9 @@ mod tests {
 
     /// Decodes a table from `bytes`.
     fn read(bytes: &[u8], through: Index) -> Result<Sessions, SessionsError> {
-        let mut values = Values::new(bytes);
-        let sessions = Sessions::read(&mut values, through)?;
-        values.end()?;
+        let mut rest = bytes;
+        let sessions = Sessions::read(&mut rest, through)?;
+        wire::decode::<()>(rest)?;
         Ok(sessions)
     }
 

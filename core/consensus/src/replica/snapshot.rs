@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use smalti_base::wire::{self, Values};
+use smalti_base::wire;
 
 use super::conflict_state::ConflictState;
 use super::restoring::PendingRestore;
@@ -17,24 +17,15 @@ use crate::{
 };
 
 /// The state at a log position at which all members can take a snapshot. Cloning is cheap.
-#[derive(Debug)]
-pub(crate) enum SnapshotPoint<F> {
+#[derive(Clone, Debug)]
+pub(crate) enum SnapshotPoint {
     /// The state is frozen, but has not been encoded yet.
-    Frozen(Arc<Frozen<F>>),
+    Frozen(Arc<Frozen>),
     /// The snapshot was encoded or installed.
     Encoded(Arc<Snapshot>, Box<Summary>),
 }
 
-impl<F> Clone for SnapshotPoint<F> {
-    fn clone(&self) -> Self {
-        match self {
-            Self::Frozen(frozen) => Self::Frozen(frozen.clone()),
-            Self::Encoded(snapshot, summary) => Self::Encoded(snapshot.clone(), summary.clone()),
-        }
-    }
-}
-
-impl<F: FrozenState> SnapshotPoint<F> {
+impl SnapshotPoint {
     pub(crate) fn position(&self) -> Position {
         match self {
             Self::Frozen(frozen) => frozen.position,
@@ -50,7 +41,7 @@ impl<F: FrozenState> SnapshotPoint<F> {
     }
 
     /// Returns the frozen state if it is large and is not encoded in memory.
-    pub(crate) fn as_large(&self) -> Option<&Frozen<F>> {
+    pub(crate) fn as_large(&self) -> Option<&Frozen> {
         match self {
             Self::Frozen(frozen) if frozen.may_be_large || frozen.state.is_large() => Some(frozen),
             _ => None,
@@ -71,7 +62,7 @@ impl<F: FrozenState> SnapshotPoint<F> {
 
 /// The unencoded contents of a snapshot.
 #[derive(Debug)]
-pub(crate) struct Frozen<F> {
+pub(crate) struct Frozen {
     pub(super) generation: Generation,
     pub(crate) position: Position,
     pub(super) configuration: Configuration,
@@ -84,7 +75,7 @@ pub(crate) struct Frozen<F> {
     pub(crate) log_bytes: u64,
     pub(crate) size_hint: usize,
     pub(super) effects: EffectsState,
-    pub(super) state: F,
+    pub(super) state: Box<dyn FrozenState>,
     /// Whether the state is treated as large, although its size has not been measured.
     pub(super) may_be_large: bool,
 }
@@ -108,13 +99,11 @@ pub(super) struct SnapshotHeader {
     session_chunks: u32,
 }
 
-impl<F> Frozen<F> {
+impl Frozen {
     pub(crate) const fn summary(&self) -> Summary {
         self.conflict_state.summary(self.generation)
     }
-}
 
-impl<F: FrozenState> Frozen<F> {
     /// Encodes the snapshot. Returns `None` if the state could not be restored from it.
     pub(crate) fn to_snapshot(&self) -> Option<Snapshot> {
         let mut chunks = self.header_chunks();
@@ -242,15 +231,15 @@ pub(super) fn parse(snapshot: &Snapshot) -> Result<ParsedSnapshot, InstallError>
     for _ in 1..header.session_chunks {
         bytes.extend_from_slice(&next_chunk()?);
     }
-    let mut values = Values::new(&bytes);
-    let sessions = Sessions::read(&mut values, manifest.position.index);
+    let mut rest = &bytes[..];
+    let sessions = Sessions::read(&mut rest, manifest.position.index);
     let sessions = sessions.map_err(|error| unreadable(&error))?;
-    let stored = values.next::<Bytes>().and_then(|it| wire::decode(&it));
+    let stored = wire::take::<&[u8]>(&mut rest).and_then(wire::decode);
     let mut effects = EffectsState::default();
     (effects.time, effects.lineage) = (header.time, header.lineage.clone());
     (effects.limits, effects.trimmed) = (header.limits, header.trimmed);
     effects.restore(&stored.map_err(|error| unreadable(&error))?);
-    let restoring = PendingRestore::decode(values.rest()).map_err(|error| unreadable(&error))?;
+    let restoring = PendingRestore::decode(rest).map_err(|error| unreadable(&error))?;
     Ok(ParsedSnapshot {
         header,
         sessions,

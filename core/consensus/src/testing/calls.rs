@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::agreed::GenerationHistory;
 use super::ledger::Ledger;
-use super::record::Recorded;
+use super::record::recorded;
 use super::seen::LastStatus;
 use super::{Generation, GenerationPhase, GroupMachine, Index, Outcome, Seal, Version};
 
@@ -104,9 +104,9 @@ impl Ledger {
 
     /// Checks a read that a member answered in its last step. `floor` was taken when the read was
     /// requested.
-    pub(super) fn read<S: Recorded>(
+    pub(super) fn read(
         &self,
-        machine: &GroupMachine<S>,
+        machine: &GroupMachine,
         seen: &mut LastStatus,
         version: &Version,
         floor: &ReadFloor,
@@ -145,11 +145,7 @@ impl Ledger {
 
     /// Checks that a member's state contains all acknowledged commands up to its applied index.
     /// `seen` is the status after the member's last step.
-    pub(super) fn check_acknowledged<S: Recorded>(
-        &self,
-        machine: &GroupMachine<S>,
-        seen: &mut LastStatus,
-    ) {
+    pub(super) fn check_acknowledged(&self, machine: &GroupMachine, seen: &mut LastStatus) {
         if let Some(agreed) = seen.generation.and_then(|of| self.find(&of)) {
             agreed.check_acknowledged(machine, seen);
         }
@@ -158,11 +154,7 @@ impl Ledger {
 
 impl GenerationHistory {
     /// Checks that a member's state contains all acknowledged commands up to its applied index.
-    pub(super) fn check_acknowledged<S: Recorded>(
-        &self,
-        machine: &GroupMachine<S>,
-        seen: &mut LastStatus,
-    ) {
+    pub(super) fn check_acknowledged(&self, machine: &GroupMachine, seen: &mut LastStatus) {
         let status = machine.status();
         seen.unapplied
             .extend(self.acknowledged[seen.acks..].iter().cloned());
@@ -173,7 +165,7 @@ impl GenerationHistory {
                 break;
             }
             assert!(
-                machine.state().has(&command),
+                recorded(machine).has(&command),
                 "{} has applied {}, but lacks {command:?}, which was acknowledged at {index}",
                 status.me,
                 status.applied

@@ -42,12 +42,12 @@ pub struct Packet {
 }
 
 /// Callbacks with which a test observes and influences a [`Cluster`].
-pub trait Hooks<S: Recorded> {
+pub trait Hooks {
     /// Called in every step, before the first output.
-    fn step(&mut self, _machine: &GroupMachine<S>) {}
+    fn step(&mut self, _machine: &GroupMachine) {}
 
     /// Called for every output, before the cluster checks and performs it.
-    fn output(&mut self, _machine: &GroupMachine<S>, _output: &Output, _ledger: &mut Ledger) {}
+    fn output(&mut self, _machine: &GroupMachine, _output: &Output, _ledger: &mut Ledger) {}
 
     /// Puts a message in flight. An implementation may also modify or drop the message.
     fn send(&mut self, packet: Packet, wire: &mut VecDeque<Packet>) {
@@ -71,7 +71,7 @@ pub trait Hooks<S: Recorded> {
 ///
 /// # Panics
 /// Every method that runs a state machine panics if it detects a safety violation.
-pub struct Cluster<S: Recorded, H> {
+pub struct Cluster<H> {
     /// The time on all nodes.
     pub now: Instant,
     /// The disks and the safety checks.
@@ -82,12 +82,12 @@ pub struct Cluster<S: Recorded, H> {
     pub hooks: H,
     /// The nodes for which the test itself decides when to create and confirm a generation.
     pub manual: BTreeSet<usize>,
-    machines: BTreeMap<usize, GroupMachine<S>>,
+    machines: BTreeMap<usize, GroupMachine>,
     /// The time at which each candidate may create the group.
     candidates: BTreeMap<usize, Instant>,
 }
 
-impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
+impl<H: Hooks> Cluster<H> {
     /// Creates a cluster without nodes.
     #[must_use]
     pub const fn new(harness: Harness, hooks: H) -> Self {
@@ -115,7 +115,7 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
 
     /// Returns the state machine of a node, or `None` if the node is down.
     #[must_use]
-    pub fn machine(&self, node: usize) -> Option<&GroupMachine<S>> {
+    pub fn machine(&self, node: usize) -> Option<&GroupMachine> {
         self.machines.get(&node)
     }
 
@@ -135,7 +135,7 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
     ///
     /// # Errors
     /// Fails if the contents of the disk are incompatible with `boot`. The node stays down.
-    pub fn start(&mut self, boot: Boot<S>) -> Result<(), RestoreError> {
+    pub fn start(&mut self, boot: Boot<impl Recorded>) -> Result<(), RestoreError> {
         let node = node_of(&boot.identity.peer);
         assert!(!self.is_up(node), "node {node} is already running");
         let machine = self.harness.start(self.now, boot)?;
@@ -271,12 +271,12 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
     }
 
     /// Takes the next background job of a running node.
-    pub fn take_job(&mut self, node: usize) -> Option<StateJob<S>> {
+    pub fn take_job(&mut self, node: usize) -> Option<StateJob> {
         self.machines.get_mut(&node)?.poll_state_job()
     }
 
     /// Runs a job of a running node, and returns it to that node.
-    pub fn finish_job(&mut self, node: usize, job: StateJob<S>) {
+    pub fn finish_job(&mut self, node: usize, job: StateJob) {
         let machine = self.machines.get_mut(&node).expect("the node is running");
         machine.state_job_finished(self.now, job.run());
         self.drain(node);

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
+use super::record::recorded;
 use super::{
     Access, Boot, CallId, Event, GroupMachine, Image, Input, LastStatus, Ledger, LedgerOptions,
     Member, Node, Outcome, Output, ReadError, ReadId, Recorded, Rejection, RestoreError, Role,
@@ -93,7 +94,7 @@ impl Harness {
         &mut self,
         now: Instant,
         boot: Boot<S>,
-    ) -> Result<GroupMachine<S>, RestoreError> {
+    ) -> Result<GroupMachine, RestoreError> {
         let node = self.add(boot.identity.peer);
         node.starts += 1;
         node.is_durable = boot.config.storage == StorageClass::Durable;
@@ -227,7 +228,7 @@ impl Harness {
     ///
     /// Until [`finish_check`](Self::finish_check), the caller can compare the state machine with
     /// `seen` to find the changes of this step.
-    pub fn begin_check<S: Recorded>(&mut self, machine: &GroupMachine<S>) {
+    pub fn begin_check(&mut self, machine: &GroupMachine) {
         let status = machine.status();
         if self.members == MemberBehavior::Byzantine {
             check_index_order(&status);
@@ -240,17 +241,14 @@ impl Harness {
                 .generation
                 .is_some_and(|it| Some(it) != status.generation);
             if has_switched && status.role != Role::Leader {
-                node.seen.effects = machine.state().effects().len();
+                node.seen.effects = recorded(machine).effects().len();
             }
             ledger.begin_step(&status, &mut node.seen);
         }
     }
 
     /// Checks a step and updates [`Node::seen`]. Returns the reads that became ready in the step.
-    pub fn finish_check<S: Recorded>(
-        &mut self,
-        machine: &GroupMachine<S>,
-    ) -> Vec<(ReadId, Version)> {
+    pub fn finish_check(&mut self, machine: &GroupMachine) -> Vec<(ReadId, Version)> {
         let peer = machine.status().me.peer;
         let node = self.node_mut(&peer);
         let ended = std::mem::take(&mut node.ended);
@@ -271,7 +269,7 @@ impl Harness {
     }
 
     /// Checks a member against the commands that were acknowledged since its last step.
-    pub(super) fn check_acknowledged<S: Recorded>(&mut self, machine: &GroupMachine<S>) {
+    pub(super) fn check_acknowledged(&mut self, machine: &GroupMachine) {
         let (node, ledger) = self.parts(&machine.status().me.peer);
         ledger.check_acknowledged(machine, &mut node.seen);
     }

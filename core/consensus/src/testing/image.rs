@@ -1,8 +1,8 @@
 //! The durable contents of a disk.
 
 use super::{
-    Configuration, Entry, GroupMachine, HardState, Index, Payload, Position, Recovered,
-    StateMachine, StoreImage, Write,
+    Configuration, Entry, GroupMachine, HardState, Index, Payload, Position, Recovered, StoreImage,
+    Write,
 };
 
 /// The durable contents of a disk for one group.
@@ -37,7 +37,7 @@ impl Image {
     ///
     /// # Panics
     /// Panics if the state machine differs from the image.
-    pub(super) fn check_restored<S: StateMachine>(&self, machine: &GroupMachine<S>) {
+    pub(super) fn check_restored(&self, machine: &GroupMachine) {
         let Some(hard_state) = self.hard_state() else {
             return;
         };

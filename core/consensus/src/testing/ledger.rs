@@ -8,7 +8,7 @@ use smalti_base::id::PeerId;
 
 use super::agreed::{Departures, GenerationHistory, RecoveryOrigin};
 use super::image::Image;
-use super::record::Recorded;
+use super::record::recorded;
 use super::seen::{LastStatus, check_index_order};
 use super::{
     Configuration, Generation, GenerationPhase, GroupMachine, Index, Member, Payload, Position,
@@ -170,9 +170,9 @@ impl Ledger {
 
     /// Checks the changes since a member's previous step. `disk` returns the durable state of a
     /// peer, or `None` if the peer uses volatile storage.
-    pub(super) fn step<'a, S: Recorded>(
+    pub(super) fn step<'a>(
         &mut self,
-        machine: &GroupMachine<S>,
+        machine: &GroupMachine,
         seen: &mut LastStatus,
         disk: impl Fn(&PeerId) -> Option<&'a Image>,
     ) {
@@ -282,7 +282,7 @@ impl Ledger {
 /// only after it has committed such an entry, and only after the previous change has committed. A
 /// violation causes harm only in rare schedules with several leaders, but this check detects it
 /// immediately.
-fn check_leader_rules<S: Recorded>(machine: &GroupMachine<S>, seen: &LastStatus) {
+fn check_leader_rules(machine: &GroupMachine, seen: &LastStatus) {
     let status = machine.status();
     if !seen.is_still_leader(&status) {
         return;
@@ -326,7 +326,7 @@ fn check_leader_rules<S: Recorded>(machine: &GroupMachine<S>, seen: &LastStatus)
 
 impl GenerationHistory {
     /// Records the new entries in a member's log.
-    fn check_log<S: Recorded>(&mut self, machine: &GroupMachine<S>, seen: &LastStatus) {
+    fn check_log(&mut self, machine: &GroupMachine, seen: &LastStatus) {
         let status = machine.status();
         if status.last == seen.last {
             return;
@@ -346,9 +346,9 @@ impl GenerationHistory {
 
     /// Records the entries that a member newly reports as committed. Returns the last entry that no
     /// member had reported before.
-    fn check_commits<S: Recorded>(
+    fn check_commits(
         &mut self,
-        machine: &GroupMachine<S>,
+        machine: &GroupMachine,
         seen: &LastStatus,
         departures: &Departures,
     ) -> Option<Position> {
@@ -372,7 +372,7 @@ impl GenerationHistory {
         newest
     }
 
-    fn check_election<S: Recorded>(&mut self, machine: &GroupMachine<S>, seen: &LastStatus) {
+    fn check_election(&mut self, machine: &GroupMachine, seen: &LastStatus) {
         let status = machine.status();
         if status.role != Role::Leader || seen.is_still_leader(&status) {
             return;
@@ -390,9 +390,9 @@ impl GenerationHistory {
         });
     }
 
-    fn check_state<S: Recorded>(
+    fn check_state(
         &mut self,
-        machine: &GroupMachine<S>,
+        machine: &GroupMachine,
         seen: &mut LastStatus,
         never_applied: &BTreeSet<Bytes>,
     ) {
@@ -400,7 +400,7 @@ impl GenerationHistory {
         if status.applied == seen.applied {
             return;
         }
-        let effects = machine.state().effects();
+        let effects = recorded(machine).effects();
         // Commands that the creator applied before the recovery are part of the inherited state.
         let began_at = self.origin.map_or(Index::ZERO, |origin| origin.at.index);
         let new_effects = effects[seen.effects.min(effects.len())..].iter();
@@ -413,6 +413,6 @@ impl GenerationHistory {
             self.effect(status.me, effect);
         }
         seen.effects = effects.len();
-        self.record_applied(status.me, status.applied, machine.state().digest());
+        self.record_applied(status.me, status.applied, recorded(machine).digest());
     }
 }

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use smalti_base::id::UniqueId;
 
 use super::record::{Effect, EffectLog, Recorded, digest_with};
-use super::{ApplyContext, FrozenState, RestoreError, StateMachine};
-use crate::ChunkReader;
+use super::{ApplyContext, FrozenState, ReplicatedState, RestoreError};
+use crate::{ChunkReader, OutputsBuilder};
 
 /// A state machine that stores all commands in order.
 ///
@@ -33,30 +33,35 @@ impl List {
     }
 }
 
-impl StateMachine for List {
-    type Frozen = FrozenList;
-
+impl ReplicatedState for List {
     fn signature(&self) -> UniqueId {
         UniqueId::from_bytes(self.signature)
     }
 
-    fn apply(&mut self, context: ApplyContext, command: &[u8]) -> Bytes {
-        let is_known = self.has(command);
-        let command = Bytes::copy_from_slice(command);
-        self.digest = digest_with(self.digest, &[&command]);
-        self.commands.push(command.clone());
-        let output = Bytes::from(self.commands.len().to_string());
-        let effect = Effect {
-            index: context.index,
-            command,
-            output: output.clone(),
-        };
-        self.record.applied(effect, is_known);
-        output
+    fn apply(
+        &mut self,
+        context: ApplyContext,
+        commands: &mut dyn Iterator<Item = &[u8]>,
+        outputs: &mut OutputsBuilder,
+    ) {
+        for command in commands {
+            let is_known = self.has(command);
+            let command = Bytes::copy_from_slice(command);
+            self.digest = digest_with(self.digest, &[&command]);
+            self.commands.push(command.clone());
+            let output = Bytes::from(self.commands.len().to_string());
+            outputs.push(&output);
+            let effect = Effect {
+                index: context.index,
+                command,
+                output,
+            };
+            self.record.applied(effect, is_known);
+        }
     }
 
-    fn freeze(&self) -> FrozenList {
-        FrozenList(self.commands.clone())
+    fn freeze(&self) -> Box<dyn FrozenState> {
+        Box::new(FrozenList(self.commands.clone()))
     }
 
     fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
@@ -88,7 +93,7 @@ impl Recorded for List {
 
 /// A frozen copy of a [`List`], with one chunk per command.
 #[derive(Clone, Debug)]
-pub struct FrozenList(Vec<Bytes>);
+struct FrozenList(Vec<Bytes>);
 
 impl FrozenState for FrozenList {
     fn chunks(&self, _: usize) -> Option<Vec<Bytes>> {

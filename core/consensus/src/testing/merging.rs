@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::agreed::GenerationHistory;
 use super::ledger::Ledger;
-use super::record::Recorded;
+use super::record::recorded;
 use super::seen::LastStatus;
 use super::{
     Config, Discarded, Entry, Generation, GenerationPhase, GroupMachine, Index, Payload, Position,
@@ -163,14 +163,10 @@ impl Ledger {
 
     /// Checks that a generation in conflict applies nothing, and that a durable member discards
     /// acknowledged writes only on behalf of an operator.
-    pub(super) fn check_durable_writes<S: Recorded>(
-        &self,
-        machine: &GroupMachine<S>,
-        seen: &mut LastStatus,
-    ) {
+    pub(super) fn check_durable_writes(&self, machine: &GroupMachine, seen: &mut LastStatus) {
         let status = machine.status();
         if matches!(seen.phase, GenerationPhase::Conflicted(_)) && seen.phase == status.phase {
-            let is_unchanged = machine.state().effects().len() == seen.effects;
+            let is_unchanged = recorded(machine).effects().len() == seen.effects;
             assert!(is_unchanged, "{} applies commands in a conflict", status.me);
         }
         let discarded = seen.discarded.take().filter(|it| !self.is_overruled(it));
@@ -182,7 +178,7 @@ impl Ledger {
         let first_seal = agreed.merging.seals.keys().next();
         for (index, command) in &agreed.acknowledged {
             assert!(
-                Some(index) > first_seal || machine.state().has(command),
+                Some(index) > first_seal || recorded(machine).has(command),
                 "{} discards the durable write {command:?} without an operator",
                 status.me
             );

@@ -52,13 +52,11 @@ pub use disk::Disk;
 pub use harness::{Harness, MemberBehavior};
 pub use image::Image;
 pub use ledger::{Ledger, LedgerOptions};
-pub use list::{FrozenList, List};
+pub use list::List;
 pub use merging::SealHistory;
 pub use node::{Access, Boot, Node};
 pub use record::{Effect, Recorded};
-pub use registers::{
-    Command, CommandId, FrozenRegisters, Operation, RegisterOptions, Registers, value_of,
-};
+pub use registers::{Command, CommandId, Operation, RegisterOptions, Registers, value_of};
 pub use seen::LastStatus;
 use seen::check_index_order;
 
@@ -69,7 +67,7 @@ use crate::{
     AppendOutcome, ApplyContext, CallId, Claim, Config, Configuration, Creation, Discarded, Entry,
     Envelope, Event, FrozenState, Generation, GenerationPhase, HardState, Identity, Index, Input,
     LeadershipPreference, Manifest, Member, Message, Outcome, Output, Payload, Position,
-    RULES_RELEASE, ReadError, ReadId, Recovered, Recovery, Rejection, Relay, RestoreError, Role,
-    Seal, StateMachine, Status, StopReason, StorageClass, StorageError, Summary, Term, Version,
-    Vote, Write, WriteId,
+    RULES_RELEASE, ReadError, ReadId, Recovered, Recovery, Rejection, Relay, ReplicatedState,
+    RestoreError, Role, Seal, Status, StopReason, StorageClass, StorageError, Summary, Term,
+    Version, Vote, Write, WriteId,
 };

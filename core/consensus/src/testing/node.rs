@@ -10,7 +10,7 @@ use smalti_base::time::Instant;
 use super::{
     CallId, Claim, Config, DepartedMember, Disk, Generation, GroupMachine, Identity, Image,
     LastStatus, LeadershipPreference, Outcome, RULES_RELEASE, ReadFloor, ReadId, Recovered,
-    RestoreError, StateMachine, StopReason, Version, WriteKey,
+    ReplicatedState, RestoreError, StopReason, Version, WriteKey,
 };
 
 /// The write permission of a node.
@@ -45,7 +45,7 @@ pub struct Boot<S> {
     pub checks_readiness: bool,
 }
 
-impl<S: StateMachine> Boot<S> {
+impl<S: ReplicatedState> Boot<S> {
     /// Creates the parameters for an ordinary member of the current release.
     #[must_use]
     pub const fn new(
@@ -79,14 +79,14 @@ impl<S: StateMachine> Boot<S> {
         self,
         now: Instant,
         recovered: Option<Recovered>,
-    ) -> Result<GroupMachine<S>, RestoreError> {
+    ) -> Result<GroupMachine, RestoreError> {
         let mut machine = GroupMachine::with_release(
             self.release,
             now,
             self.identity,
             self.config,
             recovered,
-            self.state,
+            Box::new(self.state),
             self.rng,
         )?;
         if self.checks_readiness {

@@ -1,9 +1,12 @@
 //! Records the commands that an application state machine applies, for the ledger to check.
 
+use std::any::Any;
+
 use bytes::Bytes;
 use smalti_base::id::Digest;
 
-use super::{Index, StateMachine};
+use super::{Index, List, Registers, ReplicatedState};
+use crate::group::GroupMachine;
 
 /// An applied command and its output.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,7 +20,7 @@ pub struct Effect {
 }
 
 /// A state machine that records the commands that it applies.
-pub trait Recorded: StateMachine {
+pub trait Recorded: ReplicatedState {
     /// Returns the commands that this instance has applied, in order. Commands that were restored
     /// from a snapshot are not included.
     fn effects(&self) -> &[Effect];
@@ -27,6 +30,15 @@ pub trait Recorded: StateMachine {
 
     /// Returns whether the state includes `command`.
     fn has(&self, command: &[u8]) -> bool;
+}
+
+/// Returns the state of `machine`, which must be a [`List`] or [`Registers`].
+pub(super) fn recorded(machine: &GroupMachine) -> &dyn Recorded {
+    let state: &dyn Any = machine.state();
+    match state.downcast_ref::<List>() {
+        Some(list) => list,
+        None => machine.state().downcast::<Registers>(),
+    }
 }
 
 /// The effects of one state machine.

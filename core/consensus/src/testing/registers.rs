@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use smalti_base::wire::{decode, encode};
 
 use super::record::{Effect, EffectLog, Recorded, digest_with};
-use super::{ApplyContext, FrozenState, RestoreError, StateMachine};
-use crate::ChunkReader;
+use super::{ApplyContext, FrozenState, ReplicatedState, RestoreError};
+use crate::{ChunkReader, OutputsBuilder};
 
 /// A command id that is unique across all runs of all nodes. The numbers of a client increase
 /// monotonically.
@@ -141,12 +141,8 @@ impl Registers {
     fn has_applied(&self, id: CommandId) -> bool {
         self.contents.clients.get(&id.client) >= Some(&id.number)
     }
-}
 
-impl StateMachine for Registers {
-    type Frozen = FrozenRegisters;
-
-    fn apply(&mut self, context: ApplyContext, bytes: &[u8]) -> Bytes {
+    fn apply_one(&mut self, context: ApplyContext, bytes: &[u8]) -> Bytes {
         let command = Command::decode(bytes);
         let Some(command) = command.filter(|it| self.rules.is_honest || !self.has_applied(it.id))
         else {
@@ -171,12 +167,25 @@ impl StateMachine for Registers {
         self.record.applied(effect, is_known);
         output
     }
+}
 
-    fn freeze(&self) -> FrozenRegisters {
-        FrozenRegisters {
+impl ReplicatedState for Registers {
+    fn apply(
+        &mut self,
+        context: ApplyContext,
+        commands: &mut dyn Iterator<Item = &[u8]>,
+        outputs: &mut OutputsBuilder,
+    ) {
+        for command in commands {
+            outputs.push(&self.apply_one(context, command));
+        }
+    }
+
+    fn freeze(&self) -> Box<dyn FrozenState> {
+        Box::new(FrozenRegisters {
             contents: self.contents.clone(),
             chunk_len: self.rules.chunk_len,
-        }
+        })
     }
 
     fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
@@ -207,7 +216,7 @@ impl Recorded for Registers {
 
 /// A frozen copy of [`Registers`].
 #[derive(Clone, Debug)]
-pub struct FrozenRegisters {
+struct FrozenRegisters {
     contents: Arc<Contents>,
     chunk_len: usize,
 }
@@ -243,7 +252,7 @@ mod tests {
             term: Term(1),
             ..ApplyContext::default()
         };
-        let output = registers.apply(context, &command.encode());
+        let output = registers.apply_one(context, &command.encode());
         value_of(&output).unwrap_or(u64::MAX)
     }
 

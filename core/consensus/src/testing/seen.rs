@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Configuration, Generation, GenerationPhase, GroupMachine, Index, Member, Position, Role, Seal,
-    StateMachine, Status, Term,
+    Status, Term,
 };
 
 /// The status of a member after its last step. Each start of a node creates a new one.
@@ -107,7 +107,7 @@ impl LastStatus {
     }
 
     /// Returns the index up to which the log is unchanged since the last step.
-    pub(super) fn unchanged_up_to<S: StateMachine>(&self, machine: &GroupMachine<S>) -> Index {
+    pub(super) fn unchanged_up_to(&self, machine: &GroupMachine) -> Index {
         let term_at_last = machine.entry(self.last.index).map(|entry| entry.term);
         if self.last == Position::ZERO || term_at_last == Some(self.last.term) {
             self.last.index

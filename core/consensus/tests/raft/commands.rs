@@ -34,7 +34,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state of a running script.
 pub(crate) struct Interpreter {
-    cluster: Cluster<List, Trace>,
+    cluster: Cluster<Trace>,
     config: Config,
     /// The latest release of the rules that newly started members support.
     supported_release: u16,

@@ -14,7 +14,7 @@ use crate::names::{Names, name, position};
 pub(crate) const fn kind(message: &Message) -> &'static str {
     match message {
         Message::Hello(_) => "hello",
-        Message::Schema { .. } => "schema",
+        Message::AppVersion { .. } => "version",
         Message::StateDigest { .. } => "holds",
         Message::PreVote(_) => "prevote",
         Message::RequestVote(_) => "vote",
@@ -218,7 +218,7 @@ impl Names {
             },
             Message::Merge(Merge::Request { .. } | Merge::Resolve { .. })
             | Message::OpenSession { .. }
-            | Message::Schema { .. }
+            | Message::AppVersion { .. }
             | Message::StateDigest { .. }
             | Message::Leave
             | Message::RequestStop
@@ -601,9 +601,9 @@ pub(crate) fn text(bytes: &[u8]) -> String {
 }
 
 /// Formats the commands that a member has applied.
-pub(crate) fn list(raft: &GroupMachine<List>) -> String {
+pub(crate) fn list(raft: &GroupMachine) -> String {
     const SHOWN: usize = 12;
-    let commands = raft.state().commands().iter();
+    let commands = raft.state().downcast::<List>().commands().iter();
     let commands: Vec<_> = commands.map(|command| text(command)).collect();
     match &commands[..] {
         [] => "nothing".to_owned(),

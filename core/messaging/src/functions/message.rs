@@ -1,25 +1,22 @@
 //! The wire messages of the RPC protocol, and the catalog extension that lists a node's functions.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, FunctionId, Incarnation};
-use smalti_base::schema::{Difference, Schema};
 use smalti_base::time::Duration;
-use smalti_base::wire;
 use smalti_base::wire::Alpn;
+use smalti_base::{text, wire};
 pub use smalti_discovery::FUNCTIONS_MAX;
 use smalti_discovery::{EntryVersion, PeerEntry};
-
-use crate::datum::{Datum, DecodeError};
 
 /// The ALPN of the RPC protocol.
 pub const FUNCTIONS_ALPN: Alpn = Alpn::new("/smalti/functions/1");
 /// The maximum size in bytes of an encoded request, reply or error.
 pub const PAYLOAD_LEN_MAX: usize = 16 << 20;
-/// The maximum size in bytes of a control message, which may contain schemas.
-pub const CALL_LEN_MAX: usize = 128 << 10;
+/// The maximum size in bytes of a control message.
+pub const CALL_LEN_MAX: usize = 4 << 10;
 
 /// An idempotency key, which lets a handler recognize a retry of a call.
 pub type Key = [u8; 16];
@@ -31,8 +28,6 @@ pub enum Message {
     Call(Box<Call>),
     /// The handler has not started the function and will not start it.
     Refused(CallRefusal),
-    /// The schemas of the replies and errors that follow. Sent only if the caller has other types.
-    Described(ReplyTypes),
     /// A reply follows, and it is not the last one.
     Item,
     /// The last reply follows.
@@ -41,8 +36,11 @@ pub enum Message {
     End,
     /// An application error follows, and then the stream ends.
     Failed,
-    /// The function has run, but its reply cannot be sent. Nothing follows.
+    /// The function has run, but has not produced a reply. Nothing follows.
     NoReply,
+    /// The function has run, but its reply or error cannot be sent for this reason. Nothing
+    /// follows.
+    Unencodable(#[serde(deserialize_with = "text::deserialize")] String),
     /// Requests the next free slot of a handler, without committing a job to that handler.
     Reserve {
         /// The function.
@@ -62,10 +60,8 @@ pub enum Message {
 pub struct Call {
     /// The function.
     pub function: FunctionId,
-    /// The digest of the caller's request, reply and error types.
+    /// The combined schema digest of the caller's request, reply and error types.
     pub schema: Digest,
-    /// The schema of the request, if the handler is known to have other types.
-    pub request: Option<Described>,
     /// The size of the request in bytes.
     pub len: u32,
     /// The time until the caller's deadline. It is a duration because the nodes' clocks differ.
@@ -94,74 +90,6 @@ pub struct PriorAttempt {
     pub ago: Duration,
 }
 
-/// The reply and error types of a handler.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReplyTypes {
-    /// The reply type.
-    pub reply: Described,
-    /// The error type.
-    pub error: Described,
-}
-
-/// The description of a type, for a peer that may use a different type.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Described {
-    /// The schema digest.
-    digest: Digest,
-    /// The encoded schema, which is empty if the type has no description.
-    schema: Bytes,
-}
-
-impl Described {
-    /// Returns the description of `D`.
-    #[must_use]
-    pub fn of<D: Datum>() -> Self {
-        let schema = D::description().and_then(Schema::to_bytes);
-        Self {
-            digest: D::schema(),
-            schema: schema.unwrap_or_default().into(),
-        }
-    }
-
-    /// Returns the size of the encoded schema in bytes.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.schema.len()
-    }
-
-    /// Returns whether the type has no schema.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.schema.is_empty()
-    }
-
-    /// Decodes a value of the described type as a `D`.
-    ///
-    /// # Errors
-    /// Fails if the bytes are malformed or the types are incompatible. It also fails if the
-    /// described type differs from `D` and has no schema, because the encoding contains no field
-    /// names and could be misinterpreted.
-    pub fn read<D: Datum>(&self, bytes: Bytes) -> Result<D, DecodeError> {
-        if self.digest == D::schema() {
-            return D::decode(bytes);
-        }
-        if self.is_empty() {
-            return Err(DecodeError::custom(
-                "the value has a different type, which has no schema description",
-            ));
-        }
-        let schema = Schema::from_bytes(&self.schema).map_err(DecodeError::Codec)?;
-        D::decode_as(bytes, &schema)
-    }
-
-    /// Returns the first difference between `D` and the described type, if one is known.
-    #[must_use]
-    pub fn difference<D: Datum>(&self) -> Option<Difference> {
-        let schema = Schema::from_bytes(&self.schema).ok()?;
-        D::fit(&schema).differences.into_iter().next()
-    }
-}
-
 /// The reason why a handler refused a call without starting the function.
 ///
 /// # Examples
@@ -170,7 +98,7 @@ impl Described {
 /// use smalti::functions::CallRefusal;
 ///
 /// fn requires_upgrade(refusal: &CallRefusal) -> bool {
-///     matches!(refusal, CallRefusal::IncompatibleSchema(_))
+///     matches!(refusal, CallRefusal::IncompatibleSchema | CallRefusal::Undecodable(_))
 /// }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -185,16 +113,17 @@ pub enum CallRefusal {
     /// The caller's node has no ticket that the handler accepts.
     #[error("the handler does not accept this node")]
     Rejected,
-    /// The handler cannot decode the request as its own request type.
+    /// The handler cannot decode the request as its own request type, for this reason.
     #[error("the handler cannot read the request: {0}")]
-    IncompatibleSchema(Difference),
+    Undecodable(#[serde(deserialize_with = "text::deserialize")] String),
     /// The handler cannot determine whether an earlier attempt has run. Its node has restarted
     /// since the first attempt, or it no longer retains outcomes from that time.
     #[error("the handler does not know the outcome of an earlier attempt")]
     Forgotten,
-    /// The handler has different types, and requires the schema of the request.
-    #[error("the handler has different types and requires the request's schema")]
-    SchemaRequired,
+    /// The handler's request, reply or error type has another
+    /// [schema digest](crate::datum::Datum::schema), so at least one side has a custom encoding.
+    #[error("the handler's types have another encoding; check `Datum::schema`")]
+    IncompatibleSchema,
     /// The function streams its replies and does not store them, so it does not support idempotency
     /// keys.
     #[error("a function with streaming replies does not support idempotency keys")]
@@ -204,10 +133,9 @@ pub enum CallRefusal {
     KeyReused,
 }
 
-/// The functions that a node serves and the digests of their types, as listed in the node's catalog
-/// entry.
+/// The functions that a node serves according to its catalog entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServedFunctions(BTreeMap<FunctionId, Digest>);
+pub struct ServedFunctions(BTreeSet<FunctionId>);
 
 impl ServedFunctions {
     /// The key of this list among the [extensions](PeerEntry::extensions) of an entry.
@@ -221,24 +149,24 @@ impl ServedFunctions {
 
     /// Creates a list of functions.
     #[must_use]
-    pub fn new(functions: impl IntoIterator<Item = (FunctionId, Digest)>) -> Self {
+    pub fn new(functions: impl IntoIterator<Item = FunctionId>) -> Self {
         Self(functions.into_iter().collect())
     }
 
-    /// Returns the digest of a function's types, if the node serves the function.
+    /// Returns whether the node serves `function`.
     #[must_use]
-    pub fn get(&self, function: &FunctionId) -> Option<Digest> {
-        self.0.get(function).copied()
+    pub fn contains(&self, function: &FunctionId) -> bool {
+        self.0.contains(function)
     }
 
     /// Returns the ids of all functions.
     pub fn functions(&self) -> impl Iterator<Item = FunctionId> {
-        self.0.keys().copied()
+        self.0.iter().copied()
     }
 
     /// Encodes the list for a catalog entry, or returns `None` if the list is empty.
     pub fn to_bytes(&self) -> Option<Bytes> {
-        let bytes = wire::encode(self).expect("a map of ids can always be encoded");
+        let bytes = wire::encode(self).expect("a set of ids can always be encoded");
         (!self.0.is_empty()).then(|| bytes.into())
     }
 }

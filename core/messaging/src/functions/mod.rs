@@ -4,12 +4,13 @@
 //!
 //! ```text
 //!   caller     Call, request, end of stream
-//!   handler    one of these, preceded by Described if the two sides have different types:
+//!   handler    one of these:
 //!                Refused                         the function has not started
 //!                Last, reply                     the only reply
 //!                Item, reply, ..  End            any number of replies
 //!                Item, reply, ..  Failed, error  the application's error, after any replies
-//!                Item, reply, ..  NoReply        the function ran, but its reply cannot be sent
+//!                Item, reply, ..  Unencodable    the function ran, but its reply cannot be sent
+//!                Item, reply, ..  NoReply        the function panicked
 //! ```
 //!
 //! A caller cancels a call by stopping the stream. A dispatcher that waits for a free slot starts
@@ -35,6 +36,6 @@ pub mod scheduler;
 mod tests;
 
 pub use message::{
-    CALL_LEN_MAX, Call, CallRefusal, Described, FUNCTIONS_ALPN, FUNCTIONS_MAX, Key, Message,
-    PAYLOAD_LEN_MAX, PriorAttempt, ReplyTypes, ServedFunctions,
+    CALL_LEN_MAX, Call, CallRefusal, FUNCTIONS_ALPN, FUNCTIONS_MAX, Key, Message, PAYLOAD_LEN_MAX,
+    PriorAttempt, ServedFunctions,
 };

@@ -188,12 +188,17 @@ impl Scheduler {
         let worker = self.workers.entry(peer).or_default();
         match &attempt_error {
             AttemptError::Refused(CallRefusal::Busy) if !was_reserved => worker.credit = 0,
-            AttemptError::Refused(CallRefusal::IncompatibleSchema(_)) | AttemptError::TimedOut => {}
+            AttemptError::Refused(
+                CallRefusal::IncompatibleSchema | CallRefusal::Undecodable(_),
+            )
+            | AttemptError::TimedOut => {}
             _ => worker.back_off(now),
         }
         let loss = match attempt_error {
             // The job waits in a separate queue, so that it cannot block later jobs.
-            AttemptError::Refused(CallRefusal::IncompatibleSchema(_)) => {
+            AttemptError::Refused(
+                CallRefusal::IncompatibleSchema | CallRefusal::Undecodable(_),
+            ) => {
                 let at = now + RETRY_BACKOFF.nth(job.rejections);
                 job.rejections = job.rejections.saturating_add(1);
                 self.delayed.insert((at.min(job.deadline), id), job);

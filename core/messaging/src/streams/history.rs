@@ -31,7 +31,7 @@ use smalti_base::time::Duration;
 pub use self::buffer::{BLOCK_LEN, Buffer, Follower, RETAINED_MIN, RetainedSegment, SEGMENT_SPAN};
 pub use self::cursor::{CatchUp, Cursor, Source};
 pub use self::index::{FileInfo, Index, Origin};
-pub use self::record::{MessageType, Record, Run};
+pub use self::record::{Record, Run};
 pub use self::replay::{Replay, Selects};
 pub use self::scan::{Batch, Scan, ScanResult, ScanStep};
 use super::{ProducerPosition, StartAt};

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, StreamId, UniqueId};
-use smalti_base::schema::{Difference, SCHEMA_LEN_MAX};
 use smalti_base::wire::{Alpn, CloseCode};
 use smalti_discovery::EntryVersion;
 
@@ -12,10 +11,8 @@ use super::Criteria;
 /// The ALPN of the subscription protocol.
 pub const STREAMS_ALPN: Alpn = Alpn::new("/smalti/streams/1");
 
-/// The maximum size in bytes of a [`Subscribe`] or [`SchemaCheck`].
+/// The maximum size in bytes of a [`SubscribeFrom`] or a [`Reply`].
 pub const HANDSHAKE_LEN_MAX: usize = 4_096;
-/// The maximum size in bytes of a [`Reply`].
-pub const REPLY_LEN_MAX: usize = SCHEMA_LEN_MAX + HANDSHAKE_LEN_MAX;
 
 /// The id of a consumer within its node. The numbering restarts when the node restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -26,9 +23,9 @@ pub type ProducerInstance = UniqueId;
 
 /// A subscription request.
 ///
-/// The request is the only frame that a consumer sends, unless the [types
-/// differ](Reply::Described). To unsubscribe gracefully, the consumer finishes its half of the
-/// stream. The producer then sends the messages that are already queued and ends the subscription.
+/// The request is the only frame that a consumer sends. To unsubscribe gracefully, the consumer
+/// finishes its half of the stream. The producer then sends the messages that are already queued
+/// and ends the subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscribe {
     /// The stream.
@@ -66,7 +63,7 @@ pub enum StartAt {
     At(ProducerPosition),
     /// Starts with the oldest retained message.
     Oldest,
-    /// Starts with a snapshot of the producer's folded state, which must have this schema digest.
+    /// Starts with a snapshot of the producer's folded state, whose type name has this digest.
     State(Digest),
 }
 
@@ -87,10 +84,6 @@ pub enum Marker {
         position: ProducerPosition,
         /// The number of messages that are missing before that position.
         missing: u64,
-        /// The schema digest of the messages.
-        schema: Digest,
-        /// The encoded schema, if the type has a description.
-        description: Option<Bytes>,
     },
     /// A chunk of the producer's folded state. The complete state covers every message that
     /// precedes the subscription's next message.
@@ -102,15 +95,11 @@ pub enum Marker {
     },
 }
 
-/// The producer's reply to a request. Another reply follows [`Described`](Self::Described) and
-/// [`Waiting`](Self::Waiting).
+/// The producer's reply to a request. Another reply follows [`Waiting`](Self::Waiting).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// The producer's schema, if it differs from the consumer's. The consumer answers with a
-    /// [`SchemaCheck`].
-    Described(Bytes),
-    /// The subscription starts at this position, and segments follow.
-    Accepted(ProducerPosition),
+    /// The subscription starts at this position, and segments with this schema digest follow.
+    Accepted(ProducerPosition, Digest),
     /// The producer is at capacity. Another reply follows when a slot becomes free or the request
     /// is refused.
     Waiting {
@@ -119,17 +108,6 @@ pub enum Reply {
     },
     /// The request is refused, and the stream ends.
     Refused(SubscriptionRefusal),
-}
-
-/// The result of a consumer's compatibility check of the producer's schema.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SchemaCheck {
-    /// The consumer can decode the messages. If the value is a difference, the consumer can decode
-    /// only some of them. The producer then sends another reply.
-    Readable(Option<Difference>),
-    /// The consumer cannot decode any message. The stream stays open until the consumer or the
-    /// producer ends, so that the producer can list the consumer as incompatible.
-    Unreadable(Difference),
 }
 
 /// A position in a producer's sequence, immediately before a message.
@@ -149,10 +127,10 @@ pub enum SubscriptionRefusal {
     /// The node does not produce the stream, or no longer produces it.
     #[error("the node does not produce this stream")]
     UnknownStream,
-    /// The producer and the consumer use different types for the stream, and the consumer cannot
-    /// decode the producer's type. `remote` describes the peer's type.
-    #[error("the consumer's type cannot read the producer's messages: {0}")]
-    IncompatibleSchema(Difference),
+    /// The message types of the producer and the consumer have different
+    /// [schema digests](crate::datum::Datum::schema), so at least one has a custom encoding.
+    #[error("the producer's message type has another encoding; check `Datum::schema`")]
+    IncompatibleSchema,
     /// The consumer's node does not satisfy the producer's predicates or ticket requirements.
     #[error("the producer does not accept this node")]
     Rejected,
@@ -182,7 +160,7 @@ impl SubscriptionRefusal {
     pub const fn code(&self) -> CloseCode {
         match self {
             Self::UnknownStream | Self::NoState => CloseCode::STREAM_NOT_FOUND,
-            Self::IncompatibleSchema(_) => CloseCode::STREAM_SCHEMA_DIFFERS,
+            Self::IncompatibleSchema => CloseCode::STREAM_SCHEMA_DIFFERS,
             Self::Rejected => CloseCode::STREAM_REJECTED,
             Self::NoCapacity { .. } | Self::TooManyCriteria { .. } => CloseCode::STREAM_NO_CAPACITY,
             Self::ShuttingDown => CloseCode::STREAM_ENDED,
@@ -198,7 +176,7 @@ mod tests {
     use crate::streams::criteria::CRITERIA_LEN_MAX;
 
     #[test]
-    fn the_longest_handshake_messages_fit_their_limit() {
+    fn the_longest_request_fits_its_limit() {
         let digest = Digest::from_bytes([0xff; 32]);
         let subscribe = Subscribe {
             stream: StreamId::from_bytes([0xff; 32]),
@@ -217,14 +195,6 @@ mod tests {
                 sequence: u64::MAX,
             }),
         };
-        let difference = Difference {
-            path: "a".repeat(9_999),
-            remote: "ü".repeat(9_999),
-            local: "c".repeat(9_999),
-        };
-        let check = SchemaCheck::Unreadable(difference.shortened());
-        for encoded in [wire::encode(&from).unwrap(), wire::encode(&check).unwrap()] {
-            assert!(encoded.len() + CRITERIA_LEN_MAX <= HANDSHAKE_LEN_MAX);
-        }
+        assert!(wire::encoded_len(&from).unwrap() + CRITERIA_LEN_MAX <= HANDSHAKE_LEN_MAX);
     }
 }

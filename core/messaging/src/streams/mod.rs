@@ -4,11 +4,9 @@
 //! connection to a producer's node:
 //!
 //! 1. The consumer sends a [`SubscribeFrom`].
-//! 2. If the message types differ, the producer sends its schema, and the consumer answers with a
-//!    [`SchemaCheck`].
-//! 3. The producer accepts or refuses with a [`Reply`]. If it is at capacity, it first puts the
+//! 2. The producer accepts or refuses with a [`Reply`]. If it is at capacity, it first puts the
 //!    consumer on its waiting list.
-//! 4. The producer sends [`segment`]s until it finishes or resets the stream. The consumer can stop
+//! 3. The producer sends [`segment`]s until it finishes or resets the stream. The consumer can stop
 //!    the stream, or finish its own half to unsubscribe gracefully.
 //!
 //! The [`producer`] state machine admits and disconnects consumers. The [`consumer`] state machine
@@ -31,7 +29,7 @@ pub mod segment;
 
 pub use criteria::{Criteria, CriteriaError};
 pub use message::{
-    ConsumerNumber, HANDSHAKE_LEN_MAX, Marker, ProducerInstance, ProducerPosition, REPLY_LEN_MAX,
-    Reply, STREAMS_ALPN, SchemaCheck, StartAt, Subscribe, SubscribeFrom, SubscriptionRefusal,
+    ConsumerNumber, HANDSHAKE_LEN_MAX, Marker, ProducerInstance, ProducerPosition, Reply,
+    STREAMS_ALPN, StartAt, Subscribe, SubscribeFrom, SubscriptionRefusal,
 };
 pub use smalti_base::backoff::{Backoff, BackoffError};

@@ -17,7 +17,6 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use smalti_base::id::PeerId;
-use smalti_base::schema::Difference;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 
@@ -87,15 +86,6 @@ pub enum Input {
         request: Subscribe,
         /// Whether the application's predicates accept the peer.
         accepted: bool,
-    },
-    /// A consumer cannot decode some or all of the messages.
-    SchemaDiffers {
-        /// The consumer's node.
-        peer: PeerId,
-        /// The schema difference. `remote` describes the consumer's type.
-        difference: Difference,
-        /// Whether the consumer can decode some of the messages.
-        is_readable: bool,
     },
     /// The new predicate results for subscribed or waiting peers whose entries have changed.
     PredicateResults(BTreeMap<PeerId, bool>),
@@ -205,14 +195,6 @@ pub enum Event {
         peer: PeerId,
         /// The reason for the refusal.
         refusal: SubscriptionRefusal,
-    },
-    /// A consumer uses another message type that is only partly compatible. The consumer skips the
-    /// messages that it cannot decode.
-    SchemaDiffers {
-        /// The consumer's node.
-        peer: PeerId,
-        /// The schema difference. `remote` describes the consumer's type.
-        difference: Difference,
     },
 }
 
@@ -515,19 +497,6 @@ impl smalti_base::Machine for ProducerMachine {
                 accepted,
             } => {
                 self.subscribe(id, peer, &request, accepted);
-            }
-            Input::SchemaDiffers {
-                peer,
-                difference,
-                is_readable,
-            } => {
-                let event = if is_readable {
-                    Event::SchemaDiffers { peer, difference }
-                } else {
-                    let refusal = SubscriptionRefusal::IncompatibleSchema(difference);
-                    Event::Refused { peer, refusal }
-                };
-                self.outputs.push_back(Output::Event(event));
             }
             Input::PredicateResults(results) => {
                 let rejected: Vec<SubscriptionId> = self
@@ -1135,7 +1104,6 @@ mod tests {
                     );
                     prop_assert!(!ended || refuses);
                     match output {
-                        Output::Event(Event::SchemaDiffers { .. }) => {}
                         Output::Accept { id, .. } => {
                             prop_assert!(waiting.remove(&id) || unanswered.take() == Some(id));
                             live.insert(id);

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::marker::PhantomData;
 
-use serde::de::DeserializeOwned;
-use smalti_base::wire::{DecodeError, Values};
+use smalti_base::value::DecodeError;
+use smalti_collections::reply::{self, Layout};
 use smalti_collections::{Collection, Encode, Operations, Reply};
 
 /// A list of operations on one collection that are applied atomically.
@@ -41,7 +41,7 @@ pub struct Batch<C> {
 #[derive(Clone, Copy, Debug)]
 pub struct ResultIndex<R> {
     position: u32,
-    result: PhantomData<fn() -> R>,
+    decode: fn(&[u8]) -> Result<R, DecodeError>,
 }
 
 /// The outputs of the operations of a committed batch.
@@ -108,11 +108,11 @@ impl<C: Collection> Batch<C> {
         self.len() == 0
     }
 
-    /// Adds an operation whose output has type `R`.
-    pub(crate) fn push<R>(&mut self, operation: &dyn Encode) -> ResultIndex<R> {
+    /// Adds an operation whose reply has the layout `L`.
+    pub(crate) fn push<L: Layout>(&mut self, operation: &dyn Encode) -> ResultIndex<L::Output> {
         ResultIndex {
             position: self.operations.push(operation),
-            result: PhantomData,
+            decode: reply::decode::<L>,
         }
     }
 }
@@ -160,8 +160,8 @@ impl Results {
     /// Decodes the output of the operation that `index` selects.
     ///
     /// # Errors
-    /// Fails if the output does not have the type `R`, because the index belongs to a different
-    /// batch or the members run a different build.
+    /// Fails if the output contains a value that the local type cannot decode, or if the index
+    /// belongs to a different batch. The batch has been applied in either case.
     ///
     /// # Examples
     /// ```no_run
@@ -174,17 +174,14 @@ impl Results {
     /// let previous: Option<u64> = results.get(&previous)?;
     /// # Ok(()) }
     /// ```
-    pub fn get<R: DeserializeOwned>(&self, index: &ResultIndex<R>) -> Result<R, DecodeError> {
-        let reply = self.0.get(index.position as usize);
-        // A missing reply is treated as empty, which decodes only as a zero-sized type.
-        decoded(reply.map_or(&[], |reply| &reply.encoded))
+    pub fn get<R>(&self, index: &ResultIndex<R>) -> Result<R, DecodeError> {
+        (index.decode)(self.reply(index))
     }
-}
 
-/// Decodes an entire reply of the local state machine.
-fn decoded<R: DeserializeOwned>(reply: &[u8]) -> Result<R, DecodeError> {
-    let mut values = Values::trusted(reply);
-    let result = values.next()?;
-    values.end()?;
-    Ok(result)
+    /// Returns the encoded output. A missing reply is treated as empty, which decodes only as `()`.
+    pub(crate) fn reply<R>(&self, index: &ResultIndex<R>) -> &[u8] {
+        self.0
+            .get(index.position as usize)
+            .map_or(&[], |reply| reply)
+    }
 }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use smalti_base::schema::Schema;
-use smalti_collections::element::ElementDecoder;
-use smalti_collections::leases::{Holder, LeaseTable};
-use smalti_collections::{AnyChange, Collection, Contents, ElementTypes, Key, Value};
+use smalti_collections::element::KeyType;
+use smalti_collections::leases::LeaseTable;
+use smalti_collections::value::ValueType;
+use smalti_collections::{AnyChange, Collection, Contents, Key, Value};
 
 use super::typed::TypedContents;
 
@@ -29,20 +29,8 @@ impl<K: Key, V: Value> Collection for TypedLeases<K, V> {
     const KIND: &'static str = "smalti leases 1";
     type Change = ();
 
-    /// Declares the lease's holder where a queue declares its priority, so that exported rows
-    /// include the holder.
-    fn types() -> ElementTypes {
-        ElementTypes::new::<V>(vec![
-            ("lease", Schema::of::<Holder>()),
-            ("key", Schema::of::<K>()),
-        ])
-    }
-
     fn empty() -> Box<dyn Contents> {
-        Box::new(LeaseTable::new((
-            ElementDecoder::key::<K>(1),
-            ElementDecoder::value::<V>(),
-        )))
+        Box::new(LeaseTable::new((KeyType::of::<K>(0), ValueType::of::<V>())))
     }
 
     fn of(contents: Arc<dyn Contents>) -> Self {

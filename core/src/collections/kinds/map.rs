@@ -5,13 +5,11 @@ use std::fmt;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
-use smalti_base::schema::Schema;
 use smalti_base::time::Duration;
 use smalti_collections::collection::{Collection, Key, Value};
 use smalti_collections::contents::{AnyChange, Contents, Entries, Probe, comparator, is_ordered};
-use smalti_collections::element::{AnyKey, ElementDecoder, type_mismatch};
-use smalti_collections::types::ElementTypes;
-use smalti_collections::value::AnyValue;
+use smalti_collections::element::{AnyKey, KeyType, type_mismatch};
+use smalti_collections::value::{AnyValue, ValueType};
 use smalti_collections::{MapChange, contents};
 
 use crate::collections::kinds::typed::TypedContents;
@@ -231,12 +229,8 @@ impl<K: Key, V: Value> Collection for Map<K, V> {
     const KIND: &'static str = "smalti map 2";
     type Change = MapChange<K, V>;
 
-    fn types() -> ElementTypes {
-        ElementTypes::new::<V>(vec![("key", Schema::of::<K>())])
-    }
-
     fn empty() -> Box<dyn Contents> {
-        let types = (ElementDecoder::key::<K>(0), ElementDecoder::value::<V>());
+        let types = (KeyType::of::<K>(0), ValueType::of::<V>());
         Box::new(contents::Map::new(types))
     }
 

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use smalti_collections::collection::{Collection, Value};
 use smalti_collections::contents;
 use smalti_collections::contents::{AnyChange, Contents};
-use smalti_collections::element::{ElementDecoder, type_mismatch};
-use smalti_collections::types::ElementTypes;
-use smalti_collections::value::AnyValue;
+use smalti_collections::element::type_mismatch;
+use smalti_collections::value::{AnyValue, ValueType};
 
 use crate::collections::kinds::typed::TypedContents;
 
@@ -88,12 +87,8 @@ impl<T: Value> Collection for Once<T> {
     /// The value that was written.
     type Change = T;
 
-    fn types() -> ElementTypes {
-        ElementTypes::new::<T>(Vec::new())
-    }
-
     fn empty() -> Box<dyn Contents> {
-        Box::new(contents::Once::new(ElementDecoder::value::<T>()))
+        Box::new(contents::Once::new(ValueType::of::<T>()))
     }
 
     fn of(contents: Arc<dyn Contents>) -> Self {

@@ -4,12 +4,10 @@ use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;
 
-use smalti_base::schema::Schema;
 use smalti_collections::collection::{Collection, Key, Value};
 use smalti_collections::contents::{AnyChange, Contents, Entries, Probe, comparator};
-use smalti_collections::element::{AnyKey, ElementDecoder, type_mismatch};
-use smalti_collections::types::ElementTypes;
-use smalti_collections::value::AnyValue;
+use smalti_collections::element::{AnyKey, KeyType, type_mismatch};
+use smalti_collections::value::{AnyValue, ValueType};
 use smalti_collections::{AnyEntry, QueueChange, contents};
 
 use crate::collections::kinds::typed::TypedContents;
@@ -275,18 +273,11 @@ impl<P: Key, K: Key, V: Value> Collection for PriorityQueue<P, K, V> {
     const KIND: &'static str = "smalti priority queue 3";
     type Change = QueueChange<P, K, V>;
 
-    fn types() -> ElementTypes {
-        ElementTypes::new::<V>(vec![
-            ("priority", Schema::of::<P>()),
-            ("key", Schema::of::<K>()),
-        ])
-    }
-
     fn empty() -> Box<dyn Contents> {
         let types = (
-            ElementDecoder::key::<P>(contents::PRIORITY_KEY_TYPE),
-            ElementDecoder::key::<K>(1),
-            ElementDecoder::value::<V>(),
+            KeyType::of::<P>(contents::PRIORITY_KEY_TYPE),
+            KeyType::of::<K>(1),
+            ValueType::of::<V>(),
         );
         Box::new(contents::PriorityQueue::new(types))
     }

@@ -4,11 +4,9 @@ use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;
 
-use smalti_base::schema::Schema;
 use smalti_collections::collection::{Collection, Key};
 use smalti_collections::contents::{AnyChange, Contents, Entries, Probe, comparator};
-use smalti_collections::element::{AnyKey, ElementDecoder, type_mismatch};
-use smalti_collections::types::ElementTypes;
+use smalti_collections::element::{AnyKey, KeyType, type_mismatch};
 use smalti_collections::{SetChange, contents};
 
 use crate::collections::kinds::typed::TypedContents;
@@ -146,12 +144,8 @@ impl<T: Key> Collection for Set<T> {
     const KIND: &'static str = "smalti set 2";
     type Change = SetChange<T>;
 
-    fn types() -> ElementTypes {
-        ElementTypes::new::<()>(vec![("item", Schema::of::<T>())])
-    }
-
     fn empty() -> Box<dyn Contents> {
-        Box::new(contents::Set::new(ElementDecoder::key::<T>(0)))
+        Box::new(contents::Set::new(KeyType::of::<T>(0)))
     }
 
     fn of(contents: Arc<dyn Contents>) -> Self {

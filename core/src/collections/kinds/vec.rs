@@ -2,13 +2,11 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::vec::Vec as StdVec;
 
 use smalti_collections::collection::{Collection, Value};
 use smalti_collections::contents::{AnyChange, Contents, Entries};
-use smalti_collections::element::{ElementDecoder, type_mismatch};
-use smalti_collections::types::ElementTypes;
-use smalti_collections::value::AnyValue;
+use smalti_collections::element::type_mismatch;
+use smalti_collections::value::{AnyValue, ValueType};
 use smalti_collections::{VecChange, contents};
 
 use crate::collections::kinds::typed::TypedContents;
@@ -197,12 +195,8 @@ impl<T: Value> Collection for Vec<T> {
     const KIND: &'static str = "smalti vec 2";
     type Change = VecChange<T>;
 
-    fn types() -> ElementTypes {
-        ElementTypes::new::<T>(StdVec::new())
-    }
-
     fn empty() -> Box<dyn Contents> {
-        Box::new(contents::Vec::new(ElementDecoder::value::<T>()))
+        Box::new(contents::Vec::new(ValueType::of::<T>()))
     }
 
     fn of(contents: Arc<dyn Contents>) -> Self {

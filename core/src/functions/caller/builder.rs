@@ -7,12 +7,12 @@ use smalti_base::id::FunctionId;
 use smalti_base::time::{Duration, Instant};
 use smalti_discovery::PeerInfo;
 use smalti_messaging::datum::Datum;
-use smalti_messaging::functions::Described;
 use smalti_messaging::functions::call::RUNNING_MAX;
 use tokio::sync::Semaphore;
 
 use super::{Caller, CallerCore, TIMEOUT};
 use crate::discovery::{PeerCondition, PeerPredicate};
+use crate::encoder::MessageEncoder;
 use crate::functions::{Functions, call};
 use crate::meters::FunctionRole;
 use crate::tickets::{TicketValidator, Validators};
@@ -226,7 +226,7 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
             is_idempotent: self.is_idempotent,
             excludes_local: self.excludes_local,
             schema: call::schema::<Q, R, E>(),
-            request: Described::of::<Q>(),
+            encoder: MessageEncoder::new(&**functions.0.tasks.runtime()),
             predicates: self.predicates,
             gate: functions.0.gates.open(function.label(), self.validators),
             online_when: self.online_when,

@@ -258,7 +258,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// # Ok(()) }
     /// ```
     pub async fn call(&self, request: Q) -> Result<R, CallError<E>> {
-        let mut replies = self.send(payload(&request)?).await?;
+        let mut replies = self.send(payload(&self.core.encoder, &request)?).await?;
         match replies.recv().await {
             Some(reply) => reply,
             None => Err(CallError::NoReply),
@@ -288,7 +288,9 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// # Ok(()) }
     /// ```
     pub async fn stream(&self, request: Q) -> Result<Replies<R, E>, CallError<E>> {
-        self.send(payload(&request)?).await.map(Replies::new)
+        self.send(payload(&self.core.encoder, &request)?)
+            .await
+            .map(Replies::new)
     }
 
     async fn send(&self, request: Bytes) -> Result<ReplyReader<R, E>, CallError<E>> {

@@ -110,16 +110,16 @@ impl<R: Datum, E: Datum> ReplyReader<R, E> {
         }
         let answer = self.next_answer().await;
         self.is_finished = !matches!(answer, Ok(HandlerResponse::Reply(_, true)));
-        let sent = &self.call.sent;
         let error = match answer {
             Ok(HandlerResponse::Reply(bytes, _)) => {
-                return Some(sent.read_reply(bytes).map_err(CallError::Decode));
+                return Some(R::decode(bytes).map_err(CallError::Decode));
             }
             Ok(HandlerResponse::End) => return None,
-            Ok(HandlerResponse::Failed(bytes)) => sent
-                .read_error(bytes)
-                .map_or_else(CallError::Decode, CallError::Application),
+            Ok(HandlerResponse::Failed(bytes)) => {
+                E::decode(bytes).map_or_else(CallError::Decode, CallError::Application)
+            }
             Ok(HandlerResponse::NoReply) => CallError::NoReply,
+            Ok(HandlerResponse::Unencodable(reason)) => CallError::UnencodableReply(reason),
             Ok(HandlerResponse::Refused(_)) => CallError::Unknown,
             Err(failure) => failure.into(),
         };

@@ -10,10 +10,11 @@ use smalti_base::time::Instant;
 use smalti_discovery::Catalog;
 use smalti_messaging::functions::call::Failure;
 use smalti_messaging::functions::pool::{Candidates, Pool};
-use smalti_messaging::functions::{Described, FUNCTIONS_ALPN, ServedFunctions};
+use smalti_messaging::functions::{FUNCTIONS_ALPN, ServedFunctions};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::discovery::{PeerCondition, PeerPredicate, satisfies};
+use crate::encoder::MessageEncoder;
 use crate::functions::{CallError, Functions};
 use crate::meters::FunctionMeter;
 use crate::observer::{Outcome, Span};
@@ -27,8 +28,7 @@ pub(in crate::functions) struct CallerCore {
     pub(in crate::functions) is_idempotent: bool,
     pub(super) excludes_local: bool,
     pub(super) schema: Digest,
-    /// The schema of requests, for handlers that have different types.
-    pub(super) request: Described,
+    pub(super) encoder: MessageEncoder,
     pub(super) predicates: Vec<PeerPredicate>,
     pub(super) gate: Option<Gate>,
     pub(super) online_when: PeerCondition,
@@ -43,8 +43,6 @@ pub(super) struct KnownHandlers {
     /// The catalog from which the handlers were read.
     catalog: Catalog,
     handlers: BTreeSet<PeerId>,
-    /// The handlers whose types differ from the caller's.
-    pub(super) with_other_types: BTreeSet<PeerId>,
 }
 
 impl KnownHandlers {
@@ -182,11 +180,11 @@ impl CallerCore {
             .ok()
     }
 
-    /// Returns the digest of the types with which `peer` serves the function.
-    fn served_by(&self, catalog: &Catalog, peer: &PeerId) -> Option<Digest> {
+    /// Returns whether `peer` serves the function.
+    fn is_served_by(&self, catalog: &Catalog, peer: &PeerId) -> bool {
         let is_excluded = self.excludes_local && *peer == self.functions.0.discovery.local_id();
-        let entry = catalog.get(peer).filter(|_| !is_excluded)?;
-        ServedFunctions::of(entry).get(&self.function)
+        let entry = catalog.get(peer).filter(|_| !is_excluded);
+        entry.is_some_and(|entry| ServedFunctions::of(entry).contains(&self.function))
     }
 
     /// Waits until the catalog lists a handler that was not known at the last routing decision.
@@ -202,7 +200,7 @@ impl CallerCore {
         // of the application could therefore deadlock.
         let has_new_handler = |catalog: &Catalog| {
             let mut touched = catalog.touched_since(&seen).into_iter();
-            touched.any(|it| !handlers.contains(&it) && self.served_by(catalog, &it).is_some())
+            touched.any(|peer| !handlers.contains(&peer) && self.is_served_by(catalog, &peer))
         };
         if catalog.wait_for(has_new_handler).await.is_err() {
             // The node is shutting down.
@@ -217,27 +215,17 @@ impl CallerCore {
         // The application's predicates may call back into the caller, so the state is not locked
         // while they run.
         let touched = catalog.touched_since(&seen).into_iter().map(|peer| {
-            let schema = self.served_by(&catalog, &peer);
-            (
-                peer,
-                schema.filter(|_| satisfies(&catalog, &peer, &self.predicates)),
-            )
+            let is_handler =
+                self.is_served_by(&catalog, &peer) && satisfies(&catalog, &peer, &self.predicates);
+            (peer, is_handler)
         });
         let touched: Vec<_> = touched.collect();
         let mut state = self.state();
-        for (peer, schema) in touched {
-            match schema {
-                Some(schema) => {
-                    state.handlers.insert(peer);
-                    match schema == self.schema {
-                        true => state.with_other_types.remove(&peer),
-                        false => state.with_other_types.insert(peer),
-                    };
-                }
-                None => {
-                    state.handlers.remove(&peer);
-                    state.with_other_types.remove(&peer);
-                }
+        for (peer, is_handler) in touched {
+            if is_handler {
+                state.handlers.insert(peer);
+            } else {
+                state.handlers.remove(&peer);
             }
         }
         state.catalog = catalog;

@@ -83,21 +83,15 @@ impl RunningAttempt {
         key: Option<Key>,
         request: &Bytes,
     ) -> Result<AnsweredAttempt, AttemptError> {
-        let mut result = self.exchange(reserved, key, request).await;
-        // `SchemaRequired` means that the handler's types have changed and the catalog does not
-        // show that yet. Send the request again with its schema.
-        if matches!(
-            result,
-            Err(AttemptError::Refused(CallRefusal::SchemaRequired))
-        ) {
-            self.core.state().with_other_types.insert(self.attempt.peer);
-            result = self.exchange(None, key, request).await;
-        }
+        let result = self.exchange(reserved, key, request).await;
         self.health = match &result {
             Ok((HandlerResponse::Reply(..) | HandlerResponse::End, _)) => Health::Succeeded,
             Ok(_)
             | Err(
-                AttemptError::TimedOut | AttemptError::Refused(CallRefusal::IncompatibleSchema(_)),
+                AttemptError::TimedOut
+                | AttemptError::Refused(
+                    CallRefusal::IncompatibleSchema | CallRefusal::Undecodable(_),
+                ),
             ) => Health::Failed,
             Err(AttemptError::Unreachable | AttemptError::Suspected | AttemptError::Lost(..)) => {
                 Health::Unreachable
@@ -167,11 +161,9 @@ impl RunningAttempt {
 
     fn header(&self, key: Option<Key>, request: &Bytes) -> Call {
         let (core, attempt, now) = (&self.core, &self.attempt, self.core.now());
-        let has_other_types = core.state().with_other_types.contains(&attempt.peer);
         Call {
             function: core.function,
             schema: core.schema,
-            request: has_other_types.then(|| core.request.clone()),
             len: u32::try_from(request.len()).unwrap_or(u32::MAX),
             left: attempt.deadline.since(now),
             attempt: attempt.number,

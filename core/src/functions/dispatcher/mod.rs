@@ -18,6 +18,7 @@ use tokio_util::sync::PollSemaphore;
 use self::driver::{Callbacks, DispatchedJob, Event};
 use super::caller::CallerBuilder;
 use super::error::{CallError, PayloadError, payload};
+use crate::encoder::MessageEncoder;
 use crate::runtime::BoxFuture;
 use crate::task::{Tasks, warn_limited};
 
@@ -58,6 +59,7 @@ pub struct Dispatcher<Q, R, E> {
     events: mpsc::UnboundedSender<Event<Q>>,
     capacity: PollSemaphore,
     permit: Option<OwnedSemaphorePermit>,
+    encoder: MessageEncoder,
     tasks: Tasks,
     /// Completes when all jobs have ended.
     idle: Option<BoxFuture<'static, ()>>,
@@ -119,7 +121,7 @@ impl<Q: Datum, R: Datum, E: Datum> Sink<Q> for Dispatcher<Q, R, E> {
 
     fn start_send(mut self: Pin<&mut Self>, value: Q) -> Result<(), DispatchError> {
         let permit = self.permit.take().ok_or(DispatchError::Closed)?;
-        let job = DispatchedJob::new(payload(&value)?, value, permit);
+        let job = DispatchedJob::new(payload(&self.encoder, &value)?, value, permit);
         self.events
             .send(Event::Submitted(job))
             .map_err(|_| DispatchError::Closed)
@@ -307,6 +309,7 @@ impl<Q: Datum, R: Datum, E: Datum + fmt::Debug> DispatcherBuilder<Q, R, E> {
             events: driver::start(&tasks, core, settings, callbacks),
             capacity: PollSemaphore::new(Arc::new(capacity)),
             permit: None,
+            encoder: MessageEncoder::new(&**tasks.runtime()),
             tasks,
             idle: None,
             types: std::marker::PhantomData,

@@ -105,7 +105,7 @@ impl EventClient {
             return None;
         };
         // The later events of the batch may belong to another history.
-        batch.slice(offset, lineage.valid_until(batch.events.epoch, offset))
+        batch.slice(offset, lineage.valid_until(batch.epoch, offset))
     }
 
     /// Waits for the next received or missed events. Returns `None` if the transfer has stalled.
@@ -152,8 +152,7 @@ impl EventClient {
                 .is_none_or(|gate| gate.admits(&peer));
             let reply = reply.and_then(Result::ok).filter(|_| is_admitted);
             match reply.map_or(Err(FollowEnd::Lost), |it| self.follower.handle(it)) {
-                Ok(Some(step)) => return Followed::Step(peer, step),
-                Ok(None) => {}
+                Ok(step) => return Followed::Step(peer, step),
                 Err(end) => {
                     if let FollowEnd::Violation(reason) = end {
                         (source.receiver).violation(LinkError::Violation(reason.to_owned()));

@@ -12,10 +12,9 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
 use smalti_base::wire;
-use smalti_consensus::events::{EncodedEvents, EventBatch, EventLineage, EventType};
+use smalti_consensus::events::{EventBatch, EventLineage};
 use smalti_consensus::group::{EventStatus, ExcessEvents};
 use smalti_messaging::streams::history::framing;
 
@@ -28,13 +27,6 @@ const READ_LEN: u64 = 1 << 20;
 /// The number of unsynced bytes at which a file is synced. This bounds the time for which the sync
 /// before a snapshot delays the Raft log.
 const UNSYNCED_MAX: u64 = 4 << 20;
-
-#[derive(Serialize, Deserialize)]
-enum EventRecord {
-    /// The type of the following events.
-    Type(EventType),
-    Events(EncodedEvents),
-}
 
 /// The metadata of a file.
 #[derive(Clone, Debug)]
@@ -82,13 +74,7 @@ fn parse_name(name: &str, prefix: &str) -> Option<(u64, u64)> {
 fn time_before(disk: &dyn Disk, file: &EventFile, end: u64) -> Option<u64> {
     let mut cursor = FileCursor::open(disk, file).ok()?;
     let mut batches = std::iter::from_fn(|| cursor.next_batch(file).ok()?);
-    Some(
-        batches
-            .find(|it| it.events.end() >= end)?
-            .events
-            .time
-            .elapsed,
-    )
+    Some(batches.find(|batch| batch.end() >= end)?.time.elapsed)
 }
 
 /// Reads the batches of one file in order.
@@ -100,7 +86,6 @@ pub(super) struct FileCursor {
     /// The position of the next record, and the bytes that were read from there on.
     position: u64,
     buffer: Bytes,
-    event_type: Option<Arc<EventType>>,
 }
 
 impl FileCursor {
@@ -111,26 +96,20 @@ impl FileCursor {
             file: disk.open(&info.name)?,
             position: 0,
             buffer: Bytes::new(),
-            event_type: None,
         })
     }
 
     /// Returns the next batch, or `None` at the end of the file and at damaged bytes.
     pub(super) fn next_batch(&mut self, info: &EventFile) -> io::Result<Option<EventBatch>> {
-        loop {
-            let Some(payload) = self.next_record(info.len)? else {
-                return Ok(None);
-            };
-            match (wire::decode(&payload), self.event_type.clone()) {
-                (Ok(EventRecord::Type(it)), _) => self.event_type = Some(Arc::new(it)),
-                (Ok(EventRecord::Events(events)), Some(event_type))
-                    if events.first == self.next =>
-                {
-                    self.next = events.end();
-                    return Ok(Some(EventBatch { event_type, events }));
-                }
-                _ => return Ok(None),
+        let Some(payload) = self.next_record(info.len)? else {
+            return Ok(None);
+        };
+        match wire::decode::<EventBatch>(&payload) {
+            Ok(batch) if batch.first == self.next => {
+                self.next = batch.end();
+                Ok(Some(batch))
             }
+            _ => Ok(None),
         }
     }
 
@@ -162,7 +141,6 @@ impl FileCursor {
 /// The newest file, while events are appended to it.
 struct OpenFile {
     file: Arc<dyn DiskFile>,
-    event_type: Option<Arc<EventType>>,
     /// The records that have not been written yet.
     buffer: BytesMut,
     unsynced: u64,
@@ -237,12 +215,13 @@ impl EventFiles {
             let (mut end, mut newest) = (file.first, 0);
             while end < limit
                 && end == cursor.next
-                && let Some(EventBatch { events, .. }) = cursor.next_batch(file)?
+                && let Some(events) = cursor.next_batch(file)?
                 // An epoch that the lineage no longer lists may belong to an unrelated generation.
                 && !(is_switch && lineage.epoch_at(events.first).0.is_none())
             {
                 let valid = lineage.valid_until(events.epoch, events.first);
-                (end, newest) = (events.end().min(valid), events.time.elapsed);
+                end = events.end().min(valid);
+                newest = events.time.elapsed;
             }
             if end > file.first {
                 return Ok((end.min(limit), newest));
@@ -321,7 +300,7 @@ impl EventFiles {
         if let Some(staged) = &mut self.staged {
             return staged.append(batch);
         }
-        let Some(EventBatch { event_type, events }) = batch.slice(self.end, u64::MAX) else {
+        let Some(events) = batch.slice(self.end, u64::MAX) else {
             return Ok(());
         };
         let (first, elapsed) = (events.first, events.time.elapsed);
@@ -336,15 +315,11 @@ impl EventFiles {
         let (Some(open), Some(last)) = (&mut self.open, self.files.back_mut()) else {
             return Err(io::ErrorKind::NotFound.into());
         };
-        (self.end, last.newest) = (events.end(), elapsed);
-        let is_new_type = open.event_type.as_ref() != Some(&event_type);
-        let described = is_new_type.then(|| EventRecord::Type((*event_type).clone()));
-        open.event_type = Some(event_type);
-        for record in described.into_iter().chain([EventRecord::Events(events)]) {
-            framing::encode(last.len, &mut open.buffer, |out| {
-                wire::encode_into(&record, out).expect("numbers and bytes can always be encoded");
-            });
-        }
+        self.end = events.end();
+        last.newest = elapsed;
+        framing::encode(last.len, &mut open.buffer, |out| {
+            wire::encode_into(&events, out).expect("numbers and bytes can always be encoded");
+        });
         Ok(())
     }
 
@@ -353,7 +328,6 @@ impl EventFiles {
         let name = format!("{}{first:020}-{elapsed}", self.prefix);
         self.open = Some(OpenFile {
             file: self.disk.create(&name)?,
-            event_type: None,
             buffer: BytesMut::new(),
             unsynced: 0,
         });
@@ -449,7 +423,7 @@ mod tests {
 
     /// Appends `count` events of `epoch` to the files and to the lineage.
     fn append(files: &mut EventFiles, lineage: &mut EventLineage, epoch: u8, count: u32) {
-        let events = EncodedEvents {
+        let events = EventBatch {
             first: lineage.end(),
             count,
             epoch: EventEpoch([epoch; 32]),
@@ -457,11 +431,7 @@ mod tests {
             bytes: vec![0; 4 * count as usize].into(),
         };
         lineage.extend(events.epoch, count.into());
-        let event_type = Arc::new(EventType {
-            digest: smalti_base::id::Digest::from_bytes([0; 32]),
-            description: None,
-        });
-        let appended = files.append(&EventBatch { event_type, events });
+        let appended = files.append(&events);
         appended
             .and_then(|()| files.flush(false))
             .expect("memory does not fail");

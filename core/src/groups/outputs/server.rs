@@ -8,7 +8,6 @@ use smalti_base::time::Duration;
 use smalti_base::wire::{self, Alpn};
 use smalti_consensus::events::{
     EVENT_LEN_MAX, EVENTS_ALPN, EventPosition, EventRefusal, EventReply, EventRequest, EventStart,
-    EventType,
 };
 use smalti_consensus::group::EventStatus;
 use smalti_consensus::keys::{AdminSession, MemberProof};
@@ -70,12 +69,9 @@ async fn respond(
     request: &EventRequest,
     permit: Permit,
 ) -> Result<(), LinkError> {
-    let (peer, (sender, mut receiver)) = (link.peer(), link.split());
+    let peer = link.peer();
+    let (mut sender, mut receiver) = link.split();
     let session = session(groups, &**sender.connection(), request.group)?;
-    let mut replies = ReplySender {
-        sender,
-        event_type: None,
-    };
     let refusal = match groups
         .keyring(request.group)
         .zip(groups.event_store(request.group))
@@ -89,8 +85,8 @@ async fn respond(
                 None => EventRefusal::ReadOnly,
                 Some(proof) => {
                     let _reservation = permit.without_deadline();
-                    replies.queue(&EventReply::Proof(proof))?;
-                    let sending = send_events(groups, store, request, &mut replies);
+                    queue(&mut sender, &EventReply::Proof(proof))?;
+                    let sending = send_events(groups, store, request, &mut sender);
                     crate::select! {
                         // The reader sends nothing more, so this completes when it leaves.
                         _ = receiver.recv() => return Ok(()),
@@ -102,11 +98,11 @@ async fn respond(
             }
         }
     };
-    replies.queue(&EventReply::Refused(refusal))?;
+    queue(&mut sender, &EventReply::Refused(refusal))?;
     let close = async {
-        replies.sender.flush().await?;
-        replies.sender.finish();
-        replies.sender.stopped().await.map(drop)
+        sender.flush().await?;
+        sender.finish();
+        sender.stopped().await.map(drop)
     };
     let closed = groups
         .0
@@ -115,17 +111,9 @@ async fn respond(
     closed.await.unwrap_or(Ok(()))
 }
 
-struct ReplySender {
-    sender: LinkSender<EventProtocol>,
-    /// The type that the reader expects.
-    event_type: Option<Arc<EventType>>,
-}
-
-impl ReplySender {
-    fn queue(&mut self, reply: &EventReply) -> Result<(), LinkError> {
-        let encoded = wire::encode(reply).expect("numbers and bytes can always be encoded");
-        self.sender.queue_payload(&encoded, REPLY_LEN_MAX)
-    }
+fn queue(sender: &mut LinkSender<EventProtocol>, reply: &EventReply) -> Result<(), LinkError> {
+    let encoded = wire::encode(reply).expect("numbers and bytes can always be encoded");
+    sender.queue_payload(&encoded, REPLY_LEN_MAX)
 }
 
 /// Returns the position at which the subscription starts, and the status that it belongs to.
@@ -170,18 +158,18 @@ async fn send_events(
     groups: &Groups,
     store: Arc<EventStore>,
     request: &EventRequest,
-    replies: &mut ReplySender,
+    sender: &mut LinkSender<EventProtocol>,
 ) -> Result<EventRefusal, LinkError> {
-    replies.sender.flush().await?;
+    sender.flush().await?;
     let (start, started) = match resolve(groups, &store, request).await {
         Ok(resolved) => resolved,
         Err(refusal) => return Ok(refusal),
     };
-    replies.queue(&EventReply::Started(start))?;
+    queue(sender, &EventReply::Started(start))?;
     let (mut reader, mut next, mut is_live) = (EventReader::new(store.clone()), start.next, false);
     let mut view = store.view.subscribe();
     loop {
-        replies.sender.flush().await?;
+        sender.flush().await?;
         let read = reader.read(next).await;
         // The position may be invalid in another generation, so the reader must subscribe again.
         let status = store.status();
@@ -191,17 +179,13 @@ async fn send_events(
         match read {
             EventRead::Events(batches) => {
                 for batch in batches {
-                    if replies.event_type.as_ref() != Some(&batch.event_type) {
-                        replies.queue(&EventReply::Type((*batch.event_type).clone()))?;
-                        replies.event_type = Some(batch.event_type);
-                    }
-                    next = batch.events.end();
-                    replies.queue(&EventReply::Events(batch.events))?;
+                    next = batch.end();
+                    queue(sender, &EventReply::Events(batch))?;
                 }
             }
             EventRead::Trimmed(first) => {
                 next = first;
-                replies.queue(&EventReply::Trimmed(status.lineage.position(first)))?;
+                queue(sender, &EventReply::Trimmed(status.lineage.position(first)))?;
             }
             EventRead::Failed(_) if !mutant!(groups.default_config(), ReadErrorIsDamage) => {
                 return Ok(EventRefusal::Unavailable);
@@ -214,7 +198,7 @@ async fn send_events(
                 let Some((group, _)) = group.filter(|_| view.borrow().is_current) else {
                     return Ok(EventRefusal::Unavailable);
                 };
-                let copier = request.required.map(|_| replies.sender.peer());
+                let copier = request.required.map(|_| sender.peer());
                 let voters = group.voters.iter().filter(|it| Some(**it) != copier);
                 return Ok(EventRefusal::Damaged {
                     until: status.lineage.position(until),
@@ -224,7 +208,7 @@ async fn send_events(
             EventRead::Stopped => return Ok(EventRefusal::Unavailable),
             EventRead::End if !is_live && view.borrow().is_current => {
                 is_live = true;
-                replies.queue(&EventReply::Live)?;
+                queue(sender, &EventReply::Live)?;
             }
             EventRead::End => {
                 let was_current = view.borrow().is_current;

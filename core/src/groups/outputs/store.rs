@@ -24,7 +24,7 @@ const BATCH_OVERHEAD: usize = 128;
 
 /// Returns the approximate memory use of `batch` in bytes.
 pub(super) const fn cost(batch: &EventBatch) -> usize {
-    batch.events.bytes.len() + BATCH_OVERHEAD
+    batch.bytes.len() + BATCH_OVERHEAD
 }
 
 /// The contents of a store, as its writer has published them.
@@ -62,12 +62,13 @@ impl StoreView {
 
     /// Returns the contiguous events from `offset` on that are in memory.
     fn read_tail(&self, offset: u64) -> Vec<EventBatch> {
-        let at = self.tail.partition_point(|it| it.events.end() <= offset);
+        let at = self.tail.partition_point(|batch| batch.end() <= offset);
         let (mut next, mut len) = (offset, 0);
         let batches = self.tail.range(at..).map_while(|batch| {
-            let is_taken = batch.events.first <= next && len < READ_LEN;
+            let is_taken = batch.first <= next && len < READ_LEN;
             let taken = batch.slice(next, u64::MAX).filter(|_| is_taken);
-            (next, len) = (batch.events.end(), len + cost(batch));
+            next = batch.end();
+            len += cost(batch);
             taken
         });
         batches.collect()
@@ -260,9 +261,10 @@ fn read_file(
         && let Some(batch) = cursor.next_batch(info)?
     {
         // A file can end with events of another history, which a later file has replaced.
-        let valid = lineage.valid_until(batch.events.epoch, batch.events.first);
+        let valid = lineage.valid_until(batch.epoch, batch.first);
         if let Some(batch) = batch.slice(next, range.end.min(valid)) {
-            (next, len) = (batch.events.end(), len + cost(&batch));
+            next = batch.end();
+            len += cost(&batch);
             batches.push(batch);
         }
     }

@@ -100,7 +100,7 @@ impl GroupWorker {
                     copied
                         .into_iter()
                         .for_each(|it| self.parts.outputs.append(it));
-                    batch.events.end()
+                    batch.end()
                 }
                 Some(FollowStep::Missed(_, position)) => position.next,
                 _ => {

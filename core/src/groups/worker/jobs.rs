@@ -7,13 +7,13 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::DownloadPart;
 use smalti_consensus::group::{EncodedPart, FinishedStateJob};
+use smalti_consensus::{DownloadPart, ReplicatedState as _};
 
 use super::GroupWorker;
 use super::events::PROGRESS_INTERVAL;
-use crate::groups::erased::ErasedMachine;
 use crate::groups::error::Stopped;
+use crate::groups::guarded::GuardedState;
 use crate::runtime::{BoxFuture, run_blocking};
 use crate::task::warn_limited;
 
@@ -26,7 +26,7 @@ type Running<T> = Option<BoxFuture<'static, Option<T>>>;
 /// The running jobs of a group.
 #[derive(Default)]
 pub(super) struct Jobs {
-    state: Running<Box<FinishedStateJob<ErasedMachine>>>,
+    state: Running<Box<FinishedStateJob>>,
     state_started_at: Instant,
     encode: Running<EncodedPart>,
     download: Running<DownloadPart>,
@@ -36,7 +36,7 @@ pub(super) struct Jobs {
 }
 
 pub(super) enum FinishedJob {
-    State(Box<FinishedStateJob<ErasedMachine>>),
+    State(Box<FinishedStateJob>),
     Encode(EncodedPart),
     Download(Option<DownloadPart>),
     Read(Option<Bytes>),
@@ -87,9 +87,9 @@ impl Jobs {
 
 impl GroupWorker {
     /// Returns the application's state, unless a job holds it.
-    pub(super) fn state(&self) -> Option<&ErasedMachine> {
+    pub(super) fn state(&self) -> Option<&GuardedState> {
         let machine = &self.parts.machine;
-        (!machine.is_state_lent()).then(|| machine.state())
+        (!machine.is_state_lent()).then(|| GuardedState::of(machine))
     }
 
     pub(super) fn start_jobs(&mut self) {

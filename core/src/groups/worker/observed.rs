@@ -1,9 +1,9 @@
 //! Reports the state and the status of a member to the simulator.
 
-use smalti_base::id::Digest;
 use smalti_consensus::Index;
 
 use super::GroupWorker;
+use crate::groups::guarded::GuardedState;
 use crate::groups::view::GroupStatus;
 use crate::observer::{self, Activity, Event, Outcome, ReplicaState, Span};
 
@@ -21,10 +21,7 @@ impl GroupWorker {
         if version.index < self.next_report {
             return;
         }
-        let command_type = self.parts.writer.command_type();
-        let schema = command_type.and_then(|it| it.schema.to_bytes());
-        let schema = schema.unwrap_or_default();
-        if let Some((state, len)) = self.parts.machine.state().digest() {
+        if let Some((state, len)) = GuardedState::of(&self.parts.machine).digest() {
             // Round the interval up to a power of two. Members with different intervals then still
             // report at some of the same indexes, where their states can be compared.
             let every = (len as u64 / BYTES_PER_ENTRY).next_power_of_two();
@@ -33,7 +30,7 @@ impl GroupWorker {
             observer::report(Event::State(ReplicaState {
                 group: self.parts.group,
                 version,
-                commands: Digest::of("commands of a member", &[&schema]),
+                encoding_version: self.parts.machine.state().encoding_version(),
                 state,
             }));
         }

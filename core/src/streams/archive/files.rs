@@ -8,9 +8,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_base::id::Digest;
 use smalti_base::time::WallTime;
 use smalti_messaging::streams::ProducerInstance;
-use smalti_messaging::streams::history::{History, Index, MessageType, Record};
+use smalti_messaging::streams::history::{History, Index, Record};
 
 use crate::runtime::{Disk, DiskFile};
 
@@ -134,13 +135,13 @@ impl HistoryFiles {
     pub(super) fn begin(
         &mut self,
         instance: ProducerInstance,
-        message_type: MessageType,
+        schema: Digest,
         limits: &History,
         now: WallTime,
     ) -> io::Result<()> {
         // Remove expired files first, because the disk may be full.
         self.remove_expired(limits, now);
-        if !self.index.begin_run(instance, message_type) || self.is_full(now, limits) {
+        if !self.index.begin_run(instance, schema) || self.is_full(now, limits) {
             return self.begin_file(now);
         }
         self.write(&self.index.run_records(now))?;

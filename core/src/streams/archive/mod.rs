@@ -18,10 +18,11 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use smalti_base::id::Digest;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::streams::ProducerInstance;
-use smalti_messaging::streams::history::{Follower, History, Index, MessageType, ScanResult};
+use smalti_messaging::streams::history::{Follower, History, Index, ScanResult};
 use tokio::sync::Notify;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -98,7 +99,7 @@ pub(super) struct ArchiveWriterParams {
     pub(super) fanout: Arc<Fanout>,
     /// Cancelled when the producer starts to drain.
     pub(super) retire: CancellationToken,
-    pub(super) message_type: MessageType,
+    pub(super) schema: Digest,
     pub(super) instance: ProducerInstance,
     /// Cancelled when the previous producer with this history has finished writing.
     pub(super) predecessor: Option<CancellationToken>,
@@ -274,12 +275,13 @@ impl Archive {
         let Some(disk) = self.disk.get() else {
             return (None, Err(io::Error::other("the node has shut down")));
         };
-        let (name, message_type) = (self.name.clone(), writing.message_type.clone());
+        let name = self.name.clone();
+        let schema = writing.schema;
         let (instance, limits) = (writing.instance, self.limits.clone());
         let now = TimeSource::wall(&*self.runtime);
         let opening = run_blocking(&*self.runtime, "open a history", move || {
             let mut files = HistoryFiles::open(disk, &name)?;
-            files.begin(instance, message_type, &limits, now)?;
+            files.begin(instance, schema, &limits, now)?;
             Ok::<_, io::Error>(files)
         });
         match opening.await.unwrap_or_else(|| Err(unfinished())) {

@@ -4,9 +4,10 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_base::id::Digest;
 use smalti_base::time::WallTime;
 use smalti_messaging::streams::ProducerInstance;
-use smalti_messaging::streams::history::{Batch, History, MessageType, ScanResult};
+use smalti_messaging::streams::history::{Batch, History, ScanResult};
 
 use super::{ArchiveReader, HistoryFiles};
 use crate::runtime::Disk;
@@ -26,11 +27,11 @@ impl StoredHistory {
     pub fn open(
         disk: Arc<dyn Disk>,
         limits: History,
-        (instance, message_type): (ProducerInstance, MessageType),
+        (instance, schema): (ProducerInstance, Digest),
         now: WallTime,
     ) -> io::Result<Self> {
         let mut files = HistoryFiles::open(disk.clone(), "test")?;
-        files.begin(instance, message_type, &limits, now)?;
+        files.begin(instance, schema, &limits, now)?;
         Ok(Self {
             disk,
             files,

@@ -8,7 +8,7 @@ use smalti_base::id::Digest;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::WallTime;
 use smalti_base::wire::FRAME_HEADER_LEN;
-use smalti_messaging::streams::history::{MessageType, Record};
+use smalti_messaging::streams::history::Record;
 use smalti_messaging::streams::segment::{DatumTooLarge, Segment, SegmentWriter};
 use smalti_messaging::streams::{ProducerPosition, StartAt};
 
@@ -130,11 +130,8 @@ impl DiskFile for OpenCrashableFile {
     }
 }
 
-fn message_type(kind: u8) -> MessageType {
-    MessageType {
-        schema: Digest::from_bytes([kind; 32]),
-        description: Some(Bytes::from(vec![kind; 9])),
-    }
+const fn schema(kind: u8) -> Digest {
+    Digest::from_bytes([kind; 32])
 }
 
 const fn run_id(n: u8) -> ProducerInstance {
@@ -223,7 +220,7 @@ proptest! {
         let now = WallTime::default();
         let open = |number: u8| {
             let mut files = HistoryFiles::open(Arc::new(disk.clone()), "test").unwrap();
-            files.begin(run_id(number), message_type(number / 3), &limits, now).unwrap();
+            files.begin(run_id(number), schema(number / 3), &limits, now).unwrap();
             files
         };
         let (mut number, mut next) = (0u8, 0);
@@ -279,7 +276,7 @@ fn a_corrupt_record_does_not_affect_other_records() {
     let open = |number: u8| {
         let mut files = HistoryFiles::open(Arc::new(disk.clone()), "test").unwrap();
         files
-            .begin(run_id(number), message_type(0), &limits, now)
+            .begin(run_id(number), schema(0), &limits, now)
             .unwrap();
         files
     };
@@ -307,9 +304,7 @@ fn a_corrupt_record_does_not_affect_other_records() {
 fn begin(disk: &CrashableDisk, run: u8) -> HistoryFiles {
     let (limits, now) = (History::durable("test"), WallTime::default());
     let mut files = HistoryFiles::open(Arc::new(disk.clone()), "test").unwrap();
-    files
-        .begin(run_id(run), message_type(run), &limits, now)
-        .unwrap();
+    files.begin(run_id(run), schema(run), &limits, now).unwrap();
     files
 }
 
@@ -375,10 +370,7 @@ fn a_flipped_bit_at_any_byte_loses_at_most_one_record_and_no_offset() {
                     found.is_sorted_by(|a, b| a < b) && found.iter().all(|it| all.contains(it))
                 );
                 for (offset, run, _) in found {
-                    assert_eq!(
-                        *index.run_at(offset).unwrap().message_type,
-                        message_type(run)
-                    );
+                    assert_eq!(index.run_at(offset).unwrap().schema, schema(run));
                 }
             }
         }
@@ -395,7 +387,7 @@ fn the_runs_of_a_file_without_a_table_are_recovered_from_the_previous_file() {
     });
     let index = begin(&disk, 3).index;
     assert_eq!(read(&disk, &index, 0, 1_000).len(), 8);
-    assert_eq!(*index.run_at(4).unwrap().message_type, message_type(1));
+    assert_eq!(index.run_at(4).unwrap().schema, schema(1));
 }
 
 #[test]
@@ -419,9 +411,7 @@ fn expired_messages_are_removed_with_their_files() {
     let limits = History::durable("test").within(Duration::from_secs(80));
     let at = |seconds| WallTime::default() + Duration::from_secs(seconds);
     let mut files = HistoryFiles::open(Arc::new(disk.clone()), "test").unwrap();
-    files
-        .begin(run_id(0), message_type(0), &limits, at(0))
-        .unwrap();
+    files.begin(run_id(0), schema(0), &limits, at(0)).unwrap();
     for second in 0..200 {
         files
             .append(&[segment(0, second, 1)], second + 1, &limits, at(second))

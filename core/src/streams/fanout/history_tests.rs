@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use smalti_base::time::Duration;
 use smalti_base::wire::FrameBuffer;
 use smalti_messaging::datum::Raw;
-use smalti_messaging::streams::history::{History, MessageType, Replay};
+use smalti_messaging::streams::history::{History, Replay};
 use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment, parse_marker,
 };
@@ -21,15 +21,11 @@ const INSTANCE: ProducerInstance = ProducerInstance::from_bytes([1; 32]);
 fn with_history(history: History, segment_len: usize, spare: u64) -> Fanout {
     let fanout = Fanout::new(20, segment_len, false);
     fanout.lock().all.history = Some(Buffer::new(history, spare));
-    fanout.set_online(true, None);
+    fanout.set_online(true);
     fanout
 }
 
 fn replay(criteria: Option<Criteria>) -> Replay {
-    let message_type = MessageType {
-        schema: Raw::schema(),
-        description: None,
-    };
     let position = ProducerPosition {
         instance: INSTANCE,
         next: 0,
@@ -37,7 +33,7 @@ fn replay(criteria: Option<Criteria>) -> Replay {
     Replay::new(
         position.into(),
         INSTANCE,
-        message_type,
+        Raw::schema(),
         criteria,
         selects::<Raw>,
     )

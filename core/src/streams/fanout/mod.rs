@@ -39,9 +39,10 @@ use smalti_messaging::streams::segment::{DATUM_LEN_MAX, DatumTooLarge};
 use tokio::sync::Notify;
 
 pub(super) use self::send_queue::PushError;
-use self::send_queue::{Cursor, IncompatiblePeer, SendQueue};
+use self::send_queue::{Cursor, SendQueue};
 use self::undelivered::Undelivered;
 use super::capacity::{BYTES_MAX, Capacity, SMALL_BATCH_COUNT};
+use crate::encoder::MessageEncoder;
 
 /// The batch size of a writer in bytes. A batch ends with the segment that reaches this size.
 pub(super) const BATCH_LEN: usize = 256 * 1_024;
@@ -104,9 +105,8 @@ struct FanoutState {
     /// The wakers of blocked senders, by handle id.
     senders: BTreeMap<u64, Waker>,
     undelivered: Option<Undelivered>,
+    encoder: MessageEncoder,
     online: bool,
-    /// An incompatible consumer, if there is one and no consumer is subscribed.
-    incompatible: Option<IncompatiblePeer>,
     closed: bool,
     full_notified: bool,
 }
@@ -136,7 +136,7 @@ impl Fanout {
                 senders: BTreeMap::new(),
                 undelivered: collects_undelivered.then(Undelivered::default),
                 online: false,
-                incompatible: None,
+                encoder: MessageEncoder::default(),
                 closed: false,
                 full_notified: false,
             }),
@@ -156,6 +156,11 @@ impl Fanout {
         self.state.lock().ignore_poison()
     }
 
+    pub(super) fn with_encoder(self, encoder: MessageEncoder) -> Self {
+        self.lock().encoder = encoder;
+        self
+    }
+
     /// Encodes `message` into the queue. With `force`, the message is accepted even if the queue is
     /// full or offline. A `Sink` uses this, because it must accept a message once it has reported
     /// readiness.
@@ -168,9 +173,7 @@ impl Fanout {
         let mut state = self.lock();
         match state.room(self.capacity) {
             QueueStatus::Closed => return Err(PushError::Closed),
-            QueueStatus::Offline if !force => {
-                return Err(state.offline().unwrap_or(PushError::Offline));
-            }
+            QueueStatus::Offline if !force => return Err(PushError::Offline),
             QueueStatus::Full if !force => {
                 self.notify_full(&mut state);
                 return Err(PushError::Full);
@@ -242,11 +245,7 @@ impl Fanout {
             }
             QueueStatus::Closed => return Poll::Ready(Err(PushError::Closed)),
             QueueStatus::Full => self.notify_full(&mut state),
-            QueueStatus::Offline => {
-                if let Some(error) = state.offline() {
-                    return Poll::Ready(Err(error));
-                }
-            }
+            QueueStatus::Offline => {}
         }
         state.senders.insert(sender, cx.waker().clone());
         Poll::Pending
@@ -405,14 +404,13 @@ impl Fanout {
         self.lock().cursors.keys().copied().collect()
     }
 
-    /// Sets whether the queue accepts messages, and the incompatible consumer to report while it
-    /// does not.
-    pub(super) fn set_online(&self, online: bool, incompatible: Option<IncompatiblePeer>) {
+    /// Sets whether the queue accepts messages.
+    pub(super) fn set_online(&self, online: bool) {
         let mut state = self.lock();
-        if state.online == online && state.incompatible == incompatible {
+        if state.online == online {
             return;
         }
-        (state.online, state.incompatible) = (online, incompatible);
+        state.online = online;
         let wakers = std::mem::take(&mut state.senders);
         drop(state);
         wakers.into_values().for_each(Waker::wake);
@@ -433,11 +431,6 @@ impl Fanout {
 }
 
 impl FanoutState {
-    /// Returns the error for a sender that should fail instead of waiting for a consumer.
-    fn offline(&self) -> Option<PushError> {
-        self.incompatible.clone().map(PushError::IncompatibleSchema)
-    }
-
     fn room(&self, capacity: Capacity) -> QueueStatus {
         if self.closed {
             QueueStatus::Closed
@@ -555,7 +548,7 @@ impl FanoutState {
                 match zero_copy_bytes(message) {
                     Some(encoded) => self.all.append_zero_copy(sequence, wall, encoded)?,
                     None => self.all.append(sequence, wall, |out| {
-                        message.encode(out).map_err(PushError::Encode)
+                        self.encoder.encode(message, out).map_err(PushError::Encode)
                     })?,
                 }
             }
@@ -593,8 +586,8 @@ impl FanoutState {
             self.scratch = BytesMut::new();
         }
         self.scratch.clear();
-        message
-            .encode(&mut self.scratch)
+        self.encoder
+            .encode(message, &mut self.scratch)
             .map_err(PushError::Encode)?;
         let encoded = &self.scratch[..];
         let len = encoded.len();

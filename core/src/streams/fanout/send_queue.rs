@@ -6,8 +6,6 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::{Bytes, BytesMut};
-use smalti_base::id::PeerId;
-use smalti_base::schema::Difference;
 use smalti_base::time::WallTime;
 use smalti_base::wire::FRAME_HEADER_LEN;
 use smalti_messaging::datum::EncodeError;
@@ -28,8 +26,6 @@ const SPARE_BLOCKS_MAX: usize = 10;
 pub(in super::super) enum PushError {
     /// The producer is offline.
     Offline,
-    /// The producer is offline, and this consumer has an incompatible type.
-    IncompatibleSchema(IncompatiblePeer),
     /// The queue is full.
     Full,
     /// The producer has ended.
@@ -43,9 +39,6 @@ impl From<DatumTooLarge> for PushError {
         Self::TooLarge(error)
     }
 }
-
-/// A consumer with an incompatible type, and the difference between the types.
-pub(in super::super) type IncompatiblePeer = (PeerId, Arc<Difference>);
 
 /// The position of a subscription in its send queue.
 pub(super) struct Cursor {

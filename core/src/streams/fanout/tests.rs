@@ -16,7 +16,7 @@ fn id(n: u64) -> SubscriptionId {
 
 fn online(capacity: usize) -> Fanout {
     let fanout = Fanout::new(capacity, SEGMENT_LEN, false);
-    fanout.set_online(true, None);
+    fanout.set_online(true);
     fanout
 }
 
@@ -55,9 +55,7 @@ fn messages_are_encoded_once_for_all_consumers() {
             Ok(())
         }
         fn decode(_: Bytes) -> Result<Self, smalti_messaging::datum::DecodeError> {
-            Err(smalti_messaging::datum::DecodeError::custom(
-                "never decoded here",
-            ))
+            Ok(Self(Arc::default()))
         }
     }
     let encoded = Arc::new(AtomicUsize::new(0));
@@ -164,7 +162,7 @@ fn the_byte_limit_fills_the_queue() {
 fn messages_without_consumers_are_refused_offline_and_dropped_online() {
     let fanout = Fanout::new(10, SEGMENT_LEN, false);
     assert!(matches!(push(&fanout, "x"), Err(PushError::Offline)));
-    fanout.set_online(true, None);
+    fanout.set_online(true);
     (0..100).for_each(|_| push(&fanout, "x").unwrap());
     // The first sequence number of a later consumer reflects the earlier messages.
     assert_eq!(fanout.subscribe(id(0), None), 100);
@@ -244,9 +242,7 @@ impl Datum for FaultyMessage {
         }
     }
     fn decode(_: Bytes) -> Result<Self, smalti_messaging::datum::DecodeError> {
-        Err(smalti_messaging::datum::DecodeError::custom(
-            "never decoded here",
-        ))
+        Ok(Self::Truncates)
     }
 }
 
@@ -483,9 +479,7 @@ fn a_message_is_encoded_once_if_any_criteria_match_and_otherwise_never() {
             Ok(())
         }
         fn decode(_: Bytes) -> Result<Self, smalti_messaging::datum::DecodeError> {
-            Err(smalti_messaging::datum::DecodeError::custom(
-                "never decoded here",
-            ))
+            Ok(Self(Arc::default(), 0))
         }
         fn is_wanted(&self, criteria: &Criteria) -> bool {
             criteria.selects(&self.1)
@@ -588,7 +582,7 @@ fn undelivered(fanout: &Fanout) -> Vec<Bytes> {
 #[test]
 fn undelivered_messages_are_collected_if_enabled() {
     let fanout = Fanout::new(4, SEGMENT_LEN, true);
-    fanout.set_online(true, None);
+    fanout.set_online(true);
     push(&fanout, "before").unwrap();
     fanout.subscribe(id(0), prefix_filter("a"));
     fanout.subscribe(id(1), prefix_filter("ab"));

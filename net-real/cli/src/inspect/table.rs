@@ -245,7 +245,7 @@ mod tests {
     use smalti::{FunctionId, GroupId, StreamId, Tag};
 
     use super::*;
-    use crate::observer::{Reason, UnreadableStream};
+    use crate::observer::Reason;
 
     fn peer(byte: u8) -> PeerId {
         PeerId::from_bytes([byte; 32])
@@ -303,11 +303,6 @@ no problems
             missed: 3,
             kept: 100_000,
             kept_bytes: 6_800_000,
-            unread: vec![UnreadableStream {
-                producer: peer(1),
-                consumer: peer(2),
-                difference: "`Order.price`: String there, u32 here".to_owned(),
-            }],
         });
         report.functions.push(Function {
             id: FunctionId::from("shop.price"),

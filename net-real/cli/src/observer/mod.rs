@@ -17,10 +17,10 @@ use smalti_base::id::record_node_name;
 use smalti_base::wire::Alpn;
 use tokio::signal::unix::{SignalKind, signal};
 
+#[cfg(test)]
+pub(crate) use self::report::Reason;
 pub(crate) use self::report::{Function, Group, Lease, Leases, Member, Peer, Report, Stream};
 use self::report::{InspectionResponses, Names};
-#[cfg(test)]
-pub(crate) use self::report::{Reason, UnreadableStream};
 use crate::Failure;
 use crate::args::ObserverArguments;
 use crate::node::{configure, runtime};

@@ -11,7 +11,7 @@ use smalti::functions::FunctionReport;
 use smalti::groups::{Conflict, GroupReport, Role, Unavailable};
 use smalti::network::{Inspection, PeerPath};
 use smalti::primitives::{Duration, WallTime};
-use smalti::streams::{HistoryReport, IncompatibleConsumer, StreamReport};
+use smalti::streams::{HistoryReport, StreamReport};
 use smalti::{FunctionId, GroupId, Network, PeerId, StreamId, Tag};
 use smalti_base::text;
 
@@ -81,8 +81,6 @@ pub(crate) struct Stream {
     /// The number of messages that producers retain for late consumers.
     pub(crate) kept: u64,
     pub(crate) kept_bytes: u64,
-    /// The consumers whose message type is incompatible.
-    pub(crate) unread: Vec<UnreadableStream>,
 }
 
 #[derive(Debug, Serialize)]
@@ -98,16 +96,6 @@ pub(crate) struct Function {
     pub(crate) mean_us: Option<u64>,
     /// The number of calls that handlers have rejected since they started.
     pub(crate) refused: u64,
-}
-
-/// A consumer that cannot decode a stream.
-#[derive(Debug, Serialize)]
-pub(crate) struct UnreadableStream {
-    pub(crate) producer: PeerId,
-    pub(crate) consumer: PeerId,
-    /// The place where the consumer's and the producer's message types differ, and the type that
-    /// each has there.
-    pub(crate) difference: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -280,15 +268,8 @@ impl Report {
             let (id, seconds) = (peer.id.short(), peer.silent_ms / 1_000);
             format!("peer {id} is not responding; it last announced itself {seconds} s ago")
         });
-        let streams = self.streams.iter().flat_map(|stream| {
-            stream.unread.iter().map(|unread| {
-                let (consumer, name) = (unread.consumer.short(), &stream.name);
-                let difference = &unread.difference;
-                format!("consumer {consumer} cannot read stream {name}: {difference}")
-            })
-        });
         let groups = self.groups.iter().flat_map(Group::problems);
-        unresponsive.chain(groups).chain(streams).collect()
+        unresponsive.chain(groups).collect()
     }
 
     pub(crate) fn to_json(&self) -> String {
@@ -446,17 +427,6 @@ fn streams(answers: &InspectionResponses<'_>, names: &Names) -> Vec<Stream> {
             let of_stream = histories.filter(|it| it.stream == id);
             of_stream.map(count).sum()
         };
-        let unread = answers.second.iter().flat_map(|(producer, answer)| {
-            let unread = answer
-                .incompatible_consumers
-                .iter()
-                .filter(|it| it.stream == id);
-            unread.map(|it: &IncompatibleConsumer| UnreadableStream {
-                producer: *producer,
-                consumer: it.consumer,
-                difference: it.difference.to_string(),
-            })
-        });
         Stream {
             id,
             name: names.stream(&id),
@@ -467,7 +437,6 @@ fn streams(answers: &InspectionResponses<'_>, names: &Names) -> Vec<Stream> {
             missed: consumed.iter().map(|(_, it)| it.missed).sum(),
             kept: kept(|it| it.messages),
             kept_bytes: kept(|it| it.bytes),
-            unread: unread.collect(),
         }
     };
     let mut streams: Vec<Stream> = ids.into_iter().map(stream).collect();

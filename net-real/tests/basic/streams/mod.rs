@@ -232,7 +232,7 @@ async fn conflicting_types_and_stream_ids_are_errors() {
         .build()
         .unwrap_err();
     assert!(
-        matches!(error, ProducerError::SchemaDiffers { .. }),
+        matches!(error, ProducerError::TypeDiffers { .. }),
         "{error}"
     );
     let error = a
@@ -247,7 +247,7 @@ async fn conflicting_types_and_stream_ids_are_errors() {
     assert_eq!(existing.stream_id(), producer.stream_id());
     let consumer = b
         .streams()
-        .consumer::<u64>()
+        .consumer::<Raw>()
         .with_stream_id("x")
         .build()
         .unwrap();
@@ -255,13 +255,12 @@ async fn conflicting_types_and_stream_ids_are_errors() {
     let event = soon("refusal", events.recv()).await.unwrap().unwrap();
     let ConsumerEvent::Refused {
         peer,
-        refusal: SubscriptionRefusal::IncompatibleSchema(difference),
+        refusal: SubscriptionRefusal::IncompatibleSchema,
     } = event
     else {
         panic!("{event:?}")
     };
     assert_eq!(peer, a.local().id());
-    assert_eq!(difference.to_string(), "`Trade`: Trade there, u64 here");
 }
 
 #[tokio::test]

@@ -308,12 +308,12 @@ async fn producer_refuses_unknown_streams_and_incompatible_schemas() {
         .build()
         .unwrap();
     let entry = PeerEntry::new(NetworkId::from("refusals"), a.local().addr());
-    let schema = <u64 as Datum>::schema();
+    let schema = Raw::schema();
     let entry = entry.with_stream(StreamId::from("trades"), StreamInfo { schema });
     let entry = entry.with_stream(StreamId::from("ghost"), StreamInfo { schema });
     b.discovery().insert(entry).await.unwrap();
     let consumer = |stream: &str| {
-        let consumer = b.streams().consumer::<u64>().with_stream_id(stream);
+        let consumer = b.streams().consumer::<Raw>().with_stream_id(stream);
         let consumer = consumer.build().unwrap();
         let events = consumer.events();
         (consumer, events)
@@ -325,10 +325,8 @@ async fn producer_refuses_unknown_streams_and_incompatible_schemas() {
     let (_trades, mut events) = consumer("trades");
     let differs = refusal(&mut events).await;
     assert!(
-        matches!(differs, SubscriptionRefusal::IncompatibleSchema(_)),
+        matches!(differs, SubscriptionRefusal::IncompatibleSchema),
         "{differs}"
     );
     assert_eq!(differs.code(), network::CloseCode::STREAM_SCHEMA_DIFFERS);
-    let text = differs.to_string();
-    assert!(text.ends_with("`Trade`: Trade there, u64 here"), "{text}");
 }

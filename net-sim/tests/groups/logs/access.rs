@@ -1,12 +1,10 @@
-//! The credentials and the message types of consumers.
+//! The credentials of consumers.
 
-use serde::{Deserialize, Serialize};
 use smalti_core::groups::WriteKey;
-use smalti_core::logs::Log;
 use smalti_sim::timeout;
 
-use super::cluster::{LOG, OUTSIDER, run};
-use super::{SECOND, append, in_memory, receive, soon, until};
+use super::cluster::{OUTSIDER, run};
+use super::{SECOND, append, in_memory, receive, until};
 use crate::authorization::{Staff, add_ticket};
 
 const WRITE_KEY: WriteKey = WriteKey::from_bytes([2; 32]);
@@ -48,33 +46,6 @@ fn a_consumer_needs_only_the_write_verifier_and_reads_only_from_writers() {
             let mut consumer = builder.start_at(0).build()?;
             assert_eq!(timeout(10 * SECOND, consumer.recv()).await, None);
         }
-        Ok(())
-    });
-}
-
-#[test]
-fn a_consumer_with_a_newer_type_decodes_older_messages() {
-    #[derive(Serialize, Deserialize)]
-    struct Trade {
-        price: u64,
-    }
-
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    #[serde(rename = "Trade")]
-    struct NewerTrade {
-        #[serde(default)]
-        venue: Option<String>,
-        price: u64,
-    }
-
-    run(1, async |cluster| {
-        let (member, outsider) = (cluster.node("a"), cluster.node(OUTSIDER));
-        let log = Log::<Trade>::builder(&member, LOG).open().await?;
-        log.append(Trade { price: 7 }).await?;
-        let builder = Log::<NewerTrade>::builder(&outsider, LOG).consumer();
-        let trade = soon(builder.start_at(0).build()?.recv()).await;
-        let (venue, price) = (None, 7);
-        assert_eq!(trade, Some(NewerTrade { venue, price }));
         Ok(())
     });
 }

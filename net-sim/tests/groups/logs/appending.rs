@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use serde::{Deserialize, Serialize};
 use smalti_core::groups::{CommandError, ConsensusConfig, Stopped};
 use smalti_core::logs::Appended::{Duplicate, New};
 use smalti_core::logs::{Log, LogError, LogRefusal};
@@ -173,45 +172,4 @@ fn concurrent_appends_stay_in_order_under_backpressure() {
         }
         Ok(())
     });
-}
-
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-struct OldOrder {
-    id: u64,
-}
-
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-struct NewOrder {
-    note: Option<String>,
-    id: u64,
-}
-
-pub(super) fn assert_unknown_fields_are_retained(config: ConsensusConfig) {
-    run_with(2, config, async |cluster| {
-        let order = |id, has_note: bool| NewOrder {
-            note: has_note.then(|| "urgent".to_owned()),
-            id,
-        };
-        let new = Log::builder(&cluster.node("a"), LOG).open().await?;
-        new.append(order(0, true)).await?;
-        new.append_once("shop", 0, order(1, true)).await?;
-        let node = cluster.node("b");
-        let old = Log::builder(&node, LOG).open().await?;
-        old.append(OldOrder { id: 2 }).await?;
-        assert_eq!(new.read(2).await?, order(2, false));
-        new.leave().await?;
-
-        assert_eq!(old.next_sequence("shop").await?, 1);
-        let mut consumer = Log::builder(&node, LOG).consumer().start_at(0).build()?;
-        for id in 0..3 {
-            assert_eq!(old.read(id).await?, OldOrder { id });
-            assert_eq!(soon(consumer.recv()).await, Some(order(id, id < 2)));
-        }
-        Ok(())
-    });
-}
-
-#[test]
-fn a_member_with_an_older_type_retains_unknown_fields() {
-    assert_unknown_fields_are_retained(ConsensusConfig::default());
 }

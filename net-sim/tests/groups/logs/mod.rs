@@ -17,6 +17,7 @@ mod reused_offsets;
 mod sequencer;
 mod storage;
 mod timers;
+mod types;
 
 use std::ops::Range;
 use std::panic::Location;

@@ -106,11 +106,3 @@ fn read_error_is_damage() {
         storage::assert_read_errors_are_retried,
     );
 }
-
-#[test]
-fn message_encoded_again() {
-    assert_detected(
-        Mutant::MessageEncodedAgain,
-        appending::assert_unknown_fields_are_retained,
-    );
-}

@@ -85,10 +85,17 @@ fn a_member_copies_a_large_message_over_a_slow_link_while_its_requests_time_out(
 }
 
 pub(super) fn assert_messages_survive_power_loss(config: ConsensusConfig) {
-    run_with(3, compacting(config), async |cluster| {
-        let (mut logs, mut end) = (cluster.open(MEMBERS, &durable()).await, 0);
+    // A single member cannot hide a loss by reading the message from another member.
+    cut_power_after_snapshots(["a"], config.clone());
+    cut_power_after_snapshots(MEMBERS, config);
+}
+
+fn cut_power_after_snapshots<const N: usize>(hosts: [&'static str; N], config: ConsensusConfig) {
+    run_with(N, compacting(config), async move |cluster| {
+        let mut logs = cluster.open(hosts, &durable()).await;
+        let mut end = 0;
         // Unsynced data may survive a power loss, so one round could pass by chance.
-        for _ in 0..3 {
+        for _ in 0..6 {
             append(&logs[0], end..end + 10).await;
             end += 10;
             // A member compacts its Raft log as soon as a snapshot is durable.
@@ -97,8 +104,8 @@ pub(super) fn assert_messages_survive_power_loss(config: ConsensusConfig) {
                 append(&logs[0], end..end + 1).await;
                 end += 1;
             }
-            cluster.reboot(&MEMBERS).await;
-            logs = cluster.open(MEMBERS, &durable()).await;
+            cluster.reboot(&hosts).await;
+            logs = cluster.open(hosts, &durable()).await;
             for log in &logs {
                 assert_stores(log, 0..end).await;
             }

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use smalti::Network;
 use smalti::groups::ConsensusConfig;
-use smalti_sim_tests::versions::reports::{CountTarget, NodeReport, PauseMeter, ReportLog};
+use smalti_sim_tests::versions::reports::{
+    CountTarget, NewWrites, NodeReport, PauseMeter, ReportLog,
+};
 use smalti_sim_tests::versions::{AppVersion, Harness, serve};
 
 use crate::checker::CheckReport;
@@ -45,16 +47,16 @@ pub(crate) fn run(cluster: &mut ProcessCluster<'_>) -> Result<CheckReport, Failu
             cluster.start_workload(number, version)?;
             monitor.settle(cluster)?;
             let is_mixed = number < size;
-            if is_mixed && monitor.try_new_command(cluster)?.is_none() {
-                let text = "the group executed a command that a voter does not know";
-                return Err(cluster.violation(text.to_owned()));
+            if is_mixed && let Some(target) = monitor.try_new_command(cluster)?.accepted_by {
+                let text = format!("the {target} executed a command that a voter does not know");
+                return Err(cluster.violation(text));
             }
         }
     }
     // Retry for a while, because the other nodes may not yet know that the last node has been
     // upgraded.
     let deadline = Instant::now() + PAUSE_MAX;
-    while let Some(error) = monitor.try_new_command(cluster)? {
+    while let Some(error) = monitor.try_new_command(cluster)?.rejection {
         if Instant::now() > deadline {
             let text = format!("the group rejects a command that all voters know: {error}");
             return Err(cluster.violation(text));
@@ -115,12 +117,8 @@ impl Monitor {
         self.require(cluster, goal, |reports| reports.is_settled(size, &mark))
     }
 
-    /// Instructs the upgraded nodes to submit a command that only the new version knows. Returns
-    /// the error if the group rejected the command.
-    fn try_new_command(
-        &mut self,
-        cluster: &mut ProcessCluster<'_>,
-    ) -> Result<Option<String>, Failure> {
+    /// Instructs the upgraded nodes to submit the writes that require the new version.
+    fn try_new_command(&mut self, cluster: &mut ProcessCluster<'_>) -> Result<NewWrites, Failure> {
         // Discard late results of the previous attempt.
         self.update(cluster);
         self.reports.take_tried();
@@ -131,7 +129,7 @@ impl Monitor {
             result.is_some()
         })?;
         cluster.request_all(STOP)?;
-        Ok(result.flatten())
+        Ok(result.expect("the wait ends only with a result"))
     }
 }
 

@@ -16,11 +16,11 @@ use super::GroupMachine;
 use super::slow_steps::SlowStep;
 use crate::replica::{Applied, Replica};
 use crate::{
-    Entry, Event, Index, Input, InstallError, Member, Payload, RestoreStep, Snapshot, StateMachine,
-    StopReason, Summary,
+    Entry, Event, Index, Input, InstallError, Member, Payload, ReplicatedState, RestoreStep,
+    Snapshot, StopReason, Summary,
 };
 
-/// If the unapplied entries exceed this multiple of [`StateMachine::small_len_max`], they are
+/// If the unapplied entries exceed this multiple of [`ReplicatedState::small_len_max`], they are
 /// applied in the background even without [`blocking_apply`](crate::Config::blocking_apply). Such a
 /// backlog occurs after a restart or a catch-up.
 const INLINE_BACKLOG_FACTOR: u64 = 16;
@@ -36,8 +36,8 @@ const JOB_BYTES: u64 = 8 << 20;
 ///
 /// The driver obtains a job from [`GroupMachine::poll_state_job`], runs it on another thread, and
 /// returns it to [`GroupMachine::state_job_finished`].
-pub struct StateJob<S: StateMachine> {
-    replica: Replica<S>,
+pub struct StateJob {
+    replica: Replica,
     work: StateWork,
 }
 
@@ -46,16 +46,16 @@ enum StateWork {
     Install(Arc<Snapshot>, Result<(), InstallError>),
 }
 
-impl<S: StateMachine> StateJob<S> {
+impl StateJob {
     /// Returns the state that the job changes.
     #[must_use]
-    pub const fn state(&self) -> &S {
+    pub fn state(&self) -> &dyn ReplicatedState {
         self.replica.state()
     }
 
     /// Performs the work, which can take arbitrarily long.
     #[must_use]
-    pub fn run(mut self) -> FinishedStateJob<S> {
+    pub fn run(mut self) -> FinishedStateJob {
         match &mut self.work {
             StateWork::Apply(entries, reports) => {
                 for entry in entries.drain(..) {
@@ -72,7 +72,7 @@ impl<S: StateMachine> StateJob<S> {
 }
 
 /// A [`StateJob`] that has run.
-pub struct FinishedStateJob<S: StateMachine>(StateJob<S>);
+pub struct FinishedStateJob(StateJob);
 
 /// The work that waits for the application's state.
 #[derive(Default)]
@@ -93,7 +93,7 @@ pub(super) struct Background {
     pub(super) counted: (Index, u64),
 }
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     /// Returns whether a job holds the application's state. [`state`](Self::state) must not be
     /// called in that case.
     #[must_use]
@@ -122,7 +122,7 @@ impl<S: StateMachine> GroupMachine<S> {
 
     /// Returns the next job. The driver calls this after it has drained the outputs and has
     /// finished reading the state.
-    pub fn poll_state_job(&mut self) -> Option<StateJob<S>> {
+    pub fn poll_state_job(&mut self) -> Option<StateJob> {
         if self.replica.is_lent() || self.group.is_stopped() || self.has_slow_step() {
             return None;
         }
@@ -139,7 +139,7 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     /// Takes back the state, and handles the inputs that have waited for it.
-    pub fn state_job_finished(&mut self, now: Instant, FinishedStateJob(job): FinishedStateJob<S>) {
+    pub fn state_job_finished(&mut self, now: Instant, FinishedStateJob(job): FinishedStateJob) {
         (self.now, self.is_turn_open) = (now, true);
         self.replica.take_back(job.replica);
         self.background.installing = None;

@@ -5,9 +5,9 @@ use smalti_base::time::Instant;
 
 use super::{GroupMachine, UNCOMMITTED_MAX};
 use crate::raft::{CatchUp, CatchUpOutput, Gap};
-use crate::{Index, Member, Position, StateMachine};
+use crate::{Index, Member, Position};
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     /// Updates the catch-up after an append from the leader. `is_gap` specifies whether entries are
     /// missing before the append.
     pub(crate) fn after_append(

@@ -17,13 +17,13 @@ use crate::raft::fetch;
 use crate::replica::SnapshotPoint;
 use crate::{
     Ancestor, Certificate, CertifiedMessage, Chunk, Genesis, Index, LogSegment, Manifest, Member,
-    Message, Offer, Payload, Position, StateMachine, StopReason,
+    Message, Offer, Payload, Position, StopReason,
 };
 
 /// The size in bytes at which no further chunk is added to a message.
 const MESSAGE_BYTES: usize = 256 << 10;
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     /// Returns the read-only members if this member certifies its log for them.
     fn certified_readers(&mut self) -> Vec<PeerId> {
         let (group, raft) = (&self.group, &self.group.raft);
@@ -97,7 +97,7 @@ impl<S: StateMachine> GroupMachine<S> {
     ///
     /// A small state uses its latest snapshot. A large state must first be hashed in the
     /// background, which starts if `explicit` is the snapshot point that this leader has requested.
-    fn update_base(&mut self, explicit: Option<&SnapshotPoint<S::Frozen>>) {
+    fn update_base(&mut self, explicit: Option<&SnapshotPoint>) {
         let (certifier, raft) = (&mut self.certifier, &self.group.raft);
         let applied = self.replica.applied().index;
         let requested = certifier.requested.take_if(|index| *index <= applied);
@@ -145,7 +145,7 @@ impl<S: StateMachine> GroupMachine<S> {
 
     /// Retains the snapshot points that this reader needs, and requests a new point if it has
     /// skipped the certified one by installing a snapshot.
-    fn retain_bases(&mut self, explicit: Option<&SnapshotPoint<S::Frozen>>) {
+    fn retain_bases(&mut self, explicit: Option<&SnapshotPoint>) {
         let (certificates, log) = (&self.group.certificates, self.group.raft.log());
         let points = (self.replica.latest_point(), explicit);
         self.bases.update(points, certificates, log);

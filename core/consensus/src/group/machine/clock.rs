@@ -9,7 +9,7 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant, WallTime};
 
 use super::{ExcessEvents, GroupMachine};
-use crate::{Batch, EventLimits, Index, LogTime, Payload, Position, StateMachine};
+use crate::{Batch, EventLimits, Index, LogTime, Payload, Position};
 
 /// The minimum time between two ticks in microseconds, which batches the timers.
 const TICK_INTERVAL_MIN: u64 = 10_000;
@@ -49,7 +49,7 @@ impl LogClock {
     }
 }
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     /// Sets the wall-clock time for the entries that this member appends from now on.
     pub const fn set_wall_clock(&mut self, wall: WallTime) {
         self.clock.wall = wall;

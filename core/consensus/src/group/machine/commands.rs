@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 use smalti_base::mutant;
 
 use super::GroupMachine;
-use crate::{
-    Batch, CallId, Commands, Member, Message, Outcome, Output, Rejection, StateMachine, Term,
-};
+use crate::{Batch, CallId, Commands, Member, Message, Outcome, Output, Rejection, Term};
 
 /// The size of commands, in bytes, that may take a noticeable time to cross a slow link.
 const BULK_BYTES: usize = 32 << 10;
@@ -43,7 +41,7 @@ impl TermBound {
     }
 }
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     pub(super) fn execute(&mut self, call: CallId, command: &[u8]) {
         if !self.group.raft.may_write() {
             self.reject(call, 1, &Rejection::ReadOnly);

@@ -3,9 +3,9 @@
 use smalti_base::mutant;
 
 use super::GroupMachine;
-use crate::{Output, ReadError, Rejection, StateMachine, StopReason};
+use crate::{Output, ReadError, Rejection, StopReason};
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     /// Updates the reported conflict, and fails the requests that the conflict blocks.
     pub(super) fn update_conflict(&mut self) {
         let found = self.group.find_conflict();

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::GroupMachine;
 use crate::events::{EventBatch, EventLineage};
-use crate::{EffectsState, Generation, StateMachine};
+use crate::{EffectsState, Generation};
 
 /// The replicated state that describes a group's events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct ExcessEvents {
     pub next_expiry: Option<u64>,
 }
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     /// Returns the status of the events at the applied index.
     #[must_use]
     pub fn event_status(&self) -> EventStatus {

@@ -14,7 +14,7 @@ use super::GroupMachine;
 use crate::raft::CatchUp;
 use crate::{
     ChunkStream, Config, ConflictDecision, DownloadPart, Index, Manifest, Message, Payload,
-    Position, Snapshot, StagedChunk, StateMachine, Summary, WriteId, chunk_digest,
+    Position, Snapshot, StagedChunk, Summary, WriteId, chunk_digest,
 };
 
 /// The size in bytes at which a job encodes no further chunk.
@@ -115,7 +115,7 @@ pub(super) struct SavedSnapshot {
     pub(super) log_bytes: u64,
     /// The encoded size in bytes.
     pub(super) len: u64,
-    /// See [`StateMachine::size_hint`].
+    /// See [`crate::ReplicatedState::size_hint`].
     pub(super) size_hint: usize,
 }
 
@@ -200,7 +200,7 @@ impl LargeSnapshots {
     }
 }
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     /// Appends a snapshot point if most of a large state was deleted. An idle group would otherwise
     /// never return the disk space.
     pub(super) fn request_point_after_deletions(&mut self) {

@@ -5,7 +5,7 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
-use crate::{Event, LeadershipPreference, StateMachine, Survey, Term, TransferError};
+use crate::{Event, LeadershipPreference, Survey, Term, TransferError};
 
 /// The number of election timeouts after which a request fails: one for the target to catch up, and
 /// one for its election.
@@ -19,7 +19,7 @@ pub(super) struct TransferRequest {
     pub(super) until: Instant,
 }
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     pub(super) fn set_preference(&mut self, now: Instant, preference: LeadershipPreference) {
         let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
         let was_observer = raft.is_observer();
@@ -29,7 +29,7 @@ impl<S: StateMachine> GroupMachine<S> {
         if was_observer {
             // The member may become a voter, so writers must know which commands it can decode.
             for peer in self.bonded_peers() {
-                self.announce_schemas(peer);
+                self.announce_versions(peer);
             }
         }
         // The leader selects voters and transfer targets by the preferences in the latest hellos.

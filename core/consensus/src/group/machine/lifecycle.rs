@@ -6,9 +6,9 @@ use smalti_base::time::Instant;
 use super::GroupMachine;
 use crate::group::held_events::HeldEvents;
 use crate::group::readiness::{Leadership, ReadinessCheck};
-use crate::{Event, Generation, Index, Output, StateMachine, StopReason, StorageClass, WriteId};
+use crate::{Event, Generation, Index, Output, StopReason, StorageClass, WriteId};
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     // ---- Readiness ----
 
     /// Enables [`Status::is_ready`](crate::Status::is_ready), which costs one

@@ -9,10 +9,10 @@ use crate::common::access;
 use crate::raft::{ReadIndexOrigin, fetch};
 use crate::{
     Batch, Envelope, Index, Input, Member, Merge, Message, Output, Payload, Position, Relay,
-    SessionOwner, StateMachine, Summary, TERM_MAX,
+    SessionOwner, Summary, TERM_MAX,
 };
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     /// Handles a message from the bonded `peer` in a group that requires tickets. A relayed message
     /// is dropped unless `is_authorized` accepts its original sender.
     pub fn handle_authorized(
@@ -250,7 +250,7 @@ impl<S: StateMachine> GroupMachine<S> {
                 }
             }
             Message::Hello(_)
-            | Message::Schema(_)
+            | Message::AppVersion(_)
             | Message::StateDigest { .. }
             | Message::Merge(_)
             | Message::FetchState { .. }

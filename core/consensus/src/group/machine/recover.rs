@@ -5,9 +5,9 @@ use smalti_base::time::Instant;
 use super::GroupMachine;
 use super::slow_steps::SlowStep;
 use crate::group::state::RecoveryDecision;
-use crate::{Ancestor, Genesis, Index, Position, SessionOwner, StateMachine, StopReason, Term};
+use crate::{Ancestor, Genesis, Index, Position, SessionOwner, StopReason, Term};
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     /// Performs the pending recovery steps, after all inputs of the turn have been handled.
     pub(crate) fn advance_recovery(&mut self, now: Instant) {
         if self.is_paused() {

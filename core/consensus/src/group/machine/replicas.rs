@@ -1,48 +1,56 @@
-//! Messages that describe a member's replica: the schema of its commands and digests of its state.
+//! Messages that describe a member's replica: its application version and digests of its state.
 //!
 //! These messages are independent of Raft. They need no handshake, are not relayed, and do not wake
 //! a quiesced group.
 
 use smalti_base::id::{Digest, PeerId};
 use smalti_base::mutant;
-use smalti_base::schema::TypeInfo;
 
 use super::GroupMachine;
 use crate::group::divergence::Divergence;
-use crate::group::schemas::Decoders;
-use crate::{
-    CommandSchema, Envelope, Event, Generation, Index, Message, Output, StateMachine, StopReason,
-};
+use crate::group::versions::VersionLimit;
+use crate::raft::RoleState;
+use crate::{Envelope, Event, Generation, Index, Message, Output, StopReason, VersionAnnouncement};
 
-impl<S: StateMachine> GroupMachine<S> {
-    /// Announces the type of this member's commands to the other members, including those that
-    /// connect later. Returns `false` and does nothing if a type has already been announced.
-    pub fn announce_command_type(&mut self, command_type: TypeInfo) -> bool {
-        if self.command_type.is_some() {
-            return false;
-        }
-        self.command_type = Some(command_type);
-        for peer in self.bonded_peers() {
-            self.announce_schemas(peer);
-        }
-        true
+impl GroupMachine {
+    /// Sets the version of this member's application, which it announces to all peers.
+    #[must_use]
+    pub const fn with_application_version(mut self, version: u32) -> Self {
+        self.versions.own = Some(version);
+        self
     }
 
-    /// Returns the members that must be able to decode new commands, if they or their command types
-    /// have changed since the last call.
-    pub fn poll_decoders(&mut self) -> Option<Decoders> {
-        self.schemas.poll_decoders()
+    /// Returns the limit for the application version that a new command may require.
+    #[must_use]
+    pub fn version_limit(&self) -> VersionLimit {
+        self.versions.limit()
+    }
+
+    /// Returns the [version limit](Self::version_limit) if it may have changed since the last call.
+    pub fn poll_version_limit(&mut self) -> Option<VersionLimit> {
+        self.versions.poll_limit()
     }
 
     /// Processes the changes of the voters and of the local state at the end of a turn.
     pub(super) fn update_replica(&mut self) {
-        // A voter stops at a command that it cannot decode. Its schema therefore counts even while
-        // it is disconnected.
+        // A voter stops at a command that requires a later version. Its version therefore counts
+        // even while it is disconnected.
         if !mutant!(self.group.config, VersionsIgnored) {
             let voters = self.group.raft.configuration().voters.iter();
-            self.schemas.set_voters(voters.map(|voter| voter.peer));
+            let is_changed = self.versions.set_voters(voters.map(|voter| voter.peer));
+            // A member that is not connected to a new voter would assume that it has version 0.
+            if is_changed
+                && matches!(self.group.raft.state(), RoleState::Leader(_))
+                && self.versions.of_voters().any(|voter| voter.version > 0)
+            {
+                for peer in self.bonded_peers() {
+                    self.announce_versions(peer);
+                }
+            }
         }
         if !self.replica.is_lent() {
+            let in_use = self.replica.state().highest_required_version();
+            self.versions.set_in_use(in_use);
             self.announce_digests();
         }
     }
@@ -51,47 +59,54 @@ impl<S: StateMachine> GroupMachine<S> {
     pub(super) fn handle_replica_message(&mut self, peer: PeerId, envelope: &Envelope) -> bool {
         match &envelope.message {
             _ if envelope.relay.is_some() => return false,
-            Message::Schema(announcement) => self.receive_schema(peer, announcement),
-            Message::StateDigest { index, digest } => {
-                self.receive_digest(peer, envelope.generation, *index, *digest);
+            Message::AppVersion(announcement) => self.receive_version(peer, announcement),
+            Message::StateDigest {
+                index,
+                version,
+                digest,
+            } => {
+                // Another version may encode an equal state differently.
+                if *version == self.replica.encoding_version() {
+                    self.receive_digest(peer, envelope.generation, *index, *digest);
+                }
             }
             _ => return false,
         }
         true
     }
 
-    /// Sends `peer` the schemas of the voters, and the local schema if this member may vote.
-    pub(super) fn announce_schemas(&mut self, peer: PeerId) {
+    /// Sends `peer` the versions of the voters, and the local version if this member may vote.
+    pub(super) fn announce_versions(&mut self, peer: PeerId) {
         let raft = &self.group.raft;
-        let own = self.command_type.filter(|_| !raft.is_observer());
-        let own = own.and_then(|own| {
-            Some(CommandSchema {
-                of: raft.me(),
-                run: raft.run(),
-                schema: own.schema.to_bytes()?.into(),
-                filled: (own.filled)().to_vec(),
-            })
+        let own = self.versions.own.filter(|_| !raft.is_observer());
+        let own = own.map(|version| VersionAnnouncement {
+            of: raft.me(),
+            run: raft.run(),
+            version,
         });
-        let announcements = own.into_iter().chain(self.schemas.of_voters().cloned());
+        let announcements = own.into_iter().chain(self.versions.of_voters().cloned());
         for announcement in announcements.collect::<Vec<_>>() {
-            self.send_unaddressed(peer, Message::Schema(Box::new(announcement)));
+            self.send_unaddressed(peer, Message::AppVersion(Box::new(announcement)));
         }
     }
 
-    fn receive_schema(&mut self, sender: PeerId, announcement: &CommandSchema) {
-        // A reader never votes, and could block all writes by forging the schema of a voter.
+    fn receive_version(&mut self, sender: PeerId, announcement: &VersionAnnouncement) {
+        // A reader never votes, and could block all writes by forging the version of a voter.
         let peer = self.group.ctx.peers.get(&sender);
         if !peer.is_some_and(|peer| peer.may_write) {
             return;
         }
-        let own = self.command_type.map(|own| own.schema.digest());
-        let response = self.schemas.receive(sender, announcement, own);
+        let response = self.versions.receive(sender, announcement);
         if response.reply {
-            self.announce_schemas(sender);
+            self.announce_versions(sender);
         }
         if response.forward {
-            for peer in self.bonded_peers().into_iter().filter(|it| *it != sender) {
-                self.send_unaddressed(peer, Message::Schema(Box::new(announcement.clone())));
+            for peer in self
+                .bonded_peers()
+                .into_iter()
+                .filter(|peer| *peer != sender)
+            {
+                self.send_unaddressed(peer, Message::AppVersion(Box::new(announcement.clone())));
             }
         }
     }
@@ -102,11 +117,19 @@ impl<S: StateMachine> GroupMachine<S> {
         if digests.is_empty() {
             return;
         }
+        let version = self.replica.encoding_version();
         for (index, digest) in digests {
             let generation = self.group.raft.generation();
             self.digests.record_own(generation, index, digest);
             for peer in self.bonded_peers() {
-                self.send_unaddressed(peer, Message::StateDigest { index, digest });
+                self.send_unaddressed(
+                    peer,
+                    Message::StateDigest {
+                        index,
+                        version,
+                        digest,
+                    },
+                );
             }
         }
         self.compare_digests();
@@ -141,7 +164,9 @@ impl<S: StateMachine> GroupMachine<S> {
     pub(super) fn bonded_peers(&self) -> Vec<PeerId> {
         let ctx = &self.group.ctx;
         let peers = ctx.peers.keys().copied();
-        peers.filter(|it| !ctx.relayed.contains_key(it)).collect()
+        peers
+            .filter(|peer| !ctx.relayed.contains_key(peer))
+            .collect()
     }
 
     /// Sends a message to any incarnation of `peer`.

@@ -18,7 +18,7 @@ use crate::group::merging::SwitchTarget;
 use crate::group::observer_restore::VerifiedState;
 use crate::group::state::RecoveryDecision;
 use crate::replica::lineage_of;
-use crate::{Genesis, Snapshot, StateMachine};
+use crate::{Genesis, Snapshot};
 
 /// A step whose duration is proportional to the size of the state.
 pub(super) enum SlowStep {
@@ -43,7 +43,7 @@ pub struct RequiredEvents {
     pub is_switch: bool,
 }
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     /// Returns whether the member is paused until the driver calls
     /// [`run_slow_step`](Self::run_slow_step).
     #[must_use]

@@ -9,9 +9,9 @@ use super::GroupMachine;
 use super::large_snapshots::SavedSnapshot;
 use super::slow_steps::SlowStep;
 use crate::replica::lineage_of;
-use crate::{Entry, Event, InstallError, Snapshot, StateMachine};
+use crate::{Entry, Event, InstallError, Snapshot};
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     /// Replaces the state, and the log up to the snapshot's index, with `snapshot`.
     pub(crate) fn install(&mut self, now: Instant, snapshot: Snapshot) {
         let group = &mut self.group;

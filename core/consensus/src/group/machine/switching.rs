@@ -18,7 +18,7 @@ use crate::raft::{CatchUp, CatchUpOutput, Gap};
 use crate::replica::{SnapshotOrigin, lineage_of};
 use crate::{
     Ancestor, ConflictDecision, Discarded, Envelope, Event, Generation, Index, Member, Message,
-    ReadError, Recovery, Seal, SessionOwner, Snapshot, StateMachine, Version,
+    ReadError, Recovery, Seal, SessionOwner, Snapshot, Version,
 };
 
 /// A pending generation switch, which is downloading the target's snapshot.
@@ -37,7 +37,7 @@ impl GenerationSwitch {
     }
 }
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     /// Returns whether a message comes from the source of the pending generation switch.
     pub(crate) fn is_from_switch_source(&self, envelope: &Envelope, from: Member) -> bool {
         self.switch.as_ref().is_some_and(|switch| {

@@ -3,9 +3,9 @@
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
-use crate::{Role, StateMachine};
+use crate::Role;
 
-impl<S: StateMachine> GroupMachine<S> {
+impl GroupMachine {
     /// Processes the effects of all inputs and timeouts since the last turn.
     pub(super) fn turn(&mut self) {
         let now = self.now;

@@ -2,18 +2,16 @@
 
 use std::cell::RefCell;
 
-use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 use smalti_base::Machine;
 use smalti_base::id::{Digest, GroupId, PeerId};
-use smalti_base::schema::{Schema, TypeInfo};
 use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant};
 
 use super::{hello, incarnation};
 use crate::group::GroupMachine;
-use crate::testing::{Boot, FrozenList, List};
+use crate::testing::{Boot, List};
 use crate::*;
 
 const ME: PeerId = PeerId::from_bytes([1; 32]);
@@ -29,13 +27,16 @@ struct State {
     digests: RefCell<Vec<(Index, Digest)>>,
 }
 
-impl StateMachine for State {
-    type Frozen = FrozenList;
-
-    fn apply(&mut self, context: ApplyContext, command: &[u8]) -> Bytes {
-        self.list.apply(context, command)
+impl ReplicatedState for State {
+    fn apply(
+        &mut self,
+        context: ApplyContext,
+        commands: &mut dyn Iterator<Item = &[u8]>,
+        outputs: &mut OutputsBuilder,
+    ) {
+        self.list.apply(context, commands, outputs);
     }
-    fn freeze(&self) -> FrozenList {
+    fn freeze(&self) -> Box<dyn FrozenState> {
         self.list.freeze()
     }
     fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
@@ -75,7 +76,7 @@ fn stop_reason(outputs: &[Output]) -> Option<StopReason> {
 }
 
 /// The member under test. The test impersonates its peers and its disk.
-type Subject = Driver<GroupMachine<State>>;
+type Subject = Driver<GroupMachine>;
 
 fn start(storage: StorageClass) -> Subject {
     start_with(Config {
@@ -88,8 +89,8 @@ fn start_with(config: Config) -> Subject {
     let rng = ChaCha8Rng::seed_from_u64(1);
     let boot = Boot::new(GroupId::named("test"), ME, config, State::default(), rng);
     let machine = boot.build(Instant::ZERO, None).unwrap();
-    let mut machine = machine.with_readiness_check().with_durable_events();
-    machine.announce_command_type(TypeInfo::of::<u32>());
+    let machine = machine.with_readiness_check().with_durable_events();
+    let machine = machine.with_application_version(2);
     Driver::new(machine, Instant::ZERO)
 }
 
@@ -271,8 +272,17 @@ fn deliberate_bugs_are_detected() {
 fn a_voter_stops_if_a_majority_of_its_generation_has_another_state() {
     let (mut subject, _) = follower();
     let (index, [own, other]) = (Index(1), [1, 2].map(|n| Digest::from_bytes([n; 32])));
-    let holds = |digest| Message::StateDigest { index, digest };
-    subject.machine.state().digests.replace(vec![(index, own)]);
+    let holds = |digest| Message::StateDigest {
+        index,
+        version: 0,
+        digest,
+    };
+    subject
+        .machine
+        .state()
+        .downcast::<State>()
+        .digests
+        .replace(vec![(index, own)]);
     let sent = messages(subject.input(Input::Reachable(A)));
     assert_eq!(sent, [(A, holds(own)), (B, holds(own))]);
 
@@ -281,35 +291,43 @@ fn a_voter_stops_if_a_majority_of_its_generation_has_another_state() {
     let mut elsewhere = envelope(&subject, B, holds(other));
     elsewhere.generation = None;
     assert!(subject.input(Input::Message(B, elsewhere)).is_empty());
+    let upgraded = Message::StateDigest {
+        index,
+        version: 1,
+        digest: other,
+    };
+    assert!(receive(&mut subject, B, upgraded).is_empty());
     let outputs = receive(&mut subject, B, holds(other));
     assert_eq!(stop_reason(&outputs), Some(StopReason::Diverged(index)));
 }
 
 #[test]
-fn schemas_are_exchanged_on_connection_and_those_from_readers_are_ignored() {
+fn versions_are_exchanged_on_connection_and_those_from_readers_are_ignored() {
     let announced = |outputs| -> Vec<(PeerId, PeerId)> {
-        let schemas = messages(outputs).into_iter().filter_map(|sent| match sent {
-            (to, Message::Schema(schema)) => Some((to, schema.of.peer)),
+        let versions = messages(outputs).into_iter().filter_map(|sent| match sent {
+            (to, Message::AppVersion(version)) => Some((to, version.of.peer)),
             _ => None,
         });
-        schemas.collect()
+        versions.collect()
     };
-    let schema_of_a = Message::Schema(Box::new(CommandSchema {
+    let version_of_a = Message::AppVersion(Box::new(VersionAnnouncement {
         of: member(A),
         run: Run::default(),
-        schema: Schema::of::<String>().to_bytes().unwrap().into(),
-        filled: Vec::new(),
+        version: 1,
     }));
     let mut subject = start(StorageClass::Volatile);
     assert_eq!(announced(subject.input(Input::Bonded(A))), [(A, ME)]);
     assert_eq!(announced(subject.input(Input::BondedReader(B))), [(B, ME)]);
 
-    assert_eq!(announced(receive(&mut subject, B, schema_of_a.clone())), []);
-    assert!(subject.machine.poll_decoders().is_none());
-    let outputs = receive(&mut subject, A, schema_of_a);
+    assert_eq!(
+        announced(receive(&mut subject, B, version_of_a.clone())),
+        []
+    );
+    assert!(subject.machine.poll_version_limit().is_none());
+    let outputs = receive(&mut subject, A, version_of_a);
     assert_eq!(announced(outputs), [(A, ME), (B, A)]);
-    let decoders = subject.machine.poll_decoders().unwrap();
-    assert!(matches!(decoders[..], [(A, Some(_))]));
+    let limit = subject.machine.poll_version_limit().unwrap();
+    assert_eq!(limit.check(2).unwrap_err().peer, A);
 }
 
 #[test]

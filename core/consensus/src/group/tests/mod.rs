@@ -30,8 +30,8 @@ struct Results {
     reads: usize,
 }
 
-impl Hooks<List> for Results {
-    fn output(&mut self, _: &GroupMachine<List>, output: &Output, _: &mut Ledger) {
+impl Hooks for Results {
+    fn output(&mut self, _: &GroupMachine, output: &Output, _: &mut Ledger) {
         self.calls.extend(output.completions());
         self.reads += usize::from(matches!(output, Output::ReadReady(..)));
     }
@@ -39,7 +39,7 @@ impl Hooks<List> for Results {
 
 /// A cluster whose network and disks have no latency.
 struct Net {
-    cluster: Cluster<List, Results>,
+    cluster: Cluster<Results>,
     config: Config,
     /// Links that lose all messages, as pairs of sender and receiver.
     blocked_links: BTreeSet<(usize, usize)>,
@@ -104,12 +104,16 @@ impl Net {
     }
 
     fn list(&self, node: usize) -> &[Bytes] {
-        self.machine(node).unwrap().state().commands()
+        self.machine(node)
+            .unwrap()
+            .state()
+            .downcast::<List>()
+            .commands()
     }
 }
 
 impl Deref for Net {
-    type Target = Cluster<List, Results>;
+    type Target = Cluster<Results>;
 
     fn deref(&self) -> &Self::Target {
         &self.cluster
@@ -123,7 +127,7 @@ impl DerefMut for Net {
 }
 
 /// A single member, whose peers the test impersonates.
-type Single = Driver<GroupMachine<List>>;
+type Single = Driver<GroupMachine>;
 
 fn boot(node: usize, config: Config, seed: u64) -> Boot<List> {
     let (group, rng) = (GroupId::named("test"), ChaCha8Rng::seed_from_u64(seed));

@@ -49,7 +49,11 @@ fn receive(case: &mut Single, peer: PeerId, message: Message) -> Vec<Output> {
 
 /// Describes the observable state of a member.
 fn describe(case: &Single) -> String {
-    format!("{:?} {:?}", case.machine.status(), case.machine.state())
+    format!(
+        "{:?} {:?}",
+        case.machine.status(),
+        case.machine.state().downcast::<crate::testing::List>()
+    )
 }
 
 /// Returns one message of each type that readers must not send, with contents chosen by an

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use smalti_consensus::group::GroupMachine;
-use smalti_consensus::testing::{Hooks, Ledger, List, Packet, node_of};
+use smalti_consensus::testing::{Hooks, Ledger, Packet, node_of};
 use smalti_consensus::{
     CertifiedMessage, CommandsBuilder, Event, Message, Outcome, Output, Payload, ReadError,
 };
@@ -48,12 +48,12 @@ impl Trace {
     }
 }
 
-impl Hooks<List> for Trace {
-    fn step(&mut self, machine: &GroupMachine<List>) {
+impl Hooks for Trace {
+    fn step(&mut self, machine: &GroupMachine) {
         self.names.register(machine.status().me);
     }
 
-    fn output(&mut self, machine: &GroupMachine<List>, output: &Output, ledger: &mut Ledger) {
+    fn output(&mut self, machine: &GroupMachine, output: &Output, ledger: &mut Ledger) {
         let member = machine.status().me;
         self.names.register(member);
         let me = self.names.member(&member);

@@ -47,8 +47,8 @@ use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, PeerId};
 use smalti_base::mutant;
-use smalti_base::schema::Difference;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::value::DecodeError;
 use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 
@@ -73,7 +73,7 @@ pub struct Config {
     /// The start position for a producer for which the consumer has no stored position. Defaults to
     /// [`Start::Now`].
     pub start: Start,
-    /// The schema digest of the folded state to request, if the consumer belongs to a view.
+    /// The digest of the folded state's type name, if the consumer belongs to a view.
     pub state: Option<Digest>,
     /// The deliberate bug to enable.
     #[cfg(feature = "testing")]
@@ -158,21 +158,6 @@ pub enum Input {
         attempt: AttemptId,
         /// The reason for the refusal.
         refusal: SubscriptionRefusal,
-    },
-    /// The producer's message type is incompatible. The attempt stays open until it is lost or
-    /// cancelled, so that the producer can list this consumer as incompatible.
-    Incompatible {
-        /// The attempt.
-        attempt: AttemptId,
-        /// The schema difference.
-        difference: Difference,
-    },
-    /// Some of the producer's messages cannot be decoded. The attempt continues.
-    SchemaDiffers {
-        /// The attempt.
-        attempt: AttemptId,
-        /// The schema difference.
-        difference: Difference,
     },
     /// An attempt has failed, or its subscription has ended. The worker must also answer each
     /// [`Output::Unsubscribe`] with this input, before it sends any other input.
@@ -259,13 +244,18 @@ pub enum Event {
         /// The reason for the refusal.
         refusal: SubscriptionRefusal,
     },
-    /// The producer uses another message type that is only partly compatible. Messages that cannot
-    /// be decoded are skipped and counted as missing.
-    SchemaDiffers {
+    /// The consumer has skipped a message that it cannot decode. A [`Lagged`](Self::Lagged) event
+    /// for that message follows.
+    ///
+    /// A view also reports a snapshot that it cannot decode. In both cases, it requests a new
+    /// snapshot instead of skipping anything, and no `Lagged` event follows.
+    Undecodable {
         /// The producer.
         peer: PeerId,
-        /// The schema difference. `remote` describes the producer's type.
-        difference: Difference,
+        /// The sequence number of the message, or of the first message after the snapshot.
+        sequence: u64,
+        /// The cause.
+        error: DecodeError,
     },
     /// The consumer has missed messages, because it was not subscribed, was too slow, or could not
     /// decode them.
@@ -316,8 +306,6 @@ pub enum State {
         /// The reason, if the producer refused the subscription.
         refusal: Option<SubscriptionRefusal>,
     },
-    /// The consumer cannot decode the producer's message type.
-    Incompatible(Difference),
 }
 
 #[derive(Debug)]
@@ -349,10 +337,6 @@ enum ProducerLink {
     BackingOff {
         until: Instant,
         refusal: Option<SubscriptionRefusal>,
-    },
-    Incompatible {
-        attempt: AttemptId,
-        difference: Difference,
     },
 }
 
@@ -437,9 +421,6 @@ impl ConsumerMachine {
                 until: *until,
                 refusal: refusal.clone(),
             },
-            ProducerLink::Incompatible { difference, .. } => {
-                State::Incompatible(difference.clone())
-            }
         })
     }
 
@@ -523,8 +504,7 @@ impl ConsumerMachine {
                 | ProducerLink::Connecting(_)
                 | ProducerLink::Waiting(_)
                 | ProducerLink::Subscribed { .. }
-                | ProducerLink::Leaving { .. }
-                | ProducerLink::Incompatible { .. },
+                | ProducerLink::Leaving { .. },
             ))
             | None => false,
         }
@@ -677,24 +657,6 @@ impl ConsumerMachine {
         }
     }
 
-    /// Handles an incompatible producer. The attempt stays open, but does not count towards the
-    /// limit.
-    fn handle_incompatible(&mut self, attempt: AttemptId, difference: Difference) {
-        if let Some(&peer) = self.attempts.get(&attempt) {
-            let refusal = SubscriptionRefusal::IncompatibleSchema(difference.clone());
-            let link = ProducerLink::Incompatible {
-                attempt,
-                difference,
-            };
-            self.set_link(peer, Some(link));
-            self.outputs
-                .push_back(Output::Event(Event::Refused { peer, refusal }));
-            if self.producers.get(&peer).is_some_and(|it| !it.listed) {
-                self.forget(peer);
-            }
-        }
-    }
-
     fn connect(&mut self, peer: PeerId) {
         let attempt = AttemptId(self.next_attempt);
         self.next_attempt += 1;
@@ -719,11 +681,7 @@ impl ConsumerMachine {
     /// Cancels any attempt or subscription with `peer`.
     fn leave(&mut self, peer: PeerId) {
         match self.set_link(peer, None) {
-            Some(
-                ProducerLink::Connecting(attempt)
-                | ProducerLink::Waiting(attempt)
-                | ProducerLink::Incompatible { attempt, .. },
-            ) => {
+            Some(ProducerLink::Connecting(attempt) | ProducerLink::Waiting(attempt)) => {
                 // Wait for the worker to report the final position, even though the attempt is not
                 // known to be subscribed. The subscription may have started without the worker
                 // having reported it yet.
@@ -754,7 +712,7 @@ impl ConsumerMachine {
         }
         producer.failures = match refusal {
             // A schema mismatch is not transient, so use the maximum delay.
-            Some(SubscriptionRefusal::IncompatibleSchema(_)) => u32::MAX,
+            Some(SubscriptionRefusal::IncompatibleSchema) => u32::MAX,
             _ => producer.failures.saturating_add(1),
         };
         let until = now + self.config.backoff.delay(producer.failures, &mut self.rng);
@@ -875,7 +833,7 @@ impl ProducerLink {
             | Self::Waiting(_)
             | Self::Subscribed { .. }
             | Self::Leaving { .. } => true,
-            Self::Standby | Self::BackingOff { .. } | Self::Incompatible { .. } => false,
+            Self::Standby | Self::BackingOff { .. } => false,
         }
     }
 
@@ -884,8 +842,7 @@ impl ProducerLink {
             Self::Connecting(attempt)
             | Self::Waiting(attempt)
             | Self::Subscribed { attempt, .. }
-            | Self::Leaving { attempt, .. }
-            | Self::Incompatible { attempt, .. } => Some(*attempt),
+            | Self::Leaving { attempt, .. } => Some(*attempt),
             Self::Standby | Self::BackingOff { .. } => None,
         }
     }
@@ -893,11 +850,9 @@ impl ProducerLink {
     const fn deadline(&self) -> Option<Instant> {
         match self {
             Self::BackingOff { until, .. } | Self::Leaving { until, .. } => Some(*until),
-            Self::Standby
-            | Self::Connecting(_)
-            | Self::Waiting(_)
-            | Self::Subscribed { .. }
-            | Self::Incompatible { .. } => None,
+            Self::Standby | Self::Connecting(_) | Self::Waiting(_) | Self::Subscribed { .. } => {
+                None
+            }
         }
     }
 }
@@ -965,19 +920,6 @@ impl smalti_base::Machine for ConsumerMachine {
                     };
                     self.outputs.push_back(Output::Event(event));
                     self.back_off(now, peer, Some(refusal));
-                }
-            }
-            Input::Incompatible {
-                attempt,
-                difference,
-            } => self.handle_incompatible(attempt, difference),
-            Input::SchemaDiffers {
-                attempt,
-                difference,
-            } => {
-                if let Some(&peer) = self.attempts.get(&attempt) {
-                    let event = Event::SchemaDiffers { peer, difference };
-                    self.outputs.push_back(Output::Event(event));
                 }
             }
             Input::Lost {

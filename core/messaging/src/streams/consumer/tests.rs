@@ -184,15 +184,7 @@ fn a_reply_that_arrives_after_the_catalog_removal_starts_the_subscription() {
 fn a_failed_request_to_an_unlisted_producer_is_not_retried() {
     let attempt = AttemptId(0);
     let refusal = SubscriptionRefusal::ShuttingDown;
-    let difference = difference();
-    for failure in [
-        lost(0, None),
-        Input::Refused { attempt, refusal },
-        Input::Incompatible {
-            attempt,
-            difference,
-        },
-    ] {
+    for failure in [lost(0, None), Input::Refused { attempt, refusal }] {
         let mut machine = machine();
         listed(&mut machine, Instant::ZERO, &[candidate(1)]);
         listed(&mut machine, Instant::ZERO, &[]);
@@ -545,14 +537,6 @@ fn a_refusal_is_reported_and_retried_immediately_after_a_relevant_change() {
     assert_eq!(listed(&mut machine, now, &[restarted]), [subscribe(2, 1)]);
 }
 
-fn difference() -> Difference {
-    Difference {
-        path: "Order.price".to_owned(),
-        remote: "u32".to_owned(),
-        local: "String".to_owned(),
-    }
-}
-
 #[test]
 fn an_incompatible_producer_is_reported_and_replaced() {
     let mut machine = with_producer_limit(1);
@@ -561,23 +545,17 @@ fn an_incompatible_producer_is_reported_and_replaced() {
     let [Output::Subscribe { attempt, peer, .. }] = requests[..] else {
         panic!("{requests:?}")
     };
-    let unreadable = Input::Incompatible {
+    let refusal = SubscriptionRefusal::IncompatibleSchema;
+    let refused = Input::Refused {
         attempt,
-        difference: difference(),
+        refusal: refusal.clone(),
     };
-    let refusal = SubscriptionRefusal::IncompatibleSchema(difference());
-    let outputs = handle(&mut machine, now, unreadable);
+    let outputs = handle(&mut machine, now, refused);
     let [reported, Output::Subscribe { .. }] = &outputs[..] else {
         panic!("{outputs:?}")
     };
     assert_eq!(*reported, Output::Event(Event::Refused { peer, refusal }));
-    assert_eq!(
-        machine.state(&peer),
-        Some(State::Incompatible(difference()))
-    );
-    // The producer has ended, and may restart with another type.
-    let AttemptId(attempt) = attempt;
-    handle(&mut machine, now, lost(attempt, None));
+    // The producer may restart with another type.
     assert!(matches!(
         machine.state(&peer),
         Some(State::BackingOff { .. })

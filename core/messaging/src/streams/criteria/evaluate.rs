@@ -352,8 +352,8 @@ impl<'p, 'a> ser::Serializer for &'p mut Probe<'a> {
     }
 
     fn is_human_readable(&self) -> bool {
-        // This must match the wire codec, so that types serialize exactly as they are sent.
-        false
+        // This must match the value codec, so that types serialize exactly as they are sent.
+        true
     }
 }
 

@@ -7,7 +7,9 @@ mod evaluate;
 #[cfg(test)]
 mod tests;
 
+use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
+use smalti_base::value::{self, EncodeError};
 
 /// The maximum number of comparisons and logical operators in one [`Criteria`].
 pub const STEPS_MAX: usize = 64;
@@ -27,6 +29,9 @@ pub const CRITERIA_MAX: usize = 64;
 /// - Newtypes and `Some` are transparent.
 /// - Tuple elements are addressed by their zero-based index, and map entries by their key.
 /// - An enum compares as the name of its variant. That name also addresses the variant's contents.
+/// - Flattened fields and the tags of enums have the paths that they would have in JSON.
+/// - Types that are strings in JSON, such as ids, addresses and decimals, compare as strings. See
+///   [`Value::of`].
 /// - A comparison holds for a list if it holds for any element.
 /// - A comparison is false if the field is absent or has another type.
 ///
@@ -104,7 +109,7 @@ enum Comparison {
 /// A value that a [`Field`] is compared with.
 ///
 /// Integers, floats, booleans, strings and byte strings convert into a `Value`. Integers and floats
-/// can be compared with each other.
+/// can be compared with each other. Use [`Value::of`] for other types, such as ids.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Value(ValueKind);
 
@@ -411,6 +416,46 @@ impl Field {
             comparison,
         }];
         Criteria { steps }
+    }
+}
+
+impl Value {
+    /// Converts `operand` in the same way as a field of its type, such as a `Uuid` or a `PeerId`.
+    ///
+    /// # Errors
+    /// Fails unless `operand` is serialized as a number of at most 64 bits, a boolean, a string, a
+    /// byte string or an enum variant without contents.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti {
+    /// #     pub use smalti_messaging::streams::{Criteria, criteria as streams};
+    /// # }
+    /// use std::net::Ipv4Addr;
+    /// use smalti::{Criteria, streams::Value};
+    ///
+    /// #[derive(serde::Serialize)]
+    /// struct Request { client: Ipv4Addr }
+    ///
+    /// let local = Criteria::field("client").is(Value::of(&Ipv4Addr::LOCALHOST)?);
+    /// assert!(local.selects(&Request { client: Ipv4Addr::LOCALHOST }));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn of<T: Serialize + ?Sized>(operand: &T) -> Result<Self, EncodeError> {
+        let mut bytes = BytesMut::new();
+        value::encode(operand, &mut bytes)?;
+        let candidates = [
+            value::decode::<bool>(&bytes).map(Self::from),
+            value::decode::<u64>(&bytes).map(Self::from),
+            value::decode::<i64>(&bytes).map(Self::from),
+            value::decode::<f64>(&bytes).map(Self::from),
+            value::decode::<String>(&bytes).map(Self::from),
+            value::decode::<Bytes>(&bytes).map(|bytes| Self::from(&bytes[..])),
+        ];
+        // Decoding is lenient. For example, a list of small numbers also decodes as a byte string.
+        let is_equal = |found: &Self| Criteria::field("").is(found.clone()).selects(operand);
+        let found = candidates.into_iter().flatten().find(is_equal);
+        found.ok_or_else(|| EncodeError::of::<T>(&"criteria can only compare scalar values"))
     }
 }
 

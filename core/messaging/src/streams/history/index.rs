@@ -1,14 +1,13 @@
 //! The index of a durable history: its files, its runs and their offsets.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use smalti_base::id::Digest;
 use smalti_base::time::{Duration, WallTime};
 
 use super::History;
-use super::record::{Content, MessageType, Record, Run, RunTable};
+use super::record::{Content, Record, Run, RunTable};
 use crate::streams::segment::{Header, without_messages};
 use crate::streams::{ProducerInstance, ProducerPosition, StartAt};
 
@@ -215,10 +214,7 @@ impl Index {
             _ => vec![Run {
                 instance: record.instance,
                 first: record.base,
-                message_type: Arc::new(MessageType {
-                    schema: Digest::of("unknown message type", &[]),
-                    description: None,
-                }),
+                schema: Digest::of("unknown message type", &[]),
             }],
         };
         for run in runs {
@@ -242,19 +238,15 @@ impl Index {
 impl Index {
     /// Starts a run at the end of the history. Returns `false` if `instance` is already the newest
     /// run, which happens when a failed write is retried.
-    pub fn begin_run(&mut self, instance: ProducerInstance, message_type: MessageType) -> bool {
+    pub fn begin_run(&mut self, instance: ProducerInstance, schema: Digest) -> bool {
         let previous = self.current_run();
         if previous.is_some_and(|run| run.instance == instance) {
             return false;
         }
-        let message_type = match previous {
-            Some(run) if *run.message_type == message_type => run.message_type.clone(),
-            _ => Arc::new(message_type),
-        };
         self.runs.push_back(Run {
             instance,
             first: self.end,
-            message_type,
+            schema,
         });
         true
     }

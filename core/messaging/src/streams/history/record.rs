@@ -16,7 +16,6 @@
 //! Damage before a marker is therefore corruption and not a torn write.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -33,24 +32,15 @@ const FIELDS_LEN: usize = CHECKSUM_LEN + 32 + 8;
 /// that sums of offsets cannot overflow.
 const OFFSET_MAX: u64 = 1 << 62;
 
-/// The type of a run's messages.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MessageType {
-    /// The digest of the schema.
-    pub schema: Digest,
-    /// The encoded schema, if the type can describe itself.
-    pub description: Option<Bytes>,
-}
-
 /// One run of a producer, from its creation until it closes or crashes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     /// The run's random id.
     pub instance: ProducerInstance,
     /// The offset of the message with sequence number zero.
     pub first: u64,
-    /// The type of the run's messages.
-    pub message_type: Arc<MessageType>,
+    /// The schema digest of the run's messages.
+    pub schema: Digest,
 }
 
 /// An intact record of a file.
@@ -169,47 +159,31 @@ impl Record {
 
 /// The runs of a producer as they are stored. The table at the start of a file lists all retained
 /// runs. A run that starts in the middle of a file writes a table that lists only itself.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RunTable {
     /// Whether the table replaces the known runs instead of extending them.
     is_complete: bool,
-    types: Vec<MessageType>,
-    /// The instance, the first offset and the index into `types` of each run.
-    runs: Vec<(ProducerInstance, u64, u32)>,
+    runs: Vec<Run>,
 }
 
 impl RunTable {
     pub(super) fn new<'a>(is_complete: bool, runs: impl IntoIterator<Item = &'a Run>) -> Self {
-        let mut table = Self {
+        Self {
             is_complete,
-            ..Self::default()
-        };
-        for run in runs {
-            if table.types.last() != Some(&*run.message_type) {
-                table.types.push((*run.message_type).clone());
-            }
-            let type_index = table.types.len() as u32 - 1;
-            table.runs.push((run.instance, run.first, type_index));
+            runs: runs.into_iter().cloned().collect(),
         }
-        table
     }
 
     /// Returns `None` unless the runs are in order and end with the run that wrote the table.
     fn into_content(self, instance: ProducerInstance, base: u64) -> Option<Content> {
         let last = self.runs.last()?;
-        if (last.0, last.1) != (instance, base) || !self.runs.is_sorted_by_key(|run| run.1) {
+        if (last.instance, last.first) != (instance, base)
+            || !self.runs.is_sorted_by_key(|run| run.first)
+        {
             return None;
         }
-        let types: Vec<Arc<MessageType>> = self.types.into_iter().map(Arc::new).collect();
-        let runs = self.runs.into_iter().map(|(instance, first, type_index)| {
-            Some(Run {
-                instance,
-                first,
-                message_type: types.get(type_index as usize)?.clone(),
-            })
-        });
         Some(Content::Runs {
-            runs: runs.collect::<Option<_>>()?,
+            runs: self.runs,
             is_complete: self.is_complete,
         })
     }

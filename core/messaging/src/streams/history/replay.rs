@@ -1,15 +1,14 @@
 //! Converts retained messages into the frames that one consumer receives.
 
 use bytes::{Bytes, BytesMut};
-use smalti_base::schema::Schema;
+use smalti_base::id::Digest;
 
-use super::{MessageType, Origin, Run, ScanResult};
-use crate::streams::segment::{DatumTooLarge, SegmentWriter, marker, segments};
+use super::{Origin, Run, ScanResult};
+use crate::streams::segment::{DatumTooLarge, Segment, SegmentWriter, marker, segments};
 use crate::streams::{Criteria, Marker, ProducerInstance, ProducerPosition};
 
-/// Evaluates criteria on an encoded message. The schema is passed if the message has another type
-/// than the producer's current one.
-pub type Selects = fn(&Criteria, Bytes, Option<&Schema>) -> bool;
+/// Evaluates criteria on an encoded message. Returns `None` if the message cannot be decoded.
+pub type Selects = fn(&Criteria, Bytes) -> Option<bool>;
 
 /// The replay of a history to one consumer.
 ///
@@ -19,8 +18,8 @@ pub type Selects = fn(&Criteria, Bytes, Option<&Schema>) -> bool;
 pub struct Replay {
     /// The run whose messages the consumer expects, or `None` if a marker must come first.
     announced: Option<ProducerInstance>,
-    /// The producer's current message type.
-    message_type: MessageType,
+    /// The producer's current schema digest.
+    schema: Digest,
     /// The number of lost messages that the next run marker reports.
     skipped: u64,
     filter: Option<Filter>,
@@ -31,8 +30,6 @@ pub struct Replay {
 struct Filter {
     criteria: Criteria,
     selects: Selects,
-    /// The schema of the run, if it differs from the producer's current schema.
-    writer: Option<Schema>,
     /// All messages before this sequence number have been sent to the consumer or reported to it.
     reported: u64,
     /// The sequence number of the next message to evaluate.
@@ -40,26 +37,25 @@ struct Filter {
 }
 
 impl Replay {
-    /// Creates the replay for a subscription that starts at `origin`. `current` and `message_type`
+    /// Creates the replay for a subscription that starts at `origin`. `current` and `schema`
     /// describe the producer's current run.
     #[must_use]
     pub fn new(
         origin: Origin,
         current: ProducerInstance,
-        message_type: MessageType,
+        schema: Digest,
         criteria: Option<Criteria>,
         selects: Selects,
     ) -> Self {
-        // Only a run marker can carry an earlier run's schema or the number of missing messages.
+        // Only a run marker can carry an earlier run's id or the number of missing messages.
         let needs_marker = origin.position.instance != current || origin.missing > 0;
         Self {
             announced: (!needs_marker).then_some(current),
-            message_type,
+            schema,
             skipped: origin.missing,
             filter: criteria.map(|criteria| Filter {
                 criteria,
                 selects,
-                writer: None,
                 reported: 0,
                 next: 0,
             }),
@@ -81,9 +77,8 @@ impl Replay {
                 return (0, until);
             }
         };
-        let stored = &batch.run.message_type;
-        if stored.schema != self.message_type.schema && stored.description.is_none() {
-            tracing::warn!("skipping retained messages whose type has no schema description");
+        if batch.run.schema != self.schema {
+            tracing::warn!("skipping retained messages that have another encoding");
             self.skipped += batch.next - offset;
             return (0, batch.next);
         }
@@ -126,18 +121,13 @@ impl Replay {
             let mut out = BytesMut::new();
             filter.report_filtered(&mut out);
             frames.extend((!out.is_empty()).then(|| out.freeze()));
-            (filter.reported, filter.next) = (next, next);
-            filter.writer = (run.message_type.description.as_ref())
-                .filter(|_| run.message_type.schema != self.message_type.schema)
-                .and_then(|bytes| Schema::from_bytes(bytes).ok());
+            filter.restart_at(next);
         }
         let instance = run.instance;
         self.announced = Some(instance);
         let entered = Marker::Run {
             position: ProducerPosition { instance, next },
             missing: missing + std::mem::take(&mut self.skipped),
-            schema: run.message_type.schema,
-            description: run.message_type.description.clone(),
         };
         frames.push(marker(next, &entered));
     }
@@ -158,7 +148,7 @@ impl Replay {
         if filter.next != from {
             // Restart the filter at `from`. Either this is the first batch, or the consumer has
             // received the messages since the previous batch from the live queue.
-            (filter.reported, filter.next) = (from, from);
+            filter.restart_at(from);
         }
         let mut out = BytesMut::new();
         let messages = filter.select(frames, &mut out);
@@ -177,26 +167,51 @@ impl Filter {
         let mut messages = 0;
         for mut segment in segments(frames.drain(..)) {
             self.skip_to(segment.first(), out);
-            let mut writer = SegmentWriter::begin_selected(out, self.reported, segment.at());
+            while segment.left() > 0 {
+                messages += self.select_decodable(&mut segment, out);
+            }
             self.next = segment.end();
-            while let Some((sequence, message)) = segment.take() {
-                if (self.selects)(&self.criteria, message.clone(), self.writer.as_ref()) {
-                    let pushed: Result<(), DatumTooLarge> = writer.push_at(out, sequence, |out| {
-                        out.extend_from_slice(&message);
-                        Ok(())
-                    });
-                    debug_assert!(pushed.is_ok(), "the message came from a segment");
-                }
-            }
-            if writer.is_empty() {
-                writer.abandon(out);
-            } else {
-                messages += u64::from(writer.count());
-                self.reported = writer.next();
-                writer.seal(out);
-            }
         }
         messages
+    }
+
+    /// Takes messages from `segment` until one cannot be decoded, writes the matching ones to
+    /// `out`, and returns their number.
+    fn select_decodable(&mut self, segment: &mut Segment, out: &mut BytesMut) -> u64 {
+        let mut writer = SegmentWriter::begin_selected(out, self.reported, segment.at());
+        let mut undecodable = None;
+        while let Some((sequence, message)) = segment.take() {
+            let Some(is_selected) = (self.selects)(&self.criteria, message.clone()) else {
+                undecodable = Some(sequence);
+                break;
+            };
+            if is_selected {
+                let pushed: Result<(), DatumTooLarge> = writer.push_at(out, sequence, |out| {
+                    out.extend_from_slice(&message);
+                    Ok(())
+                });
+                debug_assert!(pushed.is_ok(), "the message came from a segment");
+            }
+        }
+        let messages = writer.count().into();
+        if writer.is_empty() {
+            writer.abandon(out);
+        } else {
+            self.reported = writer.next();
+            writer.seal(out);
+        }
+        if let Some(sequence) = undecodable {
+            // The message might match the criteria, so the consumer must count it as missing.
+            self.next = sequence;
+            self.skip_to(sequence + 1, out);
+            self.report(false, out);
+        }
+        messages
+    }
+
+    const fn restart_at(&mut self, sequence: u64) {
+        self.reported = sequence;
+        self.next = sequence;
     }
 
     /// Skips the evicted messages before sequence number `first`. Any messages that were filtered
@@ -205,7 +220,7 @@ impl Filter {
     fn skip_to(&mut self, first: u64, out: &mut BytesMut) {
         if first > self.next {
             self.report_filtered(out);
-            (self.reported, self.next) = (first, first);
+            self.restart_at(first);
         }
     }
 

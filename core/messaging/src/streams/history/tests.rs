@@ -24,11 +24,8 @@ fn at(seconds: u64) -> WallTime {
     WallTime::default() + Duration::from_secs(seconds)
 }
 
-fn message_type(id: u8) -> MessageType {
-    MessageType {
-        schema: Digest::from_bytes([id; 32]),
-        description: None,
-    }
+const fn schema(id: u8) -> Digest {
+    Digest::from_bytes([id; 32])
 }
 
 /// Returns a segment in which each message is one byte: its sequence number.
@@ -115,9 +112,9 @@ fn replay(origin: impl Into<Origin>, current: u8, has_criteria: bool) -> Replay 
     Replay::new(
         origin.into(),
         instance(current),
-        message_type(0),
+        schema(0),
         has_criteria.then(|| Criteria::field("").is(0_u64)),
-        |_, message, _| message[0] % 7 == 0,
+        |_, message| Some(message[0] % 7 == 0),
     )
 }
 
@@ -294,7 +291,7 @@ impl Stored {
     }
 
     fn begin_run(&mut self, run: u8, type_id: u8) {
-        assert!(self.index.begin_run(instance(run), message_type(type_id)));
+        assert!(self.index.begin_run(instance(run), schema(type_id)));
         if self.files.is_empty() {
             self.begin_file();
         } else {
@@ -466,6 +463,30 @@ fn a_run_whose_tables_are_lost_is_reported_as_missing() {
             Observed::Missing(5),
             next_run,
             messages(0..1)
+        ]
+    );
+}
+
+#[test]
+fn a_message_whose_criteria_cannot_be_evaluated_is_reported_as_missing() {
+    let mut replay = Replay::new(
+        producer_position(0, 0).into(),
+        instance(0),
+        schema(0),
+        Some(Criteria::field("").is(0_u64)),
+        |_, message| (![0, 4, 9].contains(&message[0])).then_some(message[0] % 2 == 0),
+    );
+    let mut frames = vec![frame(0..10, at(0))];
+    assert_eq!(replay.convert_buffered(None, 0, None, 10, &mut frames), 3);
+    let missing = || Observed::Missing(1);
+    assert_eq!(
+        observe(frames, 0, true),
+        [
+            missing(),
+            messages([2]),
+            missing(),
+            messages([6, 8]),
+            missing()
         ]
     );
 }

@@ -23,7 +23,7 @@ impl Model for CellModel {
     }
 
     fn expected(&self) -> Cell<u16> {
-        from_items(self.0).unwrap()
+        from_items(self.0.map(AnyValue::new)).unwrap()
     }
 }
 
@@ -55,7 +55,7 @@ impl Model for OnceModel {
     }
 
     fn expected(&self) -> Once<u16> {
-        from_items(self.0).unwrap()
+        from_items(self.0.map(AnyValue::new)).unwrap()
     }
 }
 

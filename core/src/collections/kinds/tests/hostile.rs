@@ -36,20 +36,17 @@ fn batch_is_atomic() {
 fn malformed_operations_change_nothing() {
     let mut machine = MachineUnderTest::<Prices>::default();
     let good = command::<Prices>(&[MapOperation::Insert("a".to_owned(), 1)]);
-    let truncated = Command {
-        operations: good.operations.slice(..2),
-        ..good.clone()
-    };
-    let miscounted = Command {
-        count: 2,
-        ..good.clone()
-    };
-    let garbage = Command {
-        operations: Bytes::from_static(&[0xff; 9]),
-        ..good.clone()
-    };
-    for command in [truncated, miscounted, garbage] {
-        assert_eq!(machine.apply(Index(1), &command), Outcome::Malformed);
+    let bytes = good.command(0, None).operations;
+    let missing_condition = [6, 1, 0xa0, 1];
+    let invalid_key = [3, 1, 0xc1];
+    for (count, operations) in [
+        (1, &bytes[..2]),
+        (2, bytes),
+        (1, &[0xff; 9]),
+        (1, &missing_condition),
+        (1, &invalid_key),
+    ] {
+        assert_eq!(machine.apply_raw(count, operations), Outcome::Malformed);
         assert!(machine.contents().is_empty());
     }
     assert!(matches!(
@@ -83,11 +80,8 @@ fn malformed_snapshots_are_rejected() {
     longer[3] = [&good[3][..], &[0]].concat().into();
     let mut many = good.clone();
     many.push(Bytes::from(wire::encode(&u32::MAX).unwrap()));
-    let mut typeless = good.clone();
-    typeless[0] = Bytes::from_static(&[0, 0]);
-    let mut unnamed = good.clone();
-    unnamed[0] =
-        TypedSnapshot::<Prices>::chunks(&MachineUnderTest::default().freeze(), 1).remove(0);
+    let mut truncated = good.clone();
+    truncated[0] = Bytes::from_static(&[0, 0]);
     for chunks in [
         Vec::new(),
         without(0),
@@ -96,8 +90,7 @@ fn malformed_snapshots_are_rejected() {
         empty,
         longer,
         many,
-        typeless,
-        unnamed,
+        truncated,
     ] {
         assert!(
             TypedSnapshot::<Prices>::from_chunks(&chunks).is_err(),
@@ -171,25 +164,21 @@ enum Nested {
 }
 
 #[test]
-fn deeply_nested_values_are_rejected() {
-    // A deeply nested cell value. Each level of nesting is encoded in one byte if it is a box, and
-    // in two bytes if it is a sequence.
-    for (branch, byte_max) in [(&[1][..], 4 << 20), (&[2, 1], 2 << 20)] {
-        let deep = [branch.repeat(byte_max), vec![0]].concat();
-        let write = [&[0, 1][..], &deep].concat();
+fn deeply_nested_values_are_undecodable() {
+    for branch in [&b"\x81\xa6Branch"[..], b"\x81\xa8Branches\x91"] {
+        let deep = Bytes::from([&branch.repeat(1 << 18)[..], b"\xa4Leaf"].concat());
+        let write = wire::encode(&(0_u8, Some(deep))).unwrap();
         let mut machine = MachineUnderTest::<Cell<Nested>>::default();
-        let outcome = machine.apply(Index(1), &raw::<Cell<Nested>>(1, &write));
-        assert_eq!(outcome, Outcome::Malformed);
-        let schemas = machine.freeze().chunks(1).remove(0);
-        let item = [&[1, 0][..], &deep].concat();
-        let chunks = [schemas, item.into()];
-        assert!(TypedSnapshot::<Cell<Nested>>::from_chunks(&chunks).is_err());
+        assert!(matches!(machine.apply_raw(1, &write), Outcome::Applied(_)));
+        let restored = TypedSnapshot::<Cell<Nested>>::from_chunks(&machine.freeze().chunks(1));
+        let error = restored.unwrap().frozen.check_values().unwrap_err();
+        assert!(error.to_string().contains("nesting"), "{error}");
     }
 }
 
 #[test]
 fn values_can_nest_to_the_documented_depth() {
-    let deep = (0..80).fold(Nested::Leaf, |inside, _| {
+    let deep = (0..42).fold(Nested::Leaf, |inside, _| {
         Nested::Branches(vec![Nested::Branch(Box::new(inside))])
     });
     let mut machine = MachineUnderTest::<Cell<Nested>>::default();
@@ -207,12 +196,12 @@ fn values_can_nest_to_the_documented_depth() {
 fn long_sequences_of_zero_sized_items_are_rejected() {
     let endless = wire::encode(&(8_u8, u64::MAX)).unwrap();
     let mut machine = MachineUnderTest::<Items<()>>::default();
-    let outcome = machine.apply(Index(1), &raw::<Items<()>>(1, &endless));
+    let outcome = machine.apply_raw(1, &endless);
     assert_eq!(outcome, Outcome::Malformed);
     // Many sequences are also rejected if they are too long in total.
     let long = wire::encode(&(8_u8, 1_000_000_u32)).unwrap();
-    let many = raw::<Items<()>>(10_000, &long.repeat(10_000));
-    assert_eq!(machine.apply(Index(1), &many), Outcome::Malformed);
+    let many = long.repeat(10_000);
+    assert_eq!(machine.apply_raw(10_000, &many), Outcome::Malformed);
 }
 
 /// Applies `first`, and then a batch that repeats `again` the given number of times.
@@ -323,7 +312,7 @@ proptest! {
         let mut all: Vec<Bytes> = chunks.into_iter().map(Bytes::from).collect();
         let operations = all.first().cloned().unwrap_or_default();
         let mut machine = MachineUnderTest::<Items<u8>>::default();
-        machine.apply(Index(1), &raw::<Items<u8>>(count, &operations));
+        machine.apply_raw(count, &operations);
         if header {
             all.insert(0, machine.freeze().chunks(1).remove(0));
         }

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use smalti_collections::MapChange;
+use smalti_collections::{Key, MapChange, Value};
 
 use super::operations::MapOperation as Operation;
 use super::*;
@@ -69,16 +69,15 @@ impl Model for MapModel {
     }
 
     fn expected(&self) -> Map<String, u16> {
-        from_entries(&self.0)
+        from_entries(self.0.clone())
     }
 }
 
 /// Builds a map whose keys have no TTL.
-fn from_entries<C: Collection>(
-    entries: impl IntoIterator<Item = (impl Serialize, impl Serialize)>,
-) -> C {
+fn from_entries<C: Collection>(entries: impl IntoIterator<Item = (impl Key, impl Value)>) -> C {
     let entries = entries.into_iter();
-    from_items(entries.map(|(key, value)| (key, value, None::<()>))).unwrap()
+    from_items(entries.map(|(key, value)| (AnyKey::new(key), AnyValue::new(value), None::<()>)))
+        .unwrap()
 }
 
 fn operations() -> BoxedStrategy<Operation<String, u16>> {
@@ -114,7 +113,7 @@ proptest! {
 
     #[test]
     fn ranges_match_btree_map(keys in prop::collection::btree_set(0..50_u8, 0..30), a in 0..50_u8, b in 0..50_u8) {
-        let map: Map<u8, ()> = from_entries(keys.iter().map(|key| (key, ())));
+        let map: Map<u8, ()> = from_entries(keys.iter().map(|key| (*key, ())));
         let in_range = |start, end| map.range((start, end)).map(|(key, ())| *key).collect::<Vec<_>>();
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let is_in = |key: &&u8, from: bool, to: bool| from && to && keys.contains(*key);
@@ -130,7 +129,8 @@ proptest! {
 
 #[test]
 fn reads_return_the_written_values() {
-    let map: Map<String, i32> = from_entries([("a", 1), ("b", 2), ("c", 3)]);
+    let map: Map<String, i32> =
+        from_entries(["a", "b", "c"].map(str::to_owned).into_iter().zip(1..));
     assert_eq!((map.len(), map.is_empty()), (3, false));
     assert_eq!((map.get("b"), map.get("d")), (Some(&2), None));
     assert!(map.contains_key("a") && !map.contains_key("d"));

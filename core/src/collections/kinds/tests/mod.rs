@@ -9,6 +9,7 @@ mod large;
 mod map;
 mod operations;
 mod queue;
+mod replies;
 mod set;
 mod ttl;
 mod vec;
@@ -24,13 +25,14 @@ use smalti_base::id::Digest;
 use smalti_base::wire;
 use smalti_collections::codec::Decoder;
 use smalti_collections::command::OperationFailure;
-use smalti_collections::contents::RestoreItemError;
 use smalti_collections::{
-    AnyChange, Collection, Command, History, OutOfBounds, Outcome, Reply, SchemaConflict, Schemas,
+    AnyChange, AnyKey, AnyValue, Collection, Command, Encode, Encoder, History, Operations,
+    OutOfBounds, Outcome, Reply,
 };
-use smalti_consensus::{ChunkReader, Index, RestoreError};
+use smalti_consensus::{ApplyContext, ChunkReader, Index, RestoreError, Term};
 
 use self::operations::HasOperations;
+use self::replies::reply;
 
 /// A state machine with typed access to its contents.
 struct MachineUnderTest<C> {
@@ -48,8 +50,20 @@ impl<C: Collection> Default for MachineUnderTest<C> {
 }
 
 impl<C: Collection> MachineUnderTest<C> {
-    fn apply(&mut self, index: Index, command: &Command) -> Outcome {
-        self.machine.apply(index, command)
+    fn apply(&mut self, index: Index, operations: &Operations) -> Outcome {
+        self.machine
+            .apply(entry(index), &operations.command(0, None))
+            .outcome
+    }
+
+    /// Applies operations that may be malformed.
+    fn apply_raw(&mut self, count: u32, operations: &[u8]) -> Outcome {
+        let command = Command {
+            count,
+            operations,
+            ..Command::default()
+        };
+        self.machine.apply(entry(Index(1)), &command).outcome
     }
 
     fn contents(&self) -> C {
@@ -107,35 +121,19 @@ impl<C: Collection + Debug> Debug for TypedSnapshot<C> {
 
 /// Builds a collection from snapshot items.
 fn from_items<C: Collection>(
-    items: impl IntoIterator<Item = impl Serialize>,
+    items: impl IntoIterator<Item = impl Encode>,
 ) -> Result<C, RestoreError> {
-    let (mut contents, schemas) = (C::empty(), schemas_of::<C>());
+    let mut contents = C::empty();
     for item in items {
-        let item = Bytes::from(wire::encode(&item).unwrap());
-        let mut from = Decoder::new(&item, &schemas, schemas.values().next());
-        contents
-            .restore_next(&mut from)
-            .map_err(|error| match error {
-                RestoreItemError::Malformed(error) => error,
-                RestoreItemError::Refused(error) => RestoreError(error.to_string()),
-            })?;
+        let mut encoder = Encoder::default();
+        item.encode(&mut encoder).unwrap();
+        contents.restore_next(&mut Decoder::new(&encoder.bytes))?;
     }
     Ok(C::of(contents.into()))
 }
 
-/// Returns the schemas that a collection has if all its writers use the element types of `C`.
-fn schemas_of<C: Collection>() -> Schemas {
-    let mut machine = MachineUnderTest::<C>::default();
-    assert_eq!(
-        machine.apply(Index(1), &raw::<C>(0, &[])),
-        Outcome::Applied(Vec::new())
-    );
-    (**machine.machine.schemas()).clone()
-}
-
-/// Creates a command from encoded operations, with the types and schemas of `C`.
-fn raw<C: Collection>(count: u32, operations: &[u8]) -> Command {
-    Command::of_operations::<C>(count, operations)
+fn entry(index: Index) -> ApplyContext<'static> {
+    ApplyContext::new(index, Term(1))
 }
 
 /// A simple reference implementation of a collection.
@@ -160,24 +158,13 @@ fn digest<C: Collection>(frozen: &TypedSnapshot<C>, len: usize) -> Digest {
     Digest::of("state", &parts)
 }
 
-fn command<C: HasOperations>(operations: &[C::Operation]) -> Command {
-    let encoded = operations.iter().map(|it| {
-        let encoded = wire::encode(it).unwrap();
-        assert!(
-            C::again(&encoded) == encoded,
-            "the type-erased encoding differs from the derived encoding"
-        );
-        encoded
-    });
-    let encoded: Vec<u8> = encoded.flatten().collect();
-    raw::<C>(operations.len() as u32, &encoded)
-}
-
-fn reply<R: Serialize>(value: R) -> Reply {
-    Reply {
-        encoded: wire::encode(&value).unwrap().into(),
-        others: Vec::new(),
+fn command<C: HasOperations>(operations: &[C::Operation]) -> Operations {
+    let mut batch = Operations::default();
+    for operation in operations {
+        batch.push(&C::erase(operation.clone()));
     }
+    assert_eq!(batch.error(), None);
+    batch
 }
 
 /// One step of a test: a batch, and an optional chunk length. If the length is set, a member is

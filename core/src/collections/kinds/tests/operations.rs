@@ -1,61 +1,24 @@
-//! Typed operations with derived serde implementations, as a reference for the wire format.
-//!
-//! The type-erased codec must decode these encodings and reproduce them exactly.
+//! Typed operations for the models, and their conversion to type-erased operations.
 
 use std::ops::Bound;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use serde::Serialize;
-use smalti_collections::codec::{Decoder, EncodePurpose, Encoder};
-use smalti_collections::element::ElementDecoder;
-use smalti_collections::{Collection, Decode, Encode, Key, Value, contents as any};
+use smalti_collections::{
+    AnyKey, AnyValue, Collection, ElementEncodeError, Encode, Encoder, ExpectedValue, Key, Value,
+    contents as any,
+};
 
-use super::schemas_of;
 use crate::collections::kinds::{Cell, Map, Once, PriorityQueue, Set, Vec as Items};
 
 /// A collection with a typed operation enum.
 pub(super) trait HasOperations: Collection {
     /// The typed operation.
-    type Operation: Serialize;
+    type Operation: Clone;
 
-    /// Decodes and re-encodes an operation with the type-erased codec.
-    fn again(operation: &[u8]) -> BytesMut;
+    fn erase(operation: Self::Operation) -> impl Encode;
 }
 
-fn again<C: Collection, O: Decode + Encode>(operation: &[u8], types: O::Types) -> BytesMut {
-    let (schemas, operation) = (schemas_of::<C>(), Bytes::copy_from_slice(operation));
-    let mut from = Decoder::new(&operation, &schemas, schemas.values().next());
-    let mut again = Encoder::new(EncodePurpose::Size);
-    let read = O::decode(&mut from, types, 0).unwrap();
-    read.encode(&mut again).unwrap();
-    again.bytes
-}
-
-macro_rules! written {
-    ($([$($generics:tt)*] $collection:ty => $operation:ty, $any:ty, $types:expr;)*) => {$(
-        impl<$($generics)*> HasOperations for $collection {
-            type Operation = $operation;
-
-            fn again(operation: &[u8]) -> BytesMut {
-                again::<Self, $any>(operation, $types)
-            }
-        }
-    )*};
-}
-
-written! {
-    [K: Key, V: Value] Map<K, V> => MapOperation<K, V>,
-        any::MapOperation, (ElementDecoder::key::<K>(0), ElementDecoder::value::<V>());
-    [T: Key] Set<T> => SetOperation<T>, any::SetOperation, ElementDecoder::key::<T>(0);
-    [T: Value] Items<T> => VecOperation<T>, any::VecOperation, ElementDecoder::value::<T>();
-    [P: Key, K: Key, V: Value] PriorityQueue<P, K, V> => QueueOperation<P, K, V>,
-        any::QueueOperation, (ElementDecoder::key::<P>(0), ElementDecoder::key::<K>(1), ElementDecoder::value::<V>());
-    [T: Value] Cell<T> => CellOperation<T>, any::CellOperation, ElementDecoder::value::<T>();
-    [T: Value] Once<T> => OnceOperation<T>, any::OnceOperation, ElementDecoder::value::<T>();
-}
-
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug)]
 pub(super) enum MapOperation<K, V> {
     Insert(K, V),
     Extend(Vec<(K, V)>),
@@ -76,7 +39,48 @@ pub(super) enum MapOperation<K, V> {
     SetTtl(K, Option<Duration>),
 }
 
-#[derive(Clone, Debug, Serialize)]
+impl<K: Key, V: Value> HasOperations for Map<K, V> {
+    type Operation = MapOperation<K, V>;
+
+    fn erase(operation: Self::Operation) -> impl Encode {
+        match operation {
+            MapOperation::Insert(key, value) => {
+                any::MapOperation::Insert(AnyKey::new(key), AnyValue::new(value))
+            }
+            MapOperation::Extend(items) => any::MapOperation::Extend(
+                items
+                    .into_iter()
+                    .map(|(key, value)| (AnyKey::new(key), AnyValue::new(value)))
+                    .collect(),
+            ),
+            MapOperation::CompareExchange { key, expected, new } => {
+                any::MapOperation::CompareExchange {
+                    key: AnyKey::new(key),
+                    expected: expected.map(ExpectedValue::new),
+                    new: new.map(AnyValue::new),
+                }
+            }
+            MapOperation::Remove(key) => any::MapOperation::Remove(AnyKey::new(key)),
+            MapOperation::RemoveMany(items) => {
+                any::MapOperation::RemoveMany(items.into_iter().map(AnyKey::new).collect())
+            }
+            MapOperation::Clear => any::MapOperation::Clear,
+            MapOperation::Require { key, expected } => any::MapOperation::Require {
+                key: AnyKey::new(key),
+                expected: expected.map(ExpectedValue::new),
+            },
+            MapOperation::InsertWithTtl(key, value, ttl) => {
+                any::MapOperation::InsertWithTtl(AnyKey::new(key), AnyValue::new(value), ttl)
+            }
+            MapOperation::InsertIfAbsent(key, value, ttl) => {
+                any::MapOperation::InsertIfAbsent(AnyKey::new(key), AnyValue::new(value), ttl)
+            }
+            MapOperation::SetTtl(key, ttl) => any::MapOperation::SetTtl(AnyKey::new(key), ttl),
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
 pub(super) enum SetOperation<T> {
     Insert(T),
     Extend(Vec<T>),
@@ -85,7 +89,25 @@ pub(super) enum SetOperation<T> {
     Clear,
 }
 
-#[derive(Clone, Debug, Serialize)]
+impl<T: Key> HasOperations for Set<T> {
+    type Operation = SetOperation<T>;
+
+    fn erase(operation: Self::Operation) -> impl Encode {
+        match operation {
+            SetOperation::Insert(item) => any::SetOperation::Insert(AnyKey::new(item)),
+            SetOperation::Extend(items) => {
+                any::SetOperation::Extend(items.into_iter().map(AnyKey::new).collect())
+            }
+            SetOperation::Remove(item) => any::SetOperation::Remove(AnyKey::new(item)),
+            SetOperation::RemoveMany(items) => {
+                any::SetOperation::RemoveMany(items.into_iter().map(AnyKey::new).collect())
+            }
+            SetOperation::Clear => any::SetOperation::Clear,
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
 pub(super) enum VecOperation<T> {
     PushBack(T),
     PushFront(T),
@@ -99,7 +121,30 @@ pub(super) enum VecOperation<T> {
     Clear,
 }
 
-#[derive(Clone, Debug, Serialize)]
+impl<T: Value> HasOperations for Items<T> {
+    type Operation = VecOperation<T>;
+
+    fn erase(operation: Self::Operation) -> impl Encode {
+        match operation {
+            VecOperation::PushBack(item) => any::VecOperation::PushBack(AnyValue::new(item)),
+            VecOperation::PushFront(item) => any::VecOperation::PushFront(AnyValue::new(item)),
+            VecOperation::PopBack => any::VecOperation::PopBack,
+            VecOperation::PopFront => any::VecOperation::PopFront,
+            VecOperation::Insert(index, item) => {
+                any::VecOperation::Insert(index, AnyValue::new(item))
+            }
+            VecOperation::Remove(index) => any::VecOperation::Remove(index),
+            VecOperation::Swap(first, second) => any::VecOperation::Swap(first, second),
+            VecOperation::Truncate(index) => any::VecOperation::Truncate(index),
+            VecOperation::Extend(items) => {
+                any::VecOperation::Extend(items.into_iter().map(AnyValue::new).collect())
+            }
+            VecOperation::Clear => any::VecOperation::Clear,
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
 pub(super) enum QueueOperation<P, K, V> {
     Insert(P, K, V),
     Extend(Vec<(P, K, V)>),
@@ -116,19 +161,117 @@ pub(super) enum QueueOperation<P, K, V> {
     InsertIfAbsent(P, K, V),
 }
 
-#[derive(Clone, Debug, Serialize)]
+impl<P: Key, K: Key, V: Value> HasOperations for PriorityQueue<P, K, V> {
+    type Operation = QueueOperation<P, K, V>;
+
+    fn erase(operation: Self::Operation) -> impl Encode {
+        match operation {
+            QueueOperation::Insert(priority, key, value) => any::QueueOperation::Insert(
+                AnyKey::new(priority),
+                AnyKey::new(key),
+                AnyValue::new(value),
+            ),
+            QueueOperation::Extend(items) => any::QueueOperation::Extend(
+                items
+                    .into_iter()
+                    .map(|(priority, key, value)| {
+                        (
+                            AnyKey::new(priority),
+                            AnyKey::new(key),
+                            AnyValue::new(value),
+                        )
+                    })
+                    .collect(),
+            ),
+            QueueOperation::UpdatePriority(key, priority) => {
+                any::QueueOperation::UpdatePriority(AnyKey::new(key), AnyKey::new(priority))
+            }
+            QueueOperation::UpdateValue(key, value) => {
+                any::QueueOperation::UpdateValue(AnyKey::new(key), AnyValue::new(value))
+            }
+            QueueOperation::CompareExchangeValue { key, expected, new } => {
+                any::QueueOperation::CompareExchangeValue {
+                    key: AnyKey::new(key),
+                    expected: ExpectedValue::new(expected),
+                    new: new.map(AnyValue::new),
+                }
+            }
+            QueueOperation::Remove(key) => any::QueueOperation::Remove(AnyKey::new(key)),
+            QueueOperation::RemoveKeys(items) => {
+                any::QueueOperation::RemoveKeys(items.into_iter().map(AnyKey::new).collect())
+            }
+            QueueOperation::RemoveRange(first, second) => {
+                any::QueueOperation::RemoveRange(first.map(AnyKey::new), second.map(AnyKey::new))
+            }
+            QueueOperation::PopMin => any::QueueOperation::PopMin,
+            QueueOperation::PopMax => any::QueueOperation::PopMax,
+            QueueOperation::SetCapacity(capacity) => any::QueueOperation::SetCapacity(capacity),
+            QueueOperation::Clear => any::QueueOperation::Clear,
+            QueueOperation::InsertIfAbsent(priority, key, value) => {
+                any::QueueOperation::InsertIfAbsent(
+                    AnyKey::new(priority),
+                    AnyKey::new(key),
+                    AnyValue::new(value),
+                )
+            }
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
 pub(super) enum QueueItem<P, K, V> {
     Capacity(u64),
     Entry(P, K, V),
 }
 
-#[derive(Clone, Debug, Serialize)]
+impl<P: Key, K: Key, V: Value> Encode for QueueItem<P, K, V> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
+        match self.clone() {
+            Self::Capacity(capacity) => (0_u32, capacity).encode(to),
+            Self::Entry(priority, key, value) => (
+                1_u32,
+                AnyKey::new(priority),
+                AnyKey::new(key),
+                AnyValue::new(value),
+            )
+                .encode(to),
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
 pub(super) enum CellOperation<T> {
     Write(Option<T>),
     CompareExchange { expected: Option<T>, new: Option<T> },
 }
 
-#[derive(Clone, Debug, Serialize)]
+impl<T: Value> HasOperations for Cell<T> {
+    type Operation = CellOperation<T>;
+
+    fn erase(operation: Self::Operation) -> impl Encode {
+        match operation {
+            CellOperation::Write(new) => any::CellOperation::Write(new.map(AnyValue::new)),
+            CellOperation::CompareExchange { expected, new } => {
+                any::CellOperation::CompareExchange {
+                    expected: expected.map(ExpectedValue::new),
+                    new: new.map(AnyValue::new),
+                }
+            }
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
 pub(super) enum OnceOperation<T> {
     Write(T),
+}
+
+impl<T: Value> HasOperations for Once<T> {
+    type Operation = OnceOperation<T>;
+
+    fn erase(operation: Self::Operation) -> impl Encode {
+        match operation {
+            OnceOperation::Write(item) => any::OnceOperation::Write(AnyValue::new(item)),
+        }
+    }
 }

@@ -47,7 +47,7 @@ impl Model for SetModel {
 }
 
 fn of<T: Key>(items: BTreeSet<T>) -> Set<T> {
-    from_items(items).unwrap()
+    from_items(items.into_iter().map(AnyKey::new)).unwrap()
 }
 
 fn operations() -> BoxedStrategy<Operation<String>> {

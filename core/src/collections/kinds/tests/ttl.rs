@@ -24,7 +24,10 @@ impl TimedMap {
     fn apply(&mut self, operations: &[Operation<u32, u8>]) -> Outcome {
         let context = self.effects.context(Index(1), Term(1));
         let command = command::<Tokens>(operations);
-        self.map.machine.apply_in(context, &command)
+        self.map
+            .machine
+            .apply(context, &command.command(0, None))
+            .outcome
     }
 
     /// Advances the time by one entry, and returns whether the timer has fired.

@@ -74,7 +74,7 @@ impl Model for VecModel {
     }
 
     fn expected(&self) -> Items<u16> {
-        from_items(&self.0).unwrap()
+        from_items(self.0.iter().copied().map(AnyValue::new)).unwrap()
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tests members and writers that run different versions of the value type.
 
+mod conditions;
+mod keys;
 mod ordering;
 
 use std::fmt::Debug;
@@ -7,12 +9,12 @@ use std::fmt::Debug;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
-use smalti_base::schema::ReadError;
-use smalti_collections::{CollectionMachine as Any, Value};
+use smalti_base::{Mutant, assert_noticed};
+use smalti_collections::{CollectionMachine as Any, Response, Value};
 
 use super::*;
 use crate::collections::kinds::{
-    Batch, Cell, Map, Once, PriorityQueue, Results, Set, Vec as Items,
+    Batch, Cell, Map, Once, PriorityQueue, ResultIndex, Results, Set, Vec as Items,
 };
 
 /// The first version.
@@ -149,39 +151,51 @@ impl Members {
         }
     }
 
-    /// Applies a command on all members, and asserts that they reach the same outcome.
-    fn apply(&mut self, command: &Command) -> Outcome {
-        self.index = self.index.next();
-        let outcomes = self.all.iter_mut().map(|it| it.apply(self.index, command));
-        let outcomes: Vec<Outcome> = outcomes.collect();
-        assert!(outcomes.iter().all(|it| *it == outcomes[0]), "{outcomes:?}");
-        assert!(self.all.iter().all(|it| it.conflict().is_none()));
-        outcomes[0].clone()
+    fn with_mutant(mut self, mutant: Option<Mutant>) -> Self {
+        self.all
+            .iter_mut()
+            .for_each(|member| member.set_mutant(mutant));
+        self
     }
 
-    /// Commits a batch as the writer on member `at` would.
+    /// Applies a command on all members, and asserts that those that continue respond alike.
+    fn apply(&mut self, command: &Command<'_>) -> Response {
+        self.index = self.index.next();
+        let mut responses = Vec::new();
+        for member in &mut self.all {
+            let response = member.apply(entry(self.index), command);
+            if member.conflict().is_none() {
+                responses.push(response);
+            }
+        }
+        responses.dedup();
+        assert!(responses.len() <= 1, "{responses:?}");
+        responses.pop().unwrap_or(Outcome::Malformed.into())
+    }
+
+    /// Commits a batch as the writer on member `at` would, but without using its local replica.
     fn commit<C: Collection>(&mut self, at: usize, batch: Batch<C>) -> Result<Results, Outcome> {
-        assert_eq!(batch.operations.error(), None);
-        let mut request = batch.operations.into_request();
-        for _ in 0..5 {
-            let writer = &self.all[at];
-            let command = request.command(writer.types(), writer.schemas());
-            let outcome = self.apply(&command);
-            let writer = &self.all[at];
-            match outcome {
-                Outcome::UnknownSchema => {}
-                Outcome::PendingComparison(unjudged) => {
-                    request.resolve_comparisons(writer.types(), writer.schemas(), &unjudged);
-                }
-                Outcome::Applied(replies) => {
-                    let replies = replies.into_iter();
-                    let read = replies.map(|it| it.read(writer.types(), writer.schemas()));
-                    return Ok(Results::new(read.collect::<Result<_, _>>().unwrap()));
-                }
+        let mut operations = batch.operations;
+        assert_eq!(operations.error(), None);
+        for _ in 0..10 {
+            let response = self.apply(&operations.command(0, self.all[at].unverified_keys()));
+            match operations.resolve(response).unwrap() {
+                Outcome::Resubmit => {}
+                Outcome::Applied(replies) => return Ok(Results::new(replies)),
                 other => return Err(other),
             }
         }
-        panic!("the batch was not applied after five attempts");
+        panic!("the batch was not applied after ten attempts");
+    }
+
+    /// Commits one operation, and returns its result.
+    fn write<C: Collection, R>(
+        &mut self,
+        at: usize,
+        add: impl FnOnce(&mut Batch<C>) -> ResultIndex<R>,
+    ) -> R {
+        let (batch, index) = one(add);
+        self.commit(at, batch).unwrap().get(&index).unwrap()
     }
 
     /// Asserts that all members produce identical snapshots.
@@ -198,8 +212,13 @@ impl Members {
         self.all[to].restore(ChunkReader::new(&chunks)).unwrap();
     }
 
+    /// Returns the contents that reads see on member `at`.
     fn seen<C: Collection>(&self, at: usize) -> C {
-        self.all[at].freeze().into_collection()
+        let member = &self.all[at];
+        member
+            .last_complete()
+            .unwrap_or_else(|| member.freeze())
+            .into_collection()
     }
 }
 
@@ -249,7 +268,10 @@ fn add_map_op<V: Version>(batch: &mut Batch<Map<String, V>>, rng: &mut ChaCha8Rn
 
 fn add_queue_op<V: Version>(batch: &mut Batch<PriorityQueue<u8, String, V>>, rng: &mut ChaCha8Rng) {
     let (priority, value) = (random_below(rng, 4), V::of(random_below(rng, 6)));
-    match random_below(rng, 14) {
+    match random_below(rng, 15) {
+        14 => {
+            batch.clear();
+        }
         0..4 => {
             batch.insert(priority, key(rng), value);
         }
@@ -286,7 +308,13 @@ fn add_vec_op<V: Version>(batch: &mut Batch<Items<V>>, rng: &mut ChaCha8Rng) {
         usize::from(random_below(rng, 9)),
         V::of(random_below(rng, 6)),
     );
-    match random_below(rng, 9) {
+    match random_below(rng, 11) {
+        9 => {
+            batch.truncate(index);
+        }
+        10 => {
+            batch.pop_front();
+        }
         0..3 => {
             batch.push_back(item);
         }
@@ -359,6 +387,15 @@ fn check<A: Collection, B: Collection, C: Collection, D: Collection, S: PartialE
             (0..operations).for_each(|_| add_b(&mut batch, &mut rng));
             members.commit(1, batch)
         };
+        // The incremental count must equal that of a member that decodes the current contents.
+        let mut fresh = Any::new::<D>();
+        fresh
+            .restore(ChunkReader::new(&members.all[0].freeze().chunks(1 << 20)))
+            .unwrap();
+        assert_eq!(
+            members.all[3].undecodable_values(),
+            fresh.undecodable_values()
+        );
         if rng.random_bool(0.1) {
             let (to, from) = (
                 random_below(&mut rng, 4).into(),
@@ -371,14 +408,12 @@ fn check<A: Collection, B: Collection, C: Collection, D: Collection, S: PartialE
     let seen = (counts.0)(&members.seen(0));
     assert_eq!(seen, (counts.1)(&members.seen(1)));
     assert_eq!(seen, (counts.2)(&members.seen(2)));
-    // The member with the fourth version can continue if it can decode the values that the
+    // The member with the fourth version is online if it can decode the values that the
     // collection contains now. Values that were removed or overwritten do not matter.
     let present = smalti_collections::collection::<D>(&members.all[0].freeze().chunks(64));
-    let strict = &mut members.all[3];
-    strict.validate();
-    assert_eq!(strict.conflict().is_none(), present.is_ok());
+    assert_eq!(members.all[3].is_hidden(), present.is_err());
     // Reading panics if an undecodable value is visible.
-    let visible = (counts.3)(&strict.visible().into_collection());
+    let visible = (counts.3)(&members.seen(3));
     assert!(present.is_err() || visible == seen);
 }
 
@@ -437,14 +472,13 @@ proptest! {
             batch.compare_exchange("1".to_owned(), None, Some(Version::of(number)));
         }
         let mut members = Members::new([Any::new::<Orders<first::Order>>(), Any::new::<Orders<second::Order>>()]);
-        let request = batch.operations.into_request();
-        let mut command = request.command(members.all[0].types(), &Schemas::default());
+        let mut command = batch.operations.command(0, None);
         let mut operations = command.operations.to_vec();
         for (at, byte) in changes {
             let at = at.index(operations.len());
             operations[at] = byte;
         }
-        command.operations = operations.into();
+        command.operations = &operations;
         members.apply(&command);
         members.assert_identical();
     }
@@ -495,96 +529,131 @@ fn older_version_exchanges_using_the_fields_it_knows() {
     members.assert_identical();
 }
 
-#[test]
-fn undecodable_value_stops_only_the_affected_version() {
-    let mut members = [
+fn two_versions(mutant: Option<Mutant>) -> Members {
+    Members::new([
         Any::new::<Orders<first::Order>>(),
         Any::new::<Orders<second::Order>>(),
-    ];
-    let commit = |members: &mut [Any; 2], value: second::Order| {
-        let (batch, _) = one::<Orders<second::Order>, _>(|it| it.insert(1, value));
-        let writer = &members[1];
-        let request = batch.operations.into_request();
-        let command = request.command(writer.types(), writer.schemas());
-        members.each_mut().map(|it| it.apply(Index(1), &command))
-    };
-    let read = commit(&mut members, order(1, None));
-    assert_eq!(read[0], read[1]);
-    let stop = second::Order {
+    ])
+    .with_mutant(mutant)
+}
+
+type NewBatch = Batch<Orders<second::Order>>;
+
+/// Returns an order that the first version cannot decode.
+fn stop_order() -> second::Order {
+    second::Order {
         kind: second::Kind::Stop,
         ..order(2, None)
+    }
+}
+
+fn unknown_fields_survive_on_an_older_member(mutant: Option<Mutant>) {
+    let mut members = two_versions(mutant);
+    members.write(1, |batch: &mut NewBatch| {
+        batch.insert(1, order(1, Some("soon")))
+    });
+    members.restore(1, 0, 64);
+    assert_eq!(
+        members.write(1, |batch: &mut NewBatch| batch.remove(1)),
+        Some(order(1, Some("soon")))
+    );
+}
+
+fn undecodable_value_hides_the_contents_until_it_is_removed(mutant: Option<Mutant>) {
+    let mut members = two_versions(mutant);
+    let keys = |members: &Members| -> Vec<u8> {
+        members
+            .seen::<Orders<first::Order>>(0)
+            .keys()
+            .copied()
+            .collect()
     };
-    let [_, applied] = commit(&mut members, stop);
-    assert!(matches!(applied, Outcome::Applied(_)));
-    let [first, second] = &mut members;
-    assert!(first.is_hidden() && first.conflict().is_none());
-    first.validate();
-    let message = first.conflict().unwrap().to_string();
-    let difference = "`Order.kind::Stop`: a variant there, unknown here";
-    assert!(message.contains(difference), "{message}");
-    assert_eq!(second.conflict(), None);
-    // `first` still shows the previous value. A new member with the types of `first` reports the
-    // same conflict after it restores a snapshot.
-    let seen: Orders<first::Order> = first.visible().into_collection();
-    assert_eq!(seen.get(&1).map(|it| it.count), Some(1));
-    let chunks = second.freeze().chunks(64);
-    let mut restored = Any::new::<Orders<first::Order>>();
-    restored.restore(ChunkReader::new(&chunks)).unwrap();
-    restored.validate();
-    assert_eq!(restored.conflict(), first.conflict());
-    let discarded = smalti_collections::collection::<Orders<first::Order>>(&chunks);
-    assert!(discarded.unwrap_err().0.contains(difference));
+    for (key, value) in [(1, order(1, None)), (2, stop_order()), (3, order(3, None))] {
+        members.write(1, |batch: &mut NewBatch| batch.insert(key, value));
+    }
+    assert_eq!(keys(&members), [1]);
+    members.assert_identical();
+    members.restore(0, 1, 64);
+    assert_eq!(keys(&members), [1]);
+    let error = members.all[0].freeze().check_values().unwrap_err();
+    assert_eq!(error.key.as_deref(), Some("2"));
+    assert!(
+        error.to_string().contains("unknown variant `Stop`"),
+        "{error}"
+    );
+    let backup = members.all[1].freeze().chunks(64);
+    assert_eq!(
+        members.all[0].check_backup(&backup),
+        Err(RestoreError(error.to_string()))
+    );
+    members.write(1, |batch: &mut NewBatch| batch.remove(2));
+    assert_eq!(keys(&members), [1, 3]);
 }
 
 #[test]
-fn different_key_types_are_rejected_and_described() {
-    mod ours {
-        use super::{Deserialize, Serialize};
-        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-        pub(super) struct Id {
-            pub(super) number: u32,
-        }
-    }
-    mod theirs {
-        use super::{Deserialize, Serialize};
-        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-        pub(super) struct Id {
-            pub(super) number: String,
-        }
-    }
-    fn refused<A: Collection, B: Collection>(difference: &str) {
-        let [ours, theirs] = [raw::<A>(0, &[]), raw::<B>(0, &[])];
-        let mut first = Any::new::<A>();
-        assert_eq!(first.apply(Index(1), &ours), Outcome::Applied(Vec::new()));
-        assert_eq!(first.apply(Index(2), &theirs), Outcome::KeyTypeMismatch);
-        assert_eq!(first.conflict(), None);
-        let mut second = Any::new::<B>();
-        second.apply(Index(1), &ours);
-        let message = second.conflict().unwrap().to_string();
-        assert!(message.contains(difference), "{message}");
-        let mut restored = Any::new::<B>();
-        restored
-            .restore(ChunkReader::new(&first.freeze().chunks(1)))
-            .unwrap();
-        assert_eq!(restored.conflict(), second.conflict());
-    }
-    let difference = "`Id.number`: u32 there, String here";
-    refused::<Map<ours::Id, u8>, Map<theirs::Id, u8>>(difference);
-    refused::<Set<ours::Id>, Set<theirs::Id>>(difference);
-    refused::<PriorityQueue<ours::Id, u8, u8>, PriorityQueue<theirs::Id, u8, u8>>(difference);
-    refused::<PriorityQueue<u8, ours::Id, u8>, PriorityQueue<u8, theirs::Id, u8>>(difference);
-    refused::<Map<u8, u8>, Map<u16, u8>>("`key`: u8 there, u16 here");
+fn each_rule_holds_and_its_deliberate_bug_is_detected() {
+    let rules: [smalti_base::MutantTest<Option<Mutant>>; 5] = [
+        (
+            Mutant::ValueEncodedAgain,
+            unknown_fields_survive_on_an_older_member,
+        ),
+        (
+            Mutant::UndecodableValueShown,
+            undecodable_value_hides_the_contents_until_it_is_removed,
+        ),
+        (
+            Mutant::MismatchNotReported,
+            conditions::reordered_value_matches,
+        ),
+        (
+            Mutant::KeyEncodingUnchecked,
+            keys::member_that_would_change_a_key_stops,
+        ),
+        (
+            Mutant::UnverifiedKeysAccepted,
+            keys::only_one_of_two_concurrent_key_types_is_accepted,
+        ),
+    ];
+    rules.iter().for_each(|(_, test)| test(None));
+    assert_noticed(&rules, Some);
 }
 
 #[test]
-fn a_writer_that_has_not_seen_the_other_types_writes_nothing() {
-    let mut members = Members::new([Any::new::<Orders<first::Order>>()]);
-    let (insert, _) = one::<Orders<_>, _>(|it| it.insert(1, first::Order::of(1)));
-    members.commit::<Orders<first::Order>>(0, insert).unwrap();
-    let (wrong, _) = one::<Orders<String>, _>(|it| it.insert(1, "bread".to_owned()));
-    let (wrong, types) = (wrong.operations.into_request(), Orders::<String>::types());
-    let unknown = wrong.command(&types, &Schemas::default());
-    assert_eq!(members.apply(&unknown), Outcome::UnknownSchema);
+fn value_that_is_replaced_within_its_batch_never_reaches_a_change_stream() {
+    let mut members = two_versions(None);
+    members.write(1, |batch: &mut NewBatch| {
+        batch.extend([(1, stop_order()), (1, order(1, None))])
+    });
+    assert!(!members.all[0].is_hidden());
+    assert_eq!(members.all[0].history().above(Index::ZERO), None);
+}
+
+#[test]
+fn required_version_is_part_of_the_state() {
+    let mut members = two_versions(None);
+    let (clear, _) = one(NewBatch::clear);
+    members.apply(&clear.operations.command(3, None));
+    assert_eq!(members.all[0].highest_required_version(), 0);
+    let (insert, _) = one(|batch: &mut NewBatch| batch.insert(1, order(1, None)));
+    for version in [2, 1] {
+        members.apply(&insert.operations.command(version, None));
+    }
+    let chunks = members.all[0].freeze().chunks(64);
+    let mut fresh = Any::new::<Orders<first::Order>>();
+    assert_eq!(fresh.check_backup(&chunks), Ok(2));
+    fresh.restore(ChunkReader::new(&chunks)).unwrap();
+    assert_eq!(fresh.highest_required_version(), 2);
+}
+
+#[test]
+fn a_stored_none_differs_from_an_absent_value() {
+    let mut members = Members::new([Any::new::<Cell<Option<u8>>>()]);
+    for previous in [None, Some(None)] {
+        assert_eq!(
+            members.write(0, |batch: &mut Batch<Cell<Option<u8>>>| batch.write(None)),
+            previous
+        );
+    }
 }
 
 #[test]
@@ -615,16 +684,17 @@ fn value_at_the_nesting_limit_is_decoded_by_other_versions() {
         Leaf,
         Branches(Vec<Tree>),
     }
-    let deep = (0..126).fold(Tree::Leaf, |inside, _| Tree::Branches(vec![inside]));
+    let deep = (0..63).fold(Tree::Leaf, |inside, _| Tree::Branches(vec![inside]));
     let mut members = Members::new([Any::new::<Cell<Tree>>(), Any::new::<Cell<grown::Tree>>()]);
     let (write, _) = one::<Cell<_>, _>(|it| it.write(deep));
     members.commit::<Cell<Tree>>(0, write).unwrap();
     members.assert_identical();
     members.restore(1, 0, 1);
+    assert!(!members.all[1].is_hidden());
     members.assert_identical();
 }
 
-/// A type that has the same schema as `String` but accepts fewer values.
+/// A type that has the same encoding as `String` but accepts fewer values.
 mod strict {
     use super::{Deserialize, Serialize};
 
@@ -635,6 +705,7 @@ mod strict {
     impl TryFrom<String> for Email {
         type Error = &'static str;
         fn try_from(text: String) -> Result<Self, &'static str> {
+            assert!(text != "panic");
             match text.is_empty() || text.contains('@') {
                 true => Ok(Self(text)),
                 false => Err("there is no @"),
@@ -650,54 +721,31 @@ mod strict {
 }
 
 #[test]
-fn stricter_type_with_the_same_schema_stops_only_its_member() {
-    let (write, _) = one::<Cell<String>, _>(|it| it.write("nobody".to_owned()));
-    let types = Cell::<String>::types();
-    let command = write
-        .operations
-        .into_request()
-        .command(&types, &Schemas::default());
-    let mut strict = Any::new::<Cell<strict::Email>>();
-    strict.apply(Index(1), &command);
-    strict.validate();
-    let refused = ReadError::Refused {
-        path: "value".to_owned(),
-        reason: "there is no @".to_owned(),
-    };
-    assert_eq!(
-        strict.conflict(),
-        Some(&SchemaConflict::IncompatibleSchema(refused))
-    );
-    // A writer with the strict type cannot send such a value.
-    let (write, _) = one::<Cell<_>, _>(|it| it.write(strict::Email("nobody".to_owned())));
-    assert!(write.operations.error().is_some());
-    // Bytes that are malformed for every type change nothing on any member.
-    let malformed = Command {
-        operations: Bytes::from_static(&[0, 1, 2, 0xff, 0xff]),
-        ..command
-    };
-    let mut members = Members::new([
-        Any::new::<Cell<strict::Email>>(),
-        Any::new::<Cell<String>>(),
-    ]);
-    assert_eq!(members.apply(&malformed), Outcome::Malformed);
+fn value_that_its_own_type_rejects_is_not_sent() {
+    for (text, reason) in [("nobody", "there is no @"), ("panic", "panicked")] {
+        let (write, _) = one::<Cell<_>, _>(|batch| batch.write(strict::Email(text.to_owned())));
+        let message = format!("{:?}", write.operations.error());
+        assert!(
+            message.contains("`Email`") && message.contains(reason),
+            "{message}"
+        );
+    }
 }
 
 #[test]
-fn a_rejected_value_of_the_same_schema_does_not_matter_once_it_is_replaced() {
+fn a_rejected_value_does_not_matter_once_it_is_replaced() {
     let mut members = Members::new([
         Any::new::<Cell<String>>(),
         Any::new::<Cell<strict::Email>>(),
     ]);
-    for text in ["nobody", "a@example.com"] {
+    for text in ["nobody", "panic", "a@example.com"] {
         let (write, _) = one::<Cell<String>, _>(|it| it.write(text.to_owned()));
         members.commit(0, write).unwrap();
         members.assert_identical();
     }
-    let strict = &mut members.all[1];
-    strict.validate();
+    let strict = &members.all[1];
     assert!(!strict.is_hidden() && strict.conflict().is_none());
     assert_eq!(strict.history().above(Index::ZERO), None);
-    let cell: Cell<strict::Email> = strict.visible().into_collection();
+    let cell: Cell<strict::Email> = members.seen(1);
     assert_eq!(cell.read().map(|it| &*it.0), Some("a@example.com"));
 }

@@ -12,7 +12,6 @@ enum ConsumerStep {
     Local,
     Accept(usize, u64),
     Refuse(usize, bool),
-    SchemaMismatch(usize, bool),
     Lose(usize),
     Wait(u64),
     Close,
@@ -29,7 +28,6 @@ fn steps() -> impl Strategy<Value = Vec<ConsumerStep>> {
         1 => any::<usize>().prop_map(ConsumerStep::Waitlist),
         6 => (any::<usize>(), 0..100u64).prop_map(|(n, first)| ConsumerStep::Accept(n, first)),
         2 => (any::<usize>(), any::<bool>()).prop_map(|(n, capacity)| ConsumerStep::Refuse(n, capacity)),
-        2 => (any::<usize>(), any::<bool>()).prop_map(|(n, some)| ConsumerStep::SchemaMismatch(n, some)),
         4 => any::<usize>().prop_map(ConsumerStep::Lose),
         4 => (0..6_000u64).prop_map(ConsumerStep::Wait),
     ];
@@ -54,7 +52,6 @@ proptest! {
         let mut wanted: BTreeSet<PeerId> = BTreeSet::new();
         let mut unwanted: BTreeSet<PeerId> = BTreeSet::new();
         let mut reported: BTreeSet<PeerId> = BTreeSet::new();
-        let mut unreadable: BTreeSet<AttemptId> = BTreeSet::new();
         for step in steps {
             let is_catalog_change = matches!(step, ConsumerStep::Listed(_));
             let pick = |n: usize| open.keys().nth(n % open.len().max(1)).copied();
@@ -115,19 +112,6 @@ proptest! {
                         machine.handle(now, Input::Refused { attempt, refusal });
                     }
                 }
-                ConsumerStep::SchemaMismatch(n, is_readable) => {
-                    if let Some(attempt) = pick(n)
-                        && !reported.contains(&open[&attempt])
-                    {
-                        let difference = difference();
-                        machine.handle(now, if is_readable {
-                            Input::SchemaDiffers { attempt, difference }
-                        } else {
-                            unreadable.insert(attempt);
-                            Input::Incompatible { attempt, difference }
-                        });
-                    }
-                }
                 ConsumerStep::Lose(n) => {
                     if let Some(attempt) = pick(n) {
                         ended = Some(attempt);
@@ -159,7 +143,6 @@ proptest! {
                         prop_assert!(peer.is_some());
                         // Removal from the catalog alone never cancels an attempt that can deliver.
                         prop_assert!(!is_catalog_change
-                            || unreadable.contains(&attempt)
                             || peer.is_some_and(|peer| unwanted.contains(&peer)));
                     }
                     Output::Event(Event::Subscribed { peer }) => {
@@ -174,7 +157,7 @@ proptest! {
                     Output::Review | Output::Changed(_) => {}
                     Output::Event(
                         Event::Refused { .. }
-                        | Event::SchemaDiffers { .. }
+                        | Event::Undecodable { .. }
                         | Event::Lagged { .. }
 | Event::HistoryLost { .. }
                         | Event::Live { .. }

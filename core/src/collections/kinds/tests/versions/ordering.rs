@@ -100,10 +100,12 @@ fn member_that_cannot_order_a_valid_key_stops_alone() {
     let mut old = Any::new::<Set<Price>>();
     let mut new = Any::new::<Set<fixed::Price>>();
     let (batch, _) = one::<Set<_>, _>(|it| it.insert(fixed::Price(f64::NAN)));
-    let request = batch.operations.into_request();
-    let command = request.command(new.types(), new.schemas());
-    assert!(matches!(new.apply(Index(1), &command), Outcome::Applied(_)));
-    old.apply(Index(1), &command);
+    let command = batch.operations.command(0, None);
+    assert!(matches!(
+        new.apply(entry(Index(1)), &command).outcome,
+        Outcome::Applied(_)
+    ));
+    old.apply(entry(Index(1)), &command);
     let message = old.conflict().unwrap().to_string();
     assert!(
         message.contains("cannot be compared with itself"),
