@@ -1,5 +1,6 @@
 //! Streams between nodes over QUIC on loopback.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::{SinkExt, StreamExt};
@@ -20,21 +21,15 @@ async fn every_consumer_receives_all_messages_of_every_producer_in_order() {
         a.streams().produce::<Trade>(),
         b.streams().produce::<Trade>(),
     ];
-    // Each node consumes the other node's messages, but not its own.
     let consumers = [
         a.streams().consume::<Trade>(),
         b.streams().consume::<Trade>(),
         b.streams().consume::<Trade>(),
     ];
-    soon(
-        "consumers of a",
-        producers[0].when().subscribed().minimum_of(2),
-    )
-    .await
-    .unwrap();
-    soon("consumer of b", producers[1].when().subscribed())
-        .await
-        .unwrap();
+    for producer in &producers {
+        let subscribed = producer.when().subscribed().minimum_of(consumers.len());
+        soon("all consumers", subscribed).await.unwrap();
+    }
     for mut producer in producers {
         tokio::spawn(async move {
             for number in 0..MESSAGES {
@@ -43,13 +38,17 @@ async fn every_consumer_receives_all_messages_of_every_producer_in_order() {
             SinkExt::<Trade>::close(&mut producer).await.unwrap();
         });
     }
-    for mut consumer in consumers {
-        for number in 0..MESSAGES {
+    // The consumers run concurrently, because one that is not read would block the producers.
+    let consume = async |mut consumer: Consumer<Trade>| {
+        let mut received = BTreeMap::from([(a.local().id(), 0), (b.local().id(), 0)]);
+        for _ in 0..2 * MESSAGES {
             let (message, meta) = soon("a message", consumer.recv_with_meta()).await.unwrap();
-            assert_eq!(message, trade(number));
-            assert_eq!(meta.sequence, number);
+            let number = received.get_mut(&meta.producer).unwrap();
+            assert_eq!((message, meta.sequence), (trade(*number), *number));
+            *number += 1;
         }
-    }
+    };
+    futures_util::future::join_all(consumers.map(consume)).await;
 }
 
 #[tokio::test]
