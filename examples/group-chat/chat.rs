@@ -1,12 +1,13 @@
 //! The replicated state of a chat room: its participants and messages.
 
+use std::convert::Infallible;
 use std::error::Error;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use smalti::collections::Stopped;
 use smalti::collections::{CollectionConfig, Vec as List, VecWriter, WriteError};
-use smalti::leases::{Lease, LeaseConfig, Leases};
+use smalti::leases::{LeaseConfig, Leases};
 use smalti::{Network, PeerId, StoreId};
 
 /// A participant's public profile.
@@ -26,10 +27,10 @@ pub(crate) struct Message {
 
 /// One participant's handle to a chat room.
 pub(crate) struct Chat {
+    id: PeerId,
     user: User,
     /// The online users. Each user holds a lease, which expires if the user's node fails.
     users: Leases<PeerId, User>,
-    lease: Lease<PeerId>,
     messages: VecWriter<Message>,
 }
 
@@ -46,15 +47,14 @@ impl Chat {
         let config = CollectionConfig::default().with_recover_after(Duration::from_secs(2));
         let leases = LeaseConfig::default().with_collection_config(config.clone());
         let users = Leases::open_with_config(network, id("users"), leases).await?;
-        let lease = users.acquire(network.local().id(), user.clone()).await?;
         let messages = List::builder(network, id("messages"))
             .with_config(config)
             .online_writer()
             .await?;
         Ok(Self {
+            id: network.local().id(),
             user,
             users,
-            lease,
             messages,
         })
     }
@@ -90,8 +90,16 @@ impl Chat {
         }
     }
 
-    /// Releases the lease, so that other participants need not wait several seconds for its expiry.
-    pub(crate) async fn leave(self) {
-        self.lease.release().await;
+    /// Lists this user as online until the future is dropped, which releases the lease.
+    ///
+    /// The lease is lost if this node is disconnected for too long, and when the room recovers from
+    /// the failure of other participants. The user then acquires a new one.
+    pub(crate) async fn stay_online(&self) -> Infallible {
+        loop {
+            match self.users.acquire(self.id, self.user.clone()).await {
+                Ok(lease) => lease.lost().await,
+                Err(_) => tokio::time::sleep(Duration::from_secs(1)).await,
+            }
+        }
     }
 }

@@ -79,6 +79,7 @@ async fn main() -> ExitCode {
 }
 
 async fn run(options: Options) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let terminated = termination()?;
     let mut builder = Network::builder("smalti group chat")
         .with_addresses(options.listen)
         .with_bootstrap(options.peers);
@@ -97,10 +98,44 @@ async fn run(options: Options) -> Result<(), Box<dyn Error + Send + Sync>> {
         nickname: options.nickname,
         color: options.color,
     };
-    let chat = Chat::join(&network, &options.room, user).await?;
-    let screen = Screen::open(&options.room)?;
-    let result = screen.run(&chat).await;
-    chat.leave().await;
+    let result = smalti::select! {
+        () = terminated => Ok(()),
+        result = participate(&network, &options.room, user) => result,
+    };
+    // A graceful shutdown releases the lease and this node's votes, so the room continues without
+    // waiting for a timeout.
     network.shutdown().await;
     result
+}
+
+async fn participate(
+    network: &Network,
+    room: &str,
+    user: User,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let chat = Chat::join(network, room, user).await?;
+    smalti::select! {
+        never = chat.stay_online() => match never {},
+        result = Screen::open(room)?.run(&chat) => result,
+    }
+}
+
+/// Returns a future that completes if the terminal is closed or the process is asked to exit.
+#[cfg(unix)]
+fn termination() -> std::io::Result<impl Future<Output = ()>> {
+    use tokio::signal::unix::{SignalKind, signal};
+
+    let mut hangup = signal(SignalKind::hangup())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    Ok(async move {
+        smalti::select! {
+            _ = hangup.recv() => {},
+            _ = terminate.recv() => {},
+        }
+    })
+}
+
+#[cfg(not(unix))]
+fn termination() -> std::io::Result<impl Future<Output = ()>> {
+    Ok(std::future::pending())
 }

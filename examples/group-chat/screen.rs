@@ -88,7 +88,8 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        ratatui::restore();
+        // Restoring fails if the terminal has been closed, and there is then nowhere to report it.
+        let _ = ratatui::try_restore();
     }
 }
 

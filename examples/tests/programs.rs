@@ -112,6 +112,14 @@ fn participant(nickname: &str, room: &str) -> InTerminal {
     ]))
 }
 
+fn send_signal(to: &InTerminal, name: &str) {
+    let kill = format!("kill -s {name} {}", to.process.id());
+    let status = std::process::Command::new("sh")
+        .args(["-c", &kill])
+        .status();
+    assert!(status.expect("the shell should start").success());
+}
+
 #[test]
 fn chat_shows_history_and_online_users() {
     let room = format!("test {}", std::process::id());
@@ -134,4 +142,33 @@ fn chat_shows_history_and_online_users() {
         &["Alice: hello, is there anybody?", "Bob: I am", "2 here"],
         &[],
     );
+}
+
+#[test]
+fn chat_leaves_gracefully_on_a_signal() {
+    let room = format!("signals {}", std::process::id());
+    let mut alice = participant("Alice", &room);
+    alice.sees(&["1 here"], &[]);
+    for signal in ["HUP", "TERM"] {
+        let mut bob = participant("Bob", &room);
+        bob.sees(&["2 here"], &[]);
+        alice.sees(&["Bob", "2 here"], &[]);
+        send_signal(&bob, signal);
+        assert!(bob.ends().success());
+        alice.sees(&["Alice", "1 here"], &["Bob"]);
+    }
+}
+
+#[test]
+fn chat_lists_a_participant_again_after_a_recovery() {
+    let room = format!("recovery {}", std::process::id());
+    let mut alice = participant("Alice", &room);
+    alice.sees(&["1 here"], &[]);
+    let mut bob = participant("Bob", &room);
+    bob.sees(&["Alice", "2 here"], &[]);
+    // Bob has no quorum without Alice, and the recovery ends all leases.
+    send_signal(&alice, "KILL");
+    bob.sees(&["Bob", "1 here"], &["Alice"]);
+    let mut dan = participant("Dan", &room);
+    dan.sees(&["Bob", "Dan", "2 here"], &[]);
 }

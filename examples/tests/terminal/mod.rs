@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A process in a terminal of 24 rows and 80 columns. The process is killed when dropped.
 pub(crate) struct InTerminal {
-    process: Child,
+    pub(crate) process: Child,
     terminal: Pty,
     output: Receiver<Vec<u8>>,
     screen: vt100::Parser,
