@@ -254,8 +254,10 @@ impl Output<'_> {
             };
             match next {
                 Some(Some(Ok(next))) => {
-                    let row = Row::of(&next.change);
-                    self.send(&Response::Row(Some(next.version), row)).await?;
+                    for change in &next.changes {
+                        let row = Row::of(change);
+                        self.send(&Response::Row(Some(next.version), row)).await?;
+                    }
                 }
                 Some(Some(Err(seen))) => self.snapshot(seen).await?,
                 Some(None) => return Err(Interrupted::Refused(OperationRefused::NotAMember)),

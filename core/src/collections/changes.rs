@@ -23,25 +23,32 @@ const SKIPPED_MAX: usize = 16_384;
 /// The range of keys that a watch of a map selects.
 type WatchedKeys = (Bound<AnyKey>, Bound<AnyKey>);
 
-/// A change of a collection, and the version that includes it.
+/// All changes that one version has made to a collection.
+///
+/// A version contains several changes if it is the result of a batch, or of concurrent writes that
+/// were committed together. A stream never splits these changes, so a stream that resumes after
+/// [`version`](Self::version) neither misses nor repeats a change.
 ///
 /// # Examples
 /// ```no_run
 /// # use smalti::collections::MapWriter;
 /// # async fn example(prices: MapWriter<String, u64>)
 /// # -> Result<(), Box<dyn std::error::Error>> {
-/// let mut changes = prices.changes(prices.version());
-/// if let Some(Ok(changed)) = changes.next().await {
-///     println!("{:?} at {}", changed.change, changed.version);
+/// let mut since = prices.version();
+/// while let Some(Ok(changed)) = prices.changes(since).next().await {
+///     for change in changed.changes {
+///         println!("{change:?}");
+///     }
+///     since = Some(changed.version);
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Changed<T> {
-    /// The version that includes this change and all earlier changes.
+    /// The version that includes these changes and all earlier changes.
     pub version: Version,
-    /// The change.
-    pub change: T,
+    /// The changes, in the order in which they were applied. There is at least one.
+    pub changes: Vec<T>,
 }
 
 /// The error for a change stream that has missed changes.
@@ -79,7 +86,7 @@ impl<C: Collection> fmt::Debug for Lagged<C> {
 
 impl<C: Collection> std::error::Error for Lagged<C> {}
 
-/// A [`Stream`] of a collection's changes, in the order in which they were applied.
+/// A [`Stream`] of a collection's changes, with one item for each version that has changed it.
 ///
 /// [`Reader::changes`](super::Reader::changes) creates the stream, which ends when the collection
 /// stops on this node. On a map, [`watch_key`](super::Reader::watch_key) and
@@ -93,7 +100,7 @@ impl<C: Collection> std::error::Error for Lagged<C> {}
 /// let mut changes = prices.changes(prices.version());
 /// while let Some(next) = changes.next().await {
 ///     match next {
-///         Ok(changed) => println!("{:?}", changed.change),
+///         Ok(changed) => println!("{:?}", changed.changes),
 ///         Err(lagged) => println!("reloading {} prices", lagged.view.len()),
 ///     }
 /// }
@@ -111,29 +118,19 @@ pub(crate) struct ChangeFollower {
     shared: Arc<MemberShared>,
     published: Edge<u64>,
     status: Edge<GroupStatus>,
-    cursor: ChangeCursor<AnyChange>,
+    cursor: ChangeCursor,
     /// The keys of a map whose changes are yielded, or `None` for all changes.
     keys: Option<WatchedKeys>,
 }
 
 /// The position of a change stream in the history.
-struct ChangeCursor<T> {
+struct ChangeCursor {
     since: Option<Version>,
     /// The generation that the position refers to. `None` if the stream starts at the beginning and
     /// has not yielded anything yet.
     generation: Option<Generation>,
     /// The sequence number of the next history entry, once it is known.
     next: Option<u64>,
-    /// The entry whose changes are being yielded.
-    current: Option<CurrentEntry<T>>,
-}
-
-/// A history entry whose changes are being yielded.
-struct CurrentEntry<T> {
-    version: Version,
-    entry: Arc<HistoryEntry<T>>,
-    /// The number of changes that have been yielded.
-    yielded: usize,
 }
 
 type ChangeResult<C> = Result<Changed<<C as Collection>::Change>, Lagged<C>>;
@@ -152,7 +149,8 @@ impl<C: Collection> Changes<C> {
         self
     }
 
-    /// Waits for the next change. Returns `None` once the collection has stopped on this node.
+    /// Waits for the changes of the next version. Returns `None` once the collection has stopped on
+    /// this node.
     ///
     /// # Errors
     /// Returns [`Lagged`] if changes are no longer available. The next call continues after the
@@ -168,7 +166,7 @@ impl<C: Collection> Changes<C> {
     /// # -> Result<(), Box<dyn std::error::Error>> {
     /// let mut changes = prices.changes(prices.version());
     /// while let Some(changed) = changes.next().await {
-    ///     println!("{:?}", changed?.change);
+    ///     println!("{:?}", changed?.changes);
     /// }
     /// # Ok(()) }
     /// ```
@@ -179,9 +177,9 @@ impl<C: Collection> Changes<C> {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<ChangeResult<C>>> {
         let next = std::task::ready!(self.follower.poll(cx));
         Poll::Ready(next.map(|next| match next {
-            Ok(Changed { version, change }) => Ok(Changed {
+            Ok(Changed { version, changes }) => Ok(Changed {
                 version,
-                change: C::change(change),
+                changes: changes.into_iter().map(C::change).collect(),
             }),
             Err(seen) => Err(Lagged {
                 view: CollectionView::of(seen),
@@ -214,25 +212,15 @@ impl ChangeFollower {
         }
     }
 
-    /// Polls for the next change. Returns the current contents if changes were missed, and `None`
-    /// once the collection has stopped.
+    /// Polls for the changes of the next version. Returns the current contents if changes were
+    /// missed, and `None` once the collection has stopped.
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Changed<AnyChange>, ErasedView>>> {
         let mut skipped = 0;
-        loop {
-            while let Some(changed) = self.cursor.next_change() {
-                if self.is_watched(&changed.change) {
-                    return Poll::Ready(Some(Ok(changed)));
-                }
-                // Writers on other threads could otherwise keep this loop running indefinitely.
-                skipped += 1;
-                if skipped == SKIPPED_MAX {
-                    cx.waker().wake_by_ref();
-                    return Poll::Pending;
-                }
-            }
+        // Writers on other threads could keep an unbounded loop running indefinitely.
+        while skipped < SKIPPED_MAX {
             // Read the status first, so that changes that precede the stop are not missed.
             let has_stopped = self.status.watch(cx).0.stopped.is_some();
             // The history is unavailable while commands are being applied. Register a wakeup, so
@@ -249,47 +237,43 @@ impl ChangeFollower {
                         other => Ok(other),
                     }
                 });
-            match advance {
-                Some(Ok(Advance::Progressed)) => {}
+            let (version, entries) = match advance {
+                Some(Ok(Advance::Version(version, entries))) => (version, entries),
                 Some(Err(seen)) => return Poll::Ready(Some(Err(seen))),
                 _ if has_stopped => return Poll::Ready(None),
                 _ => return Poll::Pending,
+            };
+            let all = entries.iter().flat_map(|entry| &entry.changes);
+            let watched = all.clone().filter(|change| self.is_watched(change));
+            let changes: Vec<_> = watched.cloned().collect();
+            if !changes.is_empty() {
+                return Poll::Ready(Some(Ok(Changed { version, changes })));
             }
+            skipped += all.count();
         }
+        cx.waker().wake_by_ref();
+        Poll::Pending
     }
 }
 
-impl<T: Clone> ChangeCursor<T> {
+impl ChangeCursor {
     fn new(since: Option<Version>) -> Self {
         Self {
             since,
             generation: since.map(|since| since.generation),
             next: None,
-            current: None,
         }
     }
 
     /// Moves the position to the end of the history, which is at version `now`.
-    fn begin_after(&mut self, history: &History<T>, now: Option<Version>) {
+    fn begin_after<T>(&mut self, history: &History<T>, now: Option<Version>) {
         self.since = now;
         self.generation = now.map(|now| now.generation);
         self.next = Some(history.end());
     }
 
-    /// Returns the next change of the current entry.
-    fn next_change(&mut self) -> Option<Changed<T>> {
-        let current = self.current.as_mut()?;
-        let change = current.entry.changes.get(current.yielded).cloned();
-        current.yielded += 1;
-        let version = current.version;
-        if change.is_none() {
-            self.current = None;
-        }
-        change.map(|change| Changed { version, change })
-    }
-
-    /// Moves to the next history entry, if there is one.
-    fn advance(&mut self, history: &History<T>, now: Option<Version>) -> Advance {
+    /// Moves past all history entries of the next version, if there is one.
+    fn advance<T>(&mut self, history: &History<T>, now: Option<Version>) -> Advance<T> {
         let Some(now) = now else {
             return Advance::CaughtUp;
         };
@@ -303,38 +287,45 @@ impl<T: Clone> ChangeCursor<T> {
             return Advance::Lagged;
         }
         let since = self.since.map_or(Index::ZERO, |since| since.index);
-        let Some(next) = self.next.or_else(|| history.above(since)) else {
+        let Some(mut next) = self.next.or_else(|| history.above(since)) else {
             return Advance::Lagged;
         };
-        let Some(entry) = history.get(next) else {
-            return Advance::Lagged;
-        };
-        let Some(entry) = entry else {
-            self.next = Some(next);
+        // A log entry is published as a whole, so the history contains all commands of a version.
+        let mut entries: Vec<Arc<HistoryEntry<T>>> = Vec::new();
+        loop {
+            let Some(entry) = history.get(next) else {
+                return Advance::Lagged;
+            };
+            let Some(entry) = entry else { break };
+            if entries
+                .first()
+                .is_some_and(|first| first.index != entry.index)
+            {
+                break;
+            }
+            next += 1;
+            // This node may be behind the requested start version.
+            if entry.index > since {
+                entries.push(entry.clone());
+            }
+        }
+        self.next = Some(next);
+        let Some(first) = entries.first() else {
             return Advance::CaughtUp;
         };
-        self.next = Some(next + 1);
-        // This node may be behind the requested start version.
-        if entry.index > since {
-            let version = Version {
-                generation: now.generation,
-                index: entry.index,
-            };
-            self.generation = Some(now.generation);
-            self.current = Some(CurrentEntry {
-                version,
-                entry: entry.clone(),
-                yielded: 0,
-            });
-        }
-        Advance::Progressed
+        self.generation = Some(now.generation);
+        let version = Version {
+            generation: now.generation,
+            index: first.index,
+        };
+        Advance::Version(version, entries)
     }
 }
 
 /// The result of advancing a change stream.
-enum Advance {
-    /// An entry was selected or skipped, and more may follow.
-    Progressed,
+enum Advance<T> {
+    /// The next version, and the entries of all its commands.
+    Version(Version, Vec<Arc<HistoryEntry<T>>>),
     /// There are no further entries yet.
     CaughtUp,
     /// The next changes are no longer available.
@@ -370,17 +361,19 @@ mod tests {
         })
     }
 
-    /// Returns all available changes, with `"lagged"` for each gap.
+    /// Returns the changes of each available version, with `"lagged"` for each gap.
     fn drain(
-        cursor: &mut ChangeCursor<u64>,
+        cursor: &mut ChangeCursor,
         history: &History<u64>,
         now: Option<Version>,
     ) -> Vec<String> {
         let mut all = Vec::new();
         loop {
-            all.extend(std::iter::from_fn(|| cursor.next_change()).map(|it| it.change.to_string()));
             match cursor.advance(history, now) {
-                Advance::Progressed => {}
+                Advance::Version(_, entries) => {
+                    let changes = entries.iter().flat_map(|entry| &entry.changes);
+                    all.push(changes.map(u64::to_string).collect::<Vec<_>>().join(" "));
+                }
                 Advance::CaughtUp => return all,
                 Advance::Lagged => {
                     cursor.begin_after(history, now);
@@ -425,14 +418,14 @@ mod tests {
     }
 
     #[test]
-    fn all_changes_of_a_log_entry_are_yielded() {
+    fn all_changes_of_a_log_entry_are_yielded_together() {
         let mut history = History::new();
         history.push(Index(2), 1, vec![20, 21]);
         history.push(Index(2), 1, vec![22]);
         history.push(Index(3), 1, vec![30]);
         let now = version(1, 3);
         let mut cursor = ChangeCursor::new(None);
-        assert_eq!(drain(&mut cursor, &history, now), ["20", "21", "22", "30"]);
+        assert_eq!(drain(&mut cursor, &history, now), ["20 21 22", "30"]);
         assert_eq!(
             drain(&mut ChangeCursor::new(version(1, 2)), &history, now),
             ["30"]

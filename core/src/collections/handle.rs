@@ -222,6 +222,9 @@ impl<C: Collection> Reader<C> {
     /// Returns a stream of the changes after the version `since`, or from the beginning if `since`
     /// is `None`.
     ///
+    /// Each item contains all changes of one version. To resume the stream on any node, pass the
+    /// version of the last item that you have processed.
+    ///
     /// Each node retains its latest 16,384 changes, up to 16 MiB. If the requested changes are not
     /// available, the stream yields [`Lagged`](super::Lagged) with the full contents. That happens
     /// if the changes have been evicted, if this node caught up from a snapshot, or if the
@@ -236,7 +239,7 @@ impl<C: Collection> Reader<C> {
     /// let view = prices.view();
     /// let mut changes = prices.changes(view.version());
     /// while let Some(changed) = changes.next().await {
-    ///     println!("{:?}", changed?.change);
+    ///     println!("{:?}", changed?.changes);
     /// }
     /// # Ok(()) }
     /// ```

@@ -161,7 +161,7 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
     /// println!("bread costs {:?}", view.get("bread"));
     /// let mut bread = prices.watch_key("bread".to_owned(), view.version());
     /// while let Some(changed) = bread.next().await {
-    ///     println!("{:?}", changed?.change);
+    ///     println!("{:?}", changed?.changes);
     /// }
     /// # Ok(()) }
     /// ```
@@ -187,7 +187,7 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
     /// # -> Result<(), Box<dyn std::error::Error>> {
     /// let mut changes = prices.watch_range("a".to_owned().."c".to_owned(), prices.version());
     /// while let Some(changed) = changes.next().await {
-    ///     println!("{:?}", changed?.change);
+    ///     println!("{:?}", changed?.changes);
     /// }
     /// # Ok(()) }
     /// ```

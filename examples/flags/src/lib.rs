@@ -138,12 +138,24 @@ async fn changes(
     State(flags): State<Writer>,
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>> + use<>> {
     let changes = flags.changes(flags.version());
-    Sse::new(changes.map(|changed| {
-        Ok(match changed.map(|changed| changed.change) {
-            Ok(MapChange::Inserted(name, _)) => Event::default().event("set").data(name),
-            Ok(MapChange::Removed(name)) => Event::default().event("removed").data(name),
-            // This event tells the client to reload all flags.
-            _ => Event::default().event("all").data("-"),
-        })
+    Sse::new(changes.flat_map(|changed| {
+        let events = match changed {
+            Ok(changed) => changed.changes.into_iter().map(event).collect(),
+            Err(_lagged) => vec![reload()],
+        };
+        futures_util::stream::iter(events).map(Ok)
     }))
+}
+
+fn event(change: MapChange<String, Flag>) -> Event {
+    match change {
+        MapChange::Inserted(name, _) => Event::default().event("set").data(name),
+        MapChange::Removed(name) => Event::default().event("removed").data(name),
+        _ => reload(),
+    }
+}
+
+/// Returns the event that makes a client reload all flags.
+fn reload() -> Event {
+    Event::default().event("all").data("-")
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::future::try_join_all;
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
 use smalti_core::collections::{Map, MapChange};
@@ -46,7 +47,9 @@ fn replaying_changes_reproduces_contents() {
             let mut half = None;
             while !followed.contains_key(&99) {
                 let changed = changes.next().await.ok_or("the map has stopped")??;
-                follow(&mut followed, &changed.change);
+                for change in &changed.changes {
+                    follow(&mut followed, change);
+                }
                 if half.is_none() && followed.get(&4) == Some(&25) {
                     half = Some(changed.version);
                 }
@@ -58,7 +61,7 @@ fn replaying_changes_reproduces_contents() {
             let first = again.next().await.ok_or("the map has stopped")??;
             assert!(first.version.index > version.index);
             assert_eq!(
-                first.change,
+                first.changes[0],
                 MapChange::Inserted(1, 0),
                 "the feed resumes with the next change of round 25"
             );
@@ -66,6 +69,33 @@ fn replaying_changes_reproduces_contents() {
             while again.next().await.is_some() {}
             Ok(())
         });
+    simulation.run().unwrap();
+}
+
+#[test]
+fn watch_that_resumes_after_each_item_receives_all_concurrent_writes() {
+    let simulation = Simulation::new(123).with_production_settings();
+    let simulation = simulation.host("a", |network| async move {
+        let map = Numbers::builder(&network, ID).online_writer().await?;
+        let first = map.insert(1_000, 0).await?.version;
+        let written = try_join_all((0..100).map(|key| map.insert(key, key))).await?;
+        assert_eq!(written[0].version, written[99].version);
+        let last = map.insert(50, 0).await?.version;
+        let (mut since, mut received) = (first, Vec::new());
+        while since != last {
+            let next = map.watch_range(10..90, since).next().await;
+            let changed = next.ok_or("the map has stopped")??;
+            received.extend(changed.changes);
+            since = changed.version;
+        }
+        let expected = (10..90).map(|key| MapChange::Inserted(key, key));
+        assert!(
+            received
+                .into_iter()
+                .eq(expected.chain([MapChange::Inserted(50, 0)]))
+        );
+        Ok(())
+    });
     simulation.run().unwrap();
 }
 

@@ -154,9 +154,11 @@ fn a_change_stream_keeps_up_with_continuous_background_jobs() {
             }
         }));
         let reader = async {
-            for seen in 0..400 {
-                changes.next().await.unwrap().unwrap();
+            let mut seen = 0;
+            while seen < 400 {
+                let changed = changes.next().await.unwrap().unwrap();
                 assert!(written.get() <= seen + 16, "the stream has fallen behind");
+                seen += changed.changes.len();
             }
         };
         future::join(writers, reader).await;

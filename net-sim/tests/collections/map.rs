@@ -216,7 +216,7 @@ fn late_joiner_receives_snapshot_while_writes_continue() {
         // A feed that starts at the current version misses no later change.
         let mut changes = map.changes(map.version());
         let changed = changes.next().await.ok_or("the map has stopped")??;
-        assert!(matches!(changed.change, MapChange::Inserted(number, _) if number > 5_000));
+        assert!(matches!(changed.changes[0], MapChange::Inserted(number, _) if number > 5_000));
         let strong = map.strong().await?;
         assert!(strong.len() > 5_000, "{}", strong.len());
         assert!(

@@ -64,7 +64,7 @@ async fn follow(network: Network) -> AppResult {
                     at.generation == version.generation && at.index < version.index
                 }));
                 at = Some(version);
-                received.push(changed.change);
+                received.extend(changed.changes);
             }
             Err(lagged) => break lagged,
         }
@@ -81,10 +81,12 @@ async fn follow(network: Network) -> AppResult {
         assert_eq!(changed.version.generation, at.generation);
         assert!(changed.version.index > at.index);
         at = changed.version;
-        let MapChange::Inserted(key, value) = changed.change else {
-            return Err("expected only insertions".into());
-        };
-        followed.insert(key, value);
+        for change in changed.changes {
+            let MapChange::Inserted(key, value) = change else {
+                return Err("expected only insertions".into());
+            };
+            followed.insert(key, value);
+        }
     }
     assert!(map.iter().eq(followed));
     // A version of the discarded generation has no meaning in the surviving one.

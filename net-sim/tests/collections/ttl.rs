@@ -256,10 +256,13 @@ fn watches_yield_the_changes_of_their_keys_after_a_version() {
             ),
         ];
         for (mut watch, first) in table {
-            for expected in first.iter().chain(&shared) {
+            let expected = [&first[..], &shared].concat();
+            let mut received = Vec::new();
+            while received.len() < expected.len() {
                 let changed = watch.next().await.ok_or("the map has stopped")??;
-                assert_eq!(changed.change, *expected);
+                received.extend(changed.changes);
             }
+            assert_eq!(received, expected);
         }
         Ok(())
     });
@@ -281,7 +284,7 @@ fn changes_of_other_keys_do_not_lag_a_waiting_watch() {
         };
         let (changed, written) = futures_util::future::join(waiting.next(), write).await;
         let changed = changed.ok_or("the map has stopped")??;
-        assert_eq!(changed.change, MapChange::Inserted(1, 1));
+        assert_eq!(changed.changes, [MapChange::Inserted(1, 1)]);
         assert_eq!(changed.version, written?.version);
         assert!(matches!(idle.next().await, Some(Err(_))));
         Ok(())

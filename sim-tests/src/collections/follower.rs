@@ -9,37 +9,36 @@ use super::contents::{ItemEffect, Modelled};
 pub(super) struct Follower<C: Modelled> {
     /// The version of the last change.
     at: Option<Version>,
-    /// Whether more changes with that version may follow. One write can produce several changes.
-    may_continue: bool,
     contents: C::Plain,
 }
 
 impl<C: Modelled> Follower<C> {
     /// Creates a follower that starts at version `at`, where the collection held `contents`.
     pub(super) const fn new(at: Option<Version>, contents: C::Plain) -> Self {
-        Self {
-            at,
-            may_continue: false,
-            contents,
-        }
+        Self { at, contents }
     }
 
-    /// Applies a change.
+    /// Returns the version after which the feed resumes.
+    pub(super) const fn version(&self) -> Option<Version> {
+        self.at
+    }
+
+    /// Applies the changes of a version.
     ///
     /// # Errors
     ///
-    /// Fails if the change cannot be the next one.
-    pub(super) fn apply(&mut self, changed: Changed<C::Change>) -> Result<ItemEffect, String> {
-        let Changed { version, change } = changed;
-        if let Some(at) = self.at {
-            let continues = self.may_continue && at == version;
-            if !continues && !is_after(version, at)? {
-                return Err(format!("a change at {version:?} was reported after {at:?}"));
-            }
+    /// Fails if the changes cannot be the next ones.
+    pub(super) fn apply(&mut self, changed: Changed<C::Change>) -> Result<Vec<ItemEffect>, String> {
+        let Changed { version, changes } = changed;
+        if let Some(at) = self.at
+            && !is_after(version, at)?
+        {
+            return Err(format!("a change at {version:?} was reported after {at:?}"));
         }
-        (self.at, self.may_continue) = (Some(version), true);
-        C::apply_change(&mut self.contents, change)
-            .map_err(|cause| format!("at {version:?}: {cause}; contents: {:?}", self.contents))
+        self.at = Some(version);
+        let apply = |change| C::apply_change(&mut self.contents, change);
+        let effects: Result<_, _> = changes.into_iter().map(apply).collect();
+        effects.map_err(|cause| format!("at {version:?}: {cause}; contents: {:?}", self.contents))
     }
 
     /// Replaces the contents after the feed has lagged.
@@ -59,7 +58,7 @@ impl<C: Modelled> Follower<C> {
         {
             return Err(format!("a lag to {version:?} was reported after {at:?}"));
         }
-        (self.at, self.may_continue) = (Some(version), false);
+        self.at = Some(version);
         self.contents = contents;
         Ok(())
     }
@@ -108,7 +107,7 @@ mod tests {
     fn insert(version: Version, item: u64) -> Changed<SetChange<u64>> {
         Changed {
             version,
-            change: SetChange::Inserted(item),
+            changes: vec![SetChange::Inserted(item)],
         }
     }
 
@@ -117,9 +116,9 @@ mod tests {
     }
 
     #[test]
-    fn versions_increase_except_within_one_write() {
+    fn versions_increase() {
         let mut follower = new(None);
-        for (index, item) in [(4, 1), (4, 2), (6, 3)] {
+        for (index, item) in [(3, 1), (4, 2), (6, 3)] {
             follower.apply(insert(version(1, index), item)).unwrap();
         }
         follower.check_matches(&BTreeSet::from([1, 2, 3])).unwrap();

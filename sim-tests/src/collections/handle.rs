@@ -485,7 +485,11 @@ impl<C: Kind> CollectionClient<C> {
     ) -> Result<(), String> {
         let mut followed = self.reader.changes(since);
         let mut was_caught_up = false;
-        for _ in 0..changes {
+        for received in 0..changes {
+            // Resume like a long-polling client, which must not miss a change either.
+            if received % 2 == 1 {
+                followed = self.reader.changes(follower.version());
+            }
             let next = match followed.next().now_or_never() {
                 Some(next) => next,
                 None => {
@@ -497,8 +501,9 @@ impl<C: Kind> CollectionClient<C> {
             match next {
                 Some(Ok(changed)) => {
                     let version = changed.version;
-                    let moved = follower.apply(changed)?;
-                    self.record.borrow_mut().items.moved(version, &moved)?;
+                    for moved in follower.apply(changed)? {
+                        self.record.borrow_mut().items.moved(version, &moved)?;
+                    }
                 }
                 Some(Err(lagged)) => {
                     self.world
