@@ -6,8 +6,9 @@ use std::thread;
 
 use crate::Body;
 
-/// The size of the stack: a quarter of the stack of a Tokio worker thread.
-const STACK_LEN: usize = 512 << 10;
+/// The size of the stack. The fuzzer has a quarter of the stack of a Tokio worker thread. Tests
+/// have half of it, because unoptimised code needs about 5 KiB for each of a value's 128 levels.
+const STACK_LEN: usize = if cfg!(fuzzing) { 512 << 10 } else { 1 << 20 };
 
 struct Worker {
     inputs: Sender<(Body, Vec<u8>)>,

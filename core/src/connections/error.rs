@@ -1,7 +1,7 @@
 //! The errors of links to peers.
 
 use smalti_base::id::PeerId;
-use smalti_base::wire::{CloseCode, DecodeError, FrameError, HelloError};
+use smalti_base::wire::{CloseCode, FrameError, HelloError, WireDecodeError};
 
 use crate::runtime::{ConnectionError, DialError, StreamError};
 
@@ -66,7 +66,7 @@ pub enum LinkError {
     Frame(#[from] FrameError),
     /// A frame from the peer cannot be decoded.
     #[error("protocol violation: {0}")]
-    Decode(#[from] DecodeError),
+    Decode(#[from] WireDecodeError),
     /// The peer finished the stream in the middle of a frame.
     #[error("protocol violation: the stream ends within a frame")]
     Truncated,

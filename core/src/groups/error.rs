@@ -506,7 +506,7 @@ pub enum QueryError {
     Stopped(Stopped),
     /// The collection contains a value that this node cannot decode.
     #[error(transparent)]
-    Undecodable(crate::collections::UndecodableValue),
+    Undecodable(smalti_collections::UndecodableValue),
 }
 
 impl QueryError {

@@ -148,13 +148,8 @@ fn maximum_size_commands_that_fill_the_queue_wait_for_budget() {
     let network = runtime.node();
     let builder = network.groups().with_key(KEY).with_state_machine(Lengths);
     let group = runtime.run(builder.join()).unwrap();
-    // After the first command, an 8-byte label identifies the type.
-    assert_eq!(
-        runtime.run(group.execute(String::new())).map(|it| *it),
-        Ok(0)
-    );
-    // The label (8 bytes) and the string's length prefix (4 bytes) count towards the limit.
-    let longest = "0".repeat(COMMAND_LEN_MAX - 12);
+    // The versions (2 bytes) and the string's length prefix (5 bytes) count towards the limit.
+    let longest = "0".repeat(COMMAND_LEN_MAX - 7);
     let count = BUDGET * COST_UNIT / COMMAND_LEN_MAX;
     let executed = join_all((0..count).map(|_| group.execute(longest.clone())));
     for (nth, result) in (0..).zip(runtime.run(executed)) {
@@ -277,8 +272,12 @@ fn torn_state_is_not_reported(config: Config) {
     let group = runtime.run(join_sum(&network, config)).unwrap();
     runtime.run(group.when().online()).expect("still running");
     let mut events = group.events();
-    let error = runtime.run(group.execute(13)).unwrap_err();
-    assert_eq!(error, CommandError::Unknown);
+    // Both commands are in one entry, so the output of the first one comes from the torn state too.
+    let results = runtime.run(group.execute_many([1, 13]));
+    assert_eq!(
+        results,
+        [Err(CommandError::Unknown), Err(CommandError::Unknown)]
+    );
     let stopped = group.status().stopped.unwrap();
     let Stopped::Poisoned { reason, .. } = &stopped else {
         panic!("{stopped}")

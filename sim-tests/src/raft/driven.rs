@@ -8,7 +8,6 @@ use smalti_base::Machine;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::time::Instant;
 use smalti_consensus::group::GroupMachine;
-use smalti_consensus::testing::Registers;
 use smalti_consensus::{
     AppendOutcome, Envelope, Generation, Index, Input, Member, Message, Output, ReadId, Relay, Run,
     Term, Vote,
@@ -242,7 +241,7 @@ mod tests {
     use smalti_base::id::GroupId;
     use smalti_base::unique_id;
     use smalti_consensus::Config;
-    use smalti_consensus::testing::{Boot, RegisterOptions};
+    use smalti_consensus::testing::{Boot, RegisterOptions, Registers};
     use smalti_sim::NodeIndex;
     use smalti_sim::rng::Streams;
 

@@ -5,7 +5,7 @@ use serde::ser::{self, Serialize, Serializer};
 const AMBIGUOUS: &str = "`Some(None)`, `Some(())` and `Some(Value::Null)` would be decoded as \
                          `None`; use an enum instead of the nested option";
 
-type Name = &'static str;
+type ItemName = &'static str;
 
 /// A wrapper for a value or a serializer.
 pub(super) struct Checked<X> {
@@ -78,19 +78,19 @@ impl<S: Serializer> Serializer for Checked<S> {
         serialize_char(value: char);
         serialize_str(value: &str);
         serialize_bytes(value: &[u8]);
-        serialize_unit_struct(name: Name);
-        serialize_unit_variant(name: Name, index: u32, variant: Name);
+        serialize_unit_struct(name: ItemName);
+        serialize_unit_variant(name: ItemName, index: u32, variant: ItemName);
     }
 
     compounds! {
         serialize_seq(len: Option<usize>) -> SerializeSeq;
         serialize_map(len: Option<usize>) -> SerializeMap;
         serialize_tuple(len: usize) -> SerializeTuple;
-        serialize_tuple_struct(name: Name, len: usize) -> SerializeTupleStruct;
-        serialize_struct(name: Name, len: usize) -> SerializeStruct;
-        serialize_tuple_variant(name: Name, index: u32, variant: Name, len: usize)
+        serialize_tuple_struct(name: ItemName, len: usize) -> SerializeTupleStruct;
+        serialize_struct(name: ItemName, len: usize) -> SerializeStruct;
+        serialize_tuple_variant(name: ItemName, index: u32, variant: ItemName, len: usize)
             -> SerializeTupleVariant;
-        serialize_struct_variant(name: Name, index: u32, variant: Name, len: usize)
+        serialize_struct_variant(name: ItemName, index: u32, variant: ItemName, len: usize)
             -> SerializeStructVariant;
     }
 
@@ -134,7 +134,7 @@ impl<S: Serializer> Serializer for Checked<S> {
     #[inline]
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
         self,
-        name: Name,
+        name: ItemName,
         value: &T,
     ) -> Result<S::Ok, S::Error> {
         let value = self.wrap(value);
@@ -144,9 +144,9 @@ impl<S: Serializer> Serializer for Checked<S> {
     #[inline]
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
-        name: Name,
+        name: ItemName,
         index: u32,
-        variant: Name,
+        variant: ItemName,
         value: &T,
     ) -> Result<S::Ok, S::Error> {
         self.inner
@@ -164,7 +164,7 @@ macro_rules! parts {
                 #[inline]
                 fn $method<T: Serialize + ?Sized>(
                     &mut self,
-                    $($name: Name,)?
+                    $($name: ItemName,)?
                     value: &T,
                 ) -> Result<(), S::Error> {
                     self.inner.$method($($name,)? &Checked::new(value))

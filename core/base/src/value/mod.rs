@@ -32,7 +32,7 @@ pub use self::lossless::{is_lossless, state_fingerprint};
 #[inline]
 pub fn encode<T: Serialize + ?Sized>(value: &T, out: &mut BytesMut) -> Result<(), EncodeError> {
     let start = out.len();
-    write(value, Appender(out)).map_err(|error| {
+    write(value, BufferSink(out)).map_err(|error| {
         out.truncate(start);
         EncodeError::of::<T>(&error)
     })
@@ -122,9 +122,9 @@ trait Sink {
     fn put(&mut self, bytes: &[u8]) -> Option<()>;
 }
 
-struct Appender<'a>(&'a mut BytesMut);
+struct BufferSink<'a>(&'a mut BytesMut);
 
-impl Sink for Appender<'_> {
+impl Sink for BufferSink<'_> {
     #[inline]
     fn put(&mut self, bytes: &[u8]) -> Option<()> {
         self.0.extend_from_slice(bytes);

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 /// The error returned if a protocol message cannot be encoded. Nothing was sent or written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the value cannot be encoded: {0}")]
-pub struct EncodeError(postcard::Error);
+pub struct WireEncodeError(postcard::Error);
 
 /// The error returned if bytes are not an encoded value of the expected type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum DecodeError {
+pub enum WireDecodeError {
     /// The input is truncated or contains an invalid value.
     #[error("the bytes are not a value of the expected type: {0}")]
     Malformed(postcard::Error),
@@ -24,31 +24,31 @@ pub enum DecodeError {
 /// Encodes `value`.
 ///
 /// # Errors
-/// Returns [`EncodeError`] if serialization fails, which never happens for Smalti's own
+/// Returns [`WireEncodeError`] if serialization fails, which never happens for Smalti's own
 /// messages.
-pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, EncodeError> {
-    postcard::to_stdvec(value).map_err(EncodeError)
+pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, WireEncodeError> {
+    postcard::to_stdvec(value).map_err(WireEncodeError)
 }
 
 /// Appends the encoding of `value` to `out`.
 ///
 /// # Errors
-/// Returns [`EncodeError`] if serialization fails. `out` may then end with a partial
+/// Returns [`WireEncodeError`] if serialization fails. `out` may then end with a partial
 /// encoding, which the caller must truncate.
 pub fn encode_into<T: Serialize + ?Sized>(
     value: &T,
     out: &mut BytesMut,
-) -> Result<(), EncodeError> {
-    postcard::serialize_with_flavor(value, Appender(out)).map_err(EncodeError)
+) -> Result<(), WireEncodeError> {
+    postcard::serialize_with_flavor(value, Appender(out)).map_err(WireEncodeError)
 }
 
 /// Returns the length of the encoding of `value` in bytes.
 ///
 /// # Errors
-/// Returns [`EncodeError`] if serialization fails.
-pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> Result<usize, EncodeError> {
+/// Returns [`WireEncodeError`] if serialization fails.
+pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> Result<usize, WireEncodeError> {
     postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default())
-        .map_err(EncodeError)
+        .map_err(WireEncodeError)
 }
 
 /// A postcard flavor that appends whole slices. Postcard's own flavor for growable buffers appends
@@ -81,22 +81,22 @@ impl Flavor for Appender<'_> {
 /// Decodes a value from all of `bytes`.
 ///
 /// # Errors
-/// Returns a [`DecodeError`] if the value is malformed or is followed by more bytes.
-pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
-    let (value, rest) = postcard::take_from_bytes(bytes).map_err(DecodeError::Malformed)?;
+/// Returns a [`WireDecodeError`] if the value is malformed or is followed by more bytes.
+pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, WireDecodeError> {
+    let (value, rest) = postcard::take_from_bytes(bytes).map_err(WireDecodeError::Malformed)?;
     if rest.is_empty() {
         Ok(value)
     } else {
-        Err(DecodeError::TrailingBytes(rest.len()))
+        Err(WireDecodeError::TrailingBytes(rest.len()))
     }
 }
 
 /// Decodes a value from the start of `bytes`, and advances `bytes` past that value.
 ///
 /// # Errors
-/// Returns [`DecodeError::Malformed`] if the value is malformed. `bytes` is then unchanged.
-pub fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, DecodeError> {
-    let (value, rest) = postcard::take_from_bytes(bytes).map_err(DecodeError::Malformed)?;
+/// Returns [`WireDecodeError::Malformed`] if the value is malformed. `bytes` is then unchanged.
+pub fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, WireDecodeError> {
+    let (value, rest) = postcard::take_from_bytes(bytes).map_err(WireDecodeError::Malformed)?;
     *bytes = rest;
     Ok(value)
 }
@@ -155,7 +155,7 @@ mod tests {
         fn trailing_bytes_are_rejected(shape in shapes(), extra in 1..5usize) {
             let mut bytes = encode(&shape).unwrap();
             bytes.extend(vec![0; extra]);
-            prop_assert_eq!(decode::<Shape>(&bytes), Err(DecodeError::TrailingBytes(extra)));
+            prop_assert_eq!(decode::<Shape>(&bytes), Err(WireDecodeError::TrailingBytes(extra)));
         }
     }
 }

@@ -4,7 +4,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use serde::Serialize;
 
 use super::chunks::Chunks;
-use super::codec::{EncodeError, encode_into};
+use super::codec::{WireEncodeError, encode_into};
 
 /// Chunks shorter than this are copied instead of retained. A retained chunk keeps its whole packet
 /// in memory, so a peer that sent one byte per packet could otherwise waste memory.
@@ -27,7 +27,7 @@ pub enum FrameError {
     },
     /// The message cannot be encoded.
     #[error(transparent)]
-    Encode(#[from] EncodeError),
+    Encode(#[from] WireEncodeError),
 }
 
 /// Appends `value` to `out` as one frame of at most `max` bytes.

@@ -17,7 +17,7 @@ mod peer_addr;
 pub use alpn::{Alpn, Side};
 pub use chunks::Chunks;
 pub use close::CloseCode;
-pub use codec::{DecodeError, EncodeError, decode, encode, encode_into, encoded_len, take};
+pub use codec::{WireDecodeError, WireEncodeError, decode, encode, encode_into, encoded_len, take};
 pub use frame::{
     FRAME_HEADER_LEN, FrameBuffer, FrameError, append_frame, append_header, encode_frame,
 };

@@ -52,7 +52,7 @@ pub(crate) struct StoredEffects {
 ///
 /// # Errors
 /// Fails if `effects` cannot be decoded.
-pub fn emitted_events(effects: &[u8]) -> Result<u64, wire::DecodeError> {
+pub fn emitted_events(effects: &[u8]) -> Result<u64, wire::WireDecodeError> {
     wire::decode(effects).map(|stored: StoredEffects| stored.end)
 }
 

@@ -18,7 +18,7 @@ pub(super) struct PendingRestore {
     len: u64,
 }
 
-fn decode_backup(bytes: &[u8]) -> Result<(StoredEffects, Vec<Bytes>), wire::DecodeError> {
+fn decode_backup(bytes: &[u8]) -> Result<(StoredEffects, Vec<Bytes>), wire::WireDecodeError> {
     let (effects, chunks): (Bytes, _) = wire::decode(bytes)?;
     Ok((wire::decode(&effects)?, chunks))
 }
@@ -116,7 +116,7 @@ impl PendingRestore {
     /// # Errors
     ///
     /// Fails if the bytes are malformed.
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, wire::DecodeError> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, wire::WireDecodeError> {
         if bytes.is_empty() {
             return Ok(Self::default());
         }

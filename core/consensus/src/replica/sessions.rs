@@ -169,7 +169,7 @@ impl Sessions {
 pub(crate) enum SessionsError {
     /// The bytes cannot be decoded.
     #[error(transparent)]
-    Malformed(#[from] wire::DecodeError),
+    Malformed(#[from] wire::WireDecodeError),
     /// The session ids are not strictly ascending.
     #[error("session {0} is out of order")]
     Unordered(Index),

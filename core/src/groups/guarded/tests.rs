@@ -77,14 +77,14 @@ fn encoded<M: StateMachine>(command: &M::Command) -> BytesMut {
     bytes
 }
 
-type Replies<M> = Vec<Result<<M as StateMachine>::Output, CommandError<()>>>;
+type CommandResults<M> = Vec<Result<<M as StateMachine>::Output, CommandError<()>>>;
 
 /// Applies encoded commands as the entry at `index`.
 fn apply_at<M: StateMachine>(
     state: &mut GuardedState,
     index: Index,
     commands: &[BytesMut],
-) -> Replies<M> {
+) -> CommandResults<M> {
     let mut outputs = OutputsBuilder::default();
     let mut commands = commands.iter().map(|command| &command[..]);
     state.apply(
@@ -101,7 +101,7 @@ fn apply_at<M: StateMachine>(
 }
 
 /// Applies commands that `M` has written.
-fn apply<M: StateMachine>(state: &mut GuardedState, commands: &[M::Command]) -> Replies<M> {
+fn apply<M: StateMachine>(state: &mut GuardedState, commands: &[M::Command]) -> CommandResults<M> {
     let commands: Vec<_> = commands.iter().map(encoded::<M>).collect();
     apply_at::<M>(state, ENTRY.index, &commands)
 }

@@ -52,7 +52,7 @@ fn describe(case: &Single) -> String {
     format!(
         "{:?} {:?}",
         case.machine.status(),
-        case.machine.state().downcast::<crate::testing::List>()
+        case.machine.state().downcast::<testing::List>()
     )
 }
 
