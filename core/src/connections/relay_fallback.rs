@@ -9,10 +9,9 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 use smalti_discovery::paths::{RELAY_ALPN, is_synthetic};
-use tokio::sync::oneshot;
 
 use super::{Connections, LinkError};
-use crate::runtime::Connection;
+use crate::runtime::{Connection, oneshot};
 
 /// The delay after which a dial also tries the peer's relays. If that fails, the relays are retried
 /// with exponential backoff.

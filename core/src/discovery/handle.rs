@@ -14,7 +14,7 @@ use smalti_discovery::{
     Catalog, Command, EntryError, EntryVersion, Event, LocalChange, OneOrMany, PeerEntry,
     RequestError, SignedPeerEntry, VerifiedEntry,
 };
-use tokio::sync::{broadcast, mpsc, oneshot};
+use tokio::sync::{broadcast, mpsc};
 
 use super::catalog_watch::CatalogWatch;
 use super::predicate::PeerPredicate;
@@ -23,7 +23,7 @@ use super::shared::LocalEntry;
 use super::ticket_store::{self, AddTicketError, Audience, TicketStore};
 use super::worker::Event as WorkerEvent;
 use crate::connections::{Connections, LinkError};
-use crate::runtime::Endpoint;
+use crate::runtime::{Endpoint, oneshot};
 use crate::task::Tasks;
 use crate::watch;
 

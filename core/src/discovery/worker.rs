@@ -15,7 +15,7 @@ use smalti_discovery::{
     BootstrapPeer, Catalog, Command, Config, Identity, Input, Message, Output, RequestError,
     RequestId, SessionId, SyncMessage,
 };
-use tokio::sync::{broadcast, mpsc, oneshot};
+use tokio::sync::{broadcast, mpsc};
 
 use super::handle::{ClockSkewReport, Discovery, DiscoveryParts};
 use super::links::{Gossip, GossipLinkId, Links};
@@ -24,6 +24,7 @@ use super::shared::SharedMachine;
 use crate::connections::link::{Link, Protocol};
 use crate::connections::{Connections, Listener};
 use crate::discovery::ticket_store::TicketStore;
+use crate::runtime::oneshot;
 use crate::task::Tasks;
 use crate::task::driver::{MachineHost, drive};
 use crate::watch;

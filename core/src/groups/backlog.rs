@@ -6,8 +6,9 @@
 use std::sync::{Arc, Mutex, Weak};
 
 use smalti_base::sync::IgnorePoison;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc};
 
+use crate::runtime::oneshot;
 use crate::task::Tasks;
 
 type Submit<T> = Box<dyn FnOnce() -> T + Send>;

@@ -13,14 +13,13 @@ use smalti_consensus::creation::GroupInput;
 use smalti_consensus::{
     Outcome, Rejection, Replaced, RestoreError, RestoreOutcome, RestoreStep, Version,
 };
-use tokio::sync::oneshot;
 
 use super::calls::Outcomes;
 use super::error::{CommandError, QueryError, Stopped};
 use super::inbox::Event;
 use super::query::{Consistency, QueryState};
 use super::registry::Groups;
-use crate::runtime::run_blocking;
+use crate::runtime::{oneshot, run_blocking};
 
 /// The prefix of a backup file.
 const MAGIC: &[u8] = b"smalti backup 3\n";
@@ -426,7 +425,10 @@ impl Groups {
     }
 
     /// Waits until the group has applied a part.
-    async fn taken(&self, part: Option<oneshot::Receiver<Outcomes>>) -> Result<(), BackupError> {
+    async fn taken(
+        &self,
+        part: Option<oneshot::ReplyReceiver<Outcomes>>,
+    ) -> Result<(), BackupError> {
         let Some(part) = part else { return Ok(()) };
         match outcome(part.await.unwrap_or_default()) {
             Ok(_) => Ok(()),
@@ -441,7 +443,7 @@ impl Groups {
         &self,
         group: GroupId,
         step: &RestoreStep,
-    ) -> Result<oneshot::Receiver<Outcomes>, BackupError> {
+    ) -> Result<oneshot::ReplyReceiver<Outcomes>, BackupError> {
         let (reply, outcomes) = oneshot::channel();
         let event = Event::Execute {
             term: None,
@@ -547,7 +549,13 @@ mod tests {
         insert("wine", 9);
         let mut changes = prices.changes(None);
         let last = MapChange::Inserted("wine".to_owned(), 9);
-        while runtime.run(changes.next()).unwrap().unwrap().change != last {}
+        while !runtime
+            .run(changes.next())
+            .unwrap()
+            .unwrap()
+            .changes
+            .contains(&last)
+        {}
 
         let backup = Backup::from_bytes(&taken.to_bytes()).unwrap();
         assert_eq!(backup, taken);

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{CallId, Outcome, Version};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::Semaphore;
+
+use crate::runtime::oneshot;
 
 /// The outcomes of the calls of one request. A call that the group did not decide in time has no
 /// outcome.
@@ -249,7 +251,7 @@ mod tests {
         calls: &mut PendingCalls,
         at: u64,
         count: usize,
-    ) -> (Vec<CallId>, oneshot::Receiver<Outcomes>) {
+    ) -> (Vec<CallId>, oneshot::ReplyReceiver<Outcomes>) {
         let (reply, answer) = oneshot::channel();
         let now = Instant::ZERO + SECOND * at as u32;
         let first = calls.open((now, now), count, count, reply).0;
@@ -258,11 +260,11 @@ mod tests {
 
     /// Returns the result of each call, or an empty vector if the request is not answered yet.
     fn reported(
-        answer: &mut oneshot::Receiver<Outcomes>,
+        answer: &mut oneshot::ReplyReceiver<Outcomes>,
         count: usize,
     ) -> Vec<Option<CallResult<'static>>> {
         let mut reported = Vec::new();
-        if let Ok(outcomes) = answer.try_recv() {
+        if let Some(Ok(outcomes)) = futures_util::FutureExt::now_or_never(answer) {
             outcomes.for_each_result(count, |ended| {
                 reported.push(ended.map(|ended| {
                     ended.map(|(version, output)| (version, &*output.to_vec().leak()))

@@ -8,7 +8,6 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_consensus::{
     Config, Generation, Index, LeadershipPreference, Position, ReplicatedState, Term, TransferError,
 };
-use tokio::sync::oneshot;
 use tokio_util::sync::DropGuard;
 use tracing::Instrument;
 
@@ -25,6 +24,8 @@ use super::pending::{ExecuteResult, Executed, Pending, PendingMany, Submitted, S
 use super::query::{self, Consistency, Queried};
 use super::view::{Bonds, GroupConditions, GroupStatus};
 use crate::observer::{Activity, Outcome, Span};
+use crate::runtime::coop::cooperate;
+use crate::runtime::oneshot;
 use crate::task::events::Events;
 use crate::task::watched::Watched;
 
@@ -441,7 +442,7 @@ impl<M: StateMachine> Group<M> {
     /// ```
     pub async fn feed(&self, command: M::Command) -> Result<Pending<M>, CommandError<M::Command>> {
         // A loop that only feeds commands must not starve the other tasks.
-        self.membership.cooperate().await;
+        cooperate().await;
         Submitted::feed(&self.membership, command, None, SendMode::CancelSafe)
             .await
             .map(Pending)
@@ -473,7 +474,7 @@ impl<M: StateMachine> Group<M> {
         &self,
         commands: impl IntoIterator<Item = M::Command>,
     ) -> PendingMany<M> {
-        self.membership.cooperate().await;
+        cooperate().await;
         PendingMany(SubmittedMany::feed(&self.membership, commands).await)
     }
 

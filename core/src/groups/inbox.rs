@@ -11,12 +11,13 @@ use smalti_consensus::creation::GroupOutput;
 use smalti_consensus::{
     Commands, Generation, LeadershipPreference, LeaveRefusal, StorageError, Survey, Term, WriteId,
 };
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::calls::Outcomes;
 use super::multiplexer::BondInbox;
 use super::query::{Consistency, Query};
 use super::transfers::TransferReply;
+use crate::runtime::oneshot;
 use crate::task::tasks::TaskGuard;
 
 /// The maximum size of the queued messages of writers, in bytes. Further messages are dropped,

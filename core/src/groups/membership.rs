@@ -1,6 +1,7 @@
 //! The state that all handles of a group share, independent of the state machine type.
 
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -9,7 +10,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_consensus::group::VersionLimit;
 use smalti_consensus::{Commands, Config, LeaveRefusal, StorageClass, Term};
-use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
+use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::backlog::CommandBacklog;
@@ -23,6 +24,8 @@ use super::multiplexer::BondMultiplexer;
 use super::outputs::EventStore;
 use super::registry::Groups;
 use super::view::GroupStatus;
+use crate::runtime::coop::Budgeted;
+use crate::runtime::oneshot;
 use crate::task::Tasks;
 use crate::task::watched::{Edge, Watched};
 use crate::tickets::Gate;
@@ -53,7 +56,7 @@ pub(super) struct Membership {
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) status: Arc<Watched<GroupStatus>>,
     pub(super) budget: Arc<Semaphore>,
-    pub(super) backlog: Arc<CommandBacklog<Option<oneshot::Receiver<Outcomes>>>>,
+    pub(super) backlog: Arc<CommandBacklog<Option<oneshot::ReplyReceiver<Outcomes>>>>,
     pub(super) notices: broadcast::WeakSender<GroupEvent>,
     pub(super) generation_changes: Arc<GenerationChanges>,
     pub(super) multiplexer: BondMultiplexer,
@@ -137,14 +140,15 @@ impl Membership {
         term: Option<Term>,
         cost: usize,
         mode: SendMode,
-    ) -> Option<oneshot::Receiver<Outcomes>> {
+    ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
         let permits = u32::try_from(cost).unwrap_or(u32::MAX);
         let permit = if self.backlog.is_empty()
             && let Ok(permit) = self.budget.try_acquire_many(permits)
         {
             permit
         } else if mode == SendMode::CancelSafe {
-            self.budget.acquire_many(permits).await.ok()?
+            let acquire = pin!(self.budget.acquire_many(permits));
+            Budgeted::new(acquire).await.ok()?
         } else {
             let (events, tasks) = (self.events.clone(), self.tasks.clone());
             let submit = Box::new(move || Self::submit(&events, &tasks, commands, term, cost));
@@ -158,11 +162,6 @@ impl Membership {
         Self::submit(&self.events, &self.tasks, commands, term, cost)
     }
 
-    /// Yields if the task has exhausted tokio's cooperative budget.
-    pub(super) async fn cooperate(&self) {
-        drop(self.budget.acquire_many(0).await);
-    }
-
     /// The synchronous part of [`send`](Self::send). It is a separate function so that it is
     /// compiled once, whereas an `async fn` is compiled in each crate that awaits it.
     fn submit(
@@ -171,7 +170,7 @@ impl Membership {
         commands: Commands,
         term: Option<Term>,
         cost: usize,
-    ) -> Option<oneshot::Receiver<Outcomes>> {
+    ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
         let (reply, answer) = oneshot::channel();
         let event = Event::Execute {
             commands,

@@ -10,7 +10,6 @@ use std::task::{Context, Poll};
 use smalti_consensus::{
     COMMAND_LEN_MAX, Commands, CommandsBuilder, Index, Outcome, Rejection, Term, Version,
 };
-use tokio::sync::oneshot;
 
 use super::adapter::Adapter;
 use super::calls::{CallResult, Outcomes};
@@ -19,6 +18,7 @@ use super::error::CommandError;
 use super::machine::StateMachine;
 use super::membership::{BUDGET, Membership, SendMode};
 use crate::observer::{self, Activity, Span};
+use crate::runtime::oneshot;
 
 /// The number of command bytes per permit of the backpressure budget.
 pub(super) const COST_UNIT: usize = 1_024;
@@ -166,7 +166,7 @@ impl<M: StateMachine> Future for Pending<M> {
 
 /// The future of a submitted command, for any kind of state.
 pub(super) struct Submitted<C: CommandCodec> {
-    answer: oneshot::Receiver<Outcomes>,
+    answer: oneshot::ReplyReceiver<Outcomes>,
     /// Taken when the future completes.
     command: Option<C::Command>,
     group: Arc<Membership>,
@@ -275,7 +275,7 @@ impl<C> Default for CommandBatch<C> {
 struct SentBatch<C: CommandCodec> {
     request: CommandBatch<C::Command>,
     /// `None` if the group has stopped.
-    answer: Option<oneshot::Receiver<Outcomes>>,
+    answer: Option<oneshot::ReplyReceiver<Outcomes>>,
 }
 
 // No field is structurally pinned.

@@ -4,10 +4,10 @@ use std::ops::Deref;
 
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::{ReplicatedState, Version};
-use tokio::sync::oneshot;
 
 use super::error::QueryError;
 use super::guarded::GuardedState;
+use crate::runtime::oneshot;
 
 /// The consistency level of a read.
 ///
@@ -63,7 +63,10 @@ pub(super) type Query = Box<dyn FnOnce(Result<QueryState<'_>, QueryError>) + Sen
 /// Converts a read of a state of type `S` to a query, and returns the receiver for its result.
 pub(super) fn erase<S: ReplicatedState, R: Send + 'static>(
     read: impl FnOnce(&S) -> R + Send + 'static,
-) -> (Query, oneshot::Receiver<Result<Queried<R>, QueryError>>) {
+) -> (
+    Query,
+    oneshot::ReplyReceiver<Result<Queried<R>, QueryError>>,
+) {
     let (reply, answer) = oneshot::channel();
     let query = Box::new(move |state: Result<QueryState<'_>, QueryError>| {
         let answer = state.and_then(|(machine, version)| {

@@ -13,7 +13,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_consensus::creation::{GroupInput, Waiting};
 use smalti_consensus::{Generation, Position, bonds};
 use smalti_discovery::{Catalog, PeerEntry, Selection};
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::authorization::Keyring;
@@ -31,6 +31,7 @@ use crate::discovery::Discovery;
 use crate::groups::metrics::GroupMetrics;
 use crate::groups::{COMMAND_TIMEOUT, Operation, OperationRefused};
 use crate::meters::GroupMeter;
+use crate::runtime::oneshot;
 use crate::store::Store;
 use crate::task::Tasks;
 use crate::task::watched::Watched;

@@ -2,7 +2,8 @@
 
 use smalti_base::id::PeerId;
 use smalti_consensus::TransferError;
-use tokio::sync::oneshot;
+
+use crate::runtime::oneshot;
 
 /// Receives the new leader. It is dropped if the group stops.
 pub(super) type TransferReply = oneshot::Sender<Result<PeerId, TransferError>>;

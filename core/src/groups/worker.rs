@@ -24,7 +24,7 @@ use smalti_consensus::{
     self, Claim, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Replaced,
     ReplicatedState as _, StorageError, Term, Version, Write, WriteId,
 };
-use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
+use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::backups::Backups;
@@ -49,7 +49,7 @@ use super::view::GroupStatus;
 use super::waiting::WaitTracker;
 use crate::meters::{ElectionTimer, GroupMeter};
 use crate::observer::{self, Span};
-use crate::runtime::BoxFuture;
+use crate::runtime::{BoxFuture, oneshot};
 use crate::store::GroupStore;
 use crate::task::timer::Timer;
 use crate::task::watched::Watched;

@@ -9,7 +9,7 @@ use smalti_collections::leases::{
     ClaimId, Client, Event, LeaseOperation, LeaseRequest, Moment, Settings, UpdateReply,
 };
 use smalti_collections::{AnyKey, AnyValue, ElementEncodeError, Key, Operations, Value};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::LeaseError;
@@ -17,7 +17,7 @@ use crate::collections::Writer;
 use crate::collections::kinds::TypedLeases;
 use crate::groups::{CommandError, Stopped};
 use crate::observer::{self, Activity, Outcome, Span};
-use crate::runtime::{BoxFuture, Runtime};
+use crate::runtime::{BoxFuture, Runtime, oneshot};
 use crate::task::timer::Timer;
 use crate::task::{Tasks, warn_limited};
 use crate::watch;

@@ -29,10 +29,12 @@
 //! future does not undo completed work and does not lose data.
 
 mod budget;
+pub(crate) mod coop;
 mod disk;
 pub mod flow_control;
 pub mod limits;
 mod local_discovery;
+pub(crate) mod oneshot;
 mod relay_paths;
 mod stores;
 mod transport;
@@ -54,7 +56,6 @@ use smalti_base::wire::HostAddr;
 use smalti_discovery::PeerEntry;
 pub use smalti_discovery::paths::{RelayedPath, Route};
 pub use stores::{OpenStore, Stores};
-use tokio::sync::oneshot;
 pub use transport::{
     BiStream, BindError, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
     RecvStream, SendDatagramError, SendStream, StreamError,

@@ -21,11 +21,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use smalti_base::id::GroupId;
 use smalti_consensus::{DownloadPart, Position, Recovered, Storage, StorageError, Write, WriteId};
-use tokio::sync::oneshot;
 
 use self::round::StoreJob;
 use self::write_queue::{StoreRequest, WriteQueue};
 use super::meters::HistogramSnapshot;
+use crate::runtime::oneshot;
 use crate::task::Tasks;
 
 /// A callback that receives the id of a group's last durable write after each sync. All earlier

@@ -5,10 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smalti_base::id::GroupId;
 use smalti_consensus::{DownloadPart, Position, Recovered, Storage, StorageError, Write, WriteId};
-use tokio::sync::oneshot;
 
 use super::write_queue::WriteQueue;
-use crate::runtime::BlockingWork;
+use crate::runtime::{BlockingWork, oneshot};
 
 /// The channel for the result of a job.
 pub(super) type JobReply<T> = oneshot::Sender<Result<T, StorageError>>;

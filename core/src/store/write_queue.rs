@@ -11,12 +11,12 @@ use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{Recovered, Storage, StorageError};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
 use super::DurabilityCallback;
 use super::round::{JobReply, StoreJob, close, round};
 use crate::meters::{Histogram, HistogramSnapshot};
-use crate::runtime::Runtime;
+use crate::runtime::{Runtime, oneshot};
 use crate::task::Tasks;
 use crate::task::tasks::TaskGuard;
 

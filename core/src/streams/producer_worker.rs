@@ -13,7 +13,7 @@ use smalti_messaging::streams::producer::{Input, Output, ProducerMachine, Subscr
 use smalti_messaging::streams::{
     Criteria, ProducerPosition, StartAt, Subscribe, producer as machine,
 };
-use tokio::sync::{broadcast, mpsc, oneshot};
+use tokio::sync::{broadcast, mpsc};
 
 use super::condition::Subscribers;
 use super::handle::Streams;
@@ -26,7 +26,7 @@ use super::subscription_table::{
 use super::writer::{AcceptedSubscription, WaitlistDecision, WriterControl, serve, wait};
 use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
-use crate::runtime::TimeSource;
+use crate::runtime::{TimeSource, oneshot};
 use crate::task::Tasks;
 use crate::task::driver::{MachineHost, drive};
 use crate::tickets::Gate;

@@ -13,7 +13,7 @@ use smalti_messaging::streams::history::{Index, Origin, Replay};
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::marker;
 use smalti_messaging::streams::{Criteria, Marker, ProducerInstance, Reply, SubscriptionRefusal};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::archive::ArchiveReader;
@@ -25,7 +25,7 @@ use super::shared::ProducerCore;
 use super::subscription_table::SubscriptionCounters;
 use crate::connections::framed::{FrameReader, write_chunks};
 use crate::connections::{ConnectionGuard, LinkError};
-use crate::runtime::{Connection, SendStream, StreamError, TimeSource};
+use crate::runtime::{Connection, SendStream, StreamError, TimeSource, oneshot};
 use crate::task::Tasks;
 
 /// The time that a consumer has to receive the data in the transport's buffers after the producer
@@ -101,7 +101,7 @@ pub(super) enum WaitlistDecision {
 pub(super) async fn wait(
     mut request: SubscriptionRequest,
     max: u64,
-    decided: oneshot::Receiver<WaitlistDecision>,
+    decided: oneshot::ReplyReceiver<WaitlistDecision>,
     tasks: &Tasks,
 ) {
     let left = async {

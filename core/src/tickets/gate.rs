@@ -11,10 +11,11 @@ use im::ordmap::DiffItem;
 use smalti_base::id::PeerId;
 use smalti_discovery::EntryVersion;
 use smalti_discovery::tickets::GateId;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::validator::TicketValidator;
 use super::worker::{Event, Waiter};
+use crate::runtime::oneshot;
 use crate::watch;
 
 /// Whether each peer is admitted by a gate. Peers that are not in the map are undecided.

@@ -15,13 +15,14 @@ use smalti_discovery::tickets::{
     TicketVersionTag, TicketVersionTags,
 };
 use smalti_discovery::{Catalog, EntryVersion, Event as Notice};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::gate::{Decisions, Gates, Validators};
 use super::validator::{Holder, InvalidTicket, TicketValidator};
 use crate::connections::{Connections, Listener};
 use crate::discovery::{Discovery, ticket_store};
+use crate::runtime::oneshot;
 use crate::task::driver::{MachineHost, drive};
 use crate::task::{Tasks, warn_limited};
 use crate::watch;

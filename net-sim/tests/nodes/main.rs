@@ -4,6 +4,7 @@
 mod cancel;
 mod cancellation;
 mod churn;
+mod concurrency;
 mod declarations;
 mod encodings;
 mod failover;

@@ -1,6 +1,7 @@
 //! The state that the clones of a caller share: the known handlers and the limit of running calls.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti_base::id::{Digest, FunctionId, PeerId};
@@ -18,6 +19,7 @@ use crate::encoder::MessageEncoder;
 use crate::functions::{CallError, Functions};
 use crate::meters::FunctionMeter;
 use crate::observer::{Outcome, Span};
+use crate::runtime::coop::Budgeted;
 use crate::task::stopped::Stopped;
 use crate::tickets::Gate;
 
@@ -168,16 +170,11 @@ impl CallerCore {
         if let Ok(permit) = self.running.clone().try_acquire_owned() {
             return Some(permit);
         }
-        let (permit, limit) = (
-            self.running.clone().acquire_owned(),
-            deadline.since(self.now()),
-        );
-        self.functions
-            .0
-            .tasks
-            .timeout(limit, "turn of a call", permit)
-            .await?
-            .ok()
+        let acquire = pin!(self.running.clone().acquire_owned());
+        let limit = deadline.since(self.now());
+        let tasks = &self.functions.0.tasks;
+        let permit = tasks.timeout(limit, "turn of a call", Budgeted::new(acquire));
+        permit.await?.ok()
     }
 
     /// Returns whether `peer` serves the function.

@@ -11,7 +11,7 @@ use smalti_consensus::creation::{
     Bootstrap, GroupInput, GroupOutput, GroupSettings, Input, Output,
 };
 use smalti_discovery::BootstrapPeer;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::links::{
@@ -22,7 +22,7 @@ use crate::connections::Connections;
 use crate::connections::link::{Link, Protocol};
 use crate::discovery::Discovery;
 use crate::groups::inbox;
-use crate::runtime::Disk;
+use crate::runtime::{Disk, oneshot};
 use crate::task::{Tasks, driver};
 use crate::tickets::Gate;
 

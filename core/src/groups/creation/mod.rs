@@ -25,7 +25,7 @@ use smalti_consensus::creation::{
     Bootstrap, Config, GroupInput, GroupSettings, Input, ListEntry, StoredTable,
 };
 use smalti_discovery::BootstrapPeer;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 pub(crate) use self::file::read as read_registrations;
 use self::host::{CreationHost, Event};
@@ -33,7 +33,7 @@ pub(crate) use self::links::Registrations;
 use super::inbox;
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
-use crate::runtime::{Disk, LocalDiscovery};
+use crate::runtime::{Disk, LocalDiscovery, oneshot};
 use crate::task::Tasks;
 use crate::task::driver::drive;
 use crate::tickets::Gate;
@@ -166,7 +166,7 @@ impl Creation {
 
     /// Deletes a group. The receiver completes when a quorum has stored the tombstone, and fails if
     /// the node leaves the group first.
-    pub(super) fn delete(&self, group: GroupId, after: AfterDelete) -> oneshot::Receiver<()> {
+    pub(super) fn delete(&self, group: GroupId, after: AfterDelete) -> oneshot::ReplyReceiver<()> {
         let (done, receiver) = oneshot::channel();
         self.push(Event::Delete(group, after, done));
         receiver
