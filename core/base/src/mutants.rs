@@ -81,6 +81,10 @@ pub enum Mutant {
     ReplyBeforeSave,
     MajorityOfAddresses,
     PeerListQuorumSkipped,
+    FallbackOmitsEligible,
+    FallbackOmitsUnlisted,
+    FallbackRightAfterJoin,
+    MajorityOfFallback,
     DurableRegistrationExpires,
     SuccessorUptimeNotChecked,
     ClaimNotVerified,
@@ -380,6 +384,22 @@ impl Mutant {
         (
             Self::PeerListQuorumSkipped,
             "the list of a bootstrap peer needs a quorum too",
+        ),
+        (
+            Self::FallbackOmitsEligible,
+            "the fallback ranks the eligible nodes that have not fallen back yet",
+        ),
+        (
+            Self::FallbackOmitsUnlisted,
+            "the fallback ranks the nodes without a bootstrap list first",
+        ),
+        (
+            Self::FallbackRightAfterJoin,
+            "a node falls back only 60 s after it has joined the network",
+        ),
+        (
+            Self::MajorityOfFallback,
+            "the fallback requires all of its bootstrap peers",
         ),
         (
             Self::DurableRegistrationExpires,

@@ -163,6 +163,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ReplyBeforeSave
         | Mutant::MajorityOfAddresses
         | Mutant::PeerListQuorumSkipped
+        | Mutant::FallbackOmitsEligible
+        | Mutant::FallbackOmitsUnlisted
+        | Mutant::FallbackRightAfterJoin
+        | Mutant::MajorityOfFallback
         | Mutant::DurableRegistrationExpires
         | Mutant::SuccessorUptimeNotChecked
         | Mutant::ClaimNotVerified

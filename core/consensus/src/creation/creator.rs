@@ -241,10 +241,9 @@ impl Creator {
     }
 
     fn has_quorum(&self, now: Instant, peers: &Peers, agreeing: BTreeSet<PeerId>) -> bool {
-        // A node that has lost its only bootstrap peer falls back to the quorum of the nodes
-        // without a bootstrap list. That quorum need not intersect the original one, so it may be
-        // unaware of an existing generation. Do not use it to create a group that may already have
-        // data.
+        // A node that has lost its only bootstrap peer falls back to the highest-ranked nodes. That
+        // quorum need not intersect the original one, so it may be unaware of an existing
+        // generation. Do not use it to create a group that may already have data.
         let is_new = !self.was_registered || !matches!(self.claim, Claim::Candidate { .. });
         let allows_fallback = self.settings.storage == StorageClass::Volatile && is_new;
         peers.has_quorum(

@@ -53,6 +53,34 @@ impl Config {
             mutant: None,
         }
     }
+
+    /// Returns the eligibility that the node must advertise in the catalog from its start.
+    #[must_use]
+    pub fn eligibility(&self) -> Option<Eligibility> {
+        let Some(first) = self.list.first() else {
+            return Some(Eligibility::Unlisted);
+        };
+        let has_one_entry = self.list.iter().all(|entry| entry == first);
+        (has_one_entry && self.expect.is_none()).then_some(Eligibility::Fallback)
+    }
+}
+
+/// The reason why a node can act as a bootstrap peer although no bootstrap list names it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Eligibility {
+    /// The node has no bootstrap list.
+    Unlisted,
+    /// The node lists only one peer, and uses the fallback if that peer fails.
+    Fallback,
+}
+
+/// The oldest nodes of each [`Eligibility`], oldest first. The local node is ranked like any other.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Ranking {
+    /// The nodes with [`Eligibility::Unlisted`].
+    pub unlisted: Vec<PeerId>,
+    /// The nodes with [`Eligibility::Fallback`], whether or not they are using the fallback.
+    pub fallback: Vec<PeerId>,
 }
 
 /// An entry of the bootstrap list.
@@ -100,10 +128,9 @@ pub enum Input {
     SessionClosed(PeerId),
     /// This run of a node has announced its departure from the network.
     Departed(PeerId, Incarnation),
-    /// The oldest nodes that have no bootstrap list, oldest first. This node is included. The first
-    /// input of this kind also signals that the search for other nodes has ended.
-    Unlisted(Vec<PeerId>),
-    /// The node has received the catalog of another node.
+    /// The ranking has changed. The first input of this kind follows the search for other nodes.
+    Ranking(Ranking),
+    /// The node has received the catalog entry of another node for the first time.
     CatalogSynced,
     /// The table of the last [`Output::Save`] is durable.
     Saved,
@@ -152,8 +179,6 @@ pub enum Output {
     Reply(PeerId, RegistrarReply),
     /// Close the link from a client.
     CloseSession(PeerId),
-    /// Advertise in the catalog whether this node acts as a node without a bootstrap list.
-    Advertise(bool),
     /// Replace the stored table. At most one save is in progress.
     Save(StoredTable),
     /// An output for a group.

@@ -10,7 +10,8 @@ use smalti_base::id::PeerId;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BootstrapList {
     pub(super) entries: Vec<Vec<Seat>>,
-    /// Whether the node has lost its only bootstrap peer, and acts as a node without a list.
+    /// Whether the node has lost its only bootstrap peer, and the entries are the highest-ranked
+    /// reachable nodes instead.
     pub(super) is_fallback: bool,
 }
 

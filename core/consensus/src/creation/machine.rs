@@ -303,8 +303,8 @@ impl Machine for Bootstrap {
             }
             Input::SessionClosed(peer) => self.registrar.close(peer),
             Input::Departed(peer, incarnation) => self.registrar.departed(now, peer, incarnation),
-            Input::Unlisted(peers) => self.peers.unlisted = Some(peers),
-            Input::CatalogSynced => self.peers.has_catalog = true,
+            Input::Ranking(ranking) => self.peers.ranking = ranking,
+            Input::CatalogSynced => self.peers.joined_at = Some(now),
             Input::Saved => self.registrar.saved(),
             Input::Join(group, settings) => {
                 let creator = Creator::new(now, &self.config, group, *settings);

@@ -38,7 +38,9 @@ mod waiting;
 
 use smalti_base::time::Duration;
 
-pub use self::io::{Config, GroupInput, GroupOutput, GroupSettings, Input, ListEntry, Output};
+pub use self::io::{
+    Config, Eligibility, GroupInput, GroupOutput, GroupSettings, Input, ListEntry, Output, Ranking,
+};
 pub use self::machine::Bootstrap;
 pub use self::messages::{RegistrarReply, RegistrarRequest, StoredTable};
 pub use self::proof::Prover;

@@ -9,7 +9,7 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::HostAddr;
 
-use super::io::{Config, ListEntry, Output};
+use super::io::{Config, Eligibility, ListEntry, Output, Ranking};
 use super::list::{BootstrapList, Seat};
 use super::messages::{RegistrarRequest, RegistrarStatus, ToRegistrar};
 use super::{FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, LINK_TIMEOUT};
@@ -21,11 +21,11 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(5);
 const ADDRESSES_MAX: usize = 32;
 /// The maximum number of registrars, including those on the lists of other registrars.
 const LINKS_MAX: usize = 128;
-/// The number of nodes that act as bootstrap peers for the nodes that have no bootstrap list.
-const UNLISTED_SEATS: usize = 3;
-/// A node that acts as such a bootstrap peer is skipped after it has been unreachable for this
-/// long.
-const UNLISTED_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of ranked nodes that act as the bootstrap peers of a node that has no bootstrap list
+/// or uses the fallback.
+const RANKED_SEATS: usize = 3;
+/// A ranked node is skipped after it has been unreachable for this long.
+const RANKED_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The retry state of a lookup, an address or a link that is down.
 #[derive(Clone, Copy, Debug)]
@@ -83,9 +83,10 @@ pub(super) struct Peers {
     lookups: BTreeMap<Vec<HostAddr>, Lookup>,
     addresses: BTreeMap<Vec<SocketAddr>, Address>,
     links: BTreeMap<PeerId, RegistrarLink>,
-    /// The oldest nodes without a list, or `None` while the node searches for others.
-    pub(super) unlisted: Option<Vec<PeerId>>,
-    pub(super) has_catalog: bool,
+    /// Empty while the node searches for other nodes.
+    pub(super) ranking: Ranking,
+    /// When the node first received the catalog entry of another node.
+    pub(super) joined_at: Option<Instant>,
     list: BootstrapList,
     /// The registrars on this node's list and, transitively, on their lists.
     listed: BTreeSet<PeerId>,
@@ -100,8 +101,8 @@ impl Peers {
             lookups: BTreeMap::new(),
             addresses: BTreeMap::new(),
             links: BTreeMap::new(),
-            unlisted: None,
-            has_catalog: false,
+            ranking: Ranking::default(),
+            joined_at: None,
             list: BootstrapList::default(),
             listed: BTreeSet::new(),
             ping_at: now,
@@ -145,7 +146,17 @@ impl Peers {
     ) -> bool {
         let is_overdue = is_overdue || mutant!(self.config, MajorityOfAddresses);
         let has_quorum = |list: &BootstrapList, agreeing: &BTreeSet<PeerId>| {
-            (allows_fallback || !list.is_fallback) && list.has_quorum(agreeing, is_overdue)
+            if !list.is_fallback {
+                return list.has_quorum(agreeing, is_overdue);
+            }
+            // The fallback requires every seat. The lists of two nodes differ while nodes join or
+            // fail, and a node without a bootstrap list does not rank the nodes that fall back.
+            // Majorities of such lists need not intersect, but all of the lists contain the
+            // highest-ranked reachable node.
+            let is_majority_enough = mutant!(self.config, MajorityOfFallback);
+            allows_fallback
+                && (list.is_unanimous(|peer| agreeing.contains(peer))
+                    || (is_majority_enough && list.has_quorum(agreeing, is_overdue)))
         };
         agreeing.retain(|peer| self.listed.contains(peer));
         while !mutant!(self.config, PeerListQuorumSkipped) {
@@ -401,9 +412,43 @@ impl Peers {
         };
         match (entry, self.family(entry)) {
             (ListEntry::Peer(peer, _), _) => vec![seat(Some(*peer), self.downtime(now, peer))],
-            (_, family) if family.is_empty() => vec![seat(None, Duration::ZERO)],
+            (ListEntry::Names(hosts), family) if family.is_empty() => {
+                let lookup = self.lookups.get(hosts);
+                let downtime = lookup.map_or(Duration::ZERO, |lookup| now.since(lookup.down.since));
+                vec![seat(None, downtime)]
+            }
             (_, family) => family.iter().map(seat_at).collect(),
         }
+    }
+
+    /// Returns whether the node uses the fallback instead of its configured `list`.
+    ///
+    /// The only listed peer may be an ordinary node that has left permanently.
+    fn falls_back(&self, now: Instant, list: &BootstrapList) -> bool {
+        // A node that has just joined the network has an incomplete catalog, and may rank only
+        // itself. Its bootstrap peer may also have just started, so that the link is about to open.
+        let has_settled = self.joined_at.is_some_and(|joined_at| {
+            now.since(joined_at) >= FAILURE_TIMEOUT || mutant!(self.config, FallbackRightAfterJoin)
+        });
+        self.config.eligibility() == Some(Eligibility::Fallback)
+            && has_settled
+            && list.entries.iter().flatten().all(|seat| seat.has_failed)
+    }
+
+    /// Returns the nodes that can act as this node's bootstrap peers, highest rank first.
+    fn ranked(&self, is_fallback: bool) -> impl Iterator<Item = PeerId> {
+        // The nodes without a list rank first, regardless of their age. They create groups among
+        // themselves, so a quorum that omits them would be disjoint from theirs.
+        let skips_unlisted = is_fallback && mutant!(self.config, FallbackOmitsUnlisted);
+        let unlisted = self.ranking.unlisted.iter();
+        let unlisted = unlisted.filter(move |_| !skips_unlisted);
+        // The fallback ranks every eligible node, including those that have not fallen back yet.
+        // Otherwise, nodes that fall back simultaneously would each rank only themselves.
+        let skips_others = mutant!(self.config, FallbackOmitsEligible);
+        let eligible = self.ranking.fallback.iter();
+        let eligible = eligible
+            .filter(move |peer| is_fallback && (!skips_others || **peer == self.config.local));
+        unlisted.chain(eligible).copied()
     }
 
     /// Computes the list, and returns the registrars to which the node needs links.
@@ -415,27 +460,19 @@ impl Peers {
         };
         list.deduplicate();
         let mut wanted: BTreeSet<PeerId> = list.peers().collect();
-        // The only listed peer may be an ordinary node that has left permanently. If it has failed,
-        // this node falls back to acting as a node without a list.
-        let is_orphaned = matches!(&list.entries[..], [seats] if seats.iter().all(|it| it.has_failed))
-            && self.has_catalog
-            && self.config.expect.is_none();
-        if list.entries.is_empty() || is_orphaned {
+        list.is_fallback = self.falls_back(now, &list);
+        if list.entries.is_empty() || list.is_fallback {
             list.entries.clear();
-            list.is_fallback = is_orphaned;
-            for peer in self.unlisted.iter().flatten() {
-                if list.entries.len() == UNLISTED_SEATS {
+            for peer in self.ranked(list.is_fallback) {
+                if list.entries.len() == RANKED_SEATS {
                     break;
                 }
-                wanted.insert(*peer);
-                if self.downtime(now, peer) < UNLISTED_TIMEOUT {
+                wanted.insert(peer);
+                if self.downtime(now, &peer) < RANKED_TIMEOUT {
                     list.entries
-                        .push(self.seats(now, &ListEntry::Peer(*peer, false)));
+                        .push(self.seats(now, &ListEntry::Peer(peer, false)));
                 }
             }
-        }
-        if list.is_fallback != self.list.is_fallback {
-            self.outputs.push_back(Output::Advertise(list.is_fallback));
         }
         let mut queue: VecDeque<PeerId> = list.peers().collect();
         self.list = list;

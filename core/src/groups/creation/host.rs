@@ -17,7 +17,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::links::{
     self, LinkRole, RegistrationLink, RegistrationLinkId, RegistrationMessage, Registrations,
 };
-use super::{AfterDelete, Creation, deletions, file, unlisted};
+use super::{AfterDelete, Creation, deletions, file, ranking};
 use crate::connections::Connections;
 use crate::connections::link::{Link, Protocol};
 use crate::discovery::Discovery;
@@ -178,7 +178,7 @@ impl CreationHost {
                     // them. Dial each resolved node here. Otherwise, the nodes could form separate
                     // networks that never discover each other.
                     if is_resolved {
-                        unlisted::dial_if_unknown(&discovery, peer).await;
+                        ranking::dial_if_unknown(&discovery, peer).await;
                     }
                 }
                 Err(error) => tracing::debug!(%at, %error, "bootstrap peer unreachable"),
@@ -312,9 +312,6 @@ impl driver::MachineHost for CreationHost {
                 self.send((peer, LinkRole::Registrar), RegistrationMessage::Reply(it));
             }
             Output::CloseSession(peer) => drop(self.links.remove(&(peer, LinkRole::Registrar))),
-            Output::Advertise(is_unlisted) => {
-                unlisted::advertise(&self.discovery, is_unlisted);
-            }
             Output::Save(stored) => {
                 if let Some(disk) = self.disk.clone() {
                     let (bytes, creation) = (file::encode(&stored), self.creation.clone());

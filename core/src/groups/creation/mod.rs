@@ -6,13 +6,13 @@
 //! | `links` | the tasks that move messages between a link and the state machine |
 //! | `deletions` | checks the tickets of nodes that delete a group |
 //! | `file` | the registration table in the data directory |
-//! | `unlisted` | finds the nodes that act as the list for nodes without one |
+//! | `ranking` | ranks the nodes that act as bootstrap peers if a list is empty or has failed |
 
 mod deletions;
 mod file;
 mod host;
 mod links;
-mod unlisted;
+mod ranking;
 
 use std::sync::{Arc, Mutex};
 
@@ -110,6 +110,7 @@ impl Creation {
             has_disk: setup.disk.is_some(),
             ..Config::new(discovery.local_id(), connections.incarnation())
         };
+        let eligibility = config.eligibility();
         let runtime = tasks.runtime();
         let rng = ChaCha8Rng::from_seed(runtime.seed("group creation"));
         let machine = Bootstrap::new(runtime.now(), config, setup.stored, rng);
@@ -118,12 +119,11 @@ impl Creation {
             events,
             unreachable: Unreachable::default(),
         };
-        let is_unlisted = setup.list.is_empty();
-        unlisted::start(
+        ranking::start(
             tasks,
             discovery,
             setup.local_discovery,
-            is_unlisted,
+            eligibility,
             creation.clone(),
         );
         tasks.spawn(

@@ -141,8 +141,29 @@ impl CreationCluster {
                 Incarnation::from_bytes(u128::from(self.starts).to_le_bytes());
             let (config, rng) = (node.config.clone(), ChaCha8Rng::seed_from_u64(self.starts));
             node.machine = Some(Bootstrap::new(self.now, config, node.stored.clone(), rng));
-            let alone = vec![self.id(index)];
-            self.input(index, Input::Unlisted(alone));
+            self.rank(index, &[index]);
+        }
+    }
+
+    /// Reports to `node` that its catalog contains the `known` nodes, oldest first.
+    pub(super) fn rank(&mut self, node: usize, known: &[usize]) {
+        let with = |eligibility| {
+            let configs = known.iter().map(|index| &self.nodes[*index].config);
+            let configs = configs.filter(|config| config.eligibility() == Some(eligibility));
+            configs.map(|config| config.local).collect()
+        };
+        let ranking = Ranking {
+            unlisted: with(Eligibility::Unlisted),
+            fallback: with(Eligibility::Fallback),
+        };
+        self.input(node, Input::Ranking(ranking));
+    }
+
+    /// Joins `nodes`, oldest first, into a network in which each node knows all others.
+    pub(super) fn join_network(&mut self, nodes: &[usize]) {
+        for &node in nodes {
+            self.input(node, Input::CatalogSynced);
+            self.rank(node, nodes);
         }
     }
 
@@ -337,7 +358,7 @@ impl CreationCluster {
             }
             Output::Save(stored) => assert!(self.nodes[node].saving.replace(stored).is_none()),
             Output::Group(_, output) => self.group_output(node, output),
-            Output::Connect(_) | Output::Advertise(_) => {}
+            Output::Connect(_) => {}
         }
     }
 

@@ -129,6 +129,65 @@ fn the_list_of_a_peer_needs_a_quorum_too(mutant: Option<Mutant>) {
     assert_waits(&mut cluster, 3, 50.0);
 }
 
+/// Returns a network of `count - 1` nodes whose only bootstrap peer, node 0, is not running. The
+/// nodes in `active` have noticed that, because they use groups.
+fn orphaned(count: usize, active: &[usize], mutant: Option<Mutant>) -> CreationCluster {
+    let nodes: Vec<usize> = (1..count).collect();
+    let mut cluster = CreationCluster::new(count, &list(&[0]), mutant);
+    cluster.start(&[0]);
+    cluster.start(&nodes);
+    cluster.join_network(&nodes);
+    for &node in active {
+        cluster.open(node, Claim::None);
+    }
+    cluster.run(1.0);
+    cluster.crash(0);
+    cluster
+}
+
+/// Asserts that exactly one generation was created, and that it is confirmed.
+fn assert_created_once(cluster: &CreationCluster) {
+    assert_eq!(cluster.created.len(), 1, "{:?}", cluster.created);
+    assert!(cluster.is_serving(cluster.created[0].0));
+}
+
+fn nodes_that_fall_back_together_create_one_generation(mutant: Option<Mutant>) {
+    let mut cluster = orphaned(6, &[1, 2, 3, 4, 5], mutant);
+    (1..6).for_each(|node| cluster.claim(node, CANDIDATE));
+    cluster.run(62.0);
+    assert_created_once(&cluster);
+}
+
+/// Node 4 has no list, and is younger than the three nodes that fall back. It creates the group
+/// while the attempt of node 1 is in flight.
+fn the_fallback_requires_a_node_without_a_list(mutant: Option<Mutant>) {
+    let mut cluster = orphaned(5, &[1, 2, 3], mutant);
+    cluster.nodes[4].config.list.clear();
+    cluster.start(&[4]);
+    cluster.join_network(&[1, 2, 3, 4]);
+    cluster.run(65.0);
+    cluster.holds_attempt = Some((1, 4));
+    cluster.claim(1, CANDIDATE);
+    cluster.run(0.1);
+    create(&mut cluster, 4);
+    cluster.holds_attempt = None;
+    cluster.run(15.0);
+    assert_created_once(&cluster);
+}
+
+/// Two nodes start long before their bootstrap peer. Each receives a catalog entry before its link
+/// to that peer is open.
+fn a_node_that_has_just_joined_does_not_fall_back(mutant: Option<Mutant>) {
+    let mut cluster = CreationCluster::new(3, &list(&[0]), mutant);
+    cluster.start(&[1, 2]);
+    (1..3).for_each(|node| cluster.open(node, CANDIDATE));
+    cluster.run(100.0);
+    cluster.start(&[0]);
+    (1..3).for_each(|node| cluster.input(node, Input::CatalogSynced));
+    cluster.run(5.0);
+    assert_created_once(&cluster);
+}
+
 fn a_durable_registration_ends_only_by_command(mutant: Option<Mutant>) {
     let mut cluster = started(3, 1, mutant);
     cluster.make_durable();
@@ -189,6 +248,22 @@ const RULES: &[MutantTest<Option<Mutant>>] = &[
     (
         Mutant::PeerListQuorumSkipped,
         the_list_of_a_peer_needs_a_quorum_too,
+    ),
+    (
+        Mutant::FallbackOmitsEligible,
+        nodes_that_fall_back_together_create_one_generation,
+    ),
+    (
+        Mutant::FallbackOmitsUnlisted,
+        the_fallback_requires_a_node_without_a_list,
+    ),
+    (
+        Mutant::MajorityOfFallback,
+        the_fallback_requires_a_node_without_a_list,
+    ),
+    (
+        Mutant::FallbackRightAfterJoin,
+        a_node_that_has_just_joined_does_not_fall_back,
     ),
     (
         Mutant::DurableRegistrationExpires,
@@ -266,6 +341,33 @@ fn random_restarts_and_delays_never_split_a_group() {
         generations > 130,
         "few runs have created the group again: {generations}"
     );
+}
+
+/// Nodes open the group and crash at random times after their only bootstrap peer has failed.
+#[test]
+fn random_crashes_never_split_a_group_in_the_fallback() {
+    for seed in 0..30 {
+        let rng = &mut ChaCha8Rng::seed_from_u64(seed);
+        let mut cluster = orphaned(6, &[], None);
+        let mut idle = vec![1, 2, 3, 4, 5];
+        let mut crashed = Vec::new();
+        while !idle.is_empty() {
+            cluster.open(idle.swap_remove(rng.random_range(0..idle.len())), CANDIDATE);
+            for _ in 0..rng.random_range(0..40) {
+                cluster.step(rng.random_range(0..64));
+            }
+            cluster.run(rng.random_range(-30.0..60.0_f64).max(0.0));
+            // The fallback does not replace a generation that was registered, so its member stays.
+            let node = rng.random_range(1..6);
+            if crashed.len() < 3 && cluster.nodes[node].registration.is_none() {
+                cluster.crash(node);
+                crashed.push(node);
+            }
+        }
+        cluster.run(140.0);
+        assert_eq!(cluster.created.len(), 1, "seed {seed}");
+        assert!(cluster.is_serving(cluster.created[0].0), "seed {seed}");
+    }
 }
 
 // ---- Progress ----
@@ -430,6 +532,52 @@ fn a_node_that_has_lost_its_only_peer_creates_only_new_in_memory_groups() {
         cluster.run(30.0);
         assert_eq!(cluster.is_serving(1), case == "new", "{case}");
     }
+}
+
+/// A node that uses no groups monitors its bootstrap peer only once another node connects to it.
+#[test]
+fn the_fallback_waits_until_its_peers_have_fallen_back() {
+    let mut cluster = orphaned(5, &[4], None);
+    let waiting = assert_waits(&mut cluster, 4, 115.0);
+    assert!(matches!(waiting, Waiting::Unreachable(_)), "{waiting}");
+    cluster.run(12.0);
+    assert_created_once(&cluster);
+}
+
+#[test]
+fn the_fallback_skips_a_crashed_node() {
+    let mut cluster = orphaned(5, &[1, 2, 3, 4], None);
+    cluster.run(65.0);
+    cluster.crash(1);
+    (2..5).for_each(|node| cluster.claim(node, CANDIDATE));
+    cluster.run(12.0);
+    assert_created_once(&cluster);
+}
+
+/// Node 1 lists node 0, and each further node lists its predecessor, so only node 1 falls back.
+#[test]
+fn the_fallback_counts_nodes_whose_own_peer_is_running() {
+    let mut cluster = CreationCluster::new(4, &[], None);
+    for node in 1..4 {
+        cluster.nodes[node].config.list = list(&[node - 1]);
+    }
+    cluster.start(&[1, 2, 3]);
+    cluster.join_network(&[1, 2, 3]);
+    (1..4).for_each(|node| cluster.open(node, CANDIDATE));
+    cluster.run(65.0);
+    assert_created_once(&cluster);
+}
+
+/// The name of a stopped container no longer resolves. Only node 1 has seen its address.
+#[test]
+fn a_node_falls_back_if_the_name_of_its_peer_does_not_resolve() {
+    let mut cluster = CreationCluster::new(3, &dns_name(), None);
+    cluster.nodes[1].dns = vec![0];
+    cluster.start(&[1, 2]);
+    cluster.join_network(&[1, 2]);
+    cluster.open(1, CANDIDATE);
+    cluster.run(65.0);
+    assert_created_once(&cluster);
 }
 
 #[test]

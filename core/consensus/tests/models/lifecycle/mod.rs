@@ -6,6 +6,7 @@
 mod confirmation;
 mod creation;
 mod deletion;
+mod fallback;
 mod leaving;
 mod names;
 mod voters;
