@@ -417,7 +417,7 @@ impl ProducerWorker {
         };
         if let Some(decision) = decision {
             // Sending fails if the consumer has just left, and its task then reports the end.
-            let _ = decision.send(WaitlistDecision::Accepted(grant));
+            let _ = decision.send(WaitlistDecision::Accepted(Box::new(grant)));
         } else if let Some(request) = self.requests.remove(&id) {
             self.tasks.spawn("stream writer", serve(request, grant));
         }

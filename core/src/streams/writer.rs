@@ -92,7 +92,7 @@ pub(super) struct AcceptedSubscription {
 
 /// The decision on a consumer that is on the waiting list.
 pub(super) enum WaitlistDecision {
-    Accepted(AcceptedSubscription),
+    Accepted(Box<AcceptedSubscription>),
     Refused(SubscriptionRefusal),
     Ended(CloseCode),
 }
@@ -125,7 +125,7 @@ pub(super) async fn wait(
         decided = decided => decided,
     };
     match decided {
-        Ok(WaitlistDecision::Accepted(subscription)) => serve(request, subscription).await,
+        Ok(WaitlistDecision::Accepted(subscription)) => serve(request, *subscription).await,
         Ok(WaitlistDecision::Refused(refusal)) => request.refuse(refusal, tasks).await,
         Ok(WaitlistDecision::Ended(code)) => request.reply_writer.send.reset(code),
         Err(_) => request.reply_writer.send.reset(CloseCode::CANCELLED),

@@ -1,4 +1,5 @@
 //! Tests values that contain hash tables or validated ids.
+#![expect(clippy::disallowed_types, reason = "applications use hash collections")]
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -4,6 +4,7 @@
     clippy::disallowed_methods,
     reason = "applications use tokio's clock, as in production"
 )]
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::time::Duration;
 

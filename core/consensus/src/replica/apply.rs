@@ -1449,7 +1449,7 @@ mod tests {
                 }
             }
             let Some(mut started) = started else { return Ok(()) };
-            let [restored, original] = [&started, &whole].map(|replica| replica.state());
+            let [restored, original] = [started.state(), whole.state()];
             prop_assert_eq!(restored.downcast::<TestList>(), original.downcast::<TestList>());
             prop_assert_eq!(&started.sessions, &whole.sessions);
             prop_assert_eq!(started.commands(), whole.commands());
