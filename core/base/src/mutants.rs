@@ -53,6 +53,7 @@ pub enum Mutant {
     LearnerNeverStartsElection,
     FailedSyncRetried,
     RunsComparedByNumberOnly,
+    EarlierRunAcknowledged,
     VoteForRolledBack,
     SuspicionEndsWithTerm,
     NoPreviousTermCheck,
@@ -506,6 +507,10 @@ impl Mutant {
         (
             Self::RunsComparedByNumberOnly,
             "a restarted member must list its last known run among the recent runs of its store",
+        ),
+        (
+            Self::EarlierRunAcknowledged,
+            "a member ignores acknowledgements of the hellos of its earlier runs",
         ),
         (
             Self::VoteForRolledBack,

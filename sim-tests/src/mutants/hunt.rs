@@ -175,6 +175,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SealNeverReopened
         | Mutant::LeavesAfterReopening
         | Mutant::LeavesWithLosingState
+        // Two members must restart while a particular hello is in flight.
+        | Mutant::EarlierRunAcknowledged
         // These need an operator, a failing disk or node names at a particular moment.
         | Mutant::ConflictEndsWithRecovery
         | Mutant::ConflictEndsWithReopening

@@ -470,7 +470,8 @@ pub struct Hello {
     pub distance: Duration,
     /// Whether the sender is starting, running or stopping.
     pub intent: Intent,
-    /// The version of this hello, which increases whenever the sender's status changes.
+    /// The version of this hello, which increases whenever the sender's status changes. Each run
+    /// starts at a random multiple of 2^32, so that different runs use different numbers.
     pub ping: u64,
     /// The highest `ping` that the sender has received from this incarnation of the addressee. It
     /// shows whether the sender had seen the addressee's latest hello when it sent this one.

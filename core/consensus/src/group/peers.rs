@@ -9,7 +9,16 @@ use smalti_base::time::Instant;
 
 use super::state::{Group, Handshake};
 use crate::raft::RaftPeer;
-use crate::{Envelope, Generation, Hello, Member, Message, Run, TIME_MAX};
+use crate::{Config, Envelope, Generation, Hello, Member, Message, Run, TIME_MAX};
+
+/// Returns the number of the first hello of `run`. The upper half identifies the run, and the lower
+/// half counts its hellos.
+pub(super) fn first_ping(config: &Config, run: Run) -> u64 {
+    if mutant!(config, EarlierRunAcknowledged) {
+        return 1;
+    }
+    (run.id >> 33 << 32) + 1
+}
 
 /// A received hello and the context that is needed to process it.
 struct ReceivedHello<'a> {
@@ -17,7 +26,7 @@ struct ReceivedHello<'a> {
     run: Run,
     generation: Option<Generation>,
     hello: &'a Hello,
-    /// The highest hello number of this member's current incarnation that the sender has
+    /// The highest hello number of this member's current incarnation and run that the sender has
     /// acknowledged.
     pong: u64,
     /// Whether the hello was addressed to an earlier incarnation of this member.
@@ -252,16 +261,16 @@ impl Group {
             incarnation: envelope.from,
         };
         let ours = self.raft.me().incarnation;
+        // A delayed hello may acknowledge a hello from before this member's restart. If that
+        // acknowledgement counted, a delayed hello from a peer's earlier run would appear to be
+        // recent, and this member would conclude that the peer's store was rolled back.
+        let is_for_this_run = envelope.to == Some(ours) && hello.pong >> 32 == self.ping >> 32;
         ReceivedHello {
             sender,
             run: envelope.run,
             generation: envelope.generation,
             hello,
-            pong: if envelope.to == Some(ours) {
-                hello.pong
-            } else {
-                0
-            },
+            pong: if is_for_this_run { hello.pong } else { 0 },
             is_for_another: envelope.to.is_some_and(|to| to != ours),
             may_have_promised: self.may_have_promised(&sender),
         }
@@ -457,7 +466,7 @@ impl Group {
 /// is enabled.
 #[cfg(feature = "testing")]
 #[allow(clippy::disallowed_types)]
-pub(super) fn in_hash_order(config: &crate::Config, peers: Vec<PeerId>) -> Vec<PeerId> {
+pub(super) fn in_hash_order(config: &Config, peers: Vec<PeerId>) -> Vec<PeerId> {
     if !smalti_base::mutant!(config, DefaultHashedOrder) {
         return peers;
     }

@@ -11,6 +11,7 @@ use super::certificates::Certificates;
 use super::creating::CreationState;
 use super::leaving::Departure;
 use super::observer_restore::ObserverRestore;
+use super::peers::first_ping;
 use super::recovery_probe::ProbeAnswer;
 use super::shared_options::Capabilities;
 use super::stopping::StopPermission;
@@ -310,6 +311,7 @@ impl Group {
         };
         let local = (identity.peer, identity.preference);
         let raft = Raft::start(&mut ctx, now, config.clone(), local, recovered);
+        let ping = first_ping(&config, raft.run());
         let stage = match raft.generation() {
             Some(_) => GroupStage::Member,
             None => GroupStage::Forming,
@@ -323,7 +325,7 @@ impl Group {
             stage,
             raft,
             handshakes: BTreeMap::new(),
-            ping: 1,
+            ping,
             runs: BTreeMap::new(),
             left: Vec::new(),
             deleted: Vec::new(),

@@ -100,6 +100,10 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "storage/a_failed_write_stops_the_member",
     ),
     (
+        Mutant::EarlierRunAcknowledged,
+        "storage/a_late_acknowledgement_of_an_earlier_run_proves_nothing",
+    ),
+    (
         Mutant::RunsComparedByNumberOnly,
         "storage/a_rollback_is_detected_despite_a_higher_run_number",
     ),

@@ -122,9 +122,10 @@ impl Names {
                     let into = self.generation(Some(&seal.into));
                     format!(" {generation} sealed into {into}")
                 });
+                // The upper half of a hello number is random.
                 format!(
                     "{kind} ping {} pong {} commit {} recovered {}{sealed}",
-                    hello.ping, hello.pong, hello.commit, hello.recovered
+                    hello.ping as u32, hello.pong as u32, hello.commit, hello.recovered
                 )
             }
             Message::PreVote(request) | Message::RequestVote(request) => {
