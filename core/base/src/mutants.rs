@@ -95,6 +95,7 @@ pub enum Mutant {
     SealNeverReopened,
     LeavesBeforeCommit,
     LeavesAfterReopening,
+    SealReportedAfterReturn,
     LeavesWithLosingState,
     LateWritesIgnored,
     DurableLoserDiscarded,
@@ -437,6 +438,10 @@ impl Mutant {
         (
             Self::LeavesAfterReopening,
             "a member that has acknowledged the reopening of its generation stays in it",
+        ),
+        (
+            Self::SealReportedAfterReturn,
+            "a node that returns to a generation no longer reports that it has left under a seal",
         ),
         (
             Self::LeavesWithLosingState,

@@ -177,6 +177,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LeavesWithLosingState
         // Two members must restart while a particular hello is in flight.
         | Mutant::EarlierRunAcknowledged
+        // A majority of the voters must have left a generation and returned to it.
+        | Mutant::SealReportedAfterReturn
         // These need an operator, a failing disk or node names at a particular moment.
         | Mutant::ConflictEndsWithRecovery
         | Mutant::ConflictEndsWithReopening

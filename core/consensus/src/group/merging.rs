@@ -234,11 +234,15 @@ impl Group {
                 .map(|entry| &entry.payload);
             matches!(payload, Some(Payload::Reopened { seal: of }) if *of == seal.at)
         };
-        let is_applied_open =
-            self.generation_status.seal().is_none() && self.applied > seal.at.index;
+        if mutant!(self.config, LeavesAfterReopening) {
+            return true;
+        }
+        // This member has applied the reopening, so the entry is committed.
+        if self.generation_status.seal().is_none() && self.applied > seal.at.index {
+            return false;
+        }
         let mut later_indexes = seal.at.index.0 + 1..=self.raft.last().index.0;
-        let is_reopened = is_applied_open || later_indexes.any(reopens);
-        if !is_reopened || mutant!(self.config, LeavesAfterReopening) {
+        if !later_indexes.any(reopens) {
             return true;
         }
         let configuration = self.raft.configuration();

@@ -9,7 +9,7 @@ use smalti_base::time::Instant;
 
 use super::state::{Group, Handshake};
 use crate::raft::RaftPeer;
-use crate::{Config, Envelope, Generation, Hello, Member, Message, Run, TIME_MAX};
+use crate::{Config, Envelope, Generation, Hello, Member, Message, Run, Seal, TIME_MAX};
 
 /// Returns the number of the first hello of `run`. The upper half identifies the run, and the lower
 /// half counts its hellos.
@@ -396,6 +396,9 @@ impl Group {
         peer.supported_release = hello.options.knows;
 
         let is_new = is_new_run || hello.ping > handshake.ping;
+        // A peer that has returned to a generation no longer counts as having left it.
+        let has_returned = |seal: &mut Seal| received.generation == Some(seal.generation());
+        handshake.left_by.take_if(has_returned);
         handshake.succeeds = hello.succeeds;
         handshake.winner = hello.winner;
         handshake.ping = hello.ping;

@@ -160,14 +160,17 @@ impl Raft {
             peer: self.me.peer,
             incarnation,
         };
-        Self {
+        let mut next = Self {
             may_write: self.may_write,
             intent: self.intent,
             runs: self.runs,
             seals: self.seals,
-            generation: snapshot.map(|manifest| manifest.generation),
             ..Self::new(self.config.clone(), self.preference, me, self.run, log)
+        };
+        if let Some(manifest) = snapshot {
+            next.enter(manifest.generation);
         }
+        next
     }
 
     /// Creates a member with this log that has not voted and knows no leader.
@@ -396,9 +399,23 @@ impl Raft {
         self.seals.iter().flatten().map(Seal::generation)
     }
 
+    /// Sets the member's generation, and forgets the seal under which the node once left it.
+    ///
+    /// The node may become a voter again. If it still reported the seal, the other members would
+    /// count that voter as having left. They could conclude that the generation was never reopened,
+    /// and discard the writes that it has acknowledged since.
+    fn enter(&mut self, generation: Generation) {
+        self.generation = Some(generation);
+        if !mutant!(self.config, SealReportedAfterReturn) {
+            for seal in &mut self.seals {
+                seal.take_if(|seal| seal.generation() == generation);
+            }
+        }
+    }
+
     /// Becomes a learner of a generation.
     pub(crate) fn join(&mut self, ctx: &mut Context, now: Instant, generation: Generation) {
-        self.generation = Some(generation);
+        self.enter(generation);
         self.persist_hard_state(ctx);
         self.reset_election_timer(ctx, now);
     }

@@ -157,6 +157,7 @@ scripts! {
         a_member_leaves_once_the_seal_is_committed
         a_member_switches_only_with_a_winning_state
         a_member_that_knows_of_the_reopening_stays
+        members_that_return_no_longer_report_the_seal
         a_seal_is_evaluated_at_its_log_index
         a_lost_seal_is_decided_again
         a_snapshot_taken_after_the_seal_includes_it

@@ -185,6 +185,10 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "merging/a_member_leaves_once_the_seal_is_committed",
     ),
     (
+        Mutant::SealReportedAfterReturn,
+        "merging/members_that_return_no_longer_report_the_seal",
+    ),
+    (
         Mutant::LeavesAfterReopening,
         "merging/a_member_that_knows_of_the_reopening_stays",
     ),
