@@ -143,7 +143,10 @@ impl Raft {
         if mutant!(raft.config, ForgetVoteAtRestart) {
             raft.vote = None;
         }
-        if raft.generation.is_some() {
+        if raft.configuration().voters.iter().eq([&raft.me]) {
+            // The only voter needs no other vote, and has no leader to wait for.
+            raft.election_at = now;
+        } else if raft.generation.is_some() {
             raft.reset_election_timer(ctx, now);
         }
         raft.run.id = ctx.random();
