@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
+use smalti_consensus::group::DepartedMember;
 use smalti_consensus::testing::{Recorded as _, Registers};
 use smalti_consensus::{
     CallId, Configuration, Generation, Index, LeadershipPreference, Member, Payload,
@@ -430,22 +431,35 @@ fn is_proved(sim: &RaftSim, survivor: &LiveGeneration, broken: &BTreeSet<NodeInd
     let live = environment.live(sim.context());
     let members = survivor.members.iter();
     let members: Vec<&MemberDriver> = members.filter_map(|node| sim.machine(*node)).collect();
-    // A departed member's response normally counts towards the proof. It does not count if any
-    // member has restarted with an empty log, because that member may have forgotten voters that
-    // joined later.
-    let trusts_departed = !members
-        .iter()
-        .any(|machine| machine.status().last.index == Index::ZERO);
-    let answers = |node: &NodeIndex| {
-        (live.contains(node) && !broken.contains(node))
-            || (trusts_departed && environment.node(*node).departed.is_some())
+    let named = members.iter().flat_map(|machine| named(machine));
+    let mut awaited: BTreeSet<NodeIndex> = named.map(|voter| peers::node(&voter.peer)).collect();
+    awaited.extend(&survivor.members);
+    // The recovery must also account for the members that a departed member lists.
+    let mut pending: Vec<NodeIndex> = awaited.iter().copied().collect();
+    while let Some(node) = pending.pop() {
+        let departed = environment.node(node).departed.iter();
+        let listed = departed.flat_map(DepartedMember::members);
+        let listed = listed.map(|member| peers::node(&member.peer));
+        pending.extend(listed.filter(|node| awaited.insert(*node)));
+    }
+    // A departed member's response normally counts towards the proof. It does not count if an
+    // awaited node has lost its log, because that node may have forgotten voters that joined later.
+    // Such a node may have rejoined the generation, or may be in an unrelated one.
+    let has_forgotten = |node: &NodeIndex| {
+        let seen = &environment.node(*node).seen;
+        let remembers = |of| match of == survivor.generation {
+            true => seen.last.index > Index::ZERO,
+            false => (environment.harness.ledger).descends(&survivor.generation, &of),
+        };
+        live.contains(node) && !seen.generation.is_some_and(remembers)
     };
-    let mut named = members.iter().flat_map(|machine| named(machine));
+    let trusts_departed = !awaited.iter().any(has_forgotten);
+    let answers = |node: &NodeIndex| {
+        live.contains(node) || (trusts_departed && environment.node(*node).departed.is_some())
+    };
     let has_log = |machine: &&MemberDriver| machine.status().last.index > Index(1);
     // No proof is expected while any node is faulty, because that node may know of other voters.
-    members.iter().any(has_log)
-        && broken.is_empty()
-        && named.all(|voter| answers(&peers::node(&voter.peer)))
+    members.iter().any(has_log) && broken.is_empty() && awaited.iter().all(answers)
 }
 
 /// Returns the voters of the member's committed configuration and of all later configurations. The

@@ -90,6 +90,13 @@ impl Group {
 }
 
 impl DepartedMember {
+    /// Returns the members that this node lists in its answers.
+    #[cfg(feature = "testing")]
+    #[must_use]
+    pub fn members(&self) -> &[crate::Member] {
+        &self.surviving_state.bonded
+    }
+
     /// Handles a message from a peer that still considers this node a member.
     #[must_use]
     pub fn handle(&self, envelope: &Envelope) -> DepartedReply {

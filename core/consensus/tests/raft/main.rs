@@ -208,6 +208,7 @@ scripts! {
         voters_unknown_to_all_survivors
         recovery_preserves_entries_known_to_be_committed
         departed_members_report_non_voters
+        a_departure_proves_nothing_after_another_voter_lost_its_log
         a_returning_member_waits_for_voters_added_in_its_absence
         a_returning_member_recovers_after_all_others_left
         without_proof_the_group_waits

@@ -189,6 +189,10 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "merging/members_that_return_no_longer_report_the_seal",
     ),
     (
+        Mutant::DepartedTrustedDespiteStateLoss,
+        "recovery/a_departure_proves_nothing_after_another_voter_lost_its_log",
+    ),
+    (
         Mutant::LeavesAfterReopening,
         "merging/a_member_that_knows_of_the_reopening_stays",
     ),
