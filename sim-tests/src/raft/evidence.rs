@@ -1,7 +1,8 @@
 //! Checks that each decision of a member is justified by the messages that it has received.
 //!
 //! - A leader has received the votes of a majority, for its term and in its current run.
-//! - A leader commits only entries that a majority has acknowledged to it.
+//! - A leader commits only entries that a majority has acknowledged to it, or a seal that is
+//!   already committed.
 //! - A follower acknowledges only entries that its leader has sent.
 //! - A read is answered only after a majority has responded to a message sent after the request.
 //! - A message has no effect if it is for another incarnation, from an outdated incarnation, or
@@ -379,7 +380,11 @@ impl StepChecker<'_> {
                 *voter == status.me || progress.is_some_and(|(matched, round)| is(*matched, *round))
             })
         };
-        if seen.led && status.commit > self.before.commit {
+        // A member that has left can report a seal. The ledger has not seen this step yet, so it
+        // knows the seal only if the seal was committed earlier.
+        let agreed = status.generation.and_then(|of| self.ledger.find(&of));
+        let is_committed_seal = agreed.is_some_and(|it| it.merging.has_seal_at(status.commit));
+        if seen.led && status.commit > self.before.commit && !is_committed_seal {
             assert!(
                 quorum_satisfies(&|matched, _| matched >= status.commit),
                 "{} commits {} without acknowledgements from a quorum: {:?}",

@@ -188,7 +188,7 @@ impl Ledger {
         if let Some(generation) = status.generation {
             check_index_order(&status);
             seen.check_monotonic(&status);
-            check_leader_rules(machine, seen);
+            check_leader_rules(machine, seen, self.find(&generation));
             self.check_durable_writes(machine, seen);
             let agreed = self.generations.entry(generation);
             let agreed = agreed.or_insert_with(|| GenerationHistory::new(generation));
@@ -282,7 +282,11 @@ impl Ledger {
 /// only after it has committed such an entry, and only after the previous change has committed. A
 /// violation causes harm only in rare schedules with several leaders, but this check detects it
 /// immediately.
-fn check_leader_rules(machine: &GroupMachine, seen: &LastStatus) {
+fn check_leader_rules(
+    machine: &GroupMachine,
+    seen: &LastStatus,
+    agreed: Option<&GenerationHistory>,
+) {
     let status = machine.status();
     if !seen.is_still_leader(&status) {
         return;
@@ -291,8 +295,10 @@ fn check_leader_rules(machine: &GroupMachine, seen: &LastStatus) {
         let entry = machine.entry(index);
         entry.is_none_or(|entry| entry.term == status.term)
     };
+    // A member that has left can report a seal that was committed before this step.
+    let is_committed_seal = agreed.is_some_and(|it| it.merging.has_seal_at(status.commit));
     assert!(
-        status.commit == seen.commit || is_of_its_term(status.commit),
+        status.commit == seen.commit || is_of_its_term(status.commit) || is_committed_seal,
         "{} leads term {} and commits {}, an entry of an earlier term, by counting replicas",
         status.me,
         status.term,

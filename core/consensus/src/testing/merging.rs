@@ -60,6 +60,12 @@ impl SealHistory {
         seal.filter(|seal| seal.at.index >= self.open_at)
     }
 
+    /// Returns whether a member was observed to apply a seal at `index`. That entry is committed.
+    #[must_use]
+    pub fn has_seal_at(&self, index: Index) -> bool {
+        self.seals.contains_key(&index)
+    }
+
     /// Returns whether the generation was ever sealed, which allows a member to leave it.
     pub(super) fn was_sealed(&self) -> bool {
         !self.seals.is_empty()

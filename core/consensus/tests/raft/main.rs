@@ -156,6 +156,7 @@ scripts! {
         a_lone_node_crashes_after_joining
         a_lone_node_crashes_during_state_transfer
         a_member_leaves_once_the_seal_is_committed
+        a_leader_commits_a_seal_that_a_departed_member_reports
         a_member_switches_only_with_a_winning_state
         a_member_that_knows_of_the_reopening_stays
         members_that_return_no_longer_report_the_seal
