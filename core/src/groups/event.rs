@@ -113,7 +113,8 @@ pub struct Discarded {
     /// The number of commands that the [state](Self::state) includes.
     pub commands: u64,
     /// The total number of commands that the discarded generation applied. This exceeds `commands`
-    /// if this node had not caught up when the generation was discarded.
+    /// if this node had not caught up when the generation was discarded. The number is a lower
+    /// bound, because the generation may have resumed while this node was unreachable.
     pub total_commands: u64,
     pub(crate) chunks: Vec<Bytes>,
 }

@@ -392,7 +392,8 @@ pub struct Discarded {
     /// The number of client commands in the discarded state.
     pub commands: u64,
     /// The total number of client commands that the generation has applied. It exceeds `commands`
-    /// if the member learned that the generation had ended before applying all of its entries.
+    /// if the member learned that the generation had ended before applying all of its entries. It
+    /// is too low if the generation was reopened and the member has not learned of that.
     pub total_commands: u64,
     /// The state, as chunks for [`ReplicatedState::restore`](crate::ReplicatedState::restore).
     pub state: Vec<Bytes>,

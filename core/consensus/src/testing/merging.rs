@@ -93,6 +93,12 @@ impl SealHistory {
         self.reopened.values().any(|of| *of == seal.at)
     }
 
+    /// Returns the first seal that no entry up to `index` has lifted.
+    fn first_unlifted_at(&self, index: Index) -> Option<&Seal> {
+        let is_lifted = |seal: &Seal| self.reopened.range(..=index).any(|(_, of)| *of == seal.at);
+        self.seals.values().find(|seal| !is_lifted(seal))
+    }
+
     /// Checks and records a seal that a member has applied.
     pub(super) fn seal(&mut self, seal: Seal) {
         if let Some(target) = self.targets.get(&seal.at.index) {
@@ -203,10 +209,25 @@ impl Ledger {
             reads_only || agreed.is_some_and(|agreed| agreed.merging.was_sealed()),
             "{version:?} is discarded, but no seal was observed"
         );
-        let is_sealed = agreed.and_then(|agreed| agreed.merging.sealed()).is_some();
-        let commands = agreed.map_or(0, |agreed| agreed.effects().len() as u64);
+        let Some(agreed) = agreed else {
+            return;
+        };
+        // A lagging member may leave under a seal that was lifted later, and cannot know of the
+        // commands after that seal. A member that has applied the reopening must not use the seal.
+        let seal = agreed.merging.first_unlifted_at(version.index);
         assert!(
-            !is_sealed || commands <= *total_commands,
+            reads_only || seal.is_some(),
+            "{version:?} is discarded, although the member has applied its reopening"
+        );
+        let commands = match seal {
+            // A reader may also leave without a seal.
+            _ if reads_only && agreed.merging.sealed().is_none() => 0,
+            Some(seal) if agreed.merging.is_reopened(seal) => seal.commands,
+            Some(_) => agreed.effects().len() as u64,
+            None => 0,
+        };
+        assert!(
+            commands <= *total_commands,
             "{version:?} is discarded with {total_commands} commands, but {commands} were applied"
         );
     }

@@ -158,6 +158,7 @@ scripts! {
         a_member_leaves_once_the_seal_is_committed
         a_leader_commits_a_seal_that_a_departed_member_reports
         a_member_switches_only_with_a_winning_state
+        a_lagging_member_leaves_under_a_lifted_seal
         a_member_that_knows_of_the_reopening_stays
         members_that_return_no_longer_report_the_seal
         a_seal_is_evaluated_at_its_log_index
