@@ -9,7 +9,7 @@ use smalti_base::time::Instant;
 use super::record::recorded;
 use super::{
     Access, Boot, CallId, Event, GroupMachine, Image, Input, LastStatus, Ledger, LedgerOptions,
-    Member, Node, Outcome, Output, ReadError, ReadId, Recorded, Rejection, RestoreError, Role,
+    Member, Node, Outcome, Output, ReadError, ReadId, Recorded, Rejection, RestoreError,
     StopReason, StorageClass, Version, check_index_order,
 };
 
@@ -236,11 +236,12 @@ impl Harness {
             let (node, ledger) = self.parts(&status.me.peer);
             // Before a follower switches generation, it applies the rest of its old log in order to
             // back up the resulting state. The effects of those entries belong to no generation.
+            // The creator of a generation is its only voter, but may have stopped in this step.
             let has_switched = node
                 .seen
                 .generation
                 .is_some_and(|it| Some(it) != status.generation);
-            if has_switched && status.role != Role::Leader {
+            if has_switched && !status.configuration.is_voter(&status.me) {
                 node.seen.effects = recorded(machine).effects().len();
             }
             ledger.begin_step(&status, &mut node.seen);
