@@ -96,6 +96,7 @@ pub enum Mutant {
     LeavesBeforeCommit,
     LeavesAfterReopening,
     SealReportedAfterReturn,
+    SurvivorsNotAwaited,
     LeavesWithLosingState,
     LateWritesIgnored,
     DurableLoserDiscarded,
@@ -442,6 +443,10 @@ impl Mutant {
         (
             Self::SealReportedAfterReturn,
             "a node that returns to a generation no longer reports that it has left under a seal",
+        ),
+        (
+            Self::SurvivorsNotAwaited,
+            "a member that has recovered a group waits for the other survivors before it leaves",
         ),
         (
             Self::LeavesWithLosingState,

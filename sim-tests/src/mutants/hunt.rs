@@ -181,6 +181,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SealReportedAfterReturn
         // These need an operator, a failing disk or node names at a particular moment.
         | Mutant::ConflictEndsWithRecovery
+        | Mutant::SurvivorsNotAwaited
         | Mutant::ConflictEndsWithReopening
         | Mutant::LateWritesIgnored
         | Mutant::BackupLacksUnappliedEntries

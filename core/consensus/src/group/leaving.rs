@@ -10,8 +10,8 @@ use smalti_base::time::Instant;
 use super::state::{Group, GroupStage};
 use crate::raft::{Liveness, RaftPeer};
 use crate::{
-    Event, Index, Intent, LeadershipPreference, LeaveRefusal, Member, Message, StopReason,
-    StorageClass,
+    Event, Generation, Index, Intent, LeadershipPreference, LeaveRefusal, Member, Message,
+    StopReason, StorageClass,
 };
 
 /// The pending requests to end a member.
@@ -174,9 +174,16 @@ impl Group {
 
     /// Returns whether a connected peer keeps running and could take over this member's vote.
     fn has_replacement(&self) -> bool {
+        // The survivors of a recovery are about to switch to this generation. If its creator did
+        // not wait for them, it would leave with the only copy of the recovered state.
+        let is_ours = |of: Generation| {
+            Some(of) == self.raft.generation()
+                || (self.generation_status.descends_from(&of)
+                    && !mutant!(self.config, SurvivorsNotAwaited))
+        };
         self.ctx.peers.values().any(|peer| {
             // A peer without a generation is about to join this one.
-            (peer.generation.is_none() || peer.generation == self.raft.generation())
+            peer.generation.is_none_or(is_ours)
                 && peer.may_write
                 && peer.preference != LeadershipPreference::Observer
                 && is_available(peer)

@@ -194,6 +194,7 @@ scripts! {
         a_new_generation_that_lost_its_other_voters_is_recovered
         a_group_recovers_from_the_loss_of_its_majority
         a_late_node_is_no_proof_and_creates_nothing
+        a_leaving_creator_waits_for_the_other_survivors
         recovery_does_not_wait_for_an_unelectable_learner
         the_only_member_that_knows_of_a_change_waits
         a_member_with_a_stale_configuration_waits

@@ -185,6 +185,10 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "merging/a_member_leaves_once_the_seal_is_committed",
     ),
     (
+        Mutant::SurvivorsNotAwaited,
+        "recovery/a_leaving_creator_waits_for_the_other_survivors",
+    ),
+    (
         Mutant::SealReportedAfterReturn,
         "merging/members_that_return_no_longer_report_the_seal",
     ),
