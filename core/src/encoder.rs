@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::{Bytes, BytesMut};
+use smalti_base::value;
 use smalti_messaging::datum::{Datum, EncodeError};
 
 use crate::runtime::Runtime;
@@ -53,7 +54,18 @@ impl MessageEncoder {
         message.encode(out)?;
         // A faulty implementation may have shortened the buffer, which the caller detects.
         let encoded = Bytes::copy_from_slice(out.get(start..).unwrap_or_default());
-        D::decode(encoded).map_err(|error| EncodeError::unreadable(&error))?;
+        let decoded =
+            D::decode(encoded.clone()).map_err(|error| EncodeError::unreadable(&error))?;
+        // Only the encoding of serde types can be compared regardless of the order of a `HashMap`.
+        if D::schema() == <()>::schema() {
+            let mut again = BytesMut::new();
+            decoded.encode(&mut again)?;
+            if again != encoded && !value::is_contained(&encoded, &again) {
+                return Err(EncodeError::of::<D>(
+                    &"the value changes when it is decoded",
+                ));
+            }
+        }
         if !self.checks_all {
             self.passed.fetch_add(1, Ordering::Relaxed);
         }

@@ -572,7 +572,7 @@ impl Mutant {
         ),
         (
             Self::LossySnapshotRestored,
-            "a member rejects a snapshot of its version that it cannot decode completely",
+            "a member decodes all of a snapshot, unless an earlier version has written it",
         ),
         (
             Self::TornStateReported,

@@ -122,9 +122,9 @@ impl<M: StateMachine> Adapter<M> {
         let supported = versions.check(M::VERSION, &self.config);
         supported.map_err(|refusal| RestoreError(Stopped::from(refusal).to_string()))?;
         let snapshot = M::Snapshot::from_lazy_chunks(chunks.clone())?;
-        // Safety: if the application has changed its state without raising its version, this member
-        // would drop the new fields. A later version has only added fields that no command has used.
-        if versions.writer == M::VERSION && !mutant!(&self.config, LossySnapshotRestored) {
+        // Safety: serde ignores unknown fields, so this member would drop the state in a field that
+        // a later release has added or renamed. As for commands, only a later version may do that.
+        if versions.writer >= M::VERSION && !mutant!(&self.config, LossySnapshotRestored) {
             snapshot.check_lossless(chunks.clone())?;
         }
         // A decoder that ignores a read error returns an incomplete state, which must not be used.
@@ -138,7 +138,8 @@ impl<M: StateMachine> CommandCodec for Adapter<M> {
     type Output = M::Output;
 
     fn required_version(command: &M::Command) -> u32 {
-        M::required_version(command)
+        // `encode` reports a higher number as a mistake of the application.
+        M::required_version(command).min(M::VERSION)
     }
 
     fn encode(command: &M::Command, out: &mut BytesMut) -> Result<(), EncodeError> {
@@ -146,12 +147,13 @@ impl<M: StateMachine> CommandCodec for Adapter<M> {
             writer: M::VERSION,
             required: M::required_version(command),
         };
+        if versions.required > versions.writer {
+            let reason = "`StateMachine::required_version` exceeds `StateMachine::VERSION`";
+            return Err(EncodeError::of::<M::Command>(&reason));
+        }
         versions.write(out);
-        let start = out.len();
         // A command that fails the members' checks would stop all of them.
-        let decoded = value::encode_readable(command, out)?;
-        value::check_lossless(&out[start..], &decoded)
-            .map_err(|error| EncodeError::unreadable(&error))
+        value::encode_readable(command, out).map(drop)
     }
 
     fn decode(output: &[u8]) -> Result<M::Output, DecodeError> {

@@ -362,7 +362,8 @@ pub trait Snapshot: Send + Sized + 'static {
 ///
 /// The state must not be nested more than 128 levels deep, and must not contain `Some(None)` or
 /// `Some(())`. It is decoded by the names of its fields and variants, so its type may change with
-/// the [version](StateMachine::VERSION) of the state machine.
+/// the [version](StateMachine::VERSION) of the state machine. An older version restores the state
+/// only if all fields that it does not know are `None` or omitted.
 ///
 /// See [`StateMachine`] for an example.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -396,7 +397,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Snapshot for Serialized<T
     fn check_lossless(&self, chunks: ChunkReader) -> Result<(), RestoreError> {
         value::check_lossless(&chunks.read_to_end()?.concat(), &self.0).map_err(|error| {
             RestoreError(format!(
-                "{error}; raise `StateMachine::VERSION` if the type has changed"
+                "{error}; run the release that has written the state, or raise \
+                 `StateMachine::VERSION` if this release has removed a field"
             ))
         })
     }

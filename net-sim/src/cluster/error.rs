@@ -90,7 +90,8 @@ pub enum Cause {
     /// can have different snapshots.
     #[error(
         "hosts {} have different states of a group after the same {entry} entries; check that \
-         `apply` is deterministic and that `restore` reverses `snapshot`", hosts.join(" and ")
+         `apply` is deterministic and that `restore` reverses `snapshot`, or call \
+         `states_may_differ` if the state contains a `HashSet`", hosts.join(" and ")
     )]
     StatesDiffer {
         /// The names of the two hosts.

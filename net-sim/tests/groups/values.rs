@@ -11,7 +11,8 @@ use futures_util::SinkExt;
 use smalti::collections::{CollectionConfig, Map, MapWriter};
 use smalti::declare::FunctionDef;
 use smalti::groups::{
-    ApplyContext, CommandError, ConsensusConfig, Serialized, Snapshot, StateMachine, Storage,
+    ApplyContext, ChunkReader, CommandError, ConsensusConfig, Serialized, Snapshot, StateMachine,
+    Storage,
 };
 use smalti::logs::Log;
 use smalti::{Consistency, Group, GroupKey, Network, UniqueId, unique_id};
@@ -96,7 +97,11 @@ async fn send_all(
                 .await?;
             assert!(exchanged.is_ok(), "row {key}");
         } else {
-            assert!(Serialized::<Zoo>::from_chunks(&Serialized(value).chunks(64)).is_err());
+            let chunks = Serialized(value).chunks(64);
+            let restored = Serialized::<Zoo>::from_chunks(&chunks);
+            let checked =
+                restored.and_then(|state| state.check_lossless(ChunkReader::new(&chunks)));
+            assert!(checked.is_err());
         }
     }
     assert_arrived(&replies);

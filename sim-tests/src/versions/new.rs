@@ -61,14 +61,19 @@ pub struct Note {
 /// The state of the group.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Ledger {
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "is_zero")]
     skipped: u64,
     /// The number of commands since the upgrade became permanent.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "is_zero")]
     commands: u64,
     next: Counts,
     /// The id of each writer's latest command.
     latest: HashMap<u64, Ulid, SeededState>,
+}
+
+/// The old version restores a snapshot only if the new fields are omitted.
+const fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 impl AppVersion for New {

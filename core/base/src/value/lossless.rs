@@ -22,7 +22,9 @@ pub fn is_lossless<T: Serialize + ?Sized>(written: &[u8], decoded: &T) -> bool {
     encode(decoded, &mut again).is_ok() && is_contained(written, &again)
 }
 
-fn is_contained(part: &[u8], whole: &[u8]) -> bool {
+/// Returns whether the encoded value `whole` contains all data in `part`. See [`is_lossless`].
+#[must_use]
+pub fn is_contained(part: &[u8], whole: &[u8]) -> bool {
     let (Some(part), Some(whole)) = (leaves(part, false), leaves(whole, false)) else {
         return false;
     };

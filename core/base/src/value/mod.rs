@@ -22,7 +22,7 @@ pub use self::bounded::DEPTH_MAX;
 use self::checked::Checked;
 pub use self::error::{DecodeError, EncodeError, type_name};
 pub use self::json::{opaque_json, to_json};
-pub use self::lossless::{is_lossless, state_fingerprint};
+pub use self::lossless::{is_contained, is_lossless, state_fingerprint};
 
 /// Appends the encoding of `value` to `out`, without checking that it can be decoded.
 ///
@@ -41,15 +41,15 @@ pub fn encode<T: Serialize + ?Sized>(value: &T, out: &mut BytesMut) -> Result<()
 /// Appends the encoding of `value` to `out`, and returns the value that a reader decodes from it.
 ///
 /// # Errors
-/// Fails like [`encode`], and also if `T` cannot decode the encoding. `out` is unchanged after an
-/// error.
+/// Fails like [`encode`], and also if `T` cannot [decode all of the encoding](decode_lossless).
+/// `out` is unchanged after an error.
 pub fn encode_readable<T: Serialize + DeserializeOwned>(
     value: &T,
     out: &mut BytesMut,
 ) -> Result<T, EncodeError> {
     let start = out.len();
     encode(value, out)?;
-    decode(&out[start..]).map_err(|error| {
+    decode_lossless(&out[start..]).map_err(|error| {
         out.truncate(start);
         EncodeError::unreadable(&error)
     })

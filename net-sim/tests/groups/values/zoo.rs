@@ -19,6 +19,8 @@ types! {
     pub(super) struct One<T> { a: T }
     pub(super) struct Marker;
     pub(super) struct Flat<T> { #[serde(flatten)] inner: One<T> }
+    /// serde cannot flatten a `u128`, and decodes the option as `None` instead of failing.
+    pub(super) struct FlatOption { #[serde(flatten)] inner: Option<One<u128>> }
     #[serde(tag = "type")]
     pub(super) enum Tagged<T> { A(One<T>) }
     #[serde(tag = "t", content = "c")]
@@ -80,6 +82,7 @@ macro_rules! zoo {
 zoo! {
     // In a release build, streams and calls decode only their first messages before sending them.
     FlatU128: Flat<u128> = flat(u128::MAX) => Rejected("u128");
+    FlatOption: FlatOption = FlatOption { inner: Some(One { a: 5 }) } => Rejected("changes");
     InvalidId: Id = Id("1".into()) => Rejected("not an order id");
     SomeNone: Option<Option<u64>> = Some(None) => Rejected("Some(None)");
     SomeUnit: Option<()> = Some(()) => Rejected("Some(())");

@@ -176,6 +176,16 @@ fn snapshot_of_the_same_version_with_an_unknown_field_is_rejected() {
 }
 
 #[test]
+fn snapshot_of_a_later_version_with_an_unknown_field_is_rejected() {
+    // No command has required version 1, so only the contents show that a rollback would lose data.
+    let upgraded = guarded(List::<New, 1>(vec![NOVEL]));
+    let chunks = upgraded.freeze().chunks(CHUNK_LEN).unwrap();
+    let mut member = original(Config::default());
+    let error = member.restore(ChunkReader::new(&chunks)).unwrap_err();
+    assert!(error.0.contains("unknown field"), "{error}");
+}
+
+#[test]
 fn later_version_may_remove_a_field_but_stops_at_an_undecodable_command() {
     let mut member = guarded(List::<Old, 2>(Vec::new()));
     member
