@@ -9,7 +9,7 @@
 //! The application's `Ord` may also panic, for example for two variants of an enum. Before anything
 //! is changed, each key is therefore compared with itself and with the reference key, with the same
 //! result on all members. Applying an operation then compares its key with further stored keys.
-//! Which keys these are depends on the shape of the tree, which differs between members. If such a
+//! The choice of keys depends on the shape of the tree, which differs between members. If such a
 //! comparison panics, the members cannot agree on an outcome, so the member stops as it does after
 //! any other panic.
 

@@ -347,8 +347,8 @@ pub trait Snapshot: Send + Sized + 'static {
     /// Checks that this state, which was decoded from `chunks`, retains all of their data. The
     /// default does not check anything.
     ///
-    /// A member calls this method for the snapshots of its own [version](StateMachine::VERSION).
-    /// [`Serialized`] uses it to detect a field that was added without a new version.
+    /// A member calls this method unless a lower [version](StateMachine::VERSION) has written the
+    /// snapshot. [`Serialized`] uses it to detect a field that this release does not know.
     ///
     /// # Errors
     /// Fails if decoding has lost data. The snapshot is then not restored.

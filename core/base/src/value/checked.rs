@@ -10,7 +10,7 @@ type ItemName = &'static str;
 /// A wrapper for a value or a serializer.
 pub(super) struct Checked<X> {
     inner: X,
-    /// Whether the value is directly inside `Some`, which has no encoding of its own.
+    /// Whether the value is directly inside `Some`, which adds no bytes to the encoding.
     is_in_some: bool,
 }
 

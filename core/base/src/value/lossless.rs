@@ -12,8 +12,8 @@ use super::{bounded, encode, is_encoded_as};
 /// Returns whether the encoding of `decoded` contains all data in `written`.
 ///
 /// The comparison ignores nil fields, so that a new `Option` field is harmless while it is `None`.
-/// It also ignores the order of maps and sequences, because a `HashMap` or `HashSet` has a new
-/// order each time that it is decoded. `decoded` may have additional fields.
+/// The order of maps and sequences is ignored too, because a `HashMap` or `HashSet` has a new order
+/// each time that it is decoded. `decoded` may have additional fields.
 pub fn is_lossless<T: Serialize + ?Sized>(written: &[u8], decoded: &T) -> bool {
     if is_encoded_as(decoded, written) {
         return true;

@@ -377,8 +377,8 @@ pub struct Recovery {
     /// the recovery or `recover_after` elapsed.
     pub is_proved: bool,
     /// The member's previous state, as chunks for
-    /// [`ReplicatedState::restore`](crate::ReplicatedState::restore). It is `None` if the new generation
-    /// includes every entry that the member knew to be committed.
+    /// [`ReplicatedState::restore`](crate::ReplicatedState::restore). It is `None` if the new
+    /// generation includes every entry that the member knew to be committed.
     pub state: Option<Vec<Bytes>>,
 }
 
