@@ -40,7 +40,9 @@ mod handle;
 pub(crate) mod isolated_runtime;
 mod name;
 
-pub use smalti_base::wire::{Alpn, CloseCode, FrameError, HelloError, Side, VersionRange};
+pub use smalti_base::wire::{
+    Alpn, CloseCode, FrameError, HelloError, Side, VersionRange, WireDecodeError, WireEncodeError,
+};
 
 pub use self::backend::{Backend, Build, DefaultBackend, Provides};
 pub use self::builder::NetworkBuilder;
