@@ -79,10 +79,16 @@ async fn nodes_use_a_relay_until_they_find_a_direct_path() {
         *node.policy.lock().unwrap() = InboundPolicy::Replies;
     }
     let mut pace = tokio::time::interval(PACE);
+    // Each connection has a separate path, and gossip may find the direct one 30 s before the
+    // stream does. The stream has found it once every message arrives with a direct packet.
     let found = async {
-        while a.direct_packets.load(Ordering::Relaxed) < 20 {
+        let mut consecutive = 0;
+        while consecutive < 50 {
             pace.tick().await;
+            let before = b.direct_packets.load(Ordering::Relaxed);
             pass(1).await;
+            let is_direct = b.direct_packets.load(Ordering::Relaxed) > before;
+            consecutive = if is_direct { consecutive + 1 } else { 0 };
         }
     };
     timeout(TIMEOUT, found).await.unwrap();
