@@ -235,6 +235,20 @@ mutants! {
     RetentionIgnoresHold: "retention does not remove unacknowledged messages",
     ProducerSequenceIgnored: "a log ignores a sequence number that it has already seen",
     StaleRetryAccepted: "a consumer cannot release a message that was delivered to another one",
+    DigestNotCompared: "catalog entries with equal versions are ordered by their digests",
+    RunNotCompared: "an entry of a later run replaces all entries of an earlier run",
+    OtherNetworkAccepted: "a catalog accepts no entry of another network",
+    TombstoneOfUnknownPeerDropped: "a catalog stores the tombstone of a peer that it does not know",
+    EntryAgeIgnored: "a received entry expires when its total age reaches the limit",
+    AgeResetWhenForwarded: "an entry is forwarded with its age",
+    DuplicateRenewsEntry: "another copy of a known entry does not postpone its expiry",
+    PurgedEntryAccepted: "a purged or removed entry is not accepted again",
+    PurgedEntryNeverForgotten: "a node remembers a purged entry only for a limited time",
+    LaterRunRejected: "a purged entry does not block a later run with a lower version",
+    TransitTimeIgnored: "an entry that only appears younger is not mistaken for a later run",
+    ExpiryNotReported: "the expiry of a live peer's entry is reported as a departure",
+    SyncIgnoresDigest: "a catalog sync exchanges different entries with equal versions",
+    SyncOmitsTombstones: "a catalog sync includes tombstones",
 }
 
 /// A deliberate bug, and a test that must detect it when it runs with a configuration of type `C`.

@@ -79,6 +79,11 @@ pub struct Config {
     /// Whether the node uses mDNS if it has no bootstrap peers, or if a bootstrap peer has no
     /// address. The default is `true`.
     pub auto_bootstrap: bool,
+    /// The deliberate bug to enable.
+    #[cfg(feature = "testing")]
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub mutant: Option<smalti_base::Mutant>,
 }
 
 fn tags_by_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Tag>, D::Error> {
@@ -101,6 +106,8 @@ impl Default for Config {
             max_rtt: None,
             graceful_departure_window: Duration::from_secs(15),
             auto_bootstrap: true,
+            #[cfg(feature = "testing")]
+            mutant: None,
         }
     }
 }
@@ -304,6 +311,8 @@ macro_rules! builder {
                     remembered: Vec::new(),
                     tags: self.tags,
                     $($field: self.$field.unwrap_or(default.$field),)*
+                    #[cfg(feature = "testing")]
+                    mutant: None,
                 };
                 config.validate()?;
                 Ok(config)

@@ -4,9 +4,9 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_base::Machine;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_base::{Machine, mutant};
 
 use self::leaving::{FirstContacts, Leaving};
 use super::catalog::Catalog;
@@ -653,7 +653,7 @@ impl Discovery {
 
     fn purge(&mut self, now: Instant) {
         while let Some(purged) = self.records.purge(now) {
-            if !purged.is_departed() {
+            if !purged.is_departed() && !mutant!(self.config, ExpiryNotReported) {
                 self.departed(*purged.id());
             }
         }

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use smalti_base::id::{Incarnation, NetworkId, PeerId};
+use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::wire::PeerAddr;
 
@@ -70,6 +71,8 @@ pub(super) struct Records {
     /// slightly lower age for a purged entry could add it to this catalog again.
     purged: BTreeMap<PeerId, PurgedEntry>,
     purged_queue: VecDeque<(Instant, PeerId)>,
+    #[cfg(feature = "testing")]
+    pub(super) mutant: Option<smalti_base::Mutant>,
 }
 
 /// The metadata that is retained for a purged entry.
@@ -80,20 +83,6 @@ struct PurgedEntry {
     expires: Instant,
     /// The time until which this metadata is retained.
     until: Instant,
-}
-
-impl PurgedEntry {
-    /// Returns whether `entry`, which expires at `expires`, is no newer than the purged entry.
-    ///
-    /// Entries of different incarnations are compared by age as well as by version. A node may
-    /// restart with a clock that was set back, and then announce a lower version. If its old entry
-    /// has been purged everywhere, no peer can send it the higher version, so comparing only
-    /// versions would keep rejecting the node.
-    fn rejects(&self, entry: &VerifiedEntry, expires: Instant) -> bool {
-        let is_later_run =
-            entry.incarnation != self.incarnation && expires > self.expires + TRANSIT_TIME_MAX;
-        entry.version <= self.version && !is_later_run
-    }
 }
 
 impl Records {
@@ -115,6 +104,8 @@ impl Records {
             next_purge: Instant::FAR_FUTURE,
             purged: BTreeMap::new(),
             purged_queue: VecDeque::new(),
+            #[cfg(feature = "testing")]
+            mutant: config.mutant,
         }
     }
 
@@ -140,24 +131,34 @@ impl Records {
     ) -> Result<MergeOutcome, EntryRefusal> {
         let known = self.catalog.record(&entry.id);
         let precedence = known.map(|record| match entry.version.cmp(&record.version) {
+            _ if mutant!(self, RunNotCompared) && entry.version.run != record.version.run => {
+                entry.version.sequence.cmp(&record.version.sequence)
+            }
+            Ordering::Equal if mutant!(self, DigestNotCompared) => Ordering::Equal,
             Ordering::Equal => entry.precedence(&record.entry),
             unequal => unequal,
         });
         match precedence {
+            Some(Ordering::Equal) if mutant!(self, DuplicateRenewsEntry) => {}
             Some(Ordering::Equal) => return Ok(MergeOutcome::Known),
             Some(Ordering::Less) => return Ok(MergeOutcome::Outdated),
+            None if mutant!(self, TombstoneOfUnknownPeerDropped) && entry.is_departed() => {
+                return Ok(MergeOutcome::Known);
+            }
             Some(Ordering::Greater) | None => {}
         }
-        if entry.network != self.network {
+        if entry.network != self.network && !mutant!(self, OtherNetworkAccepted) {
             return Err(EntryRefusal::OtherNetwork);
         }
         let age = Duration::from_millis(age_ms.into());
         if age >= self.purge_after {
             return Err(EntryRefusal::Stale);
         }
-        let expires = now + (self.purge_after - age);
-        let purged_entry = self.purged.get(&entry.id);
-        if purged_entry.is_some_and(|purged_entry| purged_entry.rejects(&entry, expires)) {
+        let expires = match mutant!(self, EntryAgeIgnored) {
+            true => now + self.purge_after,
+            false => now + (self.purge_after - age),
+        };
+        if self.is_superseded(&entry, expires) && !mutant!(self, PurgedEntryAccepted) {
             return Err(EntryRefusal::Stale);
         }
         let known_len = known.map_or(0, |record| record.entry.wire_len());
@@ -174,6 +175,26 @@ impl Records {
             None => MergeOutcome::New,
             Some(replaced) => MergeOutcome::Replaced(replaced.entry),
         })
+    }
+
+    /// Returns whether `entry`, which expires at `expires`, is no newer than a purged entry.
+    ///
+    /// Entries of different incarnations are compared by age as well as by version. A node may
+    /// restart with a clock that was set back, and then announce a lower version. If its old entry
+    /// has been purged everywhere, no peer can send it the higher version, so comparing only
+    /// versions would keep rejecting the node.
+    fn is_superseded(&self, entry: &VerifiedEntry, expires: Instant) -> bool {
+        let Some(purged) = self.purged.get(&entry.id) else {
+            return false;
+        };
+        let margin = match mutant!(self, TransitTimeIgnored) {
+            true => Duration::ZERO,
+            false => TRANSIT_TIME_MAX,
+        };
+        let is_later_run = entry.incarnation != purged.incarnation
+            && expires > purged.expires + margin
+            && !mutant!(self, LaterRunRejected);
+        entry.version <= purged.version && !is_later_run
     }
 
     /// Stores this node's newly created entry.
@@ -204,6 +225,9 @@ impl Records {
 
     /// Returns the estimated age of the record's entry.
     pub(super) fn age(&self, now: Instant, record: &Record) -> Duration {
+        if mutant!(self, AgeResetWhenForwarded) {
+            return Duration::ZERO;
+        }
         self.purge_after.saturating_sub(record.expires.since(now))
     }
 
@@ -290,7 +314,10 @@ impl Records {
         if self.purged_queue.len() == PURGED_MAX {
             self.forget_oldest_purged();
         }
-        let until = now + self.purge_after;
+        let until = match mutant!(self, PurgedEntryNeverForgotten) {
+            true => Instant::FAR_FUTURE,
+            false => now + self.purge_after,
+        };
         let purged_entry = PurgedEntry {
             version: record.version,
             incarnation: record.entry.incarnation,

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use smalti_base::id::PeerId;
+use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::PeerAddr;
 
@@ -426,6 +427,7 @@ impl Turn {
                 self.wants.push(unknown.id.peer);
             }
             match theirs.next_if(|item| item.id.peer == mine.id.peer) {
+                Some(item) if mutant!(ctx.records, SyncIgnoresDigest) && item.id == mine.id => {}
                 Some(item) if item.rank() > mine.rank() => self.wants.push(item.id.peer),
                 Some(item) if item.rank() == mine.rank() => {}
                 Some(_) | None => self.to_send.push(mine.id.peer),
@@ -459,6 +461,9 @@ impl Turn {
             let Some(record) = ctx.records.aged_of(ctx.now, &peer) else {
                 continue;
             };
+            if mutant!(ctx.records, SyncOmitsTombstones) && record.entry.is_departed() {
+                continue;
+            }
             stats.missed += u32::from(is_missed(&record, missed_age));
             messages
                 .reserve(record_len(&record), |m| m.records.len())

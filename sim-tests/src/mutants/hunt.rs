@@ -192,6 +192,21 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::BackupNotAwaited
         // An append must be delayed until its sender leads a later term.
         | Mutant::StaleRoundEchoed
+        // The fuzz target `catalog_merge` detects these.
+        | Mutant::DigestNotCompared
+        | Mutant::RunNotCompared
+        | Mutant::OtherNetworkAccepted
+        | Mutant::TombstoneOfUnknownPeerDropped
+        | Mutant::EntryAgeIgnored
+        | Mutant::AgeResetWhenForwarded
+        | Mutant::DuplicateRenewsEntry
+        | Mutant::PurgedEntryAccepted
+        | Mutant::PurgedEntryNeverForgotten
+        | Mutant::LaterRunRejected
+        | Mutant::TransitTimeIgnored
+        | Mutant::ExpiryNotReported
+        | Mutant::SyncIgnoresDigest
+        | Mutant::SyncOmitsTombstones
         // No campaign overloads its nodes with many groups.
         | Mutant::ElectionBackoffSkipped
         // Only two in 20,000 runs reach this case.
