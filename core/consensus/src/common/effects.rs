@@ -284,7 +284,25 @@ impl Effects {
         state.elapsed = state.elapsed.saturating_add(delta);
     }
 
-    pub(crate) fn take_batches(&self) -> Vec<EventBatch> {
+    /// Returns the id of each pending timer, with the elapsed time at which the timer is due.
+    #[doc(hidden)]
+    pub fn timers(&self) -> Vec<(u64, Duration)> {
+        let state = &self.0.borrow().state;
+        let timers = state.timers.iter();
+        timers
+            .map(|(id, at)| (*id, Duration::from_micros(*at)))
+            .collect()
+    }
+
+    /// Returns the offset that was last passed to [`ApplyContext::retain_from`].
+    #[doc(hidden)]
+    pub fn hold(&self) -> Option<u64> {
+        self.with_state(|state| state.hold)
+    }
+
+    /// Returns the encoded events that were emitted since the last call.
+    #[doc(hidden)]
+    pub fn take_batches(&self) -> Vec<EventBatch> {
         let inner = &mut *self.0.borrow_mut();
         inner.seal();
         inner.batches_len = 0;
