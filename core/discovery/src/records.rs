@@ -158,7 +158,7 @@ impl Records {
             true => now + self.purge_after,
             false => now + (self.purge_after - age),
         };
-        if self.is_superseded(&entry, expires) && !mutant!(self, PurgedEntryAccepted) {
+        if self.is_blocked(&entry, expires) && !mutant!(self, PurgedEntryAccepted) {
             return Err(EntryRefusal::Stale);
         }
         let known_len = known.map_or(0, |record| record.entry.wire_len());
@@ -183,7 +183,7 @@ impl Records {
     /// restart with a clock that was set back, and then announce a lower version. If its old entry
     /// has been purged everywhere, no peer can send it the higher version, so comparing only
     /// versions would keep rejecting the node.
-    fn is_superseded(&self, entry: &VerifiedEntry, expires: Instant) -> bool {
+    fn is_blocked(&self, entry: &VerifiedEntry, expires: Instant) -> bool {
         let Some(purged) = self.purged.get(&entry.id) else {
             return false;
         };
