@@ -365,6 +365,21 @@ fn every_package_inherits_the_workspace_lints() {
     }
 }
 
+/// Each package has one integration test binary, so Cargo does not discover new test files.
+#[test]
+fn every_integration_test_is_compiled() {
+    for File { path, text } in files(".", &["/tests/main.rs"]) {
+        let folder = root().join(&path).with_file_name("");
+        for entry in fs::read_dir(folder).expect("the directory should be readable") {
+            let file = entry.expect("the entry should be readable").path();
+            let name = file.file_stem().unwrap_or_default().to_string_lossy();
+            let is_module = file.with_extension("rs").is_file() || file.join("mod.rs").is_file();
+            let is_declared = name == "main" || text.contains(&format!("mod {name};"));
+            assert!(!is_module || is_declared, "add `mod {name};` to {path}");
+        }
+    }
+}
+
 #[test]
 fn book_pages_are_listed_and_their_links_resolve() {
     let pages = files("docs/src", &[".md"]);

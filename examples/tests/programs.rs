@@ -1,8 +1,6 @@
 //! Runs the `bootstrap`, `telemetry` and `group-chat` examples as processes.
 #![cfg(unix)]
 
-mod terminal;
-
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Stdio};

@@ -30,8 +30,8 @@ fn committed_seeds_match_this_version() {
         assert!(
             committed == expected,
             "{name}: the message format has changed; see docs/src/upgrades.md for the required \
-             steps. Then run {REWRITE}=1 cargo test -p smalti-fuzz --test corpus and commit the \
-             result. Differing seeds: {:?}",
+             steps. Then run {REWRITE}=1 cargo test -p smalti-fuzz --test integration corpus:: and \
+             commit the result. Differing seeds: {:?}",
             differing(&committed, &expected)
         );
     }

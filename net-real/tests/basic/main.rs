@@ -13,6 +13,7 @@ mod discovery;
 mod features;
 mod functions;
 mod groups;
+mod hostile;
 #[cfg(feature = "prometheus")]
 mod http;
 #[cfg(feature = "mdns")]

@@ -8,7 +8,7 @@ use smalti_base::unique_id;
 use smalti_core::collections::{Map, MapChange};
 use smalti_sim::Simulation;
 
-use crate::{Numbers, keep_open};
+use crate::collections::{Numbers, keep_open};
 
 const ID: StoreId = unique_id!("followed map of the tests");
 

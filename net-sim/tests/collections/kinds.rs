@@ -9,7 +9,7 @@ use smalti_base::unique_id;
 use smalti_core::collections::{self, Cell, Inserted, Once, PriorityQueue, Set, WriteError};
 use smalti_sim::{AppResult, Simulation};
 
-use crate::keep_open;
+use crate::collections::keep_open;
 
 const ID: StoreId = unique_id!("collection of the tests");
 const HOSTS: [&str; 3] = ["a", "b", "c"];

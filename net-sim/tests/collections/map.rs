@@ -12,7 +12,7 @@ use smalti_core::groups::{ConsensusConfig, Index};
 use smalti_sim::Simulation;
 use tokio::time::sleep;
 
-use crate::keep_open;
+use crate::collections::keep_open;
 
 const ID: StoreId = unique_id!("map of the tests");
 const WRITERS: [&str; 3] = ["a", "b", "c"];

@@ -10,7 +10,7 @@ use smalti_core::collections::Map;
 use smalti_sim::Simulation;
 use tokio::time::sleep;
 
-use crate::keep_open;
+use crate::collections::keep_open;
 
 const ID: StoreId = unique_id!("long map of the tests");
 /// The number of entries. It is low enough that a reader catches up from the log, and high enough

@@ -12,7 +12,7 @@ use smalti_core::groups::Storage;
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::{Numbers, keep_open};
+use crate::collections::{Numbers, keep_open};
 
 const ID: StoreId = unique_id!("map that loses its quorum");
 const HOSTS: [&str; 3] = ["a", "b", "c"];

@@ -12,7 +12,7 @@ use smalti_core::groups::WriteKey;
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::{sleep, timeout};
 
-use crate::{Numbers, keep_open};
+use crate::collections::{Numbers, keep_open};
 
 const ID: StoreId = unique_id!("map of few writers");
 

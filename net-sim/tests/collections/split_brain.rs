@@ -13,7 +13,7 @@ use smalti_core::groups::GroupEvent;
 use smalti_sim::{AppResult, Control, Simulation};
 use tokio::time::{sleep, timeout};
 
-use crate::{Numbers, keep_open};
+use crate::collections::{Numbers, keep_open};
 
 const ID: StoreId = unique_id!("map that is founded twice");
 /// The start of the key range for the writes that follow the initial keys.

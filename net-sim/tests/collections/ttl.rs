@@ -10,7 +10,7 @@ use smalti_core::collections::{CollectionConfig, MapChange, MapWriter};
 use smalti_core::groups::{ConsensusConfig, Storage};
 use smalti_sim::{AppResult, Control, Simulation, check, sleep};
 
-use crate::{Numbers, keep_open};
+use crate::collections::{Numbers, keep_open};
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 /// The host that opens the map only when the script requests it.

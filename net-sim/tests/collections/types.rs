@@ -13,7 +13,7 @@ use smalti_core::groups::{CommandError, Stopped, Storage};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::keep_open;
+use crate::collections::keep_open;
 
 const ID: StoreId = unique_id!("changed map of the tests");
 

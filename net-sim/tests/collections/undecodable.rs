@@ -11,7 +11,7 @@ use smalti_core::groups::{CommandError, QueryError, Unavailable};
 use smalti_core::leases::Leases;
 use smalti_sim::{AppResult, Simulation, sleep};
 
-use crate::keep_open;
+use crate::collections::keep_open;
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 enum Old {

@@ -12,7 +12,7 @@ use smalti_core::groups::Storage;
 use smalti_sim::{AppResult, Simulation};
 use ulid::Ulid;
 
-use crate::keep_open;
+use crate::collections::keep_open;
 
 type Labels = HashMap<u32, u32>;
 

@@ -11,7 +11,7 @@ use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::time::EPOCH;
 use smalti_sim::{AppResult, Simulation, WarmStart, sleep};
 
-use crate::{Numbers, keep_open};
+use crate::collections::{Numbers, keep_open};
 
 const ID: StoreId = unique_id!("map that is filled once");
 const HOSTS: [&str; 3] = ["a", "b", "c"];

@@ -16,7 +16,7 @@ use smalti_core::groups::{
 use smalti_sim::{AppResult, Simulation, check};
 use tokio::time::sleep;
 
-use crate::operators::{Names, Operator};
+use crate::groups::operators::{Names, Operator};
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 const PRICES: StoreId = unique_id!("prices");

@@ -12,7 +12,7 @@ use smalti_core::network::Backend;
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::{Line, Observations, join, write};
+use crate::groups::journal::{Line, Observations, join, write};
 
 /// The progress of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

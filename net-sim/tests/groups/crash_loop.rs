@@ -7,7 +7,7 @@ use smalti_sim::rng::{Streams, between};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::{sleep, timeout};
 
-use crate::journal::{Line, join};
+use crate::groups::journal::{Line, join};
 
 /// The maximum write latency. It allows for two elections, in case the new leader also crashes.
 const PAUSE_MAX: Duration = Duration::from_secs(5);

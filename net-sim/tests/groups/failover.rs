@@ -9,7 +9,7 @@ use smalti_core::groups::{ConsensusConfig, Storage};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::{Line, Observations, join_with};
+use crate::groups::journal::{Line, Observations, join_with};
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 

@@ -7,7 +7,7 @@ use smalti_core::groups::{ConsensusConfig, Group, GroupEvent, NoOp, QueryError, 
 use smalti_core::{Consistency::Strong, Consistency::Weak, Network, NetworkBuilder};
 use smalti_sim::{AppResult, Simulation, sleep, timeout};
 
-use crate::journal::{Journal, Line, Observations, join, join_with, key, write};
+use crate::groups::journal::{Journal, Line, Observations, join, join_with, key, write};
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 const LINES: u32 = 20;

@@ -19,7 +19,7 @@ use smalti_core::{Network, StoreId, StreamId, function, unique_id};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Simulation};
 
-use crate::journal::{Journal, Line, join};
+use crate::groups::journal::{Journal, Line, join};
 
 /// The pause before a request in the baseline run.
 const ACTIVE: Duration = Duration::from_millis(100);

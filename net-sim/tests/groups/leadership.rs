@@ -12,7 +12,7 @@ use smalti_core::groups::{
 };
 use smalti_sim::{AppResult, Simulation, sleep};
 
-use crate::journal::{Journal, Line, join};
+use crate::groups::journal::{Journal, Line, join};
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 const RELUCTANT: LeadershipPreference = LeadershipPreference::Reluctant { factor: 100 };

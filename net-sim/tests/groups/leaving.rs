@@ -9,7 +9,7 @@ use smalti_core::{Consistency::Strong, Consistency::Weak};
 use smalti_sim::{Control, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::{Line, Observations, join, write};
+use crate::groups::journal::{Line, Observations, join, write};
 
 fn line(number: u32) -> Line {
     Line {

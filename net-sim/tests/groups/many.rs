@@ -11,7 +11,7 @@ use smalti_core::groups::{ConsensusConfig, Group, GroupKey};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Control, Simulation, sleep};
 
-use crate::journal::{Journal, Line};
+use crate::groups::journal::{Journal, Line};
 
 pub(crate) const HOSTS: [&str; 3] = ["a", "b", "c"];
 pub(crate) const SECOND: Duration = Duration::from_secs(1);

@@ -19,8 +19,6 @@ mod idle;
 mod journal;
 mod leadership;
 mod leaving;
-#[path = "../common/log.rs"]
-mod log;
 mod logging;
 mod logs;
 mod many;

@@ -14,7 +14,7 @@ use smalti_core::groups::{
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::{join_with, key};
+use crate::groups::journal::{join_with, key};
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 const SECRET: &str = "only we know it";

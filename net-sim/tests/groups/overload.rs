@@ -5,7 +5,7 @@ use std::time::Duration;
 use smalti_core::groups::ConsensusConfig;
 use smalti_sim::Control;
 
-use crate::many::{HOSTS, Hosts, SECOND, with_groups};
+use crate::groups::many::{HOSTS, Hosts, SECOND, with_groups};
 
 /// Returns the number of groups. Set `SMALTI_OVERLOAD_GROUPS` to override the default of 60.
 fn groups() -> usize {

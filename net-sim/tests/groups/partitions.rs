@@ -8,7 +8,7 @@ use smalti_core::{Consistency::Strong, Consistency::Weak, Network};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::{Line, Observations, join_with};
+use crate::groups::journal::{Line, Observations, join_with};
 
 const HOSTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 

@@ -6,7 +6,7 @@ use smalti_core::groups::{ConsensusConfig, Consistency, Group, LeadershipPrefere
 use smalti_sim::Control;
 use smalti_sim::faults::LinkFaults;
 
-use crate::many::{HOSTS, SECOND, line, with_groups};
+use crate::groups::many::{HOSTS, SECOND, line, with_groups};
 
 /// The time in which a distance is measured and a leader moves.
 const MOVE_TIME: Duration = Duration::from_secs(100);

@@ -9,7 +9,7 @@ use smalti_core::{Consistency::Weak, Network};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::{Line, Observations, join_with, write};
+use crate::groups::journal::{Line, Observations, join_with, write};
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 const LINES: u32 = 5;

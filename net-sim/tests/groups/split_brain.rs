@@ -10,7 +10,7 @@ use smalti_core::{Consistency::Weak, Network};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::{Line, Observations, join};
+use crate::groups::journal::{Line, Observations, join};
 
 /// One report for each discarded generation. A report contains the reporting host, the discarded
 /// state and its metadata.

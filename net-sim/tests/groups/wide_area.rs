@@ -13,7 +13,7 @@ use smalti_core::groups::ConsensusConfig;
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Control, Simulation};
 
-use crate::many::{HOSTS, SECOND};
+use crate::groups::many::{HOSTS, SECOND};
 
 /// Runs `test` on three nodes. The paths of `a` have `rtt_ms` and `kbit`, and the other is a LAN.
 fn run(rtt_ms: u64, kbit: u64, test: impl AsyncFn(&Control, [Network; 3]) -> AppResult + 'static) {

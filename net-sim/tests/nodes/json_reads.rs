@@ -9,7 +9,7 @@ use smalti_core::collections::{CollectionConfig, JsonEvent, JsonReader, Map};
 use smalti_core::groups::{OperationError, OperationRefused};
 use smalti_sim::{AppResult, Simulation, sleep};
 
-use crate::threat_model::{Staff, add_ticket};
+use crate::nodes::threat_model::{Staff, add_ticket};
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -1,7 +1,5 @@
 //! Tests discovery, streams, functions, tickets and leases on whole nodes under simulated faults.
 
-#[path = "../common/cancel.rs"]
-mod cancel;
 mod cancellation;
 mod churn;
 mod concurrency;
@@ -16,8 +14,6 @@ mod leases;
 mod local_delivery;
 mod local_discovery;
 mod locks;
-#[path = "../common/log.rs"]
-mod log;
 mod long_paths;
 mod own_entry;
 mod peer_selection;

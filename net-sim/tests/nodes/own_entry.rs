@@ -11,7 +11,7 @@ use smalti_messaging::functions::ServedFunctions;
 use smalti_sim::{Simulation, check, sleep, timeout};
 
 use crate::log::warnings;
-use crate::tickets::{PASS, Passes, pass};
+use crate::nodes::tickets::{PASS, Passes, pass};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 

@@ -12,7 +12,7 @@ use smalti_core::tickets::Ticket;
 use smalti_core::{Network, function};
 use smalti_sim::{AppResult, Simulation, check};
 
-use crate::tickets::{PASS, Passes, pass};
+use crate::nodes::tickets::{PASS, Passes, pass};
 
 const FOREVER: u64 = 9_999;
 

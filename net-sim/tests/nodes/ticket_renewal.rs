@@ -10,7 +10,7 @@ use smalti_core::tickets::{RenewalError, TICKET_BYTES_MAX, Ticket};
 use smalti_sim::{AppResult, Simulation, check};
 
 use crate::log::warnings;
-use crate::tickets::{PASS, Passes, pass};
+use crate::nodes::tickets::{PASS, Passes, pass};
 
 const LIFETIME: Duration = secs(150);
 

@@ -9,7 +9,7 @@ use smalti_sim_tests::deployments::Operation::{
 };
 use smalti_sim_tests::deployments::{DeploymentChecker, DeploymentSetup, Layout, Limit, Remedy};
 
-use crate::{durable, hosts, memory, millis, run, seconds, with_default_wait};
+use crate::lifecycle::{durable, hosts, memory, millis, run, seconds, with_default_wait};
 
 fn defaults(layout: Layout, setup: DeploymentSetup) -> DeploymentSetup {
     DeploymentSetup {

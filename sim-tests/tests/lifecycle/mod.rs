@@ -4,7 +4,7 @@
 //! more seeds and rewrites the page:
 //!
 //! ```console
-//! $ SMALTI_REWRITE=1 cargo test -p smalti-sim-tests --test lifecycle
+//! $ SMALTI_REWRITE=1 cargo test -p smalti-sim-tests --test integration lifecycle::
 //! ```
 
 mod cases;

@@ -12,7 +12,7 @@ use smalti_sim_tests::deployments::{
     DeploymentChecker, DeploymentSetup, Layout, Limit, Measurement, Operation, Remedy,
 };
 
-use crate::{durable, hosts, memory, millis, page, run, seconds, with_default_wait};
+use crate::lifecycle::{durable, hosts, memory, millis, page, run, seconds, with_default_wait};
 
 /// The outage of a planned operation.
 const PLANNED: Duration = millis(500);

@@ -13,7 +13,7 @@ use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Deployment, Replica, Simulation};
 use smalti_sim_tests::deployments::{DeploymentSetup, Operation};
 
-use crate::{durable, millis, page, run, run_with_log, seconds};
+use crate::lifecycle::{durable, millis, page, run, run_with_log, seconds};
 
 /// The wall-clock times of one process. The clocks of all hosts agree.
 #[derive(Clone, Copy)]

@@ -8,9 +8,9 @@ use smalti_consensus::{Storage, StorageError, Write};
 use smalti_sim::disk::SimDisk;
 use smalti_sim::rng::Streams;
 
-use crate::crashes::WRITES_PER_COMMIT;
-use crate::open;
-use crate::script::{Change, ChangeGenerator, Model};
+use crate::storage::crashes::WRITES_PER_COMMIT;
+use crate::storage::open;
+use crate::storage::script::{Change, ChangeGenerator, Model};
 
 /// Runs `check` on an empty store of each kind.
 fn on_each(check: fn(&mut dyn Storage)) {
@@ -99,7 +99,7 @@ fn durable_store_retains_its_contents_when_reopened() {
     let mut model = Model::default();
     for _ in 0..5 {
         let mut store = open(&disk).unwrap();
-        assert_eq!(crate::contents(&mut store), Ok(model.contents()));
+        assert_eq!(crate::storage::contents(&mut store), Ok(model.contents()));
         for _ in 0..20 {
             let change = script.change(&model);
             assert_eq!(apply(&mut store, &change), Ok(()));

@@ -3,8 +3,8 @@
 use rand::RngExt;
 use smalti_consensus::StorageError;
 
-use crate::crashes::StoreRun;
-use crate::{Contents, DATABASE_AT, FILE, JOURNAL_AT, read};
+use crate::storage::crashes::StoreRun;
+use crate::storage::{Contents, DATABASE_AT, FILE, JOURNAL_AT, read};
 
 /// The way in which the store was shut down before the corruption.
 #[derive(Clone, Copy, Debug)]

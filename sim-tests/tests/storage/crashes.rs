@@ -9,8 +9,8 @@ use smalti_consensus::{Storage, StorageError};
 use smalti_sim::disk::{DiskFaults, SimDisk};
 use smalti_sim::rng::Streams;
 
-use crate::script::{Change, ChangeGenerator, Model};
-use crate::{Contents, contents, open};
+use crate::storage::script::{Change, ChangeGenerator, Model};
+use crate::storage::{Contents, contents, open};
 
 /// A simulated disk, with a model of its store. The model tracks all writes, and which of them must
 /// be durable.

@@ -6,9 +6,9 @@ use smalti_base::id::GroupId;
 use smalti_consensus::{Index, Position, StagedChunk, Storage, StorageError, Term, Write};
 use smalti_sim::disk::DiskFaults;
 
-use crate::crashes::StoreRun;
-use crate::open;
-use crate::script::Change;
+use crate::storage::crashes::StoreRun;
+use crate::storage::open;
+use crate::storage::script::Change;
 
 const GROUP: &str = "a";
 
@@ -88,7 +88,10 @@ fn full_disk_is_reported_without_losing_durable_writes() {
     let mut run = StoreRun::new(1);
     let mut store = run.recover().expect("the store is created");
     run.work(&mut store, 20).expect("there is room");
-    let used = run.disk.contents(crate::FILE).map_or(0, |file| file.len());
+    let used = run
+        .disk
+        .contents(crate::storage::FILE)
+        .map_or(0, |file| file.len());
     run.disk
         .set_faults(DiskFaults::default().with_capacity_bytes(Some(used as u64 + 100_000)));
     // Many writes are needed to fill the disk, because the file reuses its free space before it

@@ -13,7 +13,7 @@ use smalti_consensus::{
     Term, Write,
 };
 
-use crate::Contents;
+use crate::storage::Contents;
 
 /// A call that changes a store.
 #[derive(Clone, Debug)]

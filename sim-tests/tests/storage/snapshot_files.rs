@@ -12,9 +12,9 @@ use smalti_consensus::{
 };
 use smalti_core::runtime::{Disk, DiskFile};
 
-use crate::crashes::StoreRun;
-use crate::script::Change;
-use crate::{DATABASE_AT, FILE, contents, key, open, read};
+use crate::storage::crashes::StoreRun;
+use crate::storage::script::Change;
+use crate::storage::{DATABASE_AT, FILE, contents, key, open, read};
 
 const CHUNK_LEN: usize = 50_000;
 /// The file offset of the record of unsynced ranges.

@@ -17,7 +17,7 @@
 
 use std::cmp::Reverse;
 
-use crate::search::{Model, Report, Step, search};
+use crate::models::search::{Model, Report, Step, search};
 
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 struct Summary {

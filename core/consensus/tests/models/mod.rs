@@ -9,7 +9,8 @@
 //! states:
 //!
 //! ```console
-//! $ SMALTI_LARGE_MODELS=1 cargo test --release -p smalti-consensus --test models -- --nocapture
+//! $ SMALTI_LARGE_MODELS=1 cargo test --release -p smalti-consensus --test integration \
+//!     models:: -- --nocapture
 //! ```
 
 mod conflicts;

@@ -22,9 +22,9 @@ use smalti_consensus::{
 
 use self::trace::{Detail, Trace};
 use self::wires::Pattern;
-use crate::names::{self, Names, name};
-use crate::show::list;
-use crate::words::{number, numbers, time, value};
+use crate::raft::names::{self, Names, name};
+use crate::raft::show::list;
+use crate::raft::words::{number, numbers, time, value};
 
 /// The maximum number of deliveries or timeouts in one command. More indicate a livelock.
 const STEPS_MAX: usize = 200_000;

@@ -4,8 +4,8 @@
 //! of four dashes, and the expected trace up to a blank line. A test fails if the trace differs, or
 //! if a safety invariant is violated regardless of the expected trace.
 //!
-//! `SMALTI_REWRITE=1 cargo test -p smalti-consensus --test raft` overwrites the expected traces
-//! with the actual ones. Only do this if you understand why they have changed.
+//! `SMALTI_REWRITE=1 cargo test -p smalti-consensus --test integration raft::` overwrites the
+//! expected traces with the actual ones. Only do this if you understand why they have changed.
 
 mod commands;
 mod mutants;
@@ -23,7 +23,7 @@ macro_rules! scripts {
                     $(
                         #[test]
                         fn $name() {
-                            crate::script::check(concat!(stringify!($subject), "/", stringify!($name)));
+                            crate::raft::script::check(concat!(stringify!($subject), "/", stringify!($name)));
                         }
                     )*
                 }

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use smalti_base::Mutant;
 use smalti_consensus::Config;
 
-use crate::script;
+use crate::raft::script;
 
 /// The script that detects each bug. Bugs without a script are covered by simulations with fault
 /// injection.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use smalti_consensus::Config;
 
-use crate::commands::Interpreter;
+use crate::raft::commands::Interpreter;
 
 /// Commands and their expected trace.
 struct Block {

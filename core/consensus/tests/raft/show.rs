@@ -8,7 +8,7 @@ use smalti_consensus::{
     Status, Summary, SurvivingState, TransferError, Vote, VoteRequest, Write,
 };
 
-use crate::names::{Names, name, position};
+use crate::raft::names::{Names, name, position};
 
 /// Returns the name by which script commands refer to this kind of message.
 pub(crate) const fn kind(message: &Message) -> &'static str {

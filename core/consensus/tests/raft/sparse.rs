@@ -8,7 +8,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 use smalti_consensus::Config;
 
-use crate::commands::Interpreter;
+use crate::raft::commands::Interpreter;
 
 const NODES: u64 = 5;
 const RUNS: u64 = 40;

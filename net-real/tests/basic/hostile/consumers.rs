@@ -17,7 +17,7 @@ use smalti_messaging::streams::{
     SubscriptionRefusal,
 };
 
-use crate::raw_peer::{Dialer, NETWORK, loopback, write};
+use crate::hostile::raw_peer::{Dialer, NETWORK, loopback, write};
 
 /// The timeout of every wait in these tests. No test should come close to it.
 const TIMEOUT: Duration = Duration::from_secs(20);

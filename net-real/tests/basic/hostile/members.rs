@@ -32,7 +32,7 @@ use smalti_core::runtime::{
 };
 use smalti_core::{GroupKey, Network, NetworkBuilder};
 
-use crate::raw_peer;
+use crate::hostile::raw_peer;
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 const WRONG_KEY: GroupKey = GroupKey::from_bytes([2; 32]);

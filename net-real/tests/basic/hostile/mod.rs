@@ -1,5 +1,4 @@
-//! Tests with peers that violate the protocol, over real QUIC on loopback. These tests have their
-//! own binary, because some of them measure the memory of the whole process.
+//! Tests with peers that violate the protocol, over real QUIC on loopback.
 
 mod consumers;
 mod members;

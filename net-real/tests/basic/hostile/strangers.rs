@@ -2,6 +2,7 @@
 //! other peers are unaffected.
 
 use std::future::poll_fn;
+use std::process::Command;
 use std::sync::Arc;
 
 use rand_chacha::ChaCha8Rng;
@@ -17,7 +18,7 @@ use smalti_core::runtime::{
 };
 use smalti_core::{Network, NetworkBuilder};
 
-use crate::raw_peer::{Dialer, NETWORK, loopback, write};
+use crate::hostile::raw_peer::{Dialer, NETWORK, loopback, write};
 
 const PROTOCOLS: [Alpn; 4] = [
     Alpn::new("/smalti/gossip/1"),
@@ -208,6 +209,17 @@ async fn garbage_after_the_hello_is_closed_with_its_code_and_counted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn others_are_served_while_a_thousand_hostile_streams_hang() {
+    // The test measures the memory of its process, so other tests must not run in that process.
+    const CHILD: &str = "SMALTI_TEST_CHILD";
+    if std::env::var_os(CHILD).is_none() {
+        let name = "hostile::strangers::others_are_served_while_a_thousand_hostile_streams_hang";
+        let mut child = Command::new(std::env::current_exe().expect("the binary has a path"));
+        let child = child.args(["--exact", name]).env(CHILD, "1").output();
+        let output = child.expect("the binary starts").stdout;
+        let output = String::from_utf8_lossy(&output);
+        assert!(output.contains("ok. 1 passed"), "{output}");
+        return;
+    }
     let node = node().await;
     let dialer = Dialer::new(&node).await;
     let mut held = Vec::new();

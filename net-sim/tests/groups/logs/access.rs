@@ -5,7 +5,7 @@ use smalti_sim::timeout;
 
 use super::cluster::{OUTSIDER, run};
 use super::{SECOND, append, in_memory, receive, until};
-use crate::authorization::{Staff, add_ticket};
+use crate::groups::authorization::{Staff, add_ticket};
 
 const WRITE_KEY: WriteKey = WriteKey::from_bytes([2; 32]);
 

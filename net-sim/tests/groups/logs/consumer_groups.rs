@@ -8,9 +8,9 @@ use smalti_core::groups::ConsensusConfig;
 use smalti_core::logs::{GroupConsumer, Log, LogDelivery, LogRefusal, Retention};
 use smalti_sim::{sleep, timeout};
 
-use super::cancel::at_every_poll;
 use super::cluster::{MEMBERS, run, run_with};
 use super::{SECOND, append, in_memory, soon};
+use crate::cancel::at_every_poll;
 
 const WORKERS: &str = "workers";
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,8 +5,6 @@
 
 mod access;
 mod appending;
-#[path = "../../common/cancel.rs"]
-mod cancel;
 mod cluster;
 mod consumer_groups;
 mod failover;

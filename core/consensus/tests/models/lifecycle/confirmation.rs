@@ -7,7 +7,7 @@
 //! Bootstrap peers do not lose their state here. The `creation` model covers that.
 
 use super::{Set, Steps, bit, breaks, gets_stuck, holds, is_large, is_majority};
-use crate::search::{Model, Step};
+use crate::models::search::{Model, Step};
 
 const SPLIT: &str = "two generations acknowledge writes";
 

@@ -5,7 +5,7 @@
 //! `creation` and `confirmation` models cover its races.
 
 use super::{Set, Steps, bit, breaks, gets_stuck, holds, is_large};
-use crate::search::{Model, Step};
+use crate::models::search::{Model, Step};
 
 const DISCARDED: &str = "a member discards a generation that no operator has deleted";
 const RECREATED: &str = "a group is created although it has not been deleted";

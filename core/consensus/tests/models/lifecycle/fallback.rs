@@ -10,7 +10,7 @@
 //! restarts are covered by `creation` and `confirmation`.
 
 use super::{Set, Steps, bit, breaks, gets_stuck, holds, is_large, is_majority};
-use crate::search::{Model, Step};
+use crate::models::search::{Model, Step};
 
 const SPLIT: &str = "two generations have a member";
 

@@ -4,7 +4,7 @@
 //! voters is joint: it commits when majorities of the old and of the new voters store the log.
 
 use super::{Set, Steps, bit, breaks, holds, is_majority};
-use crate::search::{Model, Step};
+use crate::models::search::{Model, Step};
 
 const LOST: &str = "no node stores the latest acknowledged write";
 const QUORUM_LOST: &str = "leave() stops a group that had a quorum";

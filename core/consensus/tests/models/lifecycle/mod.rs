@@ -11,7 +11,7 @@ mod leaving;
 mod names;
 mod voters;
 
-use crate::search::{Model, Report, Step, search};
+use crate::models::search::{Model, Report, Step, search};
 
 /// The maximum number of states of one search.
 const STATES_MAX: usize = 8_000_000;

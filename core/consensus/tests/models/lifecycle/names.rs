@@ -6,7 +6,7 @@
 //! safe only if the two voters can never form a quorum again.
 
 use super::{Steps, breaks, gets_stuck, holds};
-use crate::search::{Model, Step};
+use crate::models::search::{Model, Step};
 
 const SPLIT: &str = "the observer recovers a group that still has a quorum";
 

@@ -58,7 +58,7 @@ use std::fmt;
 
 use self::state::{Member, MergingState};
 use self::steps::MergingSteps;
-use crate::search::Model;
+use crate::models::search::Model;
 
 /// The maximum number of events of each kind in a run.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]

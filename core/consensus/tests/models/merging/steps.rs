@@ -2,7 +2,7 @@
 
 use super::state::{Departure, LogPoint, Member, MergingLog, MergingState};
 use super::{Merging, MergingAction, MergingRules};
-use crate::search::Step;
+use crate::models::search::Step;
 
 /// A generation to which a member can switch.
 #[derive(Clone, Copy, PartialEq)]

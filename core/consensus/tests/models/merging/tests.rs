@@ -1,7 +1,7 @@
 //! Checks the model with all rules, and with each rule omitted.
 
 use super::*;
-use crate::search::{Model, Report, Step, search};
+use crate::models::search::{Model, Report, Step, search};
 
 const STATES_MAX: usize = 20_000_000;
 

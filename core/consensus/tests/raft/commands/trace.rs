@@ -9,8 +9,8 @@ use smalti_consensus::{
     CertifiedMessage, CommandsBuilder, Event, Message, Outcome, Output, Payload, ReadError,
 };
 
-use crate::names::{Names, name};
-use crate::show::{list, text};
+use crate::raft::names::{Names, name};
+use crate::raft::show::{list, text};
 
 /// The verbosity of the trace.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]

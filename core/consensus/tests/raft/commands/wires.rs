@@ -4,9 +4,9 @@ use smalti_consensus::testing::{Packet, node_of, peer};
 use smalti_consensus::{Member, Message, Relay};
 
 use super::{CommandResult, Detail, Interpreter, STEPS_MAX};
-use crate::names::name;
-use crate::show::{KINDS, kind};
-use crate::words::{number, value};
+use crate::raft::names::name;
+use crate::raft::show::{KINDS, kind};
+use crate::raft::words::{number, value};
 
 /// A message filter. A field that is `None` matches any value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

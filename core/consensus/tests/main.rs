@@ -1,0 +1,4 @@
+//! The Raft scripts and the model checks of the protocols.
+
+mod models;
+mod raft;

@@ -1,0 +1,7 @@
+//! Tests of the examples, and of Smalti as applications use it.
+
+mod dependencies;
+mod mosaik;
+mod programs;
+#[cfg(unix)]
+mod terminal;

@@ -1,0 +1,4 @@
+//! Runs the fuzz targets without a fuzzer, and checks their corpus.
+
+mod bodies;
+mod corpus;

@@ -1,0 +1,7 @@
+//! Tests of whole nodes under simulated faults.
+
+mod cancel;
+mod collections;
+mod groups;
+mod log;
+mod nodes;

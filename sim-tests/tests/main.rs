@@ -1,0 +1,7 @@
+//! Tests of the campaigns, and tests that share code with them.
+
+mod campaign;
+mod lifecycle;
+mod routers;
+mod storage;
+mod transport_quic;
