@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use crate::cluster::CurrentRun;
+use crate::runner::Milestones;
 
 /// Records that the current run has reached a coverage point, such as a failover during a transfer.
 ///
-/// [`check`](crate::check()) and campaigns report the [coverage
-/// points](crate::Simulation::coverage_points) that no seed has reached, because those states are
-/// untested. Outside a simulation, this function does nothing.
+/// [`check`](crate::check()) fails if no seed has reached a [declared coverage
+/// point](crate::Simulation::coverage_points), because that state is untested. Outside a
+/// simulation, this function does nothing.
 ///
 /// # Examples
 /// ```
@@ -36,7 +37,10 @@ pub fn reached(state: &'static str) {
 /// assert_eq!(coverage.unreached().collect::<Vec<_>>(), ["failover"]);
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Coverage(BTreeMap<&'static str, u64>);
+pub struct Coverage {
+    points: BTreeMap<&'static str, u64>,
+    pub(crate) milestones: Milestones,
+}
 
 impl Coverage {
     /// Declares `state` as a coverage point without counting it as reached.
@@ -49,7 +53,7 @@ impl Coverage {
     /// assert_eq!(coverage.unreached().next(), Some("failover"));
     /// ```
     pub fn expect(&mut self, state: &'static str) {
-        self.0.entry(state).or_default();
+        self.points.entry(state).or_default();
     }
 
     /// Records that `state` was reached once.
@@ -76,7 +80,7 @@ impl Coverage {
     /// ```
     pub fn reach_times(&mut self, state: &'static str, times: u64) {
         if times > 0 {
-            *self.0.entry(state).or_default() += times;
+            *self.points.entry(state).or_default() += times;
         }
     }
 
@@ -90,7 +94,7 @@ impl Coverage {
     /// ```
     #[must_use]
     pub fn count(&self, state: &str) -> u64 {
-        self.0.get(state).copied().unwrap_or_default()
+        self.points.get(state).copied().unwrap_or_default()
     }
 
     /// Adds the coverage points and counts of `other`.
@@ -105,9 +109,17 @@ impl Coverage {
     /// assert_eq!(total.count("retry"), 2);
     /// ```
     pub fn add(&mut self, other: &Self) {
-        for (state, times) in &other.0 {
-            *self.0.entry(state).or_default() += times;
+        for (state, times) in &other.points {
+            *self.points.entry(state).or_default() += times;
         }
+    }
+
+    /// Adds the coverage points and milestones of one run, and counts each at most once.
+    pub(crate) fn add_once(&mut self, run: &Self) {
+        for (state, times) in &run.points {
+            *self.points.entry(state).or_default() += u64::from(*times > 0);
+        }
+        self.milestones.add(run.milestones.reached());
     }
 
     /// Returns the reached coverage points and their counts, sorted by name.
@@ -121,7 +133,7 @@ impl Coverage {
     /// # }
     /// ```
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        let all = self.0.iter().map(|(state, times)| (*state, *times));
+        let all = self.points.iter().map(|(state, times)| (*state, *times));
         all.filter(|(_, times)| *times > 0)
     }
 
@@ -136,7 +148,7 @@ impl Coverage {
     /// # }
     /// ```
     pub fn unreached(&self) -> impl Iterator<Item = &'static str> {
-        let all = self.0.iter();
+        let all = self.points.iter();
         all.filter(|(_, times)| **times == 0)
             .map(|(state, _)| *state)
     }

@@ -1,73 +1,9 @@
 //! Prints the results of the completed seeds if the process is interrupted.
 
-use std::collections::BTreeSet;
-use std::fmt;
 use std::io::Write as _;
-use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use smalti_base::sync::IgnorePoison;
-
-/// The maximum number of failed seeds that are listed individually.
-const LISTED_MAX: usize = 10;
-
-/// The results so far for a range of seeds, which may complete in any order.
-#[derive(Debug)]
-pub(crate) struct SeedResults {
-    /// The seeds from the lowest incomplete seed to the end of the range.
-    remaining: Range<u64>,
-    /// The seeds in `remaining` that have already completed.
-    completed_ahead: BTreeSet<u64>,
-    passed: u64,
-    failed: BTreeSet<u64>,
-}
-
-impl SeedResults {
-    pub(crate) const fn of(seeds: Range<u64>) -> Self {
-        Self {
-            remaining: seeds,
-            completed_ahead: BTreeSet::new(),
-            passed: 0,
-            failed: BTreeSet::new(),
-        }
-    }
-
-    /// Records the result of a seed.
-    pub(crate) fn record(&mut self, seed: u64, has_passed: bool) {
-        if has_passed {
-            self.passed += 1;
-        } else {
-            self.failed.insert(seed);
-        }
-        self.completed_ahead.insert(seed);
-        while self.completed_ahead.remove(&self.remaining.start) {
-            self.remaining.start += 1;
-        }
-    }
-
-    /// Returns a hint on how to run the remaining seeds, or an empty string if none remain.
-    ///
-    /// `option` is the text that precedes the range of seeds on the command line.
-    pub(crate) fn resume_hint(&self, option: &str) -> String {
-        match self.remaining.is_empty() {
-            true => String::new(),
-            false => format!("; resume with {option}{:?}", self.remaining),
-        }
-    }
-}
-
-impl fmt::Display for SeedResults {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} seeds passed", self.passed)?;
-        for seed in self.failed.iter().take(LISTED_MAX) {
-            write!(f, ", seed {seed} failed")?;
-        }
-        match self.failed.len().saturating_sub(LISTED_MAX) {
-            0 => Ok(()),
-            more => write!(f, ", {more} more failed"),
-        }
-    }
-}
 
 type MessageFn = dyn Fn() -> String + Send + Sync;
 
@@ -197,31 +133,5 @@ pub(crate) mod tests {
             press_ctrl_c();
         });
         assert_eq!(output, "");
-    }
-
-    #[test]
-    fn resume_hint_starts_at_the_lowest_incomplete_seed() {
-        let mut results = SeedResults::of(5..9);
-        for (seed, has_passed, output) in [
-            (6, true, "1 seeds passed; resume with S=5..9"),
-            (
-                5,
-                false,
-                "1 seeds passed, seed 5 failed; resume with S=7..9",
-            ),
-            (8, true, "2 seeds passed, seed 5 failed; resume with S=7..9"),
-            (7, true, "3 seeds passed, seed 5 failed"),
-        ] {
-            results.record(seed, has_passed);
-            assert_eq!(format!("{results}{}", results.resume_hint("S=")), output);
-        }
-    }
-
-    #[test]
-    fn only_the_first_failed_seeds_are_listed() {
-        let mut results = SeedResults::of(0..100);
-        (0..12).for_each(|seed| results.record(seed, false));
-        let output = results.to_string();
-        assert!(output.ends_with("seed 9 failed, 2 more failed"), "{output}");
     }
 }

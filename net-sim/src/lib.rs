@@ -91,8 +91,16 @@ mod interrupt;
 pub mod linearizability;
 pub mod link;
 mod names;
-mod reduced;
 pub mod rng;
+#[cfg_attr(
+    not(feature = "campaign"),
+    expect(
+        dead_code,
+        unreachable_pub,
+        unused_imports,
+        reason = "only the campaign module exports scenarios"
+    )
+)]
 mod runner;
 pub mod sans_io;
 mod seeds;

@@ -1,5 +1,6 @@
 //! Ranges of seeds.
 
+use std::hash::BuildHasher;
 use std::ops::Range;
 use std::str::FromStr;
 
@@ -80,6 +81,16 @@ impl FromStr for Seeds {
         }
         parse_range(text).map(Self)
     }
+}
+
+/// Returns an effectively endless range of seeds whose start is different on every call.
+#[expect(
+    clippy::disallowed_types,
+    reason = "a timed run must not repeat the seeds of earlier runs"
+)]
+pub(crate) fn new_seeds() -> Range<u64> {
+    // 40 bits make overlaps unlikely, and the seeds are still short enough to read.
+    (std::hash::RandomState::new().hash_one(()) >> 24)..u64::MAX
 }
 
 /// Parses `FIRST..END` or `FIRST..=LAST`.

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 pub struct Stopwatch {
     started: Instant,
     /// The CPU time of the thread when the stopwatch was started.
-    #[cfg(feature = "campaign")]
     cpu_time_at_start: Option<Duration>,
 }
 
@@ -23,7 +22,6 @@ impl Stopwatch {
     pub fn start() -> Self {
         Self {
             started: Instant::now(),
-            #[cfg(feature = "campaign")]
             cpu_time_at_start: thread_cpu_time(),
         }
     }
@@ -39,7 +37,6 @@ impl Stopwatch {
     ///
     /// If the operating system does not report CPU time, this returns the [elapsed](Self::elapsed)
     /// time.
-    #[cfg(feature = "campaign")]
     #[must_use]
     pub fn cpu_time(&self) -> Duration {
         match (self.cpu_time_at_start, thread_cpu_time()) {
@@ -51,7 +48,6 @@ impl Stopwatch {
 
 /// Returns the total CPU time of this thread. Linux reports it in nanoseconds, as the first number
 /// of its scheduler statistics.
-#[cfg(feature = "campaign")]
 fn thread_cpu_time() -> Option<Duration> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     let nanos = text.split_whitespace().next()?.parse().ok()?;

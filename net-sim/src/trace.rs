@@ -141,16 +141,6 @@ impl Trace {
         self.origins.get(index).copied()
     }
 
-    /// Returns the first pair of lines that differ between this trace and `other`.
-    ///
-    /// Only lines that both traces have recorded are compared.
-    #[must_use]
-    pub fn first_different_lines<'a>(&'a self, other: &'a Self) -> Option<[&'a str; 2]> {
-        let mut pairs = self.lines.iter().zip(&other.lines);
-        let (ours, theirs) = pairs.find(|(ours, theirs)| ours != theirs)?;
-        Some([ours, theirs])
-    }
-
     /// Returns the range of event numbers that contains the first difference between this trace and
     /// `other`, or `None` if the traces are equal.
     #[must_use]

@@ -3,11 +3,12 @@
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde::{Deserialize, Serialize};
 
 use super::Options;
+use crate::runner::parse_duration;
 use crate::seeds::{Seeds, parse_range};
 
 /// The subcommands of a campaign binary.
@@ -30,26 +31,23 @@ pub enum Command {
     Shrink(ShrinkArguments),
     /// Run each seed twice and compare the traces.
     ///
-    /// Runs all seeds once, and then again in a different order, on other threads and alongside
-    /// other seeds. If two traces differ, prints the first differing event. A seed whose run fails
-    /// also counts as a failure.
+    /// If two traces differ, prints the first differing event. A seed whose run fails also counts
+    /// as a failure.
     CheckDeterminism(RunArguments),
 }
 
 /// The parameters that determine a run, in addition to the scenario and the seed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Args)]
 pub(super) struct Shape {
     /// Override the number of nodes, which changes the run of each seed.
     #[arg(long, value_name = "N")]
     pub(super) nodes: Option<u32>,
     /// Use the production QUIC stack and stores, which is several times slower.
     #[arg(long)]
-    #[serde(default)]
     pub(super) full_stack: bool,
     /// Enable a deliberate bug on all members, to replay or shrink its failures.
     #[cfg(feature = "testing")]
     #[arg(long, value_name = "NAME", value_parser = mutant)]
-    #[serde(skip)]
     pub(super) mutant: Option<smalti_base::Mutant>,
 }
 
@@ -79,9 +77,13 @@ impl Shape {
 pub struct RunArguments {
     /// The name of the scenario, or `all`.
     pub(super) scenario: String,
-    /// The seeds, as FIRST..END (END is exclusive) or a single seed.
-    #[arg(long, value_name = "RANGE", default_value = "0..100")]
-    pub(super) seeds: Seeds,
+    /// The seeds, as FIRST..END (END is exclusive) or a single seed [default: 0..100, or new random
+    /// seeds with --for].
+    #[arg(long, value_name = "RANGE")]
+    pub(super) seeds: Option<Seeds>,
+    /// Start no further seed of a scenario after this time, such as 90s, 10m or 2h.
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
+    pub(super) limit: Option<Duration>,
     /// The number of seeds to run in parallel [default: one per core].
     #[arg(long, short, value_name = "N")]
     pub(super) jobs: Option<NonZeroUsize>,
@@ -106,7 +108,7 @@ pub struct ReplayArguments {
     #[arg(long)]
     pub(super) faults: bool,
     /// Use the faults, node count and operations from a file that `shrink` saved.
-    #[arg(long, value_name = "FILE", conflicts_with = "nodes")]
+    #[arg(long, value_name = "FILE")]
     pub(super) schedule: Option<PathBuf>,
     /// Print the logs of the hosts to standard error, with the simulated time and the host.
     #[arg(long, value_name = "FILTER", num_args = 0..=1, require_equals = true, default_missing_value = "debug")]

@@ -35,23 +35,16 @@
 //! - The exit code is 0 if no seed failed, 1 if a seed failed, and 2 if the arguments are invalid.
 
 mod arguments;
-mod determinism;
 mod output;
-mod panics;
-mod progress;
 mod replay;
 mod run;
-mod scenario;
-mod schedule;
 mod shrink;
-mod simulated;
 #[cfg(test)]
 mod tests;
-mod workers;
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Parser;
@@ -59,12 +52,12 @@ use clap::Parser;
 pub use self::arguments::Command;
 use self::arguments::Shape;
 use self::output::IgnoreBrokenPipe;
-pub use self::panics::catch;
-pub use self::progress::Progress;
-pub use self::scenario::{Nodes, Options, Outcome, Scenario};
-pub use self::shrink::{ShrunkRun, shrink_failure};
-pub use self::simulated::{Simulated, run_simulation};
-pub use self::workers::{Finished, Order, for_each_seed, run_seed};
+pub use self::shrink::shrink_failure;
+pub use crate::cluster::panics::catch;
+pub use crate::runner::{
+    Finished, Nodes, Options, Outcome, Scenario, Simulated, for_each_seed, run_seed, run_simulation,
+};
+pub use crate::shrink::search::ShrunkRun;
 pub use crate::stopwatch::Stopwatch;
 
 /// The exit code if no seed failed.
@@ -203,18 +196,22 @@ impl<'a> Campaign<'a> {
         let out = &mut out;
         match command {
             Command::List => self.list(out),
-            Command::Run(it) => self.with_selected(&it.scenario, it.shape, |selected| {
-                run::run(it, selected, self, out)
+            Command::Run(run) => self.with_selected(&run.scenario, run.shape, |selected| {
+                self.run(run, selected, run_seed, out).map(Ok)
             }),
-            Command::Replay(it) => self.with_selected(&it.scenario, it.shape, |selected| {
-                replay::replay(it, selected, out)
-            }),
-            Command::Shrink(it) => self.with_selected(&it.scenario, it.shape, |selected| {
-                shrink::shrink(it, selected, self, out)
-            }),
-            Command::CheckDeterminism(it) => {
-                self.with_selected(&it.scenario, it.shape, |selected| {
-                    determinism::check(it, selected, self, out)
+            Command::CheckDeterminism(run) => {
+                self.with_selected(&run.scenario, run.shape, |selected| {
+                    self.run(run, selected, run::run_seed_twice, out).map(Ok)
+                })
+            }
+            Command::Replay(replay) => {
+                self.with_selected(&replay.scenario, replay.shape, |selected| {
+                    replay::replay(replay, selected, out)
+                })
+            }
+            Command::Shrink(shrink) => {
+                self.with_selected(&shrink.scenario, shrink.shape, |selected| {
+                    shrink::shrink(shrink, selected, self, out)
                 })
             }
         }
@@ -250,7 +247,12 @@ impl<'a> Campaign<'a> {
         let nodes = shape.nodes.map(|nodes| format!(" --nodes {nodes}"));
         let full_stack = shape.full_stack.then(|| " --full-stack".to_owned());
         let [nodes, full_stack] = [nodes, full_stack].map(Option::unwrap_or_default);
-        format!("{program} replay {name} --seed {seed}{nodes}{full_stack}")
+        let command = format!("{program} replay {name} --seed {seed}{nodes}{full_stack}");
+        #[cfg(feature = "testing")]
+        if let Some(mutant) = shape.mutant {
+            return format!("{command} --mutant {mutant:?}");
+        }
+        command
     }
 
     /// Returns the scenario `name`, or all applicable scenarios if `name` is `all`.
@@ -346,14 +348,6 @@ pub enum UsageError {
         seed: u64,
         /// The failure of the original run.
         generated: String,
-    },
-    /// A schedule file cannot be read or written, or belongs to another scenario or seed.
-    #[error("{}: {cause}", .file.display())]
-    Schedule {
-        /// The path of the file.
-        file: PathBuf,
-        /// A description of the problem.
-        cause: String,
     },
     /// Any other error, as a message.
     #[error("{0}")]

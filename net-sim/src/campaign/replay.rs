@@ -3,11 +3,10 @@
 use std::io::{self, Write};
 
 use super::arguments::ReplayArguments;
-use super::schedule::Schedule;
-use super::workers::run_seed;
-use super::{Options, Outcome, Scenario, UsageError};
+use super::{Options, Outcome, Scenario, UsageError, run_seed};
 use crate::cluster::log_to_stderr;
 use crate::names::HostNameMap;
+use crate::runner::Replay;
 
 /// Replays one seed of the selected scenarios. Returns `true` if no run failed.
 pub(super) fn replay(
@@ -20,9 +19,17 @@ pub(super) fn replay(
         ..arguments.shape.options()
     };
     if let Some(file) = &arguments.schedule {
-        match Schedule::load(file, selected, arguments.seed) {
-            Ok(schedule) => schedule.apply_to(&mut options),
-            Err(usage_error) => return Ok(Err(usage_error)),
+        match Replay::load(file, &arguments.scenario) {
+            Ok(replay) if replay.seed == arguments.seed => {
+                options.nodes = options.nodes.or(replay.options.nodes);
+                options.faults = replay.options.faults;
+                options.operations = replay.options.operations;
+            }
+            Ok(Replay { seed, .. }) => {
+                let cause = format!("{} belongs to seed {seed}", file.display());
+                return Ok(Err(UsageError::Other(cause)));
+            }
+            Err(cause) => return Ok(Err(UsageError::Other(cause))),
         }
     }
     let mut passed = true;

@@ -1,19 +1,13 @@
 //! `campaign shrink`, which finds a minimal set of faults and operations with which a seed still
 //! fails.
 
-use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use super::arguments::ShrinkArguments;
-use super::schedule::Schedule;
-use super::workers::run_seed;
-use super::{Campaign, Options, Scenario, UsageError};
-use crate::cluster::OperationId;
-use crate::faults::FaultSchedule;
-use crate::reduced::Reduced;
-use crate::shrink::{FailedRun, Runner, kind_of, search};
+use super::{Campaign, Options, Scenario, ShrunkRun, UsageError, run_seed};
+use crate::runner::Replay;
+use crate::shrink::search::search;
 
 /// Shrinks the failure of one seed. As for the other commands, the result is whether the seed
 /// passed, so it is `false` even if shrinking succeeds.
@@ -23,83 +17,37 @@ pub(super) fn shrink(
     campaign: &Campaign<'_>,
     out: &mut impl Write,
 ) -> io::Result<Result<bool, UsageError>> {
+    let (seed, options) = (arguments.seed, arguments.shape.options());
     for &scenario in selected {
-        let options = arguments.shape.options();
-        let shrunk = match shrink_failure(scenario, arguments.seed, &options, arguments.runs) {
+        let name = scenario.name();
+        let shrunk = match shrink_failure(scenario, seed, &options, arguments.runs) {
             Ok(shrunk) => shrunk,
             Err(usage_error) => return Ok(Err(usage_error)),
         };
-        let file = arguments.output.clone().unwrap_or_else(|| {
-            PathBuf::from(format!("{}-{}.json", scenario.name(), arguments.seed))
-        });
-        let schedule = Schedule {
-            scenario: scenario.name().to_owned(),
-            seed: arguments.seed,
-            shape: arguments.shape,
-            operations: shrunk.operation_filter(shrunk.operations.clone()),
-            faults: shrunk.faults.clone(),
+        let default = || PathBuf::from(format!("{name}-{seed}.json"));
+        let file = arguments.output.clone().unwrap_or_else(default);
+        let replay = Replay {
+            name: name.to_owned(),
+            seed,
+            options: shrunk.options(&options),
         };
-        if let Err(usage_error) = schedule.save(&file) {
-            return Ok(Err(usage_error));
+        if let Err(cause) = replay.save(&file) {
+            return Ok(Err(UsageError::Other(cause)));
         }
-        print(scenario, arguments, &shrunk, out)?;
         writeln!(
             out,
-            "replay: {} replay {} --seed {} --schedule {}",
-            campaign.program,
-            scenario.name(),
-            arguments.seed,
-            file.display()
+            "{name} seed {seed}: {} of {} faults and {} of {} operations remain after {} runs",
+            shrunk.faults.events.len(),
+            shrunk.faults_before,
+            shrunk.operations.len(),
+            shrunk.operations_before,
+            shrunk.runs,
         )?;
+        writeln!(out, "{}failed: {}", shrunk.faults, shrunk.cause)?;
+        let command = campaign.replay_command(scenario, seed, arguments.shape);
+        writeln!(out, "replay: {command} --schedule {}", file.display())?;
     }
     Ok(Ok(false))
-}
-
-/// The smallest failing run that shrinking has found.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct ShrunkRun {
-    /// The remaining faults, for [`Options::faults`].
-    pub faults: FaultSchedule,
-    /// The remaining operations, for [`Options::operations`].
-    pub operations: BTreeSet<OperationId>,
-    /// The cause of the failure of the shrunk run.
-    pub cause: String,
-    /// The number of faults in the original run.
-    pub faults_before: usize,
-    /// The number of operations in the original run.
-    pub operations_before: usize,
-    /// The number of runs that the search used.
-    pub runs: u32,
-}
-
-impl ShrunkRun {
-    /// Returns the value for [`Options::operations`]. This is `None` if the original run reported
-    /// no operations, for example because a panic discarded its outcome.
-    fn operation_filter(&self, operations: BTreeSet<OperationId>) -> Option<BTreeSet<OperationId>> {
-        (self.operations_before > 0).then_some(operations)
-    }
-}
-
-fn print(
-    scenario: &dyn Scenario,
-    arguments: &ShrinkArguments,
-    shrunk: &ShrunkRun,
-    out: &mut impl Write,
-) -> io::Result<()> {
-    writeln!(
-        out,
-        "{} seed {}: {} of {} faults and {} of {} operations remain after {} runs",
-        scenario.name(),
-        arguments.seed,
-        shrunk.faults.events.len(),
-        shrunk.faults_before,
-        shrunk.operations.len(),
-        shrunk.operations_before,
-        shrunk.runs,
-    )?;
-    write!(out, "{}", shrunk.faults)?;
-    writeln!(out, "failed: {}", shrunk.cause)
 }
 
 /// Searches for a minimal set of faults and operations with which `seed` fails in the same way,
@@ -119,94 +67,32 @@ pub fn shrink_failure(
     if !scenario.accepts_faults() {
         return Err(UsageError::FixedFaults { scenario: name });
     }
-    let original = run_seed(scenario, seed, options);
-    let Some(cause) = original.failure else {
+    let run = |options: &Options| run_seed(scenario, seed, options);
+    let original = run(options);
+    let Some(generated) = original.failure.clone() else {
         return Err(UsageError::Passes {
             scenario: name,
             seed,
         });
     };
-    let whole = Reduced {
+    search(&original, options, &run, &|runs| runs >= runs_max).ok_or(UsageError::NotReproduced {
+        scenario: name,
         seed,
-        faults: FaultSchedule::from_recorded(&original.faults),
-        absent: BTreeSet::new(),
-        operations: original.operations.into_iter().collect(),
-    };
-    let mut runs = ScenarioRunner {
-        scenario,
-        options,
-        kind: kind_of(&cause),
-        runs_max,
-        found: ShrunkRun {
-            faults: whole.faults.clone(),
-            faults_before: whole.faults.events.len(),
-            operations_before: whole.operations.len(),
-            operations: whole.operations.clone(),
-            cause: cause.clone(),
-            runs: 0,
-        },
-    };
-    let Some(failed) = runs.run(&whole, Duration::MAX) else {
-        return Err(UsageError::NotReproduced {
-            scenario: name,
-            seed,
-            generated: cause,
-        });
-    };
-    let Reduced {
-        faults, operations, ..
-    } = search(&mut runs, whole, failed, &[]);
-    Ok(ShrunkRun {
-        faults,
-        operations,
-        ..runs.found
+        generated,
     })
-}
-
-/// Reruns a scenario and checks whether it fails with the same kind of error.
-struct ScenarioRunner<'a> {
-    scenario: &'a dyn Scenario,
-    options: &'a Options,
-    kind: String,
-    runs_max: u32,
-    /// The number of runs so far and the cause of the latest failure.
-    found: ShrunkRun,
-}
-
-impl Runner for ScenarioRunner<'_> {
-    fn run(&mut self, reduced: &Reduced, limit: Duration) -> Option<FailedRun> {
-        self.found.runs += 1;
-        let operations = self.found.operation_filter(reduced.operations.clone());
-        let options = Options {
-            faults: Some(reduced.faults.clone()),
-            operations: operations.or_else(|| self.options.operations.clone()),
-            limit: Some(limit),
-            ..self.options.clone()
-        };
-        let outcome = run_seed(self.scenario, reduced.seed, &options);
-        let cause = outcome.failure.filter(|it| kind_of(it) == self.kind)?;
-        self.found.cause = cause;
-        Some(FailedRun {
-            operations: outcome.operations,
-            after: outcome.simulated,
-        })
-    }
-
-    fn is_exhausted(&self) -> bool {
-        self.found.runs >= self.runs_max
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::ffi::OsString;
+    use std::time::Duration;
 
     use super::super::{Nodes, Outcome, run_arguments};
     use super::*;
-    use crate::NodeIndex;
-    use crate::faults::{Churn, Fault, FaultEvent, FaultPlan};
+    use crate::faults::{Churn, Fault, FaultEvent, FaultPlan, FaultSchedule};
     use crate::rng::Streams;
     use crate::time::SimTime;
+    use crate::{NodeIndex, OperationId};
 
     /// A scenario that generates its faults. It fails if three specific operations are enabled and
     /// `n1` crashes before `n2` is paused.
@@ -304,14 +190,14 @@ mod tests {
     };
 
     #[test]
-    fn a_failure_shrinks_to_the_two_faults_that_it_needs() {
+    fn a_failure_shrinks_to_two_faults_and_their_repairs() {
         let file = std::env::temp_dir().join(format!("smalti-shrink-{}.json", std::process::id()));
         let path = file.display();
         let (code, text) = campaign(&PAIR, &format!("shrink pair --seed 3 --output {path}"));
         assert_eq!(code, 1, "{text}");
-        assert!(text.contains(": 2 of "), "{text}");
+        assert!(text.contains(": 4 of "), "{text}");
         assert!(text.contains("3 of 100 operations"), "{text}");
-        assert!(text.contains("failed: after 2 faults"), "{text}");
+        assert!(text.contains("failed: after 4 faults"), "{text}");
         assert!(
             text.contains("crash n1") && text.contains("pause n2"),
             "{text}"
@@ -322,7 +208,7 @@ mod tests {
             &format!("replay pair --seed 3 --faults --schedule {path}"),
         );
         assert_eq!(code, 1, "{text}");
-        assert_eq!(text.matches("fault: ").count(), 2, "{text}");
+        assert_eq!(text.matches("fault: ").count(), 4, "{text}");
         // The schedule is rejected for any other seed.
         let (code, text) = campaign(&PAIR, &format!("replay pair --seed 4 --schedule {path}"));
         assert_eq!((code, text.as_str()), (2, ""));

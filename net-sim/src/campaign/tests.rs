@@ -119,8 +119,8 @@ fn interrupted_campaign_prints_results_and_resume_hint() {
         )
         .unwrap();
     });
-    let line = "cut-short was interrupted: 4 seeds passed, seed 4 failed; resume with run cut-short \
-         --seeds 7..100; not started: brittle\n";
+    let line = "not started: brittle\ncut-short was interrupted: 4 seeds passed, seed 4 failed; \
+         resume with run cut-short --seeds 7..100\n";
     assert!(output.ends_with(line), "{output}");
 }
 
@@ -147,6 +147,15 @@ fn passing_campaign_prints_totals_and_exits_with_zero() {
     );
     assert!(!text.contains("never reached: a seed above two"), "{text}");
     assert_eq!(text.lines().last(), Some("6 seeds, 0 failures"));
+}
+
+#[test]
+fn timed_campaign_starts_no_seed_after_its_limit() {
+    let (code, text) = campaign("run brittle --for 0s");
+    assert_eq!(
+        (code, text.lines().last()),
+        (0, Some("0 seeds, 0 failures"))
+    );
 }
 
 #[test]
@@ -272,10 +281,15 @@ fn invalid_arguments_exit_with_code_two() {
 #[test]
 fn check_determinism_detects_a_nondeterministic_scenario() {
     let (code, text) = campaign("check-determinism brittle --seeds 0..5");
-    assert_eq!((code, text.as_str()), (0, "5 seeds, 0 failures\n"));
+    assert_eq!(
+        (code, text.lines().last()),
+        (0, Some("5 seeds, 0 failures"))
+    );
     let (code, text) = campaign("check-determinism fickle --seeds 0..2 --jobs 1");
     assert_eq!(code, 1);
-    assert!(text.starts_with("fickle seed 1 differs: '"), "{text}");
+    let line = "fickle seed 1 failed: the run is not deterministic: two runs of this seed first \
+                differ on host n0";
+    assert!(text.contains(line), "{text}");
     assert_eq!(text.lines().last(), Some("2 seeds, 2 failures"));
 }
 
@@ -288,7 +302,7 @@ fn a_seed_that_fails_or_panics_the_same_way_twice_fails_the_check() {
         let failed = format!("brittle seed {seed} failed: ");
         assert_eq!(text.matches(&failed).count(), 1, "{text}");
     }
-    assert!(!text.contains("differs"), "{text}");
+    assert!(!text.contains("not deterministic"), "{text}");
 }
 
 /// A scenario that exempts every tenth run from its checks, with a configurable limit.

@@ -2,58 +2,90 @@
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use super::LOG;
+use super::plan::CheckPlan;
+use super::{LOG, regressions};
 use crate::cluster::{determinism, quietly, variation};
-use crate::reduced::{self, Reduced, shrink_simulation};
+use crate::faults::{Fault, FaultSchedule, LinkFaults};
+use crate::interrupt::print_uncaptured;
+use crate::runner::{Options, Outcome, Replay, run_simulation};
+use crate::shrink::search::search;
 use crate::stopwatch::Stopwatch;
-use crate::{Report, Simulation, SimulationError, timeline};
+use crate::time::SimTime;
+use crate::{Cause, Report, Simulation, SimulationError, timeline};
 
-/// The package and test name, from which the replay command is built.
-pub(super) struct Test<'a> {
-    pub(super) package: Option<&'a str>,
-    pub(super) name: Option<&'a str>,
+/// The command that runs a test, and the directory for the files that describe its failure.
+pub(super) struct Test {
+    pub(super) command: String,
+    pub(super) output_dir: PathBuf,
 }
 
-impl Test<'_> {
-    fn command(&self) -> String {
-        let package = self.package.map(|name| format!(" -p {name}"));
-        let name = self.name.map(|name| format!(" -- --exact {name}"));
+impl Test {
+    /// Describes the test `name` of the running binary.
+    ///
+    /// The output directory is in cargo's target directory if that can be determined, and in the
+    /// temporary directory otherwise.
+    pub(super) fn current(name: Option<&str>) -> Self {
+        let package = std::env::var("CARGO_PKG_NAME").ok();
+        let package = package.map(|name| format!(" -p {name}"));
+        let name = name.map(|name| format!(" -- --exact {name}"));
         let [package, name] = [package, name].map(Option::unwrap_or_default);
-        format!("cargo test{package}{name}")
+        let program = std::env::current_exe().unwrap_or_default();
+        let is_built_by_cargo = program.parent().is_some_and(|dir| dir.ends_with("deps"));
+        let target = program.ancestors().nth(3).filter(|_| is_built_by_cargo);
+        let target = target.map_or_else(std::env::temp_dir, Path::to_owned);
+        Self {
+            command: format!("cargo test{package}{name}"),
+            output_dir: target.join("smalti-sim"),
+        }
     }
 }
 
-/// Shrinks the failure for at most `limit`, saves a replay file and a timeline, and returns the
-/// report for the user.
+/// Saves the seed, shrinks the failure, writes a replay file and a timeline, and returns the report
+/// for the user.
 pub(super) fn explain(
     error: &SimulationError,
     simulation: impl Fn() -> Simulation,
-    limit: Duration,
-    output_dir: &Path,
-    test: &Test<'_>,
+    plan: &CheckPlan,
+    test: &Test,
 ) -> String {
-    let (seed, names) = (error.report.seed, simulation().names());
+    let (seed, name) = (error.report.seed, &plan.batch.name);
     let mut text = format!("seed {seed} {}\n", describe_failure(error));
-    // Check that the failure reproduces. If it does not, a shrunk run and a replay command would be
-    // misleading.
-    if let Err(repeated) = quietly(|| determinism::compare(&error.report, &simulation)) {
-        return names.replace_ids(&format!("{text}{}\n", repeated.cause));
+    // If the failure does not reproduce, a shrunk run and a replay command would be misleading. A
+    // busy loop is exempt, because the number of its events depends on when it was stopped.
+    if !matches!(error.cause, Cause::BusyLoop { .. })
+        && let Err(cause) = quietly(|| determinism::repeat(&error.report, &simulation))
+    {
+        return format!("{text}{cause}\n");
     }
+    // Save the seed first, because the user may interrupt shrinking.
+    let saved = save_seed(plan, seed);
+    let limit = plan.shrinking;
+    print_uncaptured(&format!(
+        "{name}: seed {seed} failed; shrinking for up to {limit:?}"
+    ));
     let (begun, timed_out) = (Stopwatch::start(), Cell::new(false));
-    let is_over = || {
+    let is_exhausted = |_| {
         timed_out.set(begun.elapsed() >= limit);
         timed_out.get()
     };
-    let reduced = quietly(|| shrink_simulation(error, &simulation, is_over));
-    let again = simulation().reduced_to(&reduced);
-    let name = file_name(test.name.unwrap_or("seed"), seed);
-    let (shrunk, page) = quietly(|| timeline::write(&again, LOG, output_dir, &name));
-    text += &describe_shrunk(error, shrunk.as_ref().unwrap_or(error), &reduced);
+    let original = Outcome::of(&error.report, Some(&error.cause));
+    let run = |options: &Options| quietly(|| run_simulation(simulation(), options));
+    let shrunk = search(&original, &plan.options, &run, &is_exhausted);
+    let options = shrunk.map(|shrunk| shrunk.options(&plan.options));
+    let again = options
+        .as_ref()
+        .unwrap_or(&plan.options)
+        .apply(simulation());
+    let file_name = file_name(name, seed);
+    let (repeated, page) = quietly(|| timeline::write(&again, LOG, &test.output_dir, &file_name));
+    let shrunk = options.zip(repeated);
     text += &match &shrunk {
-        Some(shrunk) => format!("the shrunk run {}\n", describe_failure(shrunk)),
-        None => "the shrunk run passed when it was repeated; replay the full run\n".to_owned(),
+        Some((_, shrunk)) => describe_shrunk(&error.report, shrunk),
+        None => {
+            "the run was not shrunk, because its recorded faults do not reproduce the failure\n"
+                .to_owned()
+        }
     };
     if timed_out.get() {
         text += &format!(
@@ -65,20 +97,40 @@ pub(super) fn explain(
     if !settings.is_empty() {
         text += &format!("defaults varied by this seed: {}\n", settings.join(" "));
     }
-    let (file, command) = (output_dir.join(format!("{name}.json")), test.command());
+    let command = &test.command;
     text += &format!("replay the full run: SMALTI_SEED={seed} {command}\n");
-    text += &match reduced.save(&file) {
-        Ok(()) => format!(
-            "replay the shrunk run: SMALTI_REPLAY={} {command}\n",
-            file.display()
-        ),
-        Err(error) => format!("failed to write {}: {error}\n", file.display()),
-    };
+    if let Some((options, _)) = shrunk {
+        let file = test.output_dir.join(format!("{file_name}.json"));
+        let replay = Replay {
+            name: name.clone(),
+            seed,
+            options,
+        };
+        text += &match replay.save(&file) {
+            Ok(()) => format!(
+                "replay the shrunk run: SMALTI_REPLAY={} {command}\n",
+                file.display()
+            ),
+            Err(error) => format!("{error}\n"),
+        };
+    }
     text += &match page {
         Ok(page) => format!("timeline: {}\n", page.display()),
         Err(error) => format!("failed to write the timeline: {error}\n"),
     };
-    names.replace_ids(&text)
+    text + &saved.unwrap_or_default()
+}
+
+/// Saves the seed unless that is disabled, and returns the line for the report.
+fn save_seed(plan: &CheckPlan, seed: u64) -> Option<String> {
+    let file = plan.regressions.as_ref()?;
+    let path = file.display();
+    if !plan.batch.first.contains(&seed)
+        && let Err(error) = regressions::save(file, &plan.batch.name, seed)
+    {
+        return Some(format!("failed to save the seed in {path}: {error}\n"));
+    }
+    Some(format!("the seed is saved in {path}\n"))
 }
 
 fn describe_failure(error: &SimulationError) -> String {
@@ -96,47 +148,35 @@ fn file_name(test: &str, seed: u64) -> String {
     format!("{}-{seed}", words.join("-"))
 }
 
-/// Lists the faults and operations of the shrunk run, which has ended with the error `left`.
-fn describe_shrunk(error: &SimulationError, left: &SimulationError, reduced: &Reduced) -> String {
-    let Report { hosts, .. } = &*error.report;
-    let whole = Reduced::whole(&error.report);
-    let mut parts = Vec::new();
-    for (noun, left, of) in [
-        (
-            "faults",
-            reduced.faults.events.len(),
-            whole.faults.events.len(),
-        ),
-        (
-            "operations",
-            reduced.operations.len(),
-            whole.operations.len(),
-        ),
-        ("hosts", hosts.len() - reduced.absent.len(), hosts.len()),
-    ] {
-        if of > 0 {
-            parts.push(format!("{left} of {of} {noun}"));
-        }
+/// Lists the faults and operations that precede the failure of the `shrunk` run.
+fn describe_shrunk(original: &Report, shrunk: &SimulationError) -> String {
+    let Report {
+        hosts, operations, ..
+    } = &*shrunk.report;
+    let FaultSchedule { links, events } = FaultSchedule::from_recorded(&shrunk.report.faults);
+    let mut lines = Vec::new();
+    // Shrinking retains packet faults only if the failure requires them.
+    if links != LinkFaults::default().with_latency(links.latency) {
+        lines.push((SimTime::ZERO, Fault::Links(links).to_string()));
     }
-    let faults = reduced.faults.events.iter();
-    let faults = faults.map(|event| (event.at, event.fault.describe(hosts)));
-    let operations = reduced::describe(&left.report.operations, hosts);
-    let mut lines: Vec<_> = faults.chain(operations).collect();
+    for event in &events {
+        lines.push((event.at, event.fault.describe(hosts)));
+    }
+    for operation in operations {
+        let host = hosts.get(operation.id.host.0 as usize);
+        let host = host.map_or("script", String::as_str);
+        lines.push((operation.at, format!("{host}: {}", operation.text)));
+    }
     lines.sort_by_key(|(at, _)| *at);
-    let colon = if lines.is_empty() { "" } else { ":" };
-    let mut text = format!("shrunk to {}{colon}\n", parts.join(", "));
+    let mut text = format!(
+        "shrunk to {} of {} faults, {} of {} operations\n",
+        events.len(),
+        FaultSchedule::from_recorded(&original.faults).events.len(),
+        operations.len(),
+        original.operations.len(),
+    );
     for (at, line) in lines {
         text += &format!("  {} s {line}\n", at.format_seconds());
     }
-    text
-}
-
-/// Returns the output directory, which is in cargo's target directory if that can be determined,
-/// and in the temporary directory otherwise.
-pub(super) fn output_dir() -> PathBuf {
-    let program = std::env::current_exe().unwrap_or_default();
-    let is_built_by_cargo = program.parent().is_some_and(|it| it.ends_with("deps"));
-    let target = program.ancestors().nth(3).filter(|_| is_built_by_cargo);
-    let target = target.map_or_else(std::env::temp_dir, Path::to_owned);
-    target.join("smalti-sim")
+    text + &format!("the shrunk run {}\n", describe_failure(shrunk))
 }

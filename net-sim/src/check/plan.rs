@@ -1,113 +1,116 @@
 //! Reads the settings of `check` from environment variables.
 
-use std::ops::Range;
-use std::path::Path;
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::LOG;
-use crate::reduced::Reduced;
-use crate::seeds::parse_range;
+use super::{LOG, regressions};
+use crate::Seeds;
+use crate::runner::{Batch, Options, Replay, parse_duration};
+use crate::seeds::{new_seeds, parse_range};
 
-/// The seeds to run and the settings for running them.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct CheckPlan {
-    pub(super) seeds: Range<u64>,
-    /// The real time after which no further run starts.
-    pub(super) limit: Option<Duration>,
-    /// The log filter, which is set only when a single seed is replayed. Without a filter, the
-    /// first seed runs twice to check determinism.
-    pub(super) log: Option<String>,
-    /// The shrunk run to replay.
-    pub(super) reduced: Option<Reduced>,
-    /// The time limit for shrinking a failure.
-    pub(super) shrinking: Duration,
-}
-
+/// The default time limit for shrinking.
 const SHRINKING: Duration = Duration::from_secs(20);
 
+/// The seeds to run and the settings for running them.
+#[derive(Debug)]
+pub(super) struct CheckPlan {
+    pub(super) batch: Batch,
+    /// The options of each run, which differ from the default only if a shrunk run is replayed.
+    pub(super) options: Options,
+    /// The log filter, which is set only if a single seed is replayed.
+    pub(super) log: Option<String>,
+    /// The time limit for shrinking a failure.
+    pub(super) shrinking: Duration,
+    /// The file in which failing seeds are saved.
+    pub(super) regressions: Option<PathBuf>,
+}
+
+/// A function that returns the value of an environment variable.
+struct Environment<F>(F);
+
+impl<F: Fn(&str) -> Option<String>> Environment<F> {
+    fn parse<T, E: Display>(
+        &self,
+        name: &str,
+        parse: impl FnOnce(&str) -> Result<T, E>,
+    ) -> Result<Option<T>, String> {
+        let parse = |text: String| parse(&text).map_err(|error| format!("{name}={text}: {error}"));
+        self.0(name).map(parse).transpose()
+    }
+}
+
 impl CheckPlan {
+    /// Returns the plan for the test `name`, which runs `count` seeds by default.
     pub(super) fn read(
+        name: &str,
         count: u64,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, String> {
-        let duration = |name| {
-            let parse = |text: String| {
-                parse_duration(&text).ok_or_else(|| {
-                    format!("{name}={text} is not a duration; use a form like 90s, 10m or 2h")
-                })
-            };
-            variable(name).map(parse).transpose()
-        };
+        let environment = Environment(&variable);
+        let limit = environment.parse("SMALTI_FOR", parse_duration)?;
+        let seeds = environment.parse("SMALTI_SEEDS", |text| match text.parse() {
+            Ok(count @ 1..) => Ok(0..count),
+            _ => parse_range(text),
+        })?;
+        let shrinking = environment.parse("SMALTI_SHRINK", parse_duration)?;
         let mut plan = Self {
-            seeds: 0..count,
-            limit: None,
+            batch: Batch {
+                name: name.to_owned(),
+                seeds: seeds.or(limit.map(|_| new_seeds())).unwrap_or(0..count),
+                jobs: environment.parse("SMALTI_JOBS", str::parse)?,
+                limit,
+                stops_at_failure: true,
+                seeds_option: "SMALTI_SEEDS=".to_owned(),
+                ..Batch::default()
+            },
+            options: Options::default(),
             log: None,
-            reduced: None,
-            shrinking: duration("SMALTI_SHRINK")?.unwrap_or(SHRINKING),
+            shrinking: shrinking.unwrap_or(SHRINKING),
+            regressions: None,
         };
-        if let Some(limit) = duration("SMALTI_FOR")? {
-            plan = Self {
-                seeds: 0..u64::MAX,
-                limit: Some(limit),
-                ..plan
-            };
-        }
-        if let Some(text) = variable("SMALTI_SEEDS") {
-            let count = text.parse().ok().filter(|count| *count > 0);
-            let seeds = count.map_or_else(|| parse_range(&text), |count| Ok(0..count));
-            plan.seeds = seeds.map_err(|error| format!("SMALTI_SEEDS={text}: {error}"))?;
-        }
-        let log = || Some(variable("SMALTI_LOG").unwrap_or_else(|| LOG.to_owned()));
-        if let Some(file) = variable("SMALTI_REPLAY") {
-            let reduced = Reduced::load(Path::new(&file));
-            let reduced = reduced.map_err(|error| {
-                format!("SMALTI_REPLAY is not a replay file from a failed test: {error}")
-            })?;
-            return Ok(Self {
-                seeds: reduced.seed..reduced.seed + 1,
-                limit: None,
-                log: log(),
-                reduced: Some(reduced),
-                ..plan
-            });
-        }
-        if let Some(text) = variable("SMALTI_SEED") {
-            let seed: u64 = text
-                .parse()
+        let mut replayed = environment.parse("SMALTI_SEED", |text| {
+            let seeds = text
+                .parse::<Seeds>()
                 .ok()
-                .filter(|seed| *seed < u64::MAX)
-                .ok_or_else(|| {
-                    format!("SMALTI_SEED={text} is not a valid seed; use a number like 17")
-                })?;
-            return Ok(Self {
-                seeds: seed..seed + 1,
-                limit: None,
-                log: log(),
-                ..plan
-            });
+                .filter(|seeds| seeds.count() == 1);
+            let seed = seeds.map(|seeds| seeds.first());
+            seed.ok_or("invalid seed; use a number like 17")
+        })?;
+        if let Some(file) = variable("SMALTI_REPLAY") {
+            let replay = Replay::load(Path::new(&file), name);
+            let replay = replay.map_err(|error| format!("SMALTI_REPLAY: {error}"))?;
+            replayed = Some(replay.seed);
+            plan.options = replay.options;
+        }
+        if let Some(seed) = replayed {
+            plan.batch.first.insert(seed);
+            plan.batch.seeds = 0..0;
+            plan.batch.limit = None;
+            plan.log = Some(variable("SMALTI_LOG").unwrap_or_else(|| LOG.to_owned()));
+            return Ok(plan);
+        }
+        plan.regressions = match variable("SMALTI_REGRESSIONS") {
+            Some(file) => (file != "off").then(|| file.into()),
+            None => variable("CARGO_MANIFEST_DIR")
+                .map(|package| Path::new(&package).join(regressions::FILE_NAME)),
+        };
+        if let Some(file) = &plan.regressions {
+            plan.batch.first = regressions::load(file, name)?;
         }
         Ok(plan)
     }
 }
 
-fn parse_duration(text: &str) -> Option<Duration> {
-    let unit = text.chars().next_back()?;
-    let seconds = match unit {
-        's' => 1,
-        'm' => 60,
-        'h' => 3_600,
-        _ => return None,
-    };
-    let count: u64 = text[..text.len() - 1].parse().ok()?;
-    count.checked_mul(seconds).map(Duration::from_secs)
-}
-
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
+    use std::num::NonZeroUsize;
+
     use super::*;
 
-    fn plan(variables: &[(&str, &str)]) -> Result<CheckPlan, String> {
-        CheckPlan::read(100, |name| {
+    /// Returns the plan for a test with 100 seeds.
+    pub(in crate::check) fn plan(variables: &[(&str, &str)]) -> Result<CheckPlan, String> {
+        CheckPlan::read("it_balances", 100, |name| {
             let found = variables.iter().find(|(known, _)| *known == name);
             found.map(|(_, value)| (*value).to_owned())
         })
@@ -115,23 +118,31 @@ mod tests {
 
     #[test]
     fn the_environment_decides_which_seeds_are_run() {
-        let all = |seeds, limit: Option<u64>| {
-            Ok(CheckPlan {
-                seeds,
-                limit: limit.map(Duration::from_secs),
-                log: None,
-                reduced: None,
-                shrinking: SHRINKING,
-            })
-        };
-        assert_eq!(plan(&[]), all(0..100, None));
-        assert_eq!(plan(&[("SMALTI_SEEDS", "20")]), all(0..20, None));
-        assert_eq!(plan(&[("SMALTI_SEEDS", "5..9")]), all(5..9, None));
-        assert_eq!(plan(&[("SMALTI_FOR", "10m")]), all(0..u64::MAX, Some(600)));
-        let both = [("SMALTI_FOR", "90s"), ("SMALTI_SEEDS", "7..50")];
-        assert_eq!(plan(&both), all(7..50, Some(90)));
+        let batch = |variables: &[_]| plan(variables).unwrap().batch;
+        assert_eq!(batch(&[]).seeds, 0..100);
+        assert_eq!(batch(&[("SMALTI_SEEDS", "20")]).seeds, 0..20);
+        assert_eq!(batch(&[("SMALTI_JOBS", "3")]).jobs, NonZeroUsize::new(3));
+        let both = batch(&[("SMALTI_FOR", "10m"), ("SMALTI_SEEDS", "7..50")]);
+        assert_eq!(both.seeds, 7..50);
+        assert_eq!(both.limit, Some(Duration::from_secs(600)));
         let one = plan(&[("SMALTI_SEED", "17"), ("SMALTI_SEEDS", "5..9")]).unwrap();
-        assert_eq!((one.seeds, one.log.as_deref()), (17..18, Some(LOG)));
+        assert!(one.batch.first.iter().eq(&[17]) && one.batch.seeds.is_empty());
+        assert_eq!(one.log.as_deref(), Some(LOG));
+    }
+
+    #[test]
+    fn each_timed_run_uses_new_seeds() {
+        let seeds = || plan(&[("SMALTI_FOR", "1h")]).unwrap().batch.seeds;
+        assert_ne!(seeds(), seeds());
+    }
+
+    #[test]
+    fn seeds_are_saved_in_the_package_unless_that_is_disabled() {
+        let package = ("CARGO_MANIFEST_DIR", "/nowhere");
+        let file = |variables: &[_]| plan(variables).unwrap().regressions;
+        let default = Path::new("/nowhere/smalti-regressions.txt");
+        assert_eq!(file(&[package]).as_deref(), Some(default));
+        assert_eq!(file(&[package, ("SMALTI_REGRESSIONS", "off")]), None);
     }
 
     #[test]
@@ -141,6 +152,7 @@ mod tests {
             ("SMALTI_SEED", "18446744073709551615"),
             ("SMALTI_SEEDS", "9..5"),
             ("SMALTI_SEEDS", "0"),
+            ("SMALTI_JOBS", "0"),
             ("SMALTI_FOR", "10"),
             ("SMALTI_FOR", ""),
             ("SMALTI_SHRINK", "long"),

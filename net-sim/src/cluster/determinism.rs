@@ -4,7 +4,7 @@ use std::borrow::Borrow;
 use std::fmt;
 use std::ops::Range;
 
-use super::{Cause, Report, Simulation, SimulationError};
+use super::{Cause, Report, SCRIPT, Simulation, SimulationError};
 use crate::time::SimTime;
 use crate::trace::{CHECKPOINT_EVERY, Trace};
 
@@ -77,19 +77,43 @@ impl Simulation {
     }
 }
 
+/// Runs `first` and then the simulation from `again`, and fails if the traces differ.
+pub(crate) fn run_twice<S: Borrow<Simulation>>(
+    first: &Simulation,
+    again: impl Fn() -> S,
+) -> Result<Report, SimulationError> {
+    let report = first.run()?;
+    match repeat(&report, again) {
+        Ok(()) => Ok(report),
+        Err(cause) => Err(SimulationError {
+            cause,
+            report: Box::new(report),
+        }),
+    }
+}
+
 /// Repeats the run that produced `first`, and fails if the trace differs.
 ///
 /// `simulation` is called once for each run.
-pub(crate) fn compare<S: Borrow<Simulation>>(
+pub(crate) fn repeat<S: Borrow<Simulation>>(
     first: &Report,
     simulation: impl Fn() -> S,
-) -> Result<(), SimulationError> {
-    let run = |recorded: Range<u64>| match simulation().borrow().run_recording(recorded) {
-        Ok(report) => Box::new(report),
-        Err(error) => error.report,
-    };
-    let report = run(RECORDED);
-    let Some(first_divergence) = first.trace.first_divergence(&report.trace) else {
+) -> Result<(), Cause> {
+    compare(&first.trace, &first.hosts, &|recorded| {
+        let result = simulation().borrow().run_recording(recorded);
+        result.map_or_else(|error| error.report.trace, |report| report.trace)
+    })
+}
+
+/// Fails if `run` produces another trace than `first`. The argument of `run` selects the events to
+/// record as text.
+pub(crate) fn compare(
+    first: &Trace,
+    hosts: &[String],
+    run: &dyn Fn(Range<u64>) -> Trace,
+) -> Result<(), Cause> {
+    let second = run(RECORDED);
+    let Some(first_divergence) = first.first_divergence(&second) else {
         return Ok(());
     };
     // Record one more event. If one run ends before the other, the first difference is the event
@@ -97,16 +121,14 @@ pub(crate) fn compare<S: Borrow<Simulation>>(
     let recorded = first_divergence.start..first_divergence.end + 1;
     let search = || {
         let base = run(recorded.clone());
-        (0..ATTEMPTS).find_map(|_| locate(&base.trace, &run(recorded.clone()).trace, &base.hosts))
+        (0..ATTEMPTS).find_map(|_| locate(&base, &run(recorded.clone()), hosts))
     };
-    let is_recorded = first.trace.lines().len() as u64 == first.events.min(RECORDED.end);
-    let located = is_recorded.then(|| locate(&first.trace, &report.trace, &first.hosts));
-    let divergence = located.flatten().or_else(search).map(Box::new);
-    let cause = Cause::NotReplayable {
+    let is_recorded = first.lines().len() as u64 == first.events().min(RECORDED.end);
+    let located = is_recorded.then(|| locate(first, &second, hosts));
+    Err(Cause::NotReplayable {
         first_divergence,
-        divergence,
-    };
-    Err(SimulationError { cause, report })
+        divergence: located.flatten().or_else(search).map(Box::new),
+    })
 }
 
 fn locate(one: &Trace, other: &Trace, hosts: &[String]) -> Option<Divergence> {
@@ -122,8 +144,9 @@ fn locate(one: &Trace, other: &Trace, hosts: &[String]) -> Option<Divergence> {
         Some(line) => line.trim().to_owned(),
         None => "the run has ended".to_owned(),
     };
+    let name = hosts.get(node.0 as usize).cloned();
     Some(Divergence {
-        host: hosts.get(node.0 as usize).cloned(),
+        host: (node != SCRIPT).then(|| name.unwrap_or_else(|| node.to_string())),
         time,
         events: [one, other].map(line),
     })

@@ -100,6 +100,11 @@ impl Injector {
         Self { pending, aim }
     }
 
+    /// Returns the events that have not been injected yet, sorted by time.
+    pub(super) fn pending(&self) -> impl Iterator<Item = &FaultEvent> {
+        self.pending.iter()
+    }
+
     /// Returns the time of the next fault.
     pub(super) fn next_at(&self) -> SimTime {
         self.pending.front().map_or(SimTime::NEVER, |next| next.at)

@@ -10,7 +10,7 @@ use super::current::CurrentRun;
 use super::injector::Trigger;
 use super::state::{BootId, HostState, RunState};
 use crate::NodeIndex;
-use crate::check::Milestone;
+use crate::runner::Milestone;
 use crate::timeline::{Recording, TimelineItemKind};
 
 /// The information that a run derives from the events of its nodes.

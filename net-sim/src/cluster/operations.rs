@@ -61,6 +61,9 @@ impl Operations {
 /// This returns `true`, except during shrinking, when [`check`](crate::check()) skips operations to
 /// find a minimal failing run. Outside a simulation, it always returns `true`.
 ///
+/// A correct application must pass the test with any subset of its operations, so derive the
+/// expected results from the operations that were performed.
+///
 /// The description appears in the log, the timeline and the failure report.
 ///
 /// # Examples

@@ -6,7 +6,7 @@
 //! hook. Runs on other threads are unaffected.
 
 use std::cell::{Cell, RefCell};
-use std::panic::PanicHookInfo;
+use std::panic::{AssertUnwindSafe, PanicHookInfo};
 use std::sync::Once;
 
 /// A panic in a run.
@@ -28,10 +28,30 @@ thread_local! {
 /// Calls `body` without printing the panics of its runs. The errors of the runs still include
 /// the panics.
 pub(crate) fn quietly<R>(body: impl FnOnce() -> R) -> R {
-    IS_QUIET.set(true);
-    let result = body();
-    IS_QUIET.set(false);
-    result
+    let was_quiet = IS_QUIET.replace(true);
+    let result = std::panic::catch_unwind(AssertUnwindSafe(body));
+    IS_QUIET.set(was_quiet);
+    result.unwrap_or_else(|payload| std::panic::resume_unwind(payload))
+}
+
+/// Runs `body` and catches any panic without printing it.
+///
+/// A panic may leave the data that `body` borrows in an inconsistent state. That data can be
+/// inspected, but should not be used further.
+///
+/// # Errors
+/// Returns the message and source location of the panic if `body` panics.
+#[cfg_attr(
+    not(feature = "campaign"),
+    expect(unreachable_pub, reason = "only the campaign module exports it")
+)]
+pub fn catch<T>(body: impl FnOnce() -> T) -> Result<T, String> {
+    let watch = PanicWatch::begin();
+    let result = quietly(|| std::panic::catch_unwind(AssertUnwindSafe(body)));
+    result.map_err(|_| match watch.take() {
+        Some(panic) => format!("panic at {}: {}", panic.location, panic.message),
+        None => "panic without a message".to_owned(),
+    })
 }
 
 /// A guard that records the panics of this thread.
@@ -70,7 +90,9 @@ impl PanicWatch {
 impl Drop for PanicWatch {
     fn drop(&mut self) {
         let outer = self.outer.take();
-        WATCHED.with(|watched| *watched.borrow_mut() = outer);
+        // A panic that unwinds through this guard also belongs to the enclosing guard.
+        let unwinding = self.take().filter(|_| std::thread::panicking());
+        WATCHED.set(outer.map(|first| first.or(unwinding)));
     }
 }
 
@@ -118,4 +140,25 @@ fn record_panic(info: &PanicHookInfo<'_>) -> bool {
         watched.is_some()
     });
     recorded.unwrap_or(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn panic_becomes_an_error_with_message_and_location() {
+        assert_eq!(catch(|| 7), Ok(7));
+        let error = catch(|| panic!("no {}", "way")).unwrap_err();
+        assert!(
+            error.ends_with(": no way") && error.contains("panics.rs:"),
+            "{error}"
+        );
+        let inner = catch(|| {
+            assert!(catch(|| panic!("within")).is_err());
+            let _run = PanicWatch::begin();
+            panic!("without")
+        });
+        assert!(inner.unwrap_err().ends_with(": without"));
+    }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::EnabledOperation;
 use crate::Coverage;
-use crate::check::Milestone;
 use crate::faults::{FaultEvent, FaultSchedule};
+use crate::runner::Milestone;
 use crate::time::SimTime;
 use crate::timeline::Recording;
 use crate::trace::Trace;
@@ -46,6 +46,8 @@ pub struct Report {
     pub coverage: Coverage,
     /// The trace, with its checkpoints and any [recorded lines](super::Simulation::record_lines).
     pub trace: Trace,
+    /// See [`fault_schedule`](Self::fault_schedule).
+    pub(crate) schedule: FaultSchedule,
     /// The features that were used and the notable events that occurred.
     pub(crate) milestones: BTreeSet<Milestone>,
     /// Set if the run was recorded for a timeline.
@@ -70,25 +72,22 @@ impl Report {
         idle.map(|(event, _)| event)
     }
 
-    /// Returns the injected faults as a schedule. The schedule reproduces the same trace without a
-    /// fault plan, and faults can be removed from it to simplify the run.
+    /// Returns the faults that the plan has injected, as a schedule that reproduces the same trace.
     ///
-    /// The schedule includes the faults that the script injected. To avoid injecting those faults
-    /// twice, either pass the schedule to
-    /// [`Simulation::with_fault_schedule`](super::Simulation::with_fault_schedule), or omit the
-    /// script and use [`Simulation::fault_schedule`](super::Simulation::fault_schedule).
+    /// The schedule includes the repairs that were still pending when the run ended. It excludes
+    /// the faults of the script, because the script injects them again.
     ///
     /// # Examples
     /// ```no_run
     /// # use smalti_sim::Simulation;
     /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
     /// let report = simulation.run()?;
-    /// let replayed = simulation.with_fault_schedule(report.fault_schedule()).run()?;
+    /// let replayed = simulation.fault_schedule(report.fault_schedule()).run()?;
     /// assert_eq!(replayed.trace_hash, report.trace_hash);
     /// # Ok(()) }
     /// ```
     #[must_use]
     pub fn fault_schedule(&self) -> FaultSchedule {
-        FaultSchedule::from_recorded(&self.faults)
+        self.schedule.clone()
     }
 }

@@ -29,7 +29,7 @@ use super::state::{BootId, HostState, Run, RunState};
 use super::warm_start::WarmStart;
 use super::wire::Wire;
 use crate::disk::SimDisk;
-use crate::faults::{Fault, FaultLayer, LinkFaults};
+use crate::faults::{Fault, FaultEvent, FaultLayer, FaultSchedule, LinkFaults};
 use crate::rng::Streams;
 use crate::time::{SimTime, whole_millis};
 use crate::trace::{EventKind, Trace};
@@ -56,6 +56,8 @@ pub(super) struct ActiveRun<'a> {
     stride: Duration,
     script: Option<LocalFuture<()>>,
     injector: Injector,
+    /// The faults that have come from the injector.
+    injected: FaultSchedule,
     panics: PanicWatch,
     _current: CurrentRun,
 }
@@ -98,7 +100,6 @@ impl<'a> ActiveRun<'a> {
                 .iter_mut()
                 .for_each(|host| warm_start.restore(host));
         }
-        let reduced = simulation.reduced.as_ref();
         let mut coverage = Coverage::default();
         for state in &simulation.coverage_points {
             coverage.expect(state);
@@ -143,10 +144,6 @@ impl<'a> ActiveRun<'a> {
         for (node, host) in (0..).map(NodeIndex).zip(&simulation.hosts) {
             if let Some(settings) = &host.deployment {
                 run.lock().add_replica(node, settings);
-            } else if reduced.is_some_and(|reduced| reduced.absent.contains(&node)) {
-                let mut state = run.lock();
-                let host = state.host_mut(node);
-                (host.fenced, host.awaited) = (true, false);
             } else {
                 executors.start(node);
             }
@@ -161,6 +158,10 @@ impl<'a> ActiveRun<'a> {
             stride: STEP_MAX,
             script,
             injector,
+            injected: FaultSchedule {
+                links: schedule.links,
+                events: Vec::new(),
+            },
             panics,
             _current: CurrentRun::begin(&run),
             run,
@@ -199,6 +200,9 @@ impl<'a> ActiveRun<'a> {
         if let Err(cause) = &result {
             tracing::error!("run failed: {cause}");
         }
+        // A replay can outlast this run once the bug is fixed, and then requires the repairs.
+        let mut schedule = self.injected.clone();
+        schedule.append_repairs(self.injector.pending().cloned());
         // Mark all hosts as crashed (fenced), so that their destructors cannot affect the run.
         let report = {
             let mut state = self.run.lock();
@@ -215,6 +219,7 @@ impl<'a> ActiveRun<'a> {
                     .map(|host| host.name.to_string())
                     .collect(),
                 faults: std::mem::take(&mut state.recorded),
+                schedule,
                 effects: state.effects.take(),
                 operations: std::mem::take(&mut state.operations.done),
                 coverage: std::mem::take(&mut state.coverage),
@@ -240,6 +245,7 @@ impl<'a> ActiveRun<'a> {
         self.injector.aim(now, &triggers);
         while let Some(fault) = self.injector.pop_due(now) {
             self.inject(&fault);
+            self.injected.events.push(FaultEvent { at: now, fault });
         }
         self.run_script()?;
         let actions = std::mem::take(&mut self.run.lock().actions);
@@ -247,9 +253,7 @@ impl<'a> ActiveRun<'a> {
             self.execute_action(node, action);
         }
         let requested = std::mem::take(&mut self.run.lock().requested_faults);
-        if self.simulation.applies_script_faults {
-            requested.iter().for_each(|fault| self.inject(fault));
-        }
+        requested.iter().for_each(|fault| self.inject(fault));
         self.run.lock().record_conditions();
 
         if !self.is_waiting() && (self.has_awaited_work() || self.is_past_deadline(now)) {
@@ -282,7 +286,7 @@ impl<'a> ActiveRun<'a> {
     }
 
     fn is_past_deadline(&self, now: SimTime) -> bool {
-        now >= SimTime::from(self.simulation.duration)
+        now >= SimTime::from(self.simulation.duration.min(self.simulation.stop_at))
     }
 
     fn has_awaited_work(&self) -> bool {
@@ -376,7 +380,9 @@ impl<'a> ActiveRun<'a> {
             let hosts: Vec<_> = hosts.map(|host| host.name.clone()).collect();
             tracing::info!("fault: {}", fault.describe(&hosts));
         }
-        if fault.node().is_some_and(|node| !self.participates(node)) {
+        // The schedule may have been generated for more hosts.
+        let hosts = self.simulation.hosts.len();
+        if fault.node().is_some_and(|node| node.0 as usize >= hosts) {
             return;
         }
         match *fault {
@@ -440,14 +446,6 @@ impl<'a> ActiveRun<'a> {
             HostAction::ChangeAddress => self.run.lock().addresses.relocate(node),
             HostAction::WipeDisk => self.run.lock().wipe_disk(node),
         }
-    }
-
-    /// Returns whether the host participates in this run. A fault can name a host that does not,
-    /// because the schedule was generated for more hosts or because shrinking removed the host.
-    fn participates(&self, node: NodeIndex) -> bool {
-        let reduced = self.simulation.reduced.as_ref();
-        let is_absent = reduced.is_some_and(|reduced| reduced.absent.contains(&node));
-        (node.0 as usize) < self.simulation.hosts.len() && !is_absent
     }
 
     fn disk(&self, node: NodeIndex) -> SimDisk {

@@ -21,14 +21,12 @@ use super::deployment::Settings;
 use super::error::{Cause, SimulationError};
 use super::nat::{Nat, NatRouter};
 use super::operations::OperationId;
-use super::progress_probe::ProgressProbe;
 use super::report::Report;
 use super::running::ActiveRun;
 use super::warm_start::WarmStart;
 use super::{determinism, variation};
 use crate::faults::{Fault, FaultPlan, FaultSchedule};
 use crate::names::HostNameMap;
-use crate::reduced::Reduced;
 use crate::rng::Streams;
 use crate::time::SimTime;
 use crate::trace::Trace;
@@ -98,10 +96,6 @@ pub struct Simulation {
     pub(super) plan: FaultPlan,
     pub(super) faults_until: Option<Duration>,
     pub(super) schedule: Option<FaultSchedule>,
-    /// Whether the faults that the script requests are injected.
-    pub(super) applies_script_faults: bool,
-    /// The subset of the run to execute, or `None` for the complete run.
-    pub(super) reduced: Option<Reduced>,
     /// The enabled operations, or `None` if all operations are enabled.
     pub(super) operations: Option<BTreeSet<OperationId>>,
     /// Whether hosts use local discovery instead of bootstrap peers.
@@ -116,8 +110,9 @@ pub struct Simulation {
     pub(super) warm_start: Option<WarmStart>,
     pub(super) script: Option<Script>,
     pub(super) duration: Duration,
+    /// The time at which shrinking abandons the run. Nothing else may depend on this value.
+    pub(crate) stop_at: Duration,
     pub(super) recorded: Range<u64>,
-    pub(super) progress_probe: Arc<ProgressProbe>,
     #[cfg(feature = "full")]
     pub(super) over_quic: bool,
     #[cfg(feature = "full")]
@@ -154,8 +149,6 @@ impl Simulation {
             plan: FaultPlan::default(),
             faults_until: None,
             schedule: None,
-            applies_script_faults: true,
-            reduced: None,
             operations: None,
             uses_local_discovery: false,
             nats: Vec::new(),
@@ -167,8 +160,8 @@ impl Simulation {
             warm_start: None,
             script: None,
             duration: DURATION_DEFAULT,
+            stop_at: Duration::MAX,
             recorded: 0..0,
-            progress_probe: Arc::default(),
             #[cfg(feature = "full")]
             over_quic: false,
             #[cfg(feature = "full")]
@@ -650,6 +643,8 @@ impl Simulation {
     /// Injects exactly the faults of `schedule` instead of those of the plan. The script can still
     /// inject additional faults.
     ///
+    /// Use this method to replay the [faults of an earlier run](Report::fault_schedule).
+    ///
     /// # Examples
     /// ```no_run
     /// # use std::time::Duration;
@@ -666,43 +661,6 @@ impl Simulation {
     #[must_use]
     pub fn fault_schedule(mut self, schedule: FaultSchedule) -> Self {
         self.schedule = Some(schedule);
-        self
-    }
-
-    /// Injects exactly the faults of `schedule`, and ignores the faults that the script requests.
-    ///
-    /// Use this method to replay all or some of the [faults of an earlier
-    /// run](Report::fault_schedule).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti_sim::Simulation;
-    /// # fn example(simulation: Simulation) {
-    /// // Check whether a failure also occurs with only the first three faults.
-    /// let mut schedule = simulation.run().unwrap_err().report.fault_schedule();
-    /// schedule.events.truncate(3);
-    /// let still_fails = simulation.with_fault_schedule(schedule).run().is_err();
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn with_fault_schedule(mut self, schedule: FaultSchedule) -> Self {
-        self.applies_script_faults = false;
-        self.fault_schedule(schedule)
-    }
-
-    /// Restricts the run to `reduced`. The faults that the script requests are ignored, because
-    /// `reduced` already includes them.
-    #[must_use]
-    pub(crate) fn reduced_to(mut self, reduced: &Reduced) -> Self {
-        self.reduced = Some(reduced.clone());
-        self.only_operations(reduced.operations.clone())
-            .with_fault_schedule(reduced.faults.clone())
-    }
-
-    /// Lowers the time limit of the run to `limit`, unless it is already lower.
-    #[must_use]
-    pub(crate) fn limit_duration(mut self, limit: Duration) -> Self {
-        self.duration = self.duration.min(limit);
         self
     }
 
@@ -732,6 +690,10 @@ impl Simulation {
     /// The script does not run on a host and has no executor, so it must use [`Control`] to
     /// wait, for example with [`Control::sleep`] or [`Control::wait_until`].
     ///
+    /// Shrinking retains the faults of the script, because the script may depend on them. To make a
+    /// fault and its repair optional, guard both with one call of
+    /// [`operation_enabled`](crate::operation_enabled).
+    ///
     /// # Examples
     /// ```
     /// use std::time::Duration;
@@ -757,7 +719,8 @@ impl Simulation {
     /// Declares coverage points, which are important but rare states that the application marks
     /// with [`reached`](crate::reached()).
     ///
-    /// [`check`](crate::check()) and campaigns report the points that no seed has reached.
+    /// [`check`](crate::check()) fails if no seed has reached one of these points. Campaigns list
+    /// such points.
     ///
     /// # Examples
     /// ```
@@ -812,7 +775,6 @@ impl Simulation {
     }
 
     /// Returns the number of hosts.
-    #[cfg(feature = "campaign")]
     pub(crate) fn hosts(&self) -> u32 {
         u32::try_from(self.hosts.len()).unwrap_or(u32::MAX)
     }
@@ -833,22 +795,10 @@ impl Simulation {
         self
     }
 
-    pub(crate) fn host_names(&self) -> Vec<String> {
-        self.hosts
-            .iter()
-            .map(|host| host.name.to_string())
-            .collect()
-    }
-
     /// Returns the mapping from initial node ids to host names.
     pub(crate) fn names(&self) -> HostNameMap {
         let hosts = self.hosts.iter();
         HostNameMap::new(hosts.map(|host| (self.peer_id(&host.name), &*host.name)))
-    }
-
-    /// Returns the probe that reports the progress of a run.
-    pub(crate) fn progress_probe(&self) -> Arc<ProgressProbe> {
-        self.progress_probe.clone()
     }
 
     /// Returns the key with which the node of the host first starts.
@@ -970,8 +920,7 @@ impl Simulation {
     /// ```
     pub fn run_twice(&self) -> Result<Report, SimulationError> {
         self.require_replayable()?;
-        let first = self.run()?;
-        determinism::compare(&first, || self).map(|()| first)
+        determinism::run_twice(self, || self)
     }
 
     fn add_network_host<F>(
@@ -1061,6 +1010,7 @@ impl Simulation {
             time: SimTime::ZERO,
             hosts: Vec::new(),
             faults: Vec::new(),
+            schedule: FaultSchedule::default(),
             effects: Vec::new(),
             operations: Vec::new(),
             coverage: Coverage::default(),

@@ -30,6 +30,7 @@
 //! - A generated schedule ends its partitions, crashes, pauses and slowdowns by its end time. Link
 //!   faults, such as packet loss, last for the whole run.
 
+mod episodes;
 mod layer;
 mod plan;
 

@@ -24,10 +24,11 @@
 //!   removed. A smaller failing subsequence may still exist.
 //! - [`kind_of`] is a heuristic, so two different failures can have the same kind.
 
-mod episodes;
-mod search;
-
-pub(crate) use self::search::{FailedRun, Runner, search};
+#[cfg_attr(
+    not(feature = "campaign"),
+    expect(unreachable_pub, reason = "only the campaign module exports it")
+)]
+pub(crate) mod search;
 
 /// Returns a minimal subsequence of `all` for which `fails` returns `true`.
 ///

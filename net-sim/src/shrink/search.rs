@@ -1,76 +1,105 @@
 //! The strategy that searches for the smallest failing run.
 //!
+//! Every candidate must be a run that a correct application passes. Otherwise the search could
+//! replace the failure with one that remains after the bug is fixed. Candidates therefore retain
+//! all hosts, the faults of the script, and the repair of every remaining fault.
+//!
 //! Runs are sensitive to changes, because removing one packet can alter everything that follows.
 //! The search therefore tries large, meaningful reductions first, such as removing all faults of
 //! one kind. It repeats every pass after another pass has changed the run.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::episodes::{episodes, kinds};
-use super::minimize;
-use crate::NodeIndex;
+use super::{kind_of, minimize};
 use crate::cluster::OperationId;
-use crate::faults::{Fault, FaultEvent, LinkFaults};
-use crate::reduced::Reduced;
+use crate::faults::{Fault, FaultSchedule, Latency, LinkFaults};
+use crate::runner::{Options, Outcome};
 
 /// The initial limit on consecutive runs that do not reproduce the failure. At the limit, the
 /// search moves on to its next reduction. The limit doubles whenever a whole round of reductions
 /// makes no progress.
 const PASS_LIMIT_INITIAL: usize = 12;
 
-/// A run that reproduced the failure.
-pub(crate) struct FailedRun {
-    /// The operations of the run, in start order.
-    pub(crate) operations: Vec<OperationId>,
-    /// The simulated time until the failure.
-    pub(crate) after: Duration,
+/// The smallest failing run that shrinking has found.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ShrunkRun {
+    /// The remaining faults, for [`Options::faults`].
+    pub faults: FaultSchedule,
+    /// The remaining operations, for [`Options::operations`].
+    pub operations: BTreeSet<OperationId>,
+    /// The cause of the failure of the shrunk run.
+    pub cause: String,
+    /// The number of faults in the original run.
+    pub faults_before: usize,
+    /// The number of operations in the original run.
+    pub operations_before: usize,
+    /// The number of runs that the search used.
+    pub runs: u32,
 }
 
-/// Executes the candidate runs of a search.
-pub(crate) trait Runner {
-    /// Runs `reduced`. A run that has not failed after the simulated time `limit` may be treated as
-    /// passing.
-    fn run(&mut self, reduced: &Reduced, limit: Duration) -> Option<FailedRun>;
+impl ShrunkRun {
+    /// Returns the options that replay the shrunk run, given the options of the `original` run.
+    #[must_use]
+    pub fn options(&self, original: &Options) -> Options {
+        // The original run may have reported no operations because a panic discarded its outcome.
+        let operations = (self.operations_before > 0).then(|| self.operations.clone());
+        Options {
+            faults: Some(self.faults.clone()),
+            operations: operations.or_else(|| original.operations.clone()),
+            ..original.clone()
+        }
+    }
 
-    /// Returns whether the budget for further runs is exhausted.
-    fn is_exhausted(&self) -> bool;
-
-    /// Returns whether the search may make a fault permanent by removing only its repair. This must
-    /// not be allowed if the failure is a timeout. A permanent fault makes even a correct
-    /// application time out, which would hide the real cause.
-    fn allows_permanent_faults(&self) -> bool {
-        true
+    fn size(&self) -> usize {
+        self.faults.events.len() + self.operations.len()
     }
 }
 
-/// Shrinks the run `original`, whose failure is described by `failed`. Removes the faults,
-/// operations and `hosts` that the failure does not depend on.
+/// Removes the faults and operations that the failure of `original` does not require.
+///
+/// `original` is the result of `run` for `options`. The search stops once `is_exhausted` returns
+/// `true` for the number of runs so far. Returns `None` if `original` has passed, or if replaying
+/// its faults does not reproduce its failure.
 pub(crate) fn search(
-    runner: &mut impl Runner,
-    original: Reduced,
-    failed: FailedRun,
-    hosts: &[NodeIndex],
-) -> Reduced {
+    original: &Outcome,
+    options: &Options,
+    run: &dyn Fn(&Options) -> Outcome,
+    is_exhausted: &dyn Fn(u32) -> bool,
+) -> Option<ShrunkRun> {
+    let cause = original.failure.clone()?;
+    let recorded = || FaultSchedule::from_recorded(&original.faults);
+    let faults = original.schedule.clone().unwrap_or_else(recorded);
     let mut search = ShrinkSearch {
-        runner,
-        found: original,
-        failed,
+        options,
+        run,
+        is_exhausted,
+        kind: kind_of(&cause),
+        found: ShrunkRun {
+            faults_before: faults.events.len(),
+            faults,
+            operations_before: original.operations.len(),
+            operations: original.operations.iter().copied().collect(),
+            cause,
+            runs: 0,
+        },
+        started: Vec::new(),
+        limit: None,
         passed: Vec::new(),
         pass_limit: PASS_LIMIT_INITIAL,
     };
-    while !search.runner.is_exhausted() {
-        let before = search.size(hosts);
+    if !search.reproduces(search.found.clone()) {
+        return None;
+    }
+    while !is_exhausted(search.found.runs) {
+        let before = search.found.size();
         search.try_constant_links();
-        search.remove_faults(kinds);
-        search.remove_operations(by_host);
-        search.remove_faults(episodes);
-        search.remove_operations(individually);
-        if search.runner.allows_permanent_faults() {
-            search.remove_faults(individually);
-        }
-        search.remove_hosts(hosts);
-        if search.size(hosts) == before {
+        search.remove_faults(first_of_kind);
+        search.remove_operations(|_, operation| operation.host.0 as usize);
+        search.remove_faults(|_, first| first);
+        search.remove_operations(|index, _| index);
+        if search.found.size() == before {
             // Stop once `pass_limit` is so high that it never ends a reduction early. A complete
             // reduction tries chunks of all sizes, which requires about twice as many runs as there
             // are items.
@@ -80,85 +109,89 @@ pub(crate) fn search(
             search.pass_limit *= 2;
         }
     }
-    search.found
+    Some(search.found)
 }
 
-/// Maps each item to a group. The items of a group are removed together.
-type Grouping<T> = fn(&[T]) -> Vec<usize>;
-
-fn individually<T>(all: &[T]) -> Vec<usize> {
-    (0..all.len()).collect()
+/// Returns the index of the first event that has the same kind of fault as the event `index`.
+fn first_of_kind(faults: &FaultSchedule, index: usize) -> usize {
+    let kind = |index: usize| std::mem::discriminant(&faults.events[index].fault);
+    let first = (0..index).find(|earlier| kind(*earlier) == kind(index));
+    first.unwrap_or(index)
 }
 
-fn by_host(operations: &[OperationId]) -> Vec<usize> {
-    operations.iter().map(|it| it.host.0 as usize).collect()
-}
-
-struct ShrinkSearch<'a, R> {
-    runner: &'a mut R,
+struct ShrinkSearch<'a> {
+    options: &'a Options,
+    run: &'a dyn Fn(&Options) -> Outcome,
+    is_exhausted: &'a dyn Fn(u32) -> bool,
+    /// The [kind](kind_of) of the original failure.
+    kind: String,
     /// The latest run that reproduced the failure.
-    found: Reduced,
-    failed: FailedRun,
+    found: ShrunkRun,
+    /// The operations of `found`, in start order.
+    started: Vec<OperationId>,
+    /// The simulated time after which a candidate is assumed to pass.
+    limit: Option<Duration>,
     /// The candidates that have passed since `found` last changed.
-    passed: Vec<Reduced>,
+    passed: Vec<Options>,
     pass_limit: usize,
 }
 
-impl<R: Runner> ShrinkSearch<'_, R> {
-    fn size(&self, hosts: &[NodeIndex]) -> usize {
-        let found = &self.found;
-        found.faults.events.len() + found.operations.len() + hosts.len() - found.absent.len()
-    }
-
-    /// Returns whether the run still fails after `change`. If so, the search continues from the
-    /// changed run.
-    fn fails(&mut self, change: impl FnOnce(&mut Reduced)) -> bool {
-        let mut candidate = self.found.clone();
-        change(&mut candidate);
-        if candidate == self.found {
-            return true;
-        }
-        if self.runner.is_exhausted() || self.passed.contains(&candidate) {
-            return false;
-        }
-        let limit = match self.failed.after {
-            // The time of the failure is unknown after a panic.
-            Duration::ZERO => Duration::MAX,
-            after => after * 5 / 4 + Duration::from_secs(5),
-        };
-        let Some(failed) = self.runner.run(&candidate, limit) else {
-            self.passed.push(candidate);
+impl ShrinkSearch<'_> {
+    /// Runs `candidate`. If it reproduces the failure, the search continues from it.
+    fn reproduces(&mut self, candidate: ShrunkRun) -> bool {
+        self.found.runs += 1;
+        let outcome = (self.run)(&Options {
+            limit: self.limit,
+            ..candidate.options(self.options)
+        });
+        // A run that has reached the limit may have failed only because it was stopped early.
+        let is_complete = self.limit.is_none_or(|limit| outcome.simulated < limit);
+        let is_same = |cause: &String| is_complete && kind_of(cause) == self.kind;
+        let Some(cause) = outcome.failure.filter(is_same) else {
+            self.passed.push(candidate.options(self.options));
             return false;
         };
-        // The run may fail earlier than before, without starting all its operations.
-        candidate.operations = failed.operations.iter().copied().collect();
-        (self.found, self.failed) = (candidate, failed);
+        self.found = ShrunkRun {
+            // The run may fail earlier than before, without starting all its operations.
+            operations: outcome.operations.iter().copied().collect(),
+            cause,
+            runs: self.found.runs,
+            ..candidate
+        };
+        self.started = outcome.operations;
+        // The time of the failure is unknown after a panic.
+        let after = Some(outcome.simulated).filter(|after| !after.is_zero());
+        self.limit = after.map(|after| after * 5 / 4 + Duration::from_secs(5));
         self.passed.clear();
         true
     }
 
-    /// Tries to remove groups of items from `all`, and stops once `pass_limit` consecutive runs
-    /// have not reproduced the failure. `set_items` stores the remaining items in a candidate run.
-    fn remove_groups<T: Clone>(
-        &mut self,
-        all: &[T],
-        grouping: Grouping<T>,
-        set_items: impl Fn(&mut Reduced, Vec<T>),
-    ) {
-        let mut groups: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-        for (index, group) in grouping(all).into_iter().enumerate() {
-            groups.entry(group).or_default().push(index);
+    /// Returns whether the run still fails after `change`. If so, the search continues from the
+    /// changed run.
+    fn fails(&mut self, change: impl FnOnce(&mut ShrunkRun)) -> bool {
+        let mut candidate = self.found.clone();
+        change(&mut candidate);
+        let options = candidate.options(self.options);
+        if options == self.found.options(self.options) {
+            return true;
         }
-        let groups: Vec<&[usize]> = groups.values().map(Vec::as_slice).collect();
+        let is_skipped = (self.is_exhausted)(self.found.runs) || self.passed.contains(&options);
+        !is_skipped && self.reproduces(candidate)
+    }
+
+    /// Tries to remove some of the `groups`, and stops once `pass_limit` consecutive runs have not
+    /// reproduced the failure. `retain` restricts a candidate to the given sorted groups.
+    fn remove_groups(
+        &mut self,
+        groups: BTreeSet<usize>,
+        retain: impl Fn(&mut ShrunkRun, &[usize]),
+    ) {
         let mut passed = 0;
-        minimize(groups, |left| {
-            if passed >= self.pass_limit || self.runner.is_exhausted() {
+        minimize(Vec::from_iter(groups), |left| {
+            if passed >= self.pass_limit || (self.is_exhausted)(self.found.runs) {
                 return false;
             }
-            let mut indices = left.concat();
-            indices.sort_unstable();
-            let left = indices.into_iter().map(|index| all[index].clone());
-            let fails = self.fails(|reduced| set_items(reduced, left.collect()));
+            let fails = self.fails(|candidate| retain(candidate, left));
             passed = if fails { 0 } else { passed + 1 };
             fails
         });
@@ -169,9 +202,11 @@ impl<R: Runner> ShrinkSearch<'_, R> {
     /// With random latency and loss, removing one packet changes the outcome for all later packets.
     /// Removing an unrelated operation can then hide the failure.
     fn try_constant_links(&mut self) {
-        let make_constant =
-            |links: &mut LinkFaults| *links = LinkFaults::constant(links.latency.mean);
-        self.fails(|Reduced { faults, .. }| {
+        let make_constant = |links: &mut LinkFaults| {
+            let Latency { min, mean, max } = links.latency;
+            *links = LinkFaults::constant(mean.min(max).max(min));
+        };
+        self.fails(|ShrunkRun { faults, .. }| {
             make_constant(&mut faults.links);
             for event in &mut faults.events {
                 if let Fault::Links(links) | Fault::Path(_, _, links) = &mut event.fault {
@@ -181,128 +216,111 @@ impl<R: Runner> ShrinkSearch<'_, R> {
         });
     }
 
-    fn remove_faults(&mut self, grouping: Grouping<FaultEvent>) {
-        let events = self.found.faults.events.clone();
-        self.remove_groups(&events, grouping, |reduced, left| {
-            reduced.faults.events = left;
+    /// Tries to remove whole episodes. `group` maps the first event of an episode to its group.
+    fn remove_faults(&mut self, group: fn(&FaultSchedule, usize) -> usize) {
+        let all = self.found.faults.clone();
+        let firsts = all.episodes().into_iter().flatten();
+        let groups = firsts.map(|first| group(&all, first)).collect();
+        self.remove_groups(groups, |candidate, left| {
+            let is_retained = |first| left.binary_search(&group(&all, first)).is_ok();
+            candidate.faults = all.clone();
+            candidate.faults.retain_episodes(is_retained);
         });
     }
 
-    fn remove_operations(&mut self, grouping: Grouping<OperationId>) {
-        let operations = self.failed.operations.clone();
-        self.remove_groups(&operations, grouping, |reduced, left| {
-            reduced.operations = left.into_iter().collect();
-        });
-    }
-
-    fn remove_hosts(&mut self, hosts: &[NodeIndex]) {
-        let all: BTreeSet<NodeIndex> = hosts.iter().copied().collect();
-        let present: Vec<NodeIndex> = all.difference(&self.found.absent).copied().collect();
-        self.remove_groups(&present, individually, |reduced, left| {
-            reduced.absent = &all - &left.into_iter().collect();
+    /// Tries to remove operations. `group` maps an operation and its index to its group.
+    fn remove_operations(&mut self, group: fn(usize, &OperationId) -> usize) {
+        let all = self.started.iter().enumerate();
+        let all: Vec<_> = all.map(|(index, id)| (group(index, id), *id)).collect();
+        let groups = all.iter().map(|(group, _)| *group).collect();
+        self.remove_groups(groups, |candidate, left| {
+            let retained = all.iter();
+            let retained = retained.filter(|(group, _)| left.binary_search(group).is_ok());
+            candidate.operations = retained.map(|(_, id)| *id).collect();
         });
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+
     use super::*;
-    use crate::faults::FaultSchedule;
+    use crate::NodeIndex;
+    use crate::faults::FaultEvent;
     use crate::time::SimTime;
 
-    /// A runner that fails if `should_fail` returns `true`, and records all runs.
-    struct FakeRunner<F> {
-        should_fail: F,
-        runs: Vec<Reduced>,
-        runs_max: usize,
-    }
+    const SECOND: Duration = Duration::from_secs(1);
 
-    impl<F: Fn(&Reduced) -> bool> Runner for FakeRunner<F> {
-        fn run(&mut self, reduced: &Reduced, _: Duration) -> Option<FailedRun> {
-            self.runs.push(reduced.clone());
-            (self.should_fail)(reduced).then(|| failed(reduced))
-        }
-
-        fn is_exhausted(&self) -> bool {
-            self.runs.len() >= self.runs_max
-        }
-    }
-
-    fn failed(reduced: &Reduced) -> FailedRun {
-        FailedRun {
-            operations: reduced.operations.iter().copied().collect(),
-            after: Duration::from_secs(1),
-        }
-    }
-
-    /// Shrinks a run that has 100 operations, 30 crashes and 30 pauses. Each crash is followed by a
-    /// restart, and each pause by a resume.
+    /// Shrinks a run that has 100 operations, 30 crashes and 30 pauses, and returns the result and
+    /// all candidates. `fails_after` returns the time at which a candidate fails.
     fn run_search(
-        runs_max: usize,
-        should_fail: impl Fn(&Reduced) -> bool,
-    ) -> (Reduced, Vec<Reduced>) {
+        runs_max: u32,
+        fails_after: impl Fn(&Options) -> Option<Duration>,
+    ) -> (Options, Vec<Options>) {
         let faults = (0..30).map(NodeIndex).flat_map(|node| {
-            [Fault::Crash, Fault::Pause, Fault::Restart, Fault::Resume].map(|fault| fault(node))
+            [Fault::Crash, Fault::Restart, Fault::Pause, Fault::Resume].map(|fault| fault(node))
         });
         let at = SimTime::ZERO;
-        let original = Reduced {
-            seed: 0,
-            faults: FaultSchedule {
-                links: LinkFaults::default(),
-                events: faults.map(|fault| FaultEvent { at, fault }).collect(),
-            },
-            absent: BTreeSet::new(),
-            operations: (0..100)
-                .map(|number| OperationId {
-                    host: NodeIndex(number % 3),
-                    boot: 0,
-                    number,
-                })
-                .collect(),
+        let operation = |number| OperationId {
+            host: NodeIndex(number % 3),
+            boot: 0,
+            number,
         };
-        let mut table = FakeRunner {
-            should_fail,
-            runs: Vec::new(),
-            runs_max,
+        let original = Outcome {
+            faults: faults.map(|fault| FaultEvent { at, fault }).collect(),
+            operations: (0..100).map(operation).collect(),
+            failure: Some("failed".to_owned()),
+            ..Outcome::default()
         };
-        let hosts = [0, 1, 2].map(NodeIndex);
-        let found = search(&mut table, original.clone(), failed(&original), &hosts);
-        (found, table.runs)
+        let runs = RefCell::new(Vec::new());
+        let run = |options: &Options| {
+            runs.borrow_mut().push(options.clone());
+            let is_original = runs.borrow().len() == 1;
+            let after = fails_after(options).or(is_original.then_some(SECOND));
+            Outcome {
+                operations: options.operations.iter().flatten().copied().collect(),
+                simulated: after.unwrap_or_default(),
+                failure: after.and(original.failure.clone()),
+                ..Outcome::default()
+            }
+        };
+        let options = Options::default();
+        let found = search(&original, &options, &run, &|runs| runs >= runs_max);
+        (found.unwrap().options(&options), runs.into_inner())
     }
 
-    fn count(reduced: &Reduced, is_it: impl Fn(&Fault) -> bool) -> usize {
-        let events = reduced.faults.events.iter();
-        events.filter(|event| is_it(&event.fault)).count()
+    fn faults(options: &Options) -> Vec<Fault> {
+        let events = options.faults.iter().flat_map(|faults| &faults.events);
+        events.map(|event| event.fault.clone()).collect()
     }
 
-    /// The failure requires one crash, two operations and one host. A run passes if any node stays
-    /// down or paused.
-    fn should_fail(reduced: &Reduced) -> bool {
-        let has = |fault| count(reduced, |it| *it == fault) > 0;
-        let all_end = (0..30).map(NodeIndex).all(|node| {
-            has(Fault::Crash(node)) == has(Fault::Restart(node))
-                && has(Fault::Pause(node)) == has(Fault::Resume(node))
-        });
-        let needed = reduced.operations.iter().filter(|it| it.number % 50 == 7);
-        all_end
-            && has(Fault::Crash(NodeIndex(17)))
-            && needed.count() == 2
-            && !reduced.absent.contains(&NodeIndex(1))
+    /// The failure requires one crash and two operations, but no repair.
+    fn bug(options: &Options) -> Option<Duration> {
+        let operations = options.operations.iter().flatten();
+        let required = operations.filter(|operation| operation.number % 50 == 7);
+        let has_crash = faults(options).contains(&Fault::Crash(NodeIndex(17)));
+        (has_crash && required.count() == 2).then_some(SECOND)
     }
 
     #[test]
-    fn fault_is_removed_together_with_its_repair() {
-        let (found, _) = run_search(usize::MAX, should_fail);
-        let faults: Vec<&Fault> = found.faults.events.iter().map(|it| &it.fault).collect();
+    fn fault_is_removed_only_together_with_its_repair() {
+        let (found, _) = run_search(u32::MAX, bug);
         let node = NodeIndex(17);
-        assert_eq!(faults, [&Fault::Crash(node), &Fault::Restart(node)]);
-        assert_eq!((found.operations.len(), found.absent.len()), (2, 2));
+        assert_eq!(faults(&found), [Fault::Crash(node), Fault::Restart(node)]);
+        assert_eq!(found.operations.unwrap().len(), 2);
+    }
+
+    #[test]
+    fn failure_at_the_lowered_time_limit_is_not_accepted() {
+        let (found, _) = run_search(u32::MAX, |options| bug(options).or(options.limit));
+        assert!(bug(&found).is_some());
     }
 
     #[test]
     fn no_candidate_runs_twice_as_the_pass_limit_grows() {
-        let (found, runs) = run_search(usize::MAX, |_| false);
-        assert_eq!(found.operations.len(), 100);
+        let (found, runs) = run_search(u32::MAX, |_| None);
+        assert_eq!(found.operations.unwrap().len(), 100);
         for (number, run) in runs.iter().enumerate() {
             assert!(!runs[..number].contains(run), "run {number}");
         }
@@ -310,9 +328,9 @@ mod tests {
 
     #[test]
     fn interrupted_search_returns_failing_run() {
-        for runs_max in 0..20 {
-            let (found, runs) = run_search(runs_max, should_fail);
-            assert!(should_fail(&found) && runs.len() == runs_max);
+        for runs_max in 1..20 {
+            let (found, runs) = run_search(runs_max, bug);
+            assert!(bug(&found).is_some() && runs.len() == runs_max as usize);
         }
     }
 }

@@ -7,10 +7,8 @@ use std::time::Duration;
 use smalti_base::Mutant;
 use smalti_sim::Seeds;
 use smalti_sim::campaign::{
-    Options, Order, Progress, Scenario, ShrunkRun, Stopwatch, UsageError, for_each_seed, run_seed,
-    shrink_failure,
+    Options, Scenario, ShrunkRun, Stopwatch, UsageError, for_each_seed, run_seed, shrink_failure,
 };
-use smalti_sim::shrink::kind_of;
 
 use super::{Mutants, usage_error};
 
@@ -294,7 +292,6 @@ pub fn mutants(
     let mut found: Vec<SearchResult> = Vec::new();
     for_each_seed(
         &hunts,
-        Order::Ascending,
         arguments.jobs,
         |number| {
             let (mutant, start) = ((number / starts) as usize, number % starts);
@@ -424,29 +421,13 @@ fn hunt(
 fn small_failure(scenario: &dyn Scenario, seed: u64, options: &Options) -> Option<String> {
     let sizes = |found: &ShrunkRun| (found.faults.events.len(), found.operations.len());
     let is_small = |(faults, operations)| faults <= FAULTS_MAX && operations <= OPERATIONS_MAX;
-    let replaying = |found: &ShrunkRun| Options {
-        faults: Some(found.faults.clone()),
-        operations: Some(found.operations.clone()),
-        ..options.clone()
-    };
     let mut found = shrink_failure(scenario, seed, options, FIRST_RUNS).ok()?;
     let (faults, operations) = sizes(&found);
     if !is_small((faults, operations)) && faults + operations <= PROMISING_MAX {
-        found = shrink_failure(scenario, seed, &replaying(&found), FURTHER_RUNS).ok()?;
+        found = shrink_failure(scenario, seed, &found.options(options), FURTHER_RUNS).ok()?;
     }
     let (faults, operations) = sizes(&found);
-    if !is_small((faults, operations)) {
-        return None;
-    }
-    // Check that the shrunk run passes without the mutant. Shrinking can also make a run fail by
-    // removing a restart or a repair.
-    let unmutated = Options {
-        mutant: None,
-        ..replaying(&found)
-    };
-    let without = run_seed(scenario, seed, &unmutated).failure;
-    let is_of_mutant = without.is_none_or(|cause| kind_of(&cause) != kind_of(&found.cause));
-    is_of_mutant.then(|| {
+    is_small((faults, operations)).then(|| {
         format!(
             "{faults} faults and {operations} operations: {}",
             found.cause
@@ -471,37 +452,30 @@ fn unmutated_passes(
         shown.map(|hunt| hunt.seeds).max().unwrap_or(0)
     };
     let counts: Vec<u64> = (0..arguments.starts.get()).map(count).collect();
-    let progress = Progress::new(scenario.name(), counts.iter().sum());
     for (first, count) in (0..).step_by(SEED_STRIDE as usize).zip(counts) {
         if count == 0 {
             continue;
         }
         for_each_seed(
             &Seeds::up_to(count),
-            Order::Ascending,
             arguments.jobs,
             |offset| run_seed(scenario, first + offset, &Options::default()),
             |finished| {
                 seeds += 1;
                 let Some(cause) = finished.result.failure else {
-                    progress.step(seeds, failures);
                     return Ok(());
                 };
                 failures += 1;
-                progress.step(seeds, failures);
                 let seed = first + finished.seed;
-                progress.pause(|| {
-                    writeln!(
-                        out,
-                        "{} without any mutant, seed {seed} fails: {}",
-                        scenario.name(),
-                        short(&cause)
-                    )
-                })
+                writeln!(
+                    out,
+                    "{} without any mutant, seed {seed} fails: {}",
+                    scenario.name(),
+                    short(&cause)
+                )
             },
         )?;
     }
-    progress.end();
     writeln!(
         out,
         "{} without any mutant: {seeds} of the same seeds, {failures} failures",

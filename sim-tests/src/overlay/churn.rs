@@ -15,7 +15,7 @@ use smalti_sim::time::SimTime;
 use super::checks::{check_catalogs, check_connectivity, observe};
 use super::coverage_points;
 use super::network::{Overlay, OverlayEnvironment};
-use super::shrinking::{as_recorded, retain_allowed, still_paused};
+use super::shrinking::{as_recorded, retain_allowed};
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `overlay-churn`.
@@ -97,9 +97,6 @@ impl Scenario for OverlayChurn {
             plan.execute(world, &clocks);
             world.run_until(SimTime::from(FAULT_PHASE));
             world.apply(Fault::RepairAll);
-            for node in still_paused(&schedule) {
-                world.apply(Fault::Resume(node));
-            }
             await_convergence(world, &plan.config, measured)
         });
         Outcome {

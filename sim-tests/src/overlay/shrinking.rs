@@ -1,7 +1,5 @@
 //! Support for shrinking a failure by running the overlay with fewer faults and operations.
 
-use std::collections::BTreeSet;
-
 use smalti_sim::faults::{Fault, FaultEvent, FaultSchedule};
 use smalti_sim::time::SimTime;
 use smalti_sim::{NodeIndex, OperationId};
@@ -48,22 +46,10 @@ pub(super) fn as_recorded(schedule: &FaultSchedule) -> Vec<FaultEvent> {
         .collect()
 }
 
-/// Returns the nodes whose resume event was removed by shrinking. A node that stays paused would
-/// fail any run.
-pub(super) fn still_paused(schedule: &FaultSchedule) -> BTreeSet<NodeIndex> {
-    let mut paused = BTreeSet::new();
-    for event in &schedule.events {
-        match event.fault {
-            Fault::Pause(node) => paused.insert(node),
-            Fault::Resume(node) => paused.remove(&node),
-            _ => continue,
-        };
-    }
-    paused
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::super::{OverlayChurn, Steady};
     use super::*;
     use crate::Scenario;

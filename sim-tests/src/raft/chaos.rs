@@ -223,12 +223,12 @@ fn run_plan(seed: u64, streams: &Streams, plan: &RaftPlan, options: &Options) ->
         measured,
         faults,
         operations,
-        effects: Vec::new(),
         coverage,
         failure: match result {
             Ok(Ok(())) => None,
             Ok(Err(cause)) | Err(cause) => Some(cause),
         },
+        ..Outcome::default()
     }
 }
 

@@ -10,15 +10,15 @@ mod on_demand;
 mod tests;
 mod turmoil;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use self::on_demand::OnDemandExecutor;
 use self::turmoil::TurmoilExecutor;
-use super::progress_probe::ProgressProbe;
+use super::operations::SCRIPT;
 use super::running::run_host;
 use super::simulation::{App, LocalFuture, Simulation};
 use super::state::Run;
+use super::watchdog::Watchdog;
 use crate::NodeIndex;
 use crate::time::SimTime;
 
@@ -41,7 +41,7 @@ struct BootParams {
 /// Runs all hosts of a simulation sequentially on one thread.
 pub(super) struct Executors {
     run: Run,
-    progress_probe: Arc<ProgressProbe>,
+    watchdog: Watchdog,
     uses_turmoil: bool,
     /// The fixed step length that turmoil requires, because it cannot change its tick. The first
     /// step determines the value.
@@ -57,7 +57,7 @@ impl Executors {
         let hosts = simulation.hosts.iter();
         Self {
             run: run.clone(),
-            progress_probe: simulation.progress_probe.clone(),
+            watchdog: Watchdog::start(simulation),
             uses_turmoil,
             tick: None,
             hosts: hosts.map(|host| (host.app.clone(), None)).collect(),
@@ -67,6 +67,8 @@ impl Executors {
     /// Starts the application of a host from its beginning.
     pub(super) fn start(&mut self, node: NodeIndex) {
         let (app, executor) = &mut self.hosts[node.0 as usize];
+        let probe = self.watchdog.probe.clone();
+        let main = run_host(self.run.clone(), node, app.clone());
         let boot = {
             let state = self.run.lock();
             let host = state.host(node);
@@ -74,7 +76,10 @@ impl Executors {
             BootParams {
                 now: state.now,
                 seed: rand::Rng::next_u64(&mut state.streams.stream(&label)),
-                main: Box::pin(run_host(self.run.clone(), node, app.clone())),
+                main: Box::pin(async move {
+                    probe.register(node);
+                    main.await;
+                }),
             }
         };
         *executor = Some(match self.uses_turmoil {
@@ -111,8 +116,9 @@ impl Executors {
             state.select_sockets(node);
             let now = state.now;
             drop(state);
-            self.progress_probe.update(node, now);
+            self.watchdog.probe.update(node, now);
             executor.step(&self.run, now, duration);
+            self.watchdog.probe.update(SCRIPT, now + duration);
         }
         duration
     }

@@ -98,6 +98,28 @@ fn loop_of_zero_length_sleeps_is_reported_as_busy() {
 }
 
 #[test]
+fn loop_in_a_spawned_task_is_reported_as_busy() {
+    let build = || {
+        let simulation = Simulation::new(1).host_on_runtime("idle", |_| async { Ok(()) });
+        simulation.host_on_runtime("busy", |_| async {
+            sleep(millis(100)).await;
+            let spin = async {
+                loop {
+                    tokio::task::yield_now().await;
+                }
+            };
+            tokio::spawn(spin).await?
+        })
+    };
+    for simulation in both(build) {
+        let error = simulation.run().unwrap_err();
+        let is_busy = matches!(&error.cause, Cause::BusyLoop { host } if host == "busy");
+        assert!(is_busy, "{error}");
+        assert_eq!(error.report.time, millis(100).into());
+    }
+}
+
+#[test]
 fn yielding_task_resumes_in_the_same_instant() {
     let build = || {
         Simulation::new(1).host_on_runtime("a", |runtime| async move {

@@ -3,7 +3,7 @@
 //! A passing test proves little about an event, such as a failover, that did not occur with any of
 //! its seeds. The summary lists these missing events for each feature that the application used.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The use of a feature, or a notable event, in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,15 +95,19 @@ const EXPECTED: [Expected; 8] = [
 ];
 
 /// The number of seeds that reached each milestone.
-#[derive(Default)]
-pub(super) struct Milestones(BTreeMap<Milestone, u64>);
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Milestones(BTreeMap<Milestone, u64>);
 
 impl Milestones {
     /// Adds the milestones of one run.
-    pub(super) fn add(&mut self, reached: &BTreeSet<Milestone>) {
+    pub(crate) fn add<'a>(&mut self, reached: impl IntoIterator<Item = &'a Milestone>) {
         for milestone in reached {
             *self.0.entry(*milestone).or_default() += 1;
         }
+    }
+
+    pub(crate) fn reached(&self) -> impl Iterator<Item = &Milestone> {
+        self.0.keys()
     }
 
     /// Returns the summary of the test `name`, or `None` if no feature with expected events was

@@ -4,8 +4,11 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::Coverage;
 use crate::cluster::OperationId;
+use crate::cluster::panics::catch;
 use crate::faults::{FaultEvent, FaultSchedule};
 use crate::trace::Trace;
 
@@ -53,6 +56,14 @@ pub trait Scenario: Sync {
     fn run(&self, seed: u64, options: &Options) -> Outcome;
 }
 
+/// Runs one seed. A panic in the scenario is reported as the failure of the run.
+pub fn run_seed(scenario: &dyn Scenario, seed: u64, options: &Options) -> Outcome {
+    catch(|| scenario.run(seed, options)).unwrap_or_else(|cause| Outcome {
+        failure: Some(cause),
+        ..Outcome::default()
+    })
+}
+
 /// The numbers of nodes that a scenario supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Nodes {
@@ -65,12 +76,13 @@ pub struct Nodes {
 }
 
 /// The options of a run, in addition to its seed.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Options {
     /// The number of nodes, or `None` for the default of the scenario. A different number produces
     /// a different run.
     pub nodes: Option<u32>,
     /// The trace events to record as text. This does not affect the run.
+    #[serde(skip)]
     pub lines: Range<u64>,
     /// The faults to inject instead of those generated from the seed. To reproduce an earlier run
     /// of the same seed, pass the faults that it recorded.
@@ -80,11 +92,13 @@ pub struct Options {
     pub operations: Option<BTreeSet<OperationId>>,
     /// The simulated time after which the run may stop. The caller sets this if it is only
     /// interested in failures before that time. Scenarios may ignore the limit.
+    #[serde(skip)]
     pub limit: Option<Duration>,
     /// Whether full nodes use the production QUIC stack and stores.
     pub full_stack: bool,
     /// The deliberate bug to enable on all members.
     #[cfg(feature = "testing")]
+    #[serde(skip)]
     pub mutant: Option<smalti_base::Mutant>,
 }
 
@@ -109,8 +123,12 @@ pub struct Outcome {
     pub generated: Vec<String>,
     /// The measurements, one per line.
     pub measured: Vec<String>,
-    /// The injected faults, except for those that are a fixed part of the scenario.
+    /// The injected faults.
     pub faults: Vec<FaultEvent>,
+    /// The value of [`Options::faults`] that reproduces the run, including any pending repairs. If
+    /// this is `None`, [`faults`](Self::faults) must reproduce the run, and the scenario must
+    /// repair any remaining fault before it checks liveness.
+    pub schedule: Option<FaultSchedule>,
     /// The number of [effects](crate::Report::effects) of each fault, if known.
     pub effects: Vec<u64>,
     /// The operations that clients started, if the scenario can [skip](Options::operations) them.

@@ -2,12 +2,12 @@
 
 use super::{Nodes, Options, Outcome, Scenario};
 use crate::time::SimTime;
-use crate::{Simulation, SimulationError};
+use crate::{Cause, Report, Simulation};
 
 /// A [`Scenario`] that builds a simulation for each seed, using the same kind of closure as
 /// [`check`](crate::check()).
 ///
-/// See the [module](super) for an example.
+/// See the [module](crate::campaign) for an example.
 pub struct Simulated<F> {
     name: &'static str,
     description: &'static str,
@@ -72,35 +72,51 @@ impl<F: Fn(u64) -> Simulation + Sync> Scenario for Simulated<F> {
 /// after the run.
 #[must_use]
 pub fn run_simulation(simulation: Simulation, options: &Options) -> Outcome {
-    let mut simulation = simulation.record_lines(options.lines.clone());
-    if let Some(faults) = &options.faults {
-        simulation = simulation.with_fault_schedule(faults.clone());
+    let simulation = options.apply(simulation);
+    let checked = simulation.require_replayable();
+    match checked.and_then(|()| simulation.run()) {
+        Ok(report) => Outcome::of(&report, None),
+        Err(error) => Outcome::of(&error.report, Some(&error.cause)),
     }
-    if let Some(operations) = &options.operations {
-        simulation = simulation.only_operations(operations.clone());
+}
+
+impl Options {
+    /// Configures `simulation` with these options.
+    pub(crate) fn apply(&self, simulation: Simulation) -> Simulation {
+        let mut simulation = simulation.record_lines(self.lines.clone());
+        if let Some(faults) = &self.faults {
+            simulation = simulation.fault_schedule(faults.clone());
+        }
+        if let Some(operations) = &self.operations {
+            simulation = simulation.only_operations(operations.clone());
+        }
+        if let Some(limit) = self.limit {
+            simulation.stop_at = limit;
+        }
+        #[cfg(feature = "full")]
+        if self.full_stack {
+            simulation = simulation.over_quic();
+        }
+        simulation
     }
-    if let Some(limit) = options.limit {
-        simulation = simulation.limit_duration(limit);
-    }
-    #[cfg(feature = "full")]
-    if options.full_stack {
-        simulation = simulation.over_quic();
-    }
-    let (report, cause) = match simulation
-        .require_replayable()
-        .and_then(|()| simulation.run())
-    {
-        Ok(report) => (report, None),
-        Err(SimulationError { cause, report }) => (*report, Some(cause)),
-    };
-    Outcome {
-        simulated: report.time.since(SimTime::ZERO),
-        operations: report.operations.iter().map(|it| it.id).collect(),
-        coverage: report.coverage,
-        faults: report.faults,
-        effects: report.effects,
-        trace: report.trace,
-        failure: cause.map(|cause| cause.to_string()),
-        ..Outcome::default()
+}
+
+impl Outcome {
+    /// Returns the outcome of a simulation, which has failed if it has a `cause`.
+    pub(crate) fn of(report: &Report, cause: Option<&Cause>) -> Self {
+        let mut coverage = report.coverage.clone();
+        coverage.milestones.add(&report.milestones);
+        let operations = report.operations.iter();
+        Self {
+            simulated: report.time.since(SimTime::ZERO),
+            operations: operations.map(|operation| operation.id).collect(),
+            coverage,
+            faults: report.faults.clone(),
+            schedule: Some(report.fault_schedule()),
+            effects: report.effects.clone(),
+            trace: report.trace.clone(),
+            failure: cause.map(ToString::to_string),
+            ..Self::default()
+        }
     }
 }
