@@ -95,7 +95,7 @@ mod tests {
     use crate::{NodeIndex, OperationId};
 
     /// A scenario that generates its faults. It fails if three specific operations are enabled and
-    /// `n1` crashes before `n2` is paused.
+    /// `n1` crashes before the disk of `n2` becomes full.
     struct Pair {
         accepts_faults: bool,
     }
@@ -108,7 +108,7 @@ mod tests {
             });
             let plan = FaultPlan {
                 crashes: churn,
-                pauses: churn,
+                full_disks: churn,
                 partitions: churn,
                 ..FaultPlan::default()
             };
@@ -165,10 +165,10 @@ mod tests {
                     Fault::Crash(NodeIndex(1)) | Fault::CrashAfter(NodeIndex(1), _)
                 )
             };
-            let is_pause = |event: &FaultEvent| event.fault == Fault::Pause(NodeIndex(2));
+            let is_fill = |event: &FaultEvent| event.fault == Fault::FillDisk(NodeIndex(2));
             let crash = events.iter().position(is_crash);
-            let pause = events.iter().rposition(is_pause);
-            let fails = crash.is_some() && crash < pause && needed == 3;
+            let fill = events.iter().rposition(is_fill);
+            let fails = crash.is_some() && crash < fill && needed == 3;
             Outcome {
                 faults: events.clone(),
                 operations,
@@ -199,7 +199,7 @@ mod tests {
         assert!(text.contains("3 of 100 operations"), "{text}");
         assert!(text.contains("failed: after 4 faults"), "{text}");
         assert!(
-            text.contains("crash n1") && text.contains("pause n2"),
+            text.contains("crash n1") && text.contains("fill the disk of n2"),
             "{text}"
         );
 
