@@ -39,13 +39,12 @@ pub(super) fn observe(
         generated,
         measured,
         faults,
-        operations: Vec::new(),
-        effects: Vec::new(),
         coverage,
         failure: match result {
             Ok(Ok(())) => None,
             Ok(Err(cause)) | Err(cause) => Some(cause),
         },
+        ..Outcome::default()
     }
 }
 

@@ -15,7 +15,7 @@ use smalti_sim::time::SimTime;
 use super::checks::{check_catalogs, check_connectivity, observe};
 use super::coverage_points;
 use super::network::{Overlay, OverlayEnvironment};
-use super::shrinking::{as_recorded, retain_allowed};
+use super::shrinking::retain_allowed;
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `overlay-churn`.
@@ -81,7 +81,7 @@ impl Scenario for OverlayChurn {
                 .schedule(&streams, nodes, SimTime::from(FAULT_PHASE))
         };
         let mut schedule = options.faults.clone().unwrap_or_else(generate_schedule);
-        let faults = as_recorded(&schedule);
+        let complete = schedule.clone();
         // Nodes are added one at a time, so each initial clock fault is applied when its node
         // joins.
         let is_clock = |event: &mut FaultEvent| {
@@ -100,7 +100,7 @@ impl Scenario for OverlayChurn {
             await_convergence(world, &plan.config, measured)
         });
         Outcome {
-            faults,
+            schedule: Some(complete),
             operations,
             ..outcome
         }

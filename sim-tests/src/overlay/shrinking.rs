@@ -1,7 +1,5 @@
-//! Support for shrinking a failure by running the overlay with fewer faults and operations.
+//! Support for shrinking a failure by running the overlay with fewer operations.
 
-use smalti_sim::faults::{Fault, FaultEvent, FaultSchedule};
-use smalti_sim::time::SimTime;
 use smalti_sim::{NodeIndex, OperationId};
 
 use crate::Options;
@@ -35,17 +33,6 @@ pub(super) fn retain_allowed<T>(
     retained
 }
 
-/// Converts a schedule into the fault list of an outcome, starting with the link configuration.
-pub(super) fn as_recorded(schedule: &FaultSchedule) -> Vec<FaultEvent> {
-    let links = FaultEvent {
-        at: SimTime::ZERO,
-        fault: Fault::Links(schedule.links),
-    };
-    std::iter::once(links)
-        .chain(schedule.events.iter().cloned())
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -63,14 +50,14 @@ mod tests {
             };
             let mut runs = (0..20).map(|seed| (seed, scenario.run(seed, &options)));
             let (seed, original) = runs.find(|(_, run)| !run.operations.is_empty()).unwrap();
-            options.faults = Some(FaultSchedule::from_recorded(&original.faults));
+            options.faults = original.schedule.clone();
             options.operations = Some(original.operations.iter().copied().collect());
             assert_eq!(
                 scenario.run(seed, &options).trace.hash(),
                 original.trace.hash()
             );
 
-            options.faults = Some(FaultSchedule::from_recorded(&original.faults[..1]));
+            options.faults.as_mut().unwrap().events.clear();
             options.operations = Some(BTreeSet::new());
             let calm = scenario.run(seed, &options);
             assert_ne!(calm.trace.hash(), original.trace.hash());

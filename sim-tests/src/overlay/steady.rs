@@ -14,7 +14,7 @@ use smalti_sim::time::SimTime;
 use super::checks::{check_catalogs, check_connectivity, observe, settle};
 use super::coverage_points;
 use super::network::{Overlay, OverlayEnvironment};
-use super::shrinking::{as_recorded, retain_allowed};
+use super::shrinking::retain_allowed;
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `overlay-steady`.
@@ -83,7 +83,7 @@ impl Scenario for Steady {
             plan.execute(world, measured)
         });
         Outcome {
-            faults: as_recorded(&schedule),
+            schedule: Some(schedule),
             operations,
             ..outcome
         }
