@@ -1,7 +1,7 @@
 //! Benchmarks the simulator.
 //!
 //! ```text
-//! cargo run --release -p smalti-sim --example speed --features full -- [BENCHMARK]
+//! cargo run --release -p smalti-sim --example speed -- [BENCHMARK]
 //! ```
 //!
 //! `BENCHMARK` is `sans_io`, `discovery`, `group` or `warm-start`. By default, all of them run.
@@ -113,14 +113,12 @@ type Configure = fn(Simulation) -> Simulation;
 fn main() {
     let selected = std::env::args().nth(1);
     let is_selected = |label| selected.as_deref().is_none_or(|selected| selected == label);
-    if is_selected("bare") {
+    if is_selected("sans_io") {
         sans_io();
     }
     if is_selected("discovery") {
         cluster("", |simulation| simulation);
         cluster(" without tokio's timers", Simulation::without_tokio_timers);
-        #[cfg(feature = "full")]
-        cluster(" over quic", Simulation::over_quic);
     }
     if is_selected("group") {
         group("", |simulation| simulation);

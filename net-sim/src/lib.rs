@@ -70,11 +70,9 @@
 //!    executor (`cluster/executors/`).
 //! 2. The runtime of a host implements Smalti's runtime traits (`cluster/runtime.rs`). Every call
 //!    is fenced, so it has no effect once the host has crashed (`cluster/state.rs`).
-//! 3. The transport (`cluster/transport/`) drives a [`link::Endpoint`] over a socket
-//!    (`cluster/socket.rs`), and a [`faults::FaultLayer`] decides whether and when each packet
-//!    arrives.
-//! 4. With the feature `full`, `Simulation::over_quic` replaces that transport with the production
-//!    QUIC endpoint (`cluster/full/`).
+//! 3. Each node runs the production QUIC endpoint with simulated timers and seeded cryptography
+//!    (`cluster/quic/`). Its socket (`cluster/socket.rs`) passes each packet to a
+//!    [`faults::FaultLayer`], which decides whether and when the packet arrives.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -89,7 +87,6 @@ pub mod faults;
 pub mod history;
 mod interrupt;
 pub mod linearizability;
-pub mod link;
 mod names;
 pub mod rng;
 #[cfg_attr(

@@ -1,7 +1,4 @@
 //! Nodes behind simulated NATs connect through a relay, and directly if hole punching succeeds.
-//!
-//! The tests run over the simulator's transport and, with fewer seeds, over the production QUIC
-//! stack.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -32,12 +29,6 @@ struct Beat(usize);
 
 /// The pairs of sender and receiver between which a heartbeat has been delivered.
 type Delivered = Rc<RefCell<BTreeSet<(usize, usize)>>>;
-
-/// Checks a simulation over the simulator's transport and then over QUIC.
-fn check_both_transports(simulation: impl Fn(u64) -> Simulation + Sync) {
-    check(5, &simulation);
-    check(1, |seed| simulation(seed).over_quic());
-}
 
 /// Returns a simulation with a host named `relay` and one further host for each element of `nats`.
 /// These further hosts exchange heartbeats.
@@ -103,7 +94,7 @@ fn hosts_behind_all_nat_types_connect_and_most_get_a_direct_path() {
         !(is_symmetric && is_strict(a) && is_strict(b))
     };
     let direct = pairs(&is_direct);
-    check_both_transports(|seed| {
+    check(2, |seed| {
         let delivered = Delivered::default();
         let (seen, all, direct) = (delivered.clone(), all.clone(), direct.clone());
         heartbeat_simulation(seed, &nats, &delivered).script(move |control| {
@@ -126,7 +117,7 @@ fn hosts_behind_all_nat_types_connect_and_most_get_a_direct_path() {
 /// Asserts that hosts behind `nats` exchange heartbeats again after `inject_fault` has been applied
 /// to each of them.
 fn assert_reconnects(nats: [Option<Nat>; 3], inject_fault: fn(&Control, &'static str)) {
-    check_both_transports(|seed| {
+    check(2, |seed| {
         let delivered = Delivered::default();
         let seen = delivered.clone();
         heartbeat_simulation(seed, &nats, &delivered).script(move |control| {
@@ -163,8 +154,7 @@ fn host_reconnects_after_moving_to_another_network() {
 fn host_is_dialled_at_the_address_that_relays_observe() {
     let is_reached = Rc::new(RefCell::new(false));
     let reached = is_reached.clone();
-    let simulation =
-        heartbeat_simulation(5, &[Some(Nat::FullCone)], &Delivered::default()).over_quic();
+    let simulation = heartbeat_simulation(5, &[Some(Nat::FullCone)], &Delivered::default());
     let (relay, other) = (simulation.peer_id("relay"), simulation.peer_id("host 0"));
     let simulation = simulation.service_with(
         "dialer",
@@ -228,7 +218,6 @@ fn hosts_that_start_together_connect_at_the_first_attempt() {
     // Run many seeds, because only some produce the race under test: a host is dialled through its
     // relays before it has announced them.
     check(40, simulation);
-    check(1, |seed| simulation(seed).over_quic());
 }
 
 /// The state that the hosts of a run share outside the network.
@@ -268,7 +257,7 @@ async fn write(network: Network, index: usize, written: Rc<RefCell<Written>>) ->
 
 #[test]
 fn no_write_is_lost_while_relays_crash_and_nats_drop_mappings() {
-    check_both_transports(|seed| {
+    check(2, |seed| {
         let written: Rc<RefCell<Written>> = Rc::default();
         let mut simulation = Simulation::new(seed).duration(Duration::from_secs(180));
         for relay in RELAYS {
@@ -319,16 +308,14 @@ fn the_second_relay_takes_over_from_the_first() {
     let delivered = Delivered::default();
     let seen = delivered.clone();
     let nats = [Some(Nat::Symmetric), Some(Nat::Symmetric)];
-    let simulation = heartbeat_simulation(6, &nats, &delivered)
-        .over_quic()
-        .service_with(
-            "second relay",
-            NetworkBuilder::with_relaying,
-            |network| async move {
-                let _network = network;
-                std::future::pending().await
-            },
-        );
+    let simulation = heartbeat_simulation(6, &nats, &delivered).service_with(
+        "second relay",
+        NetworkBuilder::with_relaying,
+        |network| async move {
+            let _network = network;
+            std::future::pending().await
+        },
+    );
     let simulation = simulation.script(move |control| {
         let delivered = seen.clone();
         async move {

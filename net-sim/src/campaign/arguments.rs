@@ -42,9 +42,6 @@ pub(super) struct Shape {
     /// Override the number of nodes, which changes the run of each seed.
     #[arg(long, value_name = "N")]
     pub(super) nodes: Option<u32>,
-    /// Use the production QUIC stack and stores, which is several times slower.
-    #[arg(long)]
-    pub(super) full_stack: bool,
     /// Enable a deliberate bug on all members, to replay or shrink its failures.
     #[cfg(feature = "testing")]
     #[arg(long, value_name = "NAME", value_parser = mutant)]
@@ -65,7 +62,6 @@ impl Shape {
     pub(super) fn options(self) -> Options {
         Options {
             nodes: self.nodes,
-            full_stack: self.full_stack,
             #[cfg(feature = "testing")]
             mutant: self.mutant,
             ..Options::default()

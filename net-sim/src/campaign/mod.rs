@@ -245,9 +245,8 @@ impl<'a> Campaign<'a> {
     fn replay_command(&self, scenario: &dyn Scenario, seed: u64, shape: Shape) -> String {
         let (program, name) = (&self.program, scenario.name());
         let nodes = shape.nodes.map(|nodes| format!(" --nodes {nodes}"));
-        let full_stack = shape.full_stack.then(|| " --full-stack".to_owned());
-        let [nodes, full_stack] = [nodes, full_stack].map(Option::unwrap_or_default);
-        let command = format!("{program} replay {name} --seed {seed}{nodes}{full_stack}");
+        let nodes = nodes.unwrap_or_default();
+        let command = format!("{program} replay {name} --seed {seed}{nodes}");
         #[cfg(feature = "testing")]
         if let Some(mutant) = shape.mutant {
             return format!("{command} --mutant {mutant:?}");
@@ -255,12 +254,9 @@ impl<'a> Campaign<'a> {
         command
     }
 
-    /// Returns the scenario `name`, or all applicable scenarios if `name` is `all`.
+    /// Returns the scenario `name`, or all scenarios if `name` is `all`.
     fn select(&self, name: &str, shape: Shape) -> Result<Vec<&'a dyn Scenario>, UsageError> {
-        let is_selected = |scenario: &&&dyn Scenario| match name {
-            "all" => scenario.runs_full_nodes() || !shape.full_stack,
-            name => scenario.name() == name,
-        };
+        let is_selected = |scenario: &&&dyn Scenario| name == "all" || scenario.name() == name;
         let selected: Vec<_> = self.scenarios.iter().filter(is_selected).copied().collect();
         if selected.is_empty() {
             let known = self
@@ -272,10 +268,6 @@ impl<'a> Campaign<'a> {
             return Err(UsageError::UnknownScenario { name, known });
         }
         for scenario in &selected {
-            if shape.full_stack && !scenario.runs_full_nodes() {
-                let scenario = scenario.name();
-                return Err(UsageError::SansIo { scenario });
-            }
             let bounds = scenario.nodes();
             if let Some(nodes) = shape.nodes
                 && !(bounds.min..=bounds.max).contains(&nodes)
@@ -319,12 +311,6 @@ pub enum UsageError {
     /// The scenario does not accept a fault schedule, so its failures cannot be shrunk.
     #[error("{scenario} generates its own faults and does not accept a fault schedule")]
     FixedFaults {
-        /// The name of the scenario.
-        scenario: &'static str,
-    },
-    /// The scenario does not support `--full-stack`.
-    #[error("{scenario} runs only state machines and does not support --full-stack")]
-    SansIo {
         /// The name of the scenario.
         scenario: &'static str,
     },

@@ -21,10 +21,6 @@ impl Scenario for Brittle {
         "every seventh seed fails, every eleventh panics"
     }
 
-    fn runs_full_nodes(&self) -> bool {
-        false
-    }
-
     fn nodes(&self) -> Nodes {
         Nodes {
             default: 3,
@@ -254,7 +250,6 @@ fn invalid_arguments_exit_with_code_two() {
         "run brittle --seeds 3..3",
         "run brittle --jobs 0",
         "run brittle --nodes 1",
-        "run brittle --full-stack",
         "replay brittle",
         "replay brittle --seed x",
         "replay brittle --seed 1 --dump=7",

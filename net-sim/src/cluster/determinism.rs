@@ -67,7 +67,6 @@ pub(super) fn explain(
 impl Simulation {
     /// Fails if the setup uses randomness that the seed does not determine.
     pub(crate) fn require_replayable(&self) -> Result<(), SimulationError> {
-        #[cfg(feature = "full")]
         if self.tuning.congestion_control == smalti::backend::CongestionControl::Bbr {
             let reason = "BBR uses the randomness of the operating system, so the run cannot be \
                           replayed; use CUBIC, or a single `Simulation::run`";

@@ -2,7 +2,7 @@
 //!
 //! A [`Simulation`] consists of hosts. Each host runs an application as in production, with its own
 //! [`Network`](smalti_core::Network) and its own executor. The clock of an executor advances only
-//! when no task can run. Nodes communicate through the [`link`](crate::link) transport, and every
+//! when no task can run. Nodes communicate through the production QUIC stack, and every
 //! packet passes through the [fault layer](crate::faults).
 //!
 //! # Examples
@@ -51,8 +51,6 @@ mod divergence_check;
 mod effects;
 mod error;
 mod executors;
-#[cfg(feature = "full")]
-mod full;
 mod injector;
 mod local_discovery;
 mod log;
@@ -61,6 +59,7 @@ pub mod net;
 mod observations;
 mod operations;
 pub(crate) mod panics;
+mod quic;
 mod report;
 mod running;
 mod runtime;
@@ -71,7 +70,6 @@ mod stores;
 #[cfg(test)]
 mod tests;
 mod timers;
-mod transport;
 pub(crate) mod variation;
 mod waiting;
 mod warm_start;

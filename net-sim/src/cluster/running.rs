@@ -112,15 +112,10 @@ impl<'a> ActiveRun<'a> {
             variation: simulation.variation(),
             wire: Wire::default(),
             addresses: AddressTable::default(),
-            faults: FaultLayer::new(&streams, LinkFaults::default()),
-            #[cfg(feature = "full")]
-            over_quic: simulation.over_quic,
-            #[cfg(feature = "full")]
+            faults: FaultLayer::new(&streams, LinkFaults::default()).with_ordered_paths(),
             tuning: simulation.tuning.clone(),
-            #[cfg(feature = "full")]
-            real_stores: simulation.over_quic || simulation.real_stores,
-            #[cfg(feature = "full")]
-            secrets: super::full::CryptoStreams::new(&streams),
+            real_stores: simulation.real_stores,
+            secrets: super::quic::CryptoStreams::new(&streams),
             streams,
             trace,
             hosts: host_states,

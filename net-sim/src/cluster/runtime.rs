@@ -23,7 +23,7 @@ use super::cached_time::CachedTime;
 use super::local_discovery::{NoDiscovery, SimLocalDiscovery};
 use super::state::{BootId, Run};
 use super::waiting::sleep;
-use super::{deployment, stores, transport};
+use super::{deployment, quic, stores};
 use crate::time::{SimTime, whole_millis};
 use crate::trace::{EventKind, digest};
 
@@ -65,7 +65,8 @@ impl TimeSource for SimRuntime {
     fn sleep_until(&self, deadline: Instant, reason: &'static str) -> BoxFuture<'static, ()> {
         let (run, boot) = (self.run.clone(), self.boot);
         Box::pin(async move {
-            sleep_until(&run, boot, deadline).await;
+            let mut alarm = Alarm::default();
+            poll_fn(|cx| poll_deadline(&run, boot, &mut alarm, cx, deadline)).await;
             let mut state = run.lock();
             if state.is_live(boot) {
                 let now = state.sim_time(boot);
@@ -78,30 +79,33 @@ impl TimeSource for SimRuntime {
     }
 }
 
-/// Waits until the monotonic clock of the host reaches `deadline`.
-pub(super) async fn sleep_until(run: &Run, boot: BootId, deadline: Instant) {
+/// Returns `Ready` if the monotonic clock of the host has reached `deadline`, and otherwise arms
+/// `alarm` for that time.
+pub(super) fn poll_deadline(
+    run: &Run,
+    boot: BootId,
+    alarm: &mut Alarm,
+    cx: &mut Context<'_>,
+    deadline: Instant,
+) -> Poll<()> {
     if deadline == Instant::FAR_FUTURE {
-        return std::future::pending().await;
+        return Poll::Pending;
     }
-    let mut alarm = Alarm::default();
-    poll_fn(|cx| {
-        loop {
-            let (now, due) = {
-                let state = run.lock();
-                // Recompute the deadline on each wake-up, because the drift of the clock may have
-                // changed.
-                let clock = &state.host(boot.node).clock;
-                let now = state.sim_time(boot);
-                if clock.monotonic(now) >= deadline {
-                    return Poll::Ready(());
-                }
-                (now, clock.when(deadline))
-            };
-            ready!(alarm.poll_at(cx, now, due));
-            alarm = Alarm::default();
-        }
-    })
-    .await;
+    loop {
+        let (now, due) = {
+            let state = run.lock();
+            // Recompute the deadline on each wake-up, because the drift of the clock may have
+            // changed.
+            let clock = &state.host(boot.node).clock;
+            let now = state.sim_time(boot);
+            if clock.monotonic(now) >= deadline {
+                return Poll::Ready(());
+            }
+            (now, clock.when(deadline))
+        };
+        ready!(alarm.poll_at(cx, now, due));
+        *alarm = Alarm::default();
+    }
 }
 
 impl Entropy for SimRuntime {
@@ -192,15 +196,7 @@ impl Backend for SimRuntime {}
 
 impl Transport for SimRuntime {
     fn bind(&self, config: EndpointConfig) -> BoxFuture<'_, Result<Arc<dyn Endpoint>, BindError>> {
-        Box::pin(async move {
-            #[cfg(feature = "full")]
-            if self.run.lock().over_quic {
-                return super::full::bind(&self.run, self.boot, &self.executor, config);
-            }
-            let (endpoint, driver) = transport::bind(&self.run, self.boot, &config)?;
-            self.spawn("transport", driver);
-            Ok(endpoint)
-        })
+        Box::pin(async move { quic::bind(&self.run, self.boot, &self.executor, config) })
     }
 
     /// Resolves host names, deployment names, and names that were set with `Control::point_dns`.

@@ -113,11 +113,7 @@ pub struct Simulation {
     /// The time at which shrinking abandons the run. Nothing else may depend on this value.
     pub(crate) stop_at: Duration,
     pub(super) recorded: Range<u64>,
-    #[cfg(feature = "full")]
-    pub(super) over_quic: bool,
-    #[cfg(feature = "full")]
     pub(super) tuning: smalti::backend::Tuning,
-    #[cfg(feature = "full")]
     pub(super) real_stores: bool,
 }
 
@@ -162,11 +158,7 @@ impl Simulation {
             duration: DURATION_DEFAULT,
             stop_at: Duration::MAX,
             recorded: 0..0,
-            #[cfg(feature = "full")]
-            over_quic: false,
-            #[cfg(feature = "full")]
             tuning: smalti::backend::Tuning::default(),
-            #[cfg(feature = "full")]
             real_stores: false,
         }
     }
@@ -194,7 +186,6 @@ impl Simulation {
         Self {
             network: warm_start.network(),
             warm_start: Some(warm_start.clone()),
-            #[cfg(feature = "full")]
             real_stores: warm_start.has_real_stores(),
             ..Self::new(seed)
         }
@@ -207,8 +198,6 @@ impl Simulation {
     /// simulator when its timers are due. Applications must wait with [`Network::clock`], and tests
     /// can also use [`sleep`](crate::sleep) and [`timeout`](crate::timeout). `tokio::spawn` and
     /// `tokio::time::Instant` still work.
-    ///
-    /// This setting has no effect if the hosts use the real QUIC stack.
     ///
     /// # Examples
     /// ```no_run
@@ -227,30 +216,10 @@ impl Simulation {
         self
     }
 
-    /// Runs the production QUIC stack, including TLS, over the simulated network.
-    ///
-    /// This is several times slower, and adds coverage only for behaviour that is specific to the
-    /// real transport. This setting implies [`with_real_stores`](Self::with_real_stores).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti_sim::Simulation;
-    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
-    /// // Repeat a test on the production transport.
-    /// simulation.over_quic().run()?;
-    /// # Ok(()) }
-    /// ```
-    #[cfg(feature = "full")]
-    #[must_use]
-    pub const fn over_quic(mut self) -> Self {
-        self.over_quic = true;
-        self
-    }
-
     /// Runs the production store on the simulated disk, for nodes that have a data directory.
     ///
-    /// A crash can tear or lose the sectors that were not synced. This is cheaper than
-    /// [`over_quic`](Self::over_quic), which also enables the production store.
+    /// A crash can tear or lose the sectors that were not synced. By default, hosts use a faster
+    /// model of the store, which loses each unsynced write as a whole.
     ///
     /// # Examples
     /// ```no_run
@@ -260,7 +229,6 @@ impl Simulation {
     /// simulation.with_real_stores().swarm_faults().run()?;
     /// # Ok(()) }
     /// ```
-    #[cfg(feature = "full")]
     #[must_use]
     pub const fn with_real_stores(mut self) -> Self {
         self.real_stores = true;
@@ -982,9 +950,8 @@ impl Simulation {
 
     /// Returns the reason why the setup is invalid, if any.
     pub(super) fn setup_error(&self) -> Option<String> {
-        #[cfg(feature = "full")]
         if let Some(warm_start) = &self.warm_start
-            && (self.over_quic || self.real_stores)
+            && self.real_stores
             && !warm_start.has_real_stores()
         {
             let reason =

@@ -1,18 +1,18 @@
 //! The UDP socket of a node, which sends its packets through the fault layer.
 
+use std::fmt;
 use std::net::SocketAddr;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
-use smalti_base::time::Instant;
 use smalti_core::runtime::BindError;
 
 use super::state::{BootId, Run, RunState};
 use crate::NodeIndex;
 use crate::faults::Copies;
-use crate::time::SimTime;
 use crate::trace::{EventKind, TraceHasher};
 
+/// An open port of a host. A crash of the host closes the port, even if the socket still exists.
 pub(super) struct Socket {
     run: Run,
     boot: BootId,
@@ -56,23 +56,20 @@ impl Socket {
 
     /// Sends a packet, which the network may lose, duplicate, delay or corrupt.
     pub(super) fn send(&self, to: SocketAddr, bytes: Bytes) {
-        let readers = {
-            let mut state = self.run.lock();
-            let digest = digest_of(&bytes, to);
-            let Some(route) = state.route(self.boot, self.port, to, bytes.len(), digest) else {
-                return;
-            };
-            let (now, copies) = (state.sim_time(self.boot), route.copies);
-            let packet = match copies.corrupt {
-                Some(change) => corrupted(&bytes, change),
-                None => bytes,
-            };
-            let port = (route.target, route.port);
-            let mut send = |at, packet| state.wire.send(now, port, at, (route.from, packet));
-            let second = copies.second.and_then(|at| send(at, packet.clone()));
-            [copies.first.and_then(|at| send(at, packet)), second]
+        let mut state = self.run.lock();
+        let digest = digest_of(&bytes, to);
+        let Some(route) = state.route(self.boot, self.port, to, bytes.len(), digest) else {
+            return;
         };
-        readers.into_iter().flatten().for_each(Waker::wake);
+        let (now, copies) = (state.sim_time(self.boot), route.copies);
+        let packet = match copies.corrupt {
+            Some(change) => corrupted(&bytes, change),
+            None => bytes,
+        };
+        let port = (route.target, route.port);
+        for at in [copies.second, copies.first].into_iter().flatten() {
+            state.wire.send(now, port, at, (route.from, packet.clone()));
+        }
     }
 
     /// Returns the next packet that has arrived, with its source address.
@@ -89,15 +86,19 @@ impl Socket {
         Some((from, packet))
     }
 
-    /// Returns `Ready` when a packet has arrived or the clock of the host reaches `deadline`.
-    pub(super) fn poll_readable_until(&self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()> {
+    /// Returns `Ready` when a packet has arrived.
+    pub(super) fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.run.lock();
-        let deadline = match deadline {
-            Instant::FAR_FUTURE => SimTime::NEVER,
-            deadline => state.host(self.boot.node).clock.when(deadline),
-        };
-        let (port, now) = ((self.boot.node, self.port), state.sim_time(self.boot));
-        state.wire.poll_arrival(cx, port, now, deadline)
+        let now = state.sim_time(self.boot);
+        state
+            .wire
+            .poll_arrival(cx, (self.boot.node, self.port), now)
+    }
+}
+
+impl fmt::Debug for Socket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Socket({}, {})", self.boot.node, self.port)
     }
 }
 
@@ -158,8 +159,11 @@ impl RunState {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        let port = (self.boot.node, self.port);
-        self.run.lock().wire.close(port);
+        let mut state = self.run.lock();
+        // After a crash, a later boot may have opened the same port.
+        if state.is_live(self.boot) {
+            state.wire.close((self.boot.node, self.port));
+        }
     }
 }
 
@@ -182,6 +186,8 @@ fn digest_of(bytes: &[u8], peer: SocketAddr) -> u64 {
         hasher.write_u32(peer.ip().to_bits());
         hasher.write_u16(peer.port());
     }
-    hasher.write(bytes);
+    // A QUIC packet ends with a 16-byte authentication tag, which depends on all of its contents.
+    hasher.write_usize(bytes.len());
+    hasher.write(&bytes[bytes.len().saturating_sub(16)..]);
     hasher.finish()
 }

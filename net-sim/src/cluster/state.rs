@@ -76,18 +76,12 @@ pub(crate) struct RunState {
     pub(super) buggify_points: BTreeMap<&'static str, BuggifyPoint>,
     /// Whether the run has ended.
     pub(super) is_over: bool,
-    /// Whether nodes use the production QUIC stack instead of the [`link`](crate::link) transport.
-    #[cfg(feature = "full")]
-    pub(super) over_quic: bool,
     /// The settings of the production QUIC stack.
-    #[cfg(feature = "full")]
     pub(super) tuning: smalti::backend::Tuning,
     /// Whether nodes use the production store on the simulated disk.
-    #[cfg(feature = "full")]
     pub(super) real_stores: bool,
     /// The random streams for cryptography.
-    #[cfg(feature = "full")]
-    pub(super) secrets: super::full::CryptoStreams,
+    pub(super) secrets: super::quic::CryptoStreams,
 }
 
 pub(super) struct HostState {

@@ -58,7 +58,6 @@ pub struct WarmStart(Arc<ClusterImage>);
 
 struct ClusterImage {
     network: NetworkId,
-    #[cfg(feature = "full")]
     has_real_stores: bool,
     /// A clock without drift or jumps, for hosts that are added later.
     clock: NodeClock,
@@ -87,7 +86,6 @@ impl WarmStart {
         let clock = before.map_or_else(NodeClock::new, |before| before.0.clock.clone());
         Self(Arc::new(ClusterImage {
             network: simulation.network,
-            #[cfg(feature = "full")]
             has_real_stores: state.real_stores,
             clock: resumed_clock(&clock, state.now),
             hosts: hosts.collect(),
@@ -114,7 +112,6 @@ impl WarmStart {
         self.0.network
     }
 
-    #[cfg(feature = "full")]
     pub(super) fn has_real_stores(&self) -> bool {
         self.0.has_real_stores
     }

@@ -5,7 +5,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -17,6 +18,8 @@ use crate::time::SimTime;
 const IN_FLIGHT_MAX: usize = 65_536;
 /// The first ephemeral port.
 const FIRST_EPHEMERAL_PORT: u16 = 49_152;
+/// The deadline of the alarm of a port without packets. An alarm must be armed to be moved.
+const IDLE_WAIT: Duration = Duration::from_secs(3_600);
 
 /// A port of a host.
 pub(super) type HostPort = (NodeIndex, u16);
@@ -35,12 +38,14 @@ struct Port {
     /// The timer that wakes the task that is waiting for the next packet. A sender moves the alarm
     /// to the arrival time of its packet, so the waiting task does not have to run before then.
     alarm: Alarm,
-    /// The waker of the task that is waiting for the next packet. Used only while `alarm` is not
-    /// armed.
-    reader: Option<Waker>,
 }
 
 impl Port {
+    fn close(&mut self) {
+        self.is_open = false;
+        self.alarm = Alarm::default();
+    }
+
     /// Discards the packets that have arrived by `now`.
     fn discard_arrived(&mut self, now: SimTime) {
         self.packets.drain(..self.arrived_by(now));
@@ -69,30 +74,37 @@ impl Wire {
 
     pub(super) fn close(&mut self, port: HostPort) {
         if let Some(closed) = self.ports.get_mut(&port) {
-            (closed.is_open, closed.alarm, closed.reader) = (false, Alarm::default(), None);
+            closed.close();
         }
     }
 
-    /// Queues a packet that arrives at `at`. Returns the waker of the reader if the reader is
-    /// waiting without an armed alarm.
+    /// Closes all ports of a host.
+    pub(super) fn close_all(&mut self, node: NodeIndex) {
+        for (_, port) in self.ports.range_mut((node, 0)..=(node, u16::MAX)) {
+            port.close();
+        }
+    }
+
+    /// Queues a packet that arrives at `at`.
     pub(super) fn send(
         &mut self,
         now: SimTime,
         to: HostPort,
         at: SimTime,
         packet: (SocketAddr, Bytes),
-    ) -> Option<Waker> {
-        let port = self.ports.get_mut(&to)?;
+    ) {
+        let Some(port) = self.ports.get_mut(&to) else {
+            return;
+        };
         if !port.is_open {
             port.discard_arrived(now);
         }
         if port.packets.len() >= IN_FLIGHT_MAX {
-            return None;
+            return;
         }
         let index = port.arrived_by(at);
         port.packets.insert(index, (at, packet));
         port.alarm.advance_to(at);
-        port.reader.take()
     }
 
     /// Returns the next packet that has arrived, with its source address.
@@ -102,19 +114,17 @@ impl Wire {
         packets.pop_front().map(|(_, packet)| packet)
     }
 
-    /// Returns `Ready` when a packet has arrived or `deadline` is reached. Only the host that owns
-    /// the port may call this method.
+    /// Returns `Ready` when a packet has arrived. Only the host that owns the port may call this
+    /// method.
     pub(super) fn poll_arrival(
         &mut self,
         cx: &mut Context<'_>,
         port: HostPort,
         now: SimTime,
-        deadline: SimTime,
     ) -> Poll<()> {
         let port = self.ports.entry(port).or_default();
         let next = port.packets.front();
-        let at = next.map_or(deadline, |(at, _)| deadline.min(*at));
-        port.reader = (at == SimTime::NEVER).then(|| cx.waker().clone());
+        let at = next.map_or(now + IDLE_WAIT, |(at, _)| *at);
         port.alarm.poll_at(cx, now, at)
     }
 }
@@ -139,7 +149,7 @@ mod tests {
     #[test]
     fn packets_arrive_on_time_even_if_the_port_is_reopened() {
         let mut wire = Wire::default();
-        assert!(wire.send(at(0), PORT, at(5), packet(0)).is_none());
+        wire.send(at(0), PORT, at(5), packet(0));
         assert_eq!(wire.open(PORT.0, PORT.1, at(0)), Some(PORT.1));
         assert_eq!(wire.open(PORT.0, PORT.1, at(0)), None);
         for (due, byte) in [(9, 2), (5, 1), (20, 4)] {

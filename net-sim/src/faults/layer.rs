@@ -61,6 +61,8 @@ pub struct FaultLayer {
     partitions: PartitionMatrix,
     /// The time until which each bandwidth-limited path is occupied by earlier packets.
     busy_until: BTreeMap<(NodeIndex, NodeIndex), SimTime>,
+    /// The arrival time of the last packet on each path, if paths preserve the order of packets.
+    last_arrivals: Option<BTreeMap<(NodeIndex, NodeIndex), SimTime>>,
     loss: ChaCha8Rng,
     latency: ChaCha8Rng,
     duplicate: ChaCha8Rng,
@@ -77,6 +79,7 @@ impl FaultLayer {
             paths: BTreeMap::new(),
             partitions: PartitionMatrix::default(),
             busy_until: BTreeMap::new(),
+            last_arrivals: None,
             loss: streams.stream("net/loss"),
             latency: streams.stream("net/latency"),
             duplicate: streams.stream("net/duplicate"),
@@ -85,8 +88,23 @@ impl FaultLayer {
         }
     }
 
+    /// Lets each path deliver its packets in order, unless they are reordered or duplicated.
+    ///
+    /// On a real path, latency varies because packets wait in queues, which preserve their order.
+    /// Independent latencies would reorder most packets of a burst, and QUIC treats that as loss.
+    pub(crate) fn with_ordered_paths(mut self) -> Self {
+        self.last_arrivals = Some(BTreeMap::new());
+        self
+    }
+
     /// Applies a network fault. Faults of nodes and disks are ignored.
     pub fn apply(&mut self, fault: &Fault) {
+        // If the latency is lowered, new packets do not wait for those on the previous route.
+        if let (Fault::Links(_) | Fault::Path(..), Some(arrivals)) =
+            (fault, &mut self.last_arrivals)
+        {
+            arrivals.clear();
+        }
         match fault {
             Fault::PartitionOneWay(from, to) => self.partitions.partition(from, to),
             Fault::Partition(left, right) => {
@@ -164,7 +182,7 @@ impl FaultLayer {
         let leaves = self.apply_bandwidth(now, from, to, len, &links);
         // Sample the latency even if the packet is lost, so that disabling packet loss does not
         // change the latency of other packets.
-        let first = leaves + self.sample_latency(&links);
+        let mut first = leaves + self.sample_latency(&links);
         let held_back = self.sample_reorder(&links);
         let second = chance(&mut self.duplicate, links.duplicate_ppm)
             .then(|| leaves + sample_latency(&mut self.duplicate, &links));
@@ -175,6 +193,11 @@ impl FaultLayer {
         let lost = chance(&mut self.loss, links.loss_ppm) || self.is_partitioned(from, to);
         if lost {
             return Copies::default();
+        }
+        if let Some(arrivals) = &mut self.last_arrivals {
+            let last = arrivals.entry((from, to)).or_default();
+            first = first.max(*last);
+            *last = first;
         }
         Copies {
             first: Some(first + held_back),

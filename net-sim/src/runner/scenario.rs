@@ -45,12 +45,6 @@ pub trait Scenario: Sync {
         true
     }
 
-    /// Returns whether the scenario runs full nodes and therefore supports [`Options::full_stack`].
-    /// The default is `true`.
-    fn runs_full_nodes(&self) -> bool {
-        true
-    }
-
     /// Runs `seed`. A violation is reported in [`Outcome::failure`], and a panic also counts as a
     /// failure.
     fn run(&self, seed: u64, options: &Options) -> Outcome;
@@ -94,8 +88,6 @@ pub struct Options {
     /// interested in failures before that time. Scenarios may ignore the limit.
     #[serde(skip)]
     pub limit: Option<Duration>,
-    /// Whether full nodes use the production QUIC stack and stores.
-    pub full_stack: bool,
     /// The deliberate bug to enable on all members.
     #[cfg(feature = "testing")]
     #[serde(skip)]

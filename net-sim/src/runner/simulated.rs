@@ -53,10 +53,6 @@ impl<F: Fn(u64) -> Simulation + Sync> Scenario for Simulated<F> {
         &[]
     }
 
-    fn runs_full_nodes(&self) -> bool {
-        cfg!(feature = "full")
-    }
-
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let simulation = (self.simulation)(seed);
         let names = simulation.names();
@@ -92,10 +88,6 @@ impl Options {
         }
         if let Some(limit) = self.limit {
             simulation.stop_at = limit;
-        }
-        #[cfg(feature = "full")]
-        if self.full_stack {
-            simulation = simulation.over_quic();
         }
         simulation
     }

@@ -51,7 +51,6 @@ async fn open(network: &Network, host: &str) -> Result<Maps, Box<dyn Error + Sen
 fn run(actor: &'static str, work: impl AsyncFn(&Maps) -> AppResult + Copy + 'static) -> u64 {
     let (is_done, sent) = (Rc::new(Cell::new(false)), Rc::new(Cell::new(0)));
     let mut simulation = Simulation::new(1)
-        .over_quic()
         .with_production_settings()
         .duration(120 * SECOND);
     for host in HOSTS {

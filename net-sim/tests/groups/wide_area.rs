@@ -1,4 +1,4 @@
-//! Tests catch-up, leader placement and competing streams on slow or long paths, over QUIC.
+//! Tests catch-up, leader placement and competing streams on slow or long paths.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::groups::many::{HOSTS, SECOND};
 /// Runs `test` on three nodes. The paths of `a` have `rtt_ms` and `kbit`, and the other is a LAN.
 fn run(rtt_ms: u64, kbit: u64, test: impl AsyncFn(&Control, [Network; 3]) -> AppResult + 'static) {
     let (nodes, test) = (Rc::new(RefCell::new(BTreeMap::new())), Rc::new(test));
-    let mut simulation = Simulation::new(1).over_quic().with_production_settings();
+    let mut simulation = Simulation::new(1).with_production_settings();
     for host in HOSTS {
         let nodes = nodes.clone();
         simulation = simulation.service(host, move |node| {

@@ -130,10 +130,6 @@ fn run<F: Future<Output = ()> + 'static>(
         .expect("the simulation failed");
 }
 
-fn transports() -> [Simulation; 2] {
-    [Simulation::new(1), Simulation::new(1).over_quic()]
-}
-
 fn with_bbr() -> Simulation {
     let mut tuning = Tuning::default();
     tuning.congestion_control = CongestionControl::Bbr;
@@ -142,31 +138,30 @@ fn with_bbr() -> Simulation {
 
 #[test]
 fn a_stream_fills_the_path_and_another_stream_is_not_delayed() {
-    for simulation in transports() {
-        let flows = [
-            Flow::new("bulk", 16 << 10, u64::MAX),
-            Flow::new("small", 100, 100),
-        ];
-        let links = path(Some(BANDWIDTH), 0);
-        let shared = flows.clone();
-        run(simulation, links, &flows, move |control| {
-            let [bulk, small] = shared.clone();
-            async move {
-                control.sleep(3 * SECOND).await;
-                let rate = bulk.received_in(&control, SECOND).await;
-                assert!(rate >= BANDWIDTH / 10 * 8, "{rate} B/s");
-                for _ in 0..4 {
-                    let start = control.elapsed();
-                    small.offered.update(|it| it + 100);
-                    let has_arrived = || small.received.get() == small.offered.get();
-                    control.wait_until(has_arrived).await;
-                    // The path takes half a round trip, and its queue up to another half.
-                    let latency = control.elapsed() - start;
-                    assert!(latency < RTT + RTT / 5, "{latency:?}");
-                }
+    let simulation = Simulation::new(1);
+    let flows = [
+        Flow::new("bulk", 16 << 10, u64::MAX),
+        Flow::new("small", 100, 100),
+    ];
+    let links = path(Some(BANDWIDTH), 0);
+    let shared = flows.clone();
+    run(simulation, links, &flows, move |control| {
+        let [bulk, small] = shared.clone();
+        async move {
+            control.sleep(3 * SECOND).await;
+            let rate = bulk.received_in(&control, SECOND).await;
+            assert!(rate >= BANDWIDTH / 10 * 8, "{rate} B/s");
+            for _ in 0..4 {
+                let start = control.elapsed();
+                small.offered.update(|it| it + 100);
+                let has_arrived = || small.received.get() == small.offered.get();
+                control.wait_until(has_arrived).await;
+                // The path takes half a round trip, and its queue up to another half.
+                let latency = control.elapsed() - start;
+                assert!(latency < RTT + RTT / 5, "{latency:?}");
             }
-        });
-    }
+        }
+    });
 }
 
 /// The control case for the previous test. A window of 1 MiB allows about 7 MB/s.
@@ -189,57 +184,55 @@ fn a_stream_does_not_fill_the_path_if_its_window_cannot_grow() {
 
 #[test]
 fn a_slow_consumer_buffers_little() {
-    for simulation in transports() {
-        let flow = Flow::new("slow", 1_024, u64::MAX);
-        flow.pause.set(Duration::from_millis(2));
-        run(
-            simulation,
-            path(None, 0),
-            &[Rc::clone(&flow)],
-            move |control| {
-                let flow = flow.clone();
-                async move {
-                    control.sleep(5 * SECOND).await;
-                    // The queues of the producer and the consumer hold 1 MiB each.
-                    let buffered = flow.sent.get() - flow.received.get();
-                    assert!(buffered < 5 * MIB, "{buffered} bytes");
-                }
-            },
-        );
-    }
+    let simulation = Simulation::new(1);
+    let flow = Flow::new("slow", 1_024, u64::MAX);
+    flow.pause.set(Duration::from_millis(2));
+    run(
+        simulation,
+        path(None, 0),
+        &[Rc::clone(&flow)],
+        move |control| {
+            let flow = flow.clone();
+            async move {
+                control.sleep(5 * SECOND).await;
+                // The queues of the producer and the consumer hold 1 MiB each.
+                let buffered = flow.sent.get() - flow.received.get();
+                assert!(buffered < 5 * MIB, "{buffered} bytes");
+            }
+        },
+    );
 }
 
 /// The unread window is larger than the initial receive window of the whole connection.
 #[test]
 fn a_large_unread_window_does_not_stall_another_stream() {
-    for simulation in transports() {
-        let flows = [
-            Flow::new("bulk", 16 << 10, u64::MAX),
-            Flow::new("other", 16 << 10, 1),
-        ];
-        let shared = flows.clone();
-        run(simulation, path(None, 0), &flows, move |control| {
-            let [bulk, other] = shared.clone();
-            async move {
-                control.wait_until(|| bulk.received.get() > 24 * MIB).await;
-                bulk.pause.set(3_600 * SECOND);
-                control.sleep(4 * RTT).await;
-                // The queues of the producer and the consumer hold 16 MiB each.
-                let buffered = bulk.sent.get() - bulk.received.get();
-                assert!((56 * MIB..66 * MIB).contains(&buffered), "{buffered} bytes");
-                other.offered.set(u64::MAX);
-                let received = other.received_in(&control, 2 * RTT).await;
-                assert!(received >= MIB / 2, "{received} bytes");
-            }
-        });
-    }
+    let simulation = Simulation::new(1);
+    let flows = [
+        Flow::new("bulk", 16 << 10, u64::MAX),
+        Flow::new("other", 16 << 10, 1),
+    ];
+    let shared = flows.clone();
+    run(simulation, path(None, 0), &flows, move |control| {
+        let [bulk, other] = shared.clone();
+        async move {
+            control.wait_until(|| bulk.received.get() > 24 * MIB).await;
+            bulk.pause.set(3_600 * SECOND);
+            control.sleep(4 * RTT).await;
+            // The queues of the producer and the consumer hold 16 MiB each.
+            let buffered = bulk.sent.get() - bulk.received.get();
+            assert!((56 * MIB..66 * MIB).contains(&buffered), "{buffered} bytes");
+            other.offered.set(u64::MAX);
+            let received = other.received_in(&control, 2 * RTT).await;
+            assert!(received >= MIB / 2, "{received} bytes");
+        }
+    });
 }
 
 /// The burst leaves several thousand gaps in the stream, which is more than quinn tolerates.
 #[test]
 fn a_large_window_survives_a_burst_of_packet_loss() {
     let flow = Flow::new("bulk", 16 << 10, 64 * MIB);
-    let simulation = Simulation::new(1).over_quic();
+    let simulation = Simulation::new(1);
     run(
         simulation,
         path(None, 0),
@@ -267,6 +260,24 @@ fn a_replayed_run_refuses_bbr() {
         matches!(&cause, Cause::Setup(it) if it.contains("BBR")),
         "{cause}"
     );
+}
+
+/// The producer offers 300 kB/s, which is more than CUBIC delivers on this path.
+#[test]
+fn congestion_control_limits_a_stream_on_a_lossy_path() {
+    let flow = Flow::new("bulk", 10_000, 1);
+    let (simulation, links) = (Simulation::new(1), path(None, 10_000));
+    run(simulation, links, &[Rc::clone(&flow)], move |control| {
+        let flow = flow.clone();
+        async move {
+            for _ in 0..30 {
+                flow.offered.update(|offered| offered + 300_000);
+                control.sleep(SECOND).await;
+            }
+            let rate = flow.received.get() / 30;
+            assert!((100_000..240_000).contains(&rate), "{rate} B/s");
+        }
+    });
 }
 
 /// CUBIC reaches about 0.15 MB/s on this path. The bound leaves room for BBR's randomness.

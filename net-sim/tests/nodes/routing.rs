@@ -163,33 +163,31 @@ fn all_nodes_route_a_key_to_the_same_handler() {
 #[test]
 fn unread_replies_do_not_stall_other_calls() {
     use smalti_core::streams::Raw;
-    for configure in [Simulation::without_tokio_timers, Simulation::over_quic] {
-        let links = smalti_sim::faults::LinkFaults::constant(SECOND / 200);
-        let simulation =
-            Simulation::new(0).faults(smalti_sim::faults::FaultPlan::default().with_links(links));
-        let simulation = simulation.service("server", async |network| {
-            let handler = network.functions().handler::<usize, Raw, ()>("download");
-            let chunk = Raw::from(vec![0; 64 << 10]);
-            let _handler = handler.serve_many(move |count, _| {
-                futures_util::stream::iter(vec![Ok(chunk.clone()); count])
-            })?;
-            std::future::pending().await
-        });
-        let simulation = simulation.host("gateway", async |network| {
-            let (caller, mut unread) = (
-                network
-                    .functions()
-                    .caller::<usize, Raw, ()>("download")
-                    .build(),
-                Vec::new(),
-            );
-            for _ in 0..20 {
-                unread.push(caller.stream(32).await?);
-                sleep(SECOND / 2).await;
-            }
-            caller.with_timeout(SECOND).call(1).await?;
-            Ok(())
-        });
-        configure(simulation).run().unwrap();
-    }
+    let links = smalti_sim::faults::LinkFaults::constant(SECOND / 200);
+    let simulation =
+        Simulation::new(0).faults(smalti_sim::faults::FaultPlan::default().with_links(links));
+    let simulation = simulation.service("server", async |network| {
+        let handler = network.functions().handler::<usize, Raw, ()>("download");
+        let chunk = Raw::from(vec![0; 64 << 10]);
+        let _handler = handler.serve_many(move |count, _| {
+            futures_util::stream::iter(vec![Ok(chunk.clone()); count])
+        })?;
+        std::future::pending().await
+    });
+    let simulation = simulation.host("gateway", async |network| {
+        let (caller, mut unread) = (
+            network
+                .functions()
+                .caller::<usize, Raw, ()>("download")
+                .build(),
+            Vec::new(),
+        );
+        for _ in 0..20 {
+            unread.push(caller.stream(32).await?);
+            sleep(SECOND / 2).await;
+        }
+        caller.with_timeout(SECOND).call(1).await?;
+        Ok(())
+    });
+    simulation.without_tokio_timers().run().unwrap();
 }

@@ -1,7 +1,5 @@
 //! `streams-crowd`: one producer has 500 consumers, one of which never reads. The producer must
-//! disconnect that consumer, and the others must miss no message. Runs over the full QUIC stack
-//! have only 40 consumers. These share a few connections, which lack the bandwidth to serve all of
-//! them simultaneously.
+//! disconnect that consumer, and the others must miss no message.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -23,35 +21,14 @@ use crate::{Nodes, Options, Outcome, Scenario};
 /// The scenario `streams-crowd`.
 pub struct Crowd;
 
-/// The size of a run.
-#[derive(Clone, Copy)]
-struct CrowdSize {
-    hosts: Nodes,
-    /// The number of consumers that read every message. One additional consumer never reads.
-    readers: usize,
-    /// The time limit for all messages to be delivered.
-    limit: Duration,
-}
+/// The number of consumers that read every message. One additional consumer never reads.
+const READERS: usize = 499;
+
+/// The time limit for all messages to be delivered.
+const LIMIT: Duration = Duration::from_secs(120);
 
 /// An upper bound of the unread bytes that the transport and the queues accept for one consumer.
 const IN_FLIGHT_MAX: usize = STREAM_WINDOW as usize + (256 << 10);
-
-const FAST_MODE: CrowdSize = CrowdSize {
-    hosts: HOSTS,
-    readers: 499,
-    limit: Duration::from_secs(120),
-};
-
-/// The size of a run with the full stack. It is smaller, because QUIC is slow if packets are
-/// reordered.
-const FULL_STACK: CrowdSize = CrowdSize {
-    hosts: Nodes {
-        default: HOSTS.min,
-        ..HOSTS
-    },
-    readers: 39,
-    limit: Duration::from_secs(1_200),
-};
 
 /// The interval between progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -74,8 +51,7 @@ impl Scenario for Crowd {
     }
 
     fn description(&self) -> &'static str {
-        "one of a producer's 500 consumers (40 with the full stack) never reads; the others miss \
-         no message"
+        "one of a producer's 500 consumers never reads; the others miss no message"
     }
 
     fn nodes(&self) -> Nodes {
@@ -87,17 +63,13 @@ impl Scenario for Crowd {
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
-        let size = match options.full_stack {
-            true => FULL_STACK,
-            false => FAST_MODE,
-        };
-        let hosts = options.nodes(size.hosts) as usize - 1;
-        let load = random_load(&Streams::new(seed), size);
+        let hosts = options.nodes(HOSTS) as usize - 1;
+        let load = random_load(&Streams::new(seed));
         let findings = Findings::default();
         let (done, dropped) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
         let simulation = Simulation::new(seed)
             .without_tokio_timers()
-            .duration(size.limit * 2);
+            .duration(LIMIT * 2);
         // The last host also runs the consumer that never reads.
         let stopped = simulation.peer_id(&name(hosts));
         let counted = dropped.clone();
@@ -105,7 +77,7 @@ impl Scenario for Crowd {
             produce(network, load, stopped, counted.clone())
         });
         for host in 1..=hosts {
-            let readers = size.readers / hosts + usize::from(host <= size.readers % hosts);
+            let readers = READERS / hosts + usize::from(host <= READERS % hosts);
             let done = done.clone();
             simulation = simulation.service(&name(host), move |network| {
                 consume(network, load, readers, host == hosts, done.clone())
@@ -116,7 +88,7 @@ impl Scenario for Crowd {
             let (done, dropped, findings) =
                 (done.clone(), dropped.clone(), script_findings.clone());
             async move {
-                let result = script(&control, size, &done, &dropped).await;
+                let result = script(&control, &done, &dropped).await;
                 findings.measure(format!(
                     "all messages were delivered after {:?}",
                     control.elapsed()
@@ -128,13 +100,13 @@ impl Scenario for Crowd {
     }
 }
 
-fn random_load(streams: &Streams, size: CrowdSize) -> Load {
+fn random_load(streams: &Streams) -> Load {
     let mut rng = streams.stream("load");
     let len = 1_024 + below(&mut rng, 20_000) as usize;
     let buffer = 1 + below(&mut rng, 4) as usize;
     let messages = (IN_FLIGHT_MAX / len + 2 * buffer) as u64;
     Load {
-        consumers: size.readers + 1,
+        consumers: READERS + 1,
         messages,
         len,
         buffer,
@@ -218,14 +190,13 @@ async fn receive_all(mut consumer: Consumer<Raw>, load: Load) -> Consumer<Raw> {
 
 async fn script(
     control: &Control,
-    CrowdSize { readers, limit, .. }: CrowdSize,
     done: &Cell<usize>,
     dropped: &Cell<usize>,
 ) -> Result<(), String> {
-    while done.get() < readers || dropped.get() == 0 {
-        if control.elapsed() > limit {
+    while done.get() < READERS || dropped.get() == 0 {
+        if control.elapsed() > LIMIT {
             return Err(format!(
-                "after {limit:?}, only {} of {readers} consumers have all messages, and the idle \
+                "after {LIMIT:?}, only {} of {READERS} consumers have all messages, and the idle \
                  consumer was disconnected {} times",
                 done.get(),
                 dropped.get()

@@ -64,10 +64,6 @@ impl Scenario for OverlayChurn {
         coverage_points::ALL
     }
 
-    fn runs_full_nodes(&self) -> bool {
-        false
-    }
-
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let nodes = options.nodes(self.nodes());
         let streams = Streams::new(seed);

@@ -56,10 +56,6 @@ impl Scenario for Scale {
         false
     }
 
-    fn runs_full_nodes(&self) -> bool {
-        false
-    }
-
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let nodes = options.nodes(self.nodes());
         let streams = Streams::new(seed);

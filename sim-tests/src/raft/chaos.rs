@@ -50,10 +50,6 @@ impl Scenario for RaftChaos {
         rare::EXCUSES
     }
 
-    fn runs_full_nodes(&self) -> bool {
-        false
-    }
-
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
         run_plan(
@@ -93,10 +89,6 @@ impl Scenario for RolledBack {
         rare::EXCUSES
     }
 
-    fn runs_full_nodes(&self) -> bool {
-        false
-    }
-
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
         let plan = RaftPlan::generate(&streams, options).with_rollbacks(&streams);
@@ -132,10 +124,6 @@ impl Scenario for Meetings {
         rare::EXCUSES_OF_MEETINGS
     }
 
-    fn runs_full_nodes(&self) -> bool {
-        false
-    }
-
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
         let plan = RaftPlan::generate_meeting(&streams, options);
@@ -169,10 +157,6 @@ impl Scenario for Small {
 
     fn exemptions(&self) -> &'static [(&'static str, u32)] {
         rare::EXCUSES_OF_MEETINGS
-    }
-
-    fn runs_full_nodes(&self) -> bool {
-        false
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {

@@ -1,7 +1,6 @@
 //! A conformance suite for transports, which uses only the traits of `smalti-core`.
 //!
-//! The suite runs over real QUIC on the local host and over the simulated network, so that both
-//! provide every behaviour that the core relies on.
+//! The suite checks that a transport provides every behaviour that the core relies on.
 //! [`transport_suite!`](macro@crate::transport_suite) generates a test for each case.
 //!
 //! Cases wait for conditions, and use the clock only for timeouts.

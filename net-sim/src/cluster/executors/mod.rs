@@ -51,14 +51,11 @@ pub(super) struct Executors {
 
 impl Executors {
     pub(super) fn new(simulation: &Simulation, run: &Run) -> Self {
-        let uses_turmoil = simulation.has_tokio_timers;
-        #[cfg(feature = "full")]
-        let uses_turmoil = uses_turmoil || simulation.over_quic;
         let hosts = simulation.hosts.iter();
         Self {
             run: run.clone(),
             watchdog: Watchdog::start(simulation),
-            uses_turmoil,
+            uses_turmoil: simulation.has_tokio_timers,
             tick: None,
             hosts: hosts.map(|host| (host.app.clone(), None)).collect(),
         }
@@ -88,8 +85,9 @@ impl Executors {
         });
     }
 
-    /// Drops all tasks of a host, and then its TCP connections.
+    /// Drops all tasks of a host, and closes its TCP connections and UDP ports.
     pub(super) fn stop(&mut self, node: NodeIndex) {
+        self.run.lock().wire.close_all(node);
         self.run.lock().select_sockets(node);
         self.hosts[node.0 as usize].1 = None;
         self.run.lock().discard_connections(node);

@@ -1,6 +1,6 @@
 //! The persistent state of hosts, which consists of a disk and the stores on it.
 //!
-//! A simulation with real QUIC or real stores runs the production store on the files of the disk.
+//! A simulation with real stores runs the production store on the files of the disk.
 //! Other simulations use in-memory [images](images).
 
 mod images;
@@ -121,7 +121,6 @@ pub(super) fn open(
         });
     };
     let generate_key = || SecretKey::from_bytes(run.lock().next_seed(boot, "secret key"));
-    #[cfg(feature = "full")]
     if run.lock().real_stores {
         let mount: std::sync::Arc<dyn smalti_core::runtime::Disk> = mount;
         return smalti::backend::open_directory(

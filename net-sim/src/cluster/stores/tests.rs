@@ -82,8 +82,7 @@ impl Store {
 /// Runs the simulation with each kind of store.
 fn run_over_each(build: impl Fn() -> Simulation) {
     build().run_twice().unwrap();
-    #[cfg(feature = "full")]
-    build().over_quic().run_twice().unwrap();
+    build().with_real_stores().run_twice().unwrap();
 }
 
 /// Returns a simulation in which a host writes 1, 2, 3 and so on, and crashes twice.
@@ -143,13 +142,12 @@ fn acknowledged_writes_survive_a_crash_and_others_may_be_lost() {
     assert_eq!(*unexpected.lock().unwrap(), BTreeSet::from([0, 1]));
 }
 
-#[cfg(feature = "full")]
 #[test]
 fn real_store_retains_acknowledged_writes_across_crashes() {
     let unexpected = Arc::default();
     for seed in 0..10 {
         crashes_while_it_writes(seed, Arc::clone(&unexpected))
-            .over_quic()
+            .with_real_stores()
             .run_twice()
             .unwrap();
     }

@@ -1,4 +1,4 @@
-//! Tests that both transports enforce the same limits.
+//! Tests that the transport enforces its limits.
 
 use smalti_core::runtime::SendStream;
 use smalti_core::runtime::limits::{
@@ -27,7 +27,7 @@ async fn accept_without_reading(runtime: Arc<dyn Backend>) -> AppResult {
     Ok(())
 }
 
-/// Runs `client` against [`accept_without_reading`] on each transport. The hosts are partitioned at
+/// Runs `client` against [`accept_without_reading`] on each executor. The hosts are partitioned at
 /// `partition_at`.
 fn on_each<F: Future<Output = AppResult> + 'static>(
     partition_at: Option<Duration>,

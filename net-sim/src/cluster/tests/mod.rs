@@ -140,12 +140,10 @@ pub(super) fn swarm(seed: u64) -> Simulation {
         .faults_until(Duration::from_secs(20))
 }
 
-/// Runs the simulation with each transport and each executor.
+/// Runs the simulation with each executor.
 pub(super) fn run_over_each(build: impl Fn() -> Simulation) {
     build().run().unwrap();
     build().without_tokio_timers().run().unwrap();
-    #[cfg(feature = "full")]
-    build().over_quic().run().unwrap();
 }
 
 #[test]

@@ -123,9 +123,6 @@ impl Scenario for StreamsChaos {
             format!("{config:?}"),
             format!("{setup:?}"),
         ];
-        // With the full stack, clear the link faults at the end of the fault phase. QUIC treats
-        // reordered packets as lost, which reduces throughput below what these applications need.
-        let clears_links = options.full_stack;
         let findings = Findings::default();
         let board = ChaosTracker::new(setup.clone(), findings.clone());
         let short_lived = ShortLived::new(&setup, &streams, findings.clone());
@@ -167,7 +164,7 @@ impl Scenario for StreamsChaos {
             let short_lived = short_lived.clone();
             async move {
                 let phases = async {
-                    script(&control, &board, &findings, clears_links).await?;
+                    script(&control, &board, &findings).await?;
                     short_lived.script(&control).await
                 };
                 findings.conclude(phases.await);
@@ -181,13 +178,11 @@ async fn script(
     control: &Control,
     board: &ChaosTracker,
     findings: &Findings,
-    clears_links: bool,
 ) -> Result<(), String> {
     control.sleep(FAULT_PHASE).await;
     control.repair_all();
-    if clears_links {
-        control.links(LinkFaults::default());
-    }
+    // Packet loss and reordering reduce the throughput of QUIC below what the applications need.
+    control.links(LinkFaults::default());
     board.end_churn();
     control.sleep(GRACE_PERIOD).await;
     let faults_ended = control.elapsed();

@@ -14,7 +14,6 @@ use rustls::crypto::{
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 use rustls::{Error, NamedGroup, PeerMisbehaved};
-use x25519_dalek::{PublicKey, StaticSecret};
 
 use super::super::current::CurrentRun;
 use super::super::state::{BootId, Run};
@@ -30,7 +29,7 @@ pub(super) fn provider() -> CryptoProvider {
             cipher_suite::TLS13_AES_256_GCM_SHA384,
             cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
         ],
-        kx_groups: vec![&SeededX25519],
+        kx_groups: vec![&SeededKeyExchange],
         secure_random: &SeededRandom,
         ..cryptography::default_provider()
     }
@@ -77,17 +76,17 @@ impl SecureRandom for SeededRandom {
     }
 }
 
-/// X25519 (RFC 7748) whose secrets come from [`SeededRandom`].
+/// A key exchange with the message sizes of X25519, in which the shared secret is the XOR of two
+/// random key shares. It provides no secrecy, which a simulation does not need, and costs almost no
+/// CPU time.
 #[derive(Debug)]
-struct SeededX25519;
+struct SeededKeyExchange;
 
-impl SupportedKxGroup for SeededX25519 {
+impl SupportedKxGroup for SeededKeyExchange {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
-        let mut secret = [0; 32];
-        SeededRandom.fill(&mut secret)?;
-        let secret = StaticSecret::from(secret);
-        let public = PublicKey::from(&secret);
-        Ok(Box::new(Exchange { secret, public }))
+        let mut share = [0; 32];
+        SeededRandom.fill(&mut share)?;
+        Ok(Box::new(KeyShare(share)))
     }
 
     fn name(&self) -> NamedGroup {
@@ -95,25 +94,19 @@ impl SupportedKxGroup for SeededX25519 {
     }
 }
 
-struct Exchange {
-    secret: StaticSecret,
-    public: PublicKey,
-}
+struct KeyShare([u8; 32]);
 
-impl ActiveKeyExchange for Exchange {
+impl ActiveKeyExchange for KeyShare {
     fn complete(self: Box<Self>, peer: &[u8]) -> Result<SharedSecret, Error> {
-        let peer: [u8; 32] = peer
-            .try_into()
-            .map_err(|_| Error::PeerMisbehaved(PeerMisbehaved::InvalidKeyShare))?;
-        let shared = self.secret.diffie_hellman(&PublicKey::from(peer));
-        if !shared.was_contributory() {
+        if peer.len() != self.0.len() {
             return Err(Error::PeerMisbehaved(PeerMisbehaved::InvalidKeyShare));
         }
-        Ok(SharedSecret::from(&shared.as_bytes()[..]))
+        let shared = self.0.iter().zip(peer).map(|(ours, theirs)| ours ^ theirs);
+        Ok(SharedSecret::from(shared.collect::<Vec<u8>>()))
     }
 
     fn pub_key(&self) -> &[u8] {
-        self.public.as_bytes()
+        &self.0
     }
 
     fn group(&self) -> NamedGroup {

@@ -1,16 +1,14 @@
 //! The production QUIC stack on the simulated network.
 //!
 //! The production endpoint is assembled from simulated parts: a socket that uses the fault layer,
-//! the executor and clock of the host, and seeded cryptography. The key exchange is reimplemented,
-//! because ring takes its randomness from the operating system. Ed25519 signatures are
-//! deterministic and need no replacement. The simulated parts exist only in this crate, so
+//! the executor and clock of the host, and seeded cryptography. The key exchange is replaced,
+//! because ring takes its randomness from the operating system. Encryption and Ed25519 signatures
+//! are deterministic and need no replacement. The simulated parts exist only in this crate, so
 //! production code cannot use them.
 
 mod crypto;
 mod quinn_runtime;
 mod socket;
-#[cfg(test)]
-mod tests;
 
 use std::sync::Arc;
 
@@ -24,8 +22,7 @@ use super::socket::Socket;
 use super::state::{BootId, Run};
 
 impl Simulation {
-    /// Runs the production QUIC stack with `tuning` on all hosts. This implies
-    /// [`over_quic`](Self::over_quic).
+    /// Sets the QUIC settings of all hosts. The default is [`Tuning::default`].
     ///
     /// [BBR](smalti::backend::CongestionControl::Bbr) uses the randomness of the operating system,
     /// so the seed does not determine such a run. [`run`](Self::run) accepts BBR, for example to
@@ -45,7 +42,7 @@ impl Simulation {
     #[must_use]
     pub const fn with_tuning(mut self, tuning: Tuning) -> Self {
         self.tuning = tuning;
-        self.over_quic()
+        self
     }
 }
 
@@ -65,7 +62,7 @@ pub(super) fn bind(
             run: run.clone(),
             boot,
         }),
-        socket: socket::QuicSocket::start(socket, &runtime),
+        socket: Arc::new(socket),
         runtime,
         interfaces: {
             let run = run.clone();
