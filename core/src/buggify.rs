@@ -1,9 +1,46 @@
-//! Application-defined fault injection, which makes rare cases frequent in simulations.
+//! Fault injection inside the code, which makes rare cases frequent in simulations.
 
 use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
 
-/// A function that decides whether the injection point with the given name fires.
-pub type BuggifyHook = fn(&'static str) -> bool;
+use tokio::task::JoinHandle;
+
+/// A location at which a simulation can force a rare but legal outcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BuggifyPoint {
+    /// A call of [`buggify`] with this name.
+    Application(&'static str),
+    /// A task from [`spawn`] lets the other runnable tasks run first.
+    TaskOrder,
+    /// A command is applied, but its caller receives an unknown outcome.
+    UnknownApplied,
+    /// A command is dropped, and its caller receives an unknown outcome.
+    UnknownDropped,
+    /// A command or a strong read is rejected as if its queue were full.
+    Busy,
+    /// The acknowledgement of a message is lost, and the delivery times out early.
+    Redelivery,
+    /// A member of a group that is not the leader delays its inputs.
+    LaggingReplica,
+    /// A node loses its leases, as after a forward jump of its wall clock.
+    LostLease,
+    /// A member of a group replaces its state with a snapshot of that state.
+    SnapshotRestore,
+}
+
+impl BuggifyPoint {
+    /// Returns whether to force the outcome now. In production, this only reads a thread-local
+    /// variable.
+    #[inline]
+    pub(crate) fn fires(self) -> bool {
+        HOOK.get().is_some_and(|decide| decide(self))
+    }
+}
+
+/// A function that decides whether a point fires.
+pub type BuggifyHook = fn(BuggifyPoint) -> bool;
 
 thread_local! {
     static HOOK: Cell<Option<BuggifyHook>> = const { Cell::new(None) };
@@ -26,7 +63,50 @@ thread_local! {
 /// ```
 #[must_use]
 pub fn buggify(point: &'static str) -> bool {
-    HOOK.get().is_some_and(|decide| decide(point))
+    BuggifyPoint::Application(point).fires()
+}
+
+/// Spawns a tokio task whose order among the runnable tasks varies in a simulation.
+///
+/// In production, this function behaves like [`tokio::spawn`]. A simulated host has one thread, on
+/// which tasks from `tokio::spawn` always run in the order in which they were woken. That order
+/// hides races that a multi-threaded runtime exposes. In half of the seeds, a task from this
+/// function randomly lets the other runnable tasks run first, at its start and after each wake-up.
+///
+/// # Panics
+/// Panics if it is called outside a tokio runtime.
+///
+/// # Examples
+/// ```
+/// # async fn example() -> Result<(), tokio::task::JoinError> {
+/// let task = smalti::spawn(async { 6 * 7 });
+/// assert_eq!(task.await?, 42);
+/// # Ok(()) }
+/// ```
+#[track_caller]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "this spawns the tasks of the application, not those of the node"
+)]
+pub fn spawn<F>(task: F) -> JoinHandle<F::Output>
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    if HOOK.get().is_none() {
+        return tokio::spawn(task);
+    }
+    tokio::spawn(async move {
+        let mut task = pin!(task);
+        poll_fn(|cx| {
+            if BuggifyPoint::TaskOrder.fires() {
+                // A task that wakes itself moves to the end of the run queue.
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            task.as_mut().poll(cx)
+        })
+        .await
+    })
 }
 
 /// Sets the decision function of this thread, and returns the previous one. `None` disables all

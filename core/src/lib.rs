@@ -57,7 +57,7 @@ pub use smalti_messaging::datum::{Datum, Raw};
 pub use smalti_messaging::streams::Criteria;
 
 pub use self::admin::metrics as monitoring;
-pub use self::buggify::buggify;
+pub use self::buggify::{buggify, spawn};
 pub use self::collections::declare::{
     CollectionDef, CollectionReader, CollectionWriter, ConsumerOf, ProducerOf, ReaderOf,
     StreamConsumer, StreamDef, StreamProducer, WriterOf,

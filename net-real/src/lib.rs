@@ -149,8 +149,8 @@ pub use smalti_core::{
     Error, ErrorKind, FunctionId, Group, GroupId, GroupKey, Network, NetworkBuilder, NetworkId,
     PeerId, Producer, ProducerOf, ReaderOf, SecretKey, StoreId, StreamConsumer, StreamId,
     StreamProducer, Tag, UniqueId, WriterOf, buggify, collection, collections, declare, discovery,
-    function, functions, groups, leases, logs, monitoring, network, primitives, select, stream,
-    streams, tag, unique_id,
+    function, functions, groups, leases, logs, monitoring, network, primitives, select, spawn,
+    stream, streams, tag, unique_id,
 };
 
 /// An alias of [`unique_id!`].

@@ -7,6 +7,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{CallId, Outcome, Version};
 use tokio::sync::Semaphore;
 
+use crate::buggify::BuggifyPoint;
 use crate::runtime::oneshot;
 
 /// The outcomes of the calls of one request. A call that the group did not decide in time has no
@@ -178,6 +179,9 @@ impl PendingCalls {
         request.open = request.open.saturating_sub(ended);
         request.outcomes.0.push(known);
         if request.open == 0 {
+            if is_applied && BuggifyPoint::UnknownApplied.fires() {
+                request.outcomes = Outcomes::default();
+            }
             request.answer(&self.budget);
         }
         self.pop_answered();

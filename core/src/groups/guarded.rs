@@ -20,6 +20,7 @@ use super::adapter::state_of;
 use super::codec::push_refusal;
 use super::error::Stopped;
 use super::frozen::{FrozenSnapshot, PendingDigests, SnapshotSizes, digest};
+use crate::buggify::BuggifyPoint;
 use crate::observer::{self, Event};
 use crate::runtime::Variation;
 
@@ -104,6 +105,18 @@ impl GuardedState {
         }
     }
 
+    /// Replaces the state with a snapshot of itself, which has no effect on a correct state machine.
+    fn restore_own_snapshot(&mut self) {
+        guard(&self.failed, || {
+            let chunks = self.state.freeze().chunks(CHUNK_LEN)?;
+            // The state is unchanged if the snapshot cannot be decoded. A group never uses such a
+            // snapshot, and reports the error when it compacts its log.
+            self.state.restore(ChunkReader::new(&chunks)).ok()?;
+            observer::report(Event::SnapshotRestored);
+            Some(())
+        });
+    }
+
     /// Calls `read` with the wrapped state, whose type must be `S`.
     ///
     /// # Errors
@@ -174,6 +187,9 @@ impl ReplicatedState for GuardedState {
         if self.skipped.contains(&entry) {
             commands.for_each(|_| push_refusal(outputs));
             return;
+        }
+        if self.latest != Some(context.index) && BuggifyPoint::SnapshotRestore.fires() {
+            self.restore_own_snapshot();
         }
         let poisoned = |reason| Stopped::Poisoned { entry, reason };
         self.latest = Some(context.index);

@@ -47,6 +47,7 @@ use super::registry::Groups;
 use super::transfers::Transfers;
 use super::view::GroupStatus;
 use super::waiting::WaitTracker;
+use crate::buggify::BuggifyPoint;
 use crate::meters::{ElectionTimer, GroupMeter};
 use crate::observer::{self, Span};
 use crate::runtime::{BoxFuture, oneshot};
@@ -414,6 +415,9 @@ impl GroupWorker {
         reply: oneshot::Sender<Outcomes>,
     ) {
         let count = commands.count() as usize;
+        if let Some(outcome) = injected_failure(count) {
+            return self.reject_commands(count, cost, reply, &outcome);
+        }
         let first = self.calls.open((now, sent), count, cost, reply);
         let input = match term {
             Some(term) => Input::ExecuteInTerm(term, first, commands),
@@ -430,6 +434,7 @@ impl GroupWorker {
                 self.read(query, self.version());
             }
             Consistency::Weak => self.weak_reads.push(query),
+            Consistency::Strong if BuggifyPoint::Busy.fires() => query(Err(QueryError::Busy)),
             Consistency::Strong => {
                 let id = ReadId(self.next_read_id);
                 self.next_read_id += 1;
@@ -726,6 +731,16 @@ impl GroupWorker {
         // Fails only if there is no subscriber.
         let _ = self.parts.notices.send(notice);
     }
+}
+
+/// Returns the outcome with which a simulation fails `count` commands instead of submitting them.
+fn injected_failure(count: usize) -> Option<Outcome> {
+    if BuggifyPoint::Busy.fires() {
+        return Some(Outcome::Rejected(Rejection::Busy { waiting: count }));
+    }
+    BuggifyPoint::UnknownDropped
+        .fires()
+        .then_some(Outcome::Unknown)
 }
 
 /// Awaits `future` if `is_enabled` is `true`, and otherwise never completes.

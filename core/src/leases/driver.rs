@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::LeaseError;
+use crate::buggify::BuggifyPoint;
 use crate::collections::Writer;
 use crate::collections::kinds::TypedLeases;
 use crate::groups::{CommandError, Stopped};
@@ -227,6 +228,10 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
             // this moment, which must not be earlier than a renewal that the view contains.
             let moment = now(&*runtime);
             self.client.observe(moment, view.table());
+            if !self.leases.is_empty() && BuggifyPoint::LostLease.fires() {
+                let wall = self.client.deadline().wall;
+                self.client.observe(Moment { wall, ..moment }, view.table());
+            }
             drop(view);
             self.deliver_events(closed.is_some());
             if self.client.is_finished() {

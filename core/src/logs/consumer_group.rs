@@ -15,11 +15,16 @@ use super::error::LogError;
 use super::fetch::MessageFetcher;
 use super::handle::Log;
 use super::member::{ClaimResult, LogMember};
-use crate::groups::{Consistency, Executed, Generation};
+use crate::buggify::BuggifyPoint;
+use crate::groups::{CommandError, Consistency, Executed, Generation};
 use crate::runtime::BoxFuture;
 
 /// The maximum number of messages that one command claims or acknowledges.
 const BATCH_MAX: usize = 4_096;
+
+/// The time after which an acknowledgement that a simulation has dropped fails. Another member can
+/// claim the message in the meantime.
+const LOST_ACK_DELAY: Duration = Duration::from_millis(500);
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// Returns a builder that joins the consumer group `name`, and creates it if necessary.
@@ -588,6 +593,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogDelivery<T> {
         control: LogControl,
     ) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
         let (log, name, generation) = (self.log.clone(), self.name.clone(), self.generation);
+        let claimed = self.claimed();
         async move {
             // In another generation, the offset may belong to a different message.
             if log
@@ -597,6 +603,15 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogDelivery<T> {
                 .is_some_and(|current| current != generation)
             {
                 return Err(LogRefusal::DeliveryEnded.into());
+            }
+            if matches!(control, LogControl::Acknowledge(_)) && BuggifyPoint::Redelivery.fires() {
+                // If this fails, the delivery has already ended or will time out as usual.
+                let _ = log.control(&name, LogControl::Retry(claimed)).await;
+                let runtime = log.group.groups().tasks().runtime();
+                runtime
+                    .sleep_until(runtime.now() + LOST_ACK_DELAY, "lost ack")
+                    .await;
+                return Err(CommandError::<()>::Unknown.into());
             }
             log.control(&name, control).await.map(drop)
         }

@@ -1,36 +1,221 @@
-//! Decides the results of [`buggify`](smalti_core::buggify()) in a run.
+//! Decides when the [`buggify`](smalti_core::buggify()) points of applications and of Smalti fire.
+
+use std::collections::BTreeMap;
 
 use rand_chacha::ChaCha8Rng;
+use smalti_core::buggify::BuggifyPoint;
 
 use super::current::CurrentRun;
 use super::operations::operation_enabled;
+use super::state::RunState;
+use crate::faults::{Fault, FaultEvent, FaultSchedule};
 use crate::rng::chance;
+use crate::time::SimTime;
 
-/// The probability that a `buggify` point is active in a run. An active point fires with the
-/// probability `FIRE_PPM` on each call.
-const ACTIVE_PPM: u32 = 250_000;
-const FIRE_PPM: u32 = 250_000;
-
-/// The state of a `buggify` point that was called in this run.
-pub(super) struct BuggifyPoint {
-    rng: ChaCha8Rng,
-    is_active: bool,
+/// The state of the points in a run.
+#[derive(Default)]
+pub(super) struct BuggifyState {
+    /// Whether [`Fault::Buggify`] has enabled the points of Smalti.
+    pub(super) is_enabled: bool,
+    /// The random stream of each point that was called, or `None` if the point is inactive in this
+    /// run.
+    points: BTreeMap<BuggifyPoint, Option<ChaCha8Rng>>,
 }
 
-/// Decides from the seed whether the point `name` fires. Each firing is recorded as an operation,
-/// so that shrinking can skip it.
-pub(super) fn decide(name: &'static str) -> bool {
+/// Returns the name of `point`, the percentage of runs in which it is active, and the percentage of
+/// calls on which an active point fires.
+const fn profile(point: BuggifyPoint) -> (&'static str, u32, u32) {
+    match point {
+        BuggifyPoint::Application(name) => (name, 25, 25),
+        BuggifyPoint::TaskOrder => ("task order", 50, 25),
+        BuggifyPoint::UnknownApplied => ("unknown outcome of an applied write", 50, 10),
+        BuggifyPoint::UnknownDropped => ("unknown outcome of a dropped write", 50, 5),
+        BuggifyPoint::Busy => ("busy", 50, 5),
+        BuggifyPoint::Redelivery => ("redelivery", 50, 25),
+        BuggifyPoint::LaggingReplica => ("lagging replica", 50, 25),
+        BuggifyPoint::LostLease => ("lost lease", 50, 10),
+        BuggifyPoint::SnapshotRestore => ("snapshot restore", 50, 5),
+    }
+}
+
+/// Enables the points of Smalti from `from` to `until`. The interval is part of the schedule, so a
+/// replay of the recorded faults does not require the plan.
+pub(super) fn enable_between(schedule: &mut FaultSchedule, from: SimTime, until: SimTime) {
+    for (at, is_enabled) in [(from, true), (until, false)] {
+        let index = schedule.events.partition_point(|event| event.at <= at);
+        let fault = Fault::Buggify(is_enabled);
+        schedule.events.insert(index, FaultEvent { at, fault });
+    }
+}
+
+/// Decides from the seed whether `point` fires. Each firing is recorded as an operation, so that
+/// shrinking can skip it. Changes of the task order are too frequent to be recorded.
+pub(super) fn decide(point: BuggifyPoint) -> bool {
     let Some(run) = CurrentRun::get() else {
         return false;
     };
-    let fires = {
-        let state = &mut *run.lock();
-        let point = state.buggify_points.entry(name).or_insert_with(|| {
-            let mut rng = state.streams.stream(&format!("point {name}"));
-            let is_active = chance(&mut rng, ACTIVE_PPM);
-            BuggifyPoint { rng, is_active }
-        });
-        point.is_active && chance(&mut point.rng, FIRE_PPM)
+    let fires = match point {
+        BuggifyPoint::TaskOrder => return run.lock().draw(point),
+        BuggifyPoint::Application(_) => run.lock().draw(point),
+        _ => run.lock().draw_if_enabled(point),
     };
-    fires && operation_enabled(format_args!("buggify: {name}"))
+    fires && operation_enabled(format_args!("buggify: {}", profile(point).0))
+}
+
+impl RunState {
+    /// Returns whether `point` fires, which requires [`Fault::Buggify`].
+    pub(super) fn draw_if_enabled(&mut self, point: BuggifyPoint) -> bool {
+        let fires = self.buggify.is_enabled && self.draw(point);
+        if fires {
+            self.effects.point_fired();
+        }
+        fires
+    }
+
+    fn draw(&mut self, point: BuggifyPoint) -> bool {
+        let (name, active_percent, fire_percent) = profile(point);
+        let rng = self.buggify.points.entry(point).or_insert_with(|| {
+            let mut rng = self.streams.stream(&format!("point {name}"));
+            chance(&mut rng, active_percent * 10_000).then_some(rng)
+        });
+        rng.as_mut()
+            .is_some_and(|rng| chance(rng, fire_percent * 10_000))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::collections::BTreeSet;
+    use std::rc::Rc;
+    use std::time::Duration;
+
+    use smalti_core::collections::Map;
+    use smalti_core::leases::Leases;
+    use smalti_core::logs::Log;
+    use smalti_core::{Error, ErrorKind, Network, spawn};
+
+    use super::*;
+    use crate::faults::FaultPlan;
+    use crate::runner::Milestone;
+    use crate::{AppResult, Simulation, sleep};
+
+    const PAUSE: Duration = Duration::from_millis(200);
+    const UNTIL: Duration = Duration::from_secs(8);
+
+    /// The rare outcomes that the applications have observed.
+    type Seen = Rc<RefCell<BTreeSet<&'static str>>>;
+
+    async fn retry<T, E>(mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
+        loop {
+            if let Ok(value) = attempt().await {
+                return value;
+            }
+        }
+    }
+
+    async fn write(network: Network, seen: Seen) -> AppResult {
+        let map = Map::<u32, ()>::builder(&network, "map");
+        let map = map.online_writer().await?;
+        for key in 0.. {
+            let result = map.insert(key, ()).await.map_err(Error::from);
+            let is_applied = retry(async || map.strong().await).await.contains_key(&key);
+            seen.borrow_mut().insert(match (result, is_applied) {
+                (Ok(_), true) => "ok",
+                (Err(error), true) if error.may_have_applied() => "unknown and applied",
+                (Err(error), false) if error.may_have_applied() => "unknown and dropped",
+                (Err(error), false) if error.kind() == ErrorKind::Busy => "busy",
+                other => panic!("illegal outcome: {other:?}"),
+            });
+            sleep(PAUSE).await;
+        }
+        Ok(())
+    }
+
+    async fn follow(network: Network, seen: Seen) -> AppResult {
+        let map = Map::<u32, ()>::builder(&network, "map");
+        let map = map.online_writer().await?;
+        loop {
+            let before = map.len();
+            sleep(PAUSE / 2).await;
+            if map.len() >= before + 3 {
+                seen.borrow_mut().insert("lag");
+            }
+        }
+    }
+
+    async fn consume(network: Network, seen: Seen) -> AppResult {
+        let log = Log::<()>::builder(&network, "log").open().await?;
+        let mut worker = retry(async || log.consumer_group("workers").join().await).await;
+        let mut received = BTreeSet::new();
+        loop {
+            retry(async || log.append(()).await).await;
+            let delivery = retry(async || worker.recv().await).await;
+            if !received.insert(delivery.offset) {
+                seen.borrow_mut().insert("redelivery");
+            }
+            let _ = delivery.ack().await;
+            sleep(PAUSE).await;
+        }
+    }
+
+    async fn lock(network: Network, seen: Seen) -> AppResult {
+        let locks = Leases::<()>::open(&network, "locks").await?;
+        loop {
+            let lease = retry(async || locks.lock(()).await).await;
+            sleep(PAUSE).await;
+            if !lease.release().await {
+                seen.borrow_mut().insert("lost lease");
+            }
+        }
+    }
+
+    fn cluster(seed: u64, seen: &Seen) -> Simulation {
+        let [a, b, c, d, e] = [(); 5].map(|()| seen.clone());
+        Simulation::new(seed)
+            .with_production_settings()
+            .service("writer", move |network| write(network, a.clone()))
+            .service("reader", move |network| follow(network, b.clone()))
+            .service("other reader", move |network| follow(network, e.clone()))
+            .service("consumer", move |network| consume(network, c.clone()))
+            .service("holder", move |network| lock(network, d.clone()))
+            .faults_until(UNTIL)
+            .script(|control| control.sleep(UNTIL + 10 * PAUSE))
+    }
+
+    #[test]
+    fn every_outcome_occurs_until_the_faults_end_and_replays_without_the_plan() {
+        let seen = Seen::default();
+        let plan = FaultPlan::default().with_buggify(true);
+        let complete = (0..30).find_map(|seed| {
+            let report = cluster(seed, &seen).faults(plan.clone()).run().unwrap();
+            let end = report.faults.last().unwrap();
+            assert_eq!(end.fault, Fault::Buggify(false));
+            assert!(report.operations.iter().all(|fired| fired.at <= end.at));
+            if report.milestones.contains(&Milestone::SnapshotRestore) {
+                seen.borrow_mut().insert("restore");
+            }
+            (seen.borrow().len() == 8).then_some(report)
+        });
+        let report = complete.unwrap_or_else(|| panic!("saw only {seen:?}"));
+        let replay = cluster(report.seed, &seen).fault_schedule(report.fault_schedule());
+        assert_eq!(replay.run().unwrap().trace_hash, report.trace_hash);
+        assert_eq!(cluster(report.seed, &seen).run().unwrap().operations, []);
+    }
+
+    #[test]
+    fn spawned_tasks_start_in_either_order() {
+        let is_in_order = |seed| {
+            let simulation = Simulation::new(seed).client("a", || async {
+                let (sender, _) = tokio::sync::broadcast::channel(1);
+                let publisher = sender.clone();
+                let _subscriber = spawn(async move { sender.subscribe() });
+                spawn(async move { publisher.send(()) }).await??;
+                Ok(())
+            });
+            simulation.run_twice().is_ok()
+        };
+        let orders: BTreeSet<bool> = (0..50).map(is_in_order).collect();
+        assert_eq!(orders.len(), 2);
+    }
 }

@@ -24,6 +24,8 @@ enum FaultTarget {
     Pause(NodeIndex),
     /// The tasks of a slow node.
     SlowNode(NodeIndex),
+    /// The `buggify` points of Smalti.
+    Buggify,
 }
 
 /// The number of packets, disk calls or tasks that each fault has affected, in the order of
@@ -57,6 +59,7 @@ impl Effects {
             Fault::SlowDisk(node, _) => activate(FaultTarget::SlowDisk(*node)),
             Fault::Pause(node) => activate(FaultTarget::Pause(*node)),
             Fault::SlowNode(node, _) => activate(FaultTarget::SlowNode(*node)),
+            Fault::Buggify(_) => activate(FaultTarget::Buggify),
             // These faults have one immediate effect if the node is running.
             Fault::Crash(_)
             | Fault::CrashAfter(..)
@@ -113,6 +116,11 @@ impl Effects {
     /// Counts a task that was delayed on a slow node.
     pub(super) fn slowed_down(&mut self, node: NodeIndex) {
         self.add_effect(FaultTarget::SlowNode(node), 1);
+    }
+
+    /// Counts a `buggify` point of Smalti that has fired.
+    pub(super) fn point_fired(&mut self) {
+        self.add_effect(FaultTarget::Buggify, 1);
     }
 
     pub(super) fn take(&mut self) -> Vec<u64> {

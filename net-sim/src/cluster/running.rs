@@ -11,6 +11,7 @@ use smalti_core::network::Backend;
 use tracing::subscriber::NoSubscriber;
 
 use super::addresses::AddressTable;
+use super::buggify::{self, BuggifyState};
 use super::control::Control;
 use super::current::CurrentRun;
 use super::deployment::HostAction;
@@ -79,6 +80,9 @@ impl<'a> ActiveRun<'a> {
             let mut schedule = simulation.plan.schedule(&streams, hosts, until.into());
             let events = &mut schedule.events;
             events.retain(|event| !simulation.restarts_client(&event.fault));
+            if simulation.plan.buggify {
+                buggify::enable_between(&mut schedule, SimTime::ZERO, until.into());
+            }
             schedule
         });
         // An explicit schedule is injected exactly as given, so that it can replay a run.
@@ -132,7 +136,7 @@ impl<'a> ActiveRun<'a> {
             announcements: BTreeMap::new(),
             routers: simulation.routers(),
             coverage,
-            buggify_points: BTreeMap::new(),
+            buggify: BuggifyState::default(),
             is_over: false,
         });
         let mut executors = Executors::new(simulation, &run);
@@ -392,6 +396,7 @@ impl<'a> ActiveRun<'a> {
             Fault::SlowNode(node, cost) => self.run.lock().host_mut(node).cpu.slow_down(cost),
             Fault::Drift(node, ppm) => self.run.lock().host_mut(node).clock.set_drift(now, ppm),
             Fault::Jump(node, micros) => self.run.lock().host_mut(node).clock.jump(micros),
+            Fault::Buggify(is_enabled) => self.run.lock().buggify.is_enabled = is_enabled,
             // The fault layer has already applied these faults.
             Fault::PartitionOneWay(..)
             | Fault::Partition(..)

@@ -11,6 +11,7 @@ use std::task::{Context, Poll, ready};
 use smalti_base::id::{NetworkId, SecretKey};
 use smalti_base::time::{Instant, WallTime};
 use smalti_consensus::StorageError;
+use smalti_core::buggify::BuggifyPoint;
 use smalti_core::discovery::HostAddr;
 use smalti_core::network::Backend;
 use smalti_core::runtime::{
@@ -273,6 +274,11 @@ impl<F: Future + Unpin> Future for HostTask<F> {
         let now = {
             let mut state = run.lock();
             if !state.is_live(*boot) {
+                return Poll::Pending;
+            }
+            if state.draw_if_enabled(BuggifyPoint::TaskOrder) {
+                // A task that wakes itself moves to the end of the run queue.
+                cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
             let now = state.sim_time(*boot);

@@ -572,8 +572,8 @@ impl Simulation {
     /// seed.
     ///
     /// Each seed enables a different combination of packet loss, partitions, crashes, pauses and
-    /// clock errors. This replaces any plan set with [`faults`](Self::faults). To adjust the plan,
-    /// start from [`FaultPlan::for_seed`].
+    /// clock errors, and of [rare outcomes](FaultPlan::buggify). This replaces any plan set with
+    /// [`faults`](Self::faults). To adjust the plan, start from [`FaultPlan::for_seed`].
     ///
     /// # Examples
     /// ```

@@ -10,7 +10,7 @@ use smalti_core::runtime::Variation;
 
 use super::addresses::AddressTable;
 use super::alarm::ExecutorInstant;
-use super::buggify::BuggifyPoint;
+use super::buggify::BuggifyState;
 use super::cached_time::CachedTime;
 use super::cpu::SimCpu;
 use super::deployment::{Fleet, HostAction, ReplicaState};
@@ -72,8 +72,7 @@ pub(crate) struct RunState {
     /// The NAT of each host that has one.
     pub(super) routers: BTreeMap<NodeIndex, NatRouter>,
     pub(crate) coverage: Coverage,
-    /// The `buggify` points that applications have called.
-    pub(super) buggify_points: BTreeMap<&'static str, BuggifyPoint>,
+    pub(super) buggify: BuggifyState,
     /// Whether the run has ended.
     pub(super) is_over: bool,
     /// The settings of the production QUIC stack.

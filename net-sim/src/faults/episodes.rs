@@ -17,6 +17,7 @@ enum Component<'a> {
     Partition(&'a [NodeIndex], &'a [NodeIndex]),
     OneWay(&'a [NodeIndex], &'a [NodeIndex]),
     Path(NodeIndex, NodeIndex),
+    Buggify,
     /// The fault requires no repair.
     None,
 }
@@ -41,6 +42,7 @@ fn component(fault: &Fault) -> Option<Component<'_>> {
             Component::OneWay(from, to)
         }
         Fault::Path(from, to, _) => Component::Path(*from, *to),
+        Fault::Buggify(_) => Component::Buggify,
         Fault::FailSync(_)
         | Fault::FailWrite(_)
         | Fault::FailRead(_)

@@ -142,7 +142,8 @@ impl FaultLayer {
             | Fault::FillDisk(_)
             | Fault::FreeDisk(_)
             | Fault::ForgetMappings(_)
-            | Fault::Relocate(_) => {}
+            | Fault::Relocate(_)
+            | Fault::Buggify(_) => {}
         }
     }
 

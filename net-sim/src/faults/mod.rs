@@ -279,10 +279,12 @@ pub enum Fault {
     ForgetMappings(NodeIndex),
     /// Moves the node to a new address.
     Relocate(NodeIndex),
+    /// Starts or stops the rare outcomes of [`FaultPlan::buggify`] on all nodes.
+    Buggify(bool),
 }
 
 impl Fault {
-    /// Returns the node that the fault targets, or `None` for a network fault.
+    /// Returns the node that the fault targets, or `None` if it has no single target.
     #[must_use]
     pub const fn node(&self) -> Option<NodeIndex> {
         match self {
@@ -311,7 +313,8 @@ impl Fault {
             | Self::EndPartition(..)
             | Self::RepairAll
             | Self::Links(_)
-            | Self::Path(..) => None,
+            | Self::Path(..)
+            | Self::Buggify(_) => None,
         }
     }
 }
@@ -371,6 +374,8 @@ impl Fault {
             Self::FreeDisk(node) => format!("free the disk of {}", name(*node)),
             Self::ForgetMappings(node) => format!("reset the NAT of {}", name(*node)),
             Self::Relocate(node) => format!("move {} to another network", name(*node)),
+            Self::Buggify(true) => "start buggify".to_owned(),
+            Self::Buggify(false) => "stop buggify".to_owned(),
         }
     }
 }
@@ -400,6 +405,7 @@ impl FaultEvent {
             Fault::SlowDisk(_, times) => times > 1,
             Fault::SlowNode(_, cost) => !cost.is_zero(),
             Fault::Drift(_, ppm) => ppm != 0,
+            Fault::Buggify(is_enabled) => is_enabled,
             Fault::RepairOneWay(..)
             | Fault::Repair(..)
             | Fault::EndPartitionOneWay(..)

@@ -86,6 +86,12 @@ pub struct FaultPlan {
     /// Jumps of the wall clock of one node. `lasts` is the maximum size of a jump in either
     /// direction.
     pub jumps: Option<Churn>,
+    /// Whether the nodes of a [`Simulation`](crate::Simulation) produce rare outcomes that their API
+    /// permits, and run their tasks in a random order.
+    ///
+    /// The outcomes are an unknown result of a write, `Busy`, a redelivery, a lagging replica, a
+    /// lost lease and a restore from a snapshot. Each of them is active in half of the seeds.
+    pub buggify: bool,
     /// The upper bound for prolonged faults. Zero disables them.
     ///
     /// One in four partitions, one-way partitions, crashes and pauses is prolonged. A prolonged
@@ -244,6 +250,13 @@ impl FaultPlan {
         with_jumps(jumps: impl Into<Option<Churn>>);
         /// # Examples
         /// ```
+        /// # use smalti_sim::faults::FaultPlan;
+        /// // Test the error handling of an application on a healthy cluster.
+        /// let plan = FaultPlan::default().with_buggify(true);
+        /// ```
+        with_buggify(buggify: bool);
+        /// # Examples
+        /// ```
         /// # use std::time::Duration;
         /// # use smalti_sim::faults::FaultPlan;
         /// // Use the faults of seed 7, but do not prolong any of them.
@@ -358,6 +371,7 @@ impl FaultPlan {
         plan.crashes = on(rng).then(|| churn(rng, 20_000));
         plan.pauses = on(rng).then(|| churn(rng, 5_000));
         plan.jumps = on(rng).then(|| churn(rng, 60_000));
+        plan.buggify = true;
         plan.prolonged_max = SWARM_PROLONGED_MAX;
         if on(rng) {
             plan.drift_ppm_max = 10_000;

@@ -497,7 +497,8 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
             | Fault::FillDisk(_)
             | Fault::FreeDisk(_)
             | Fault::ForgetMappings(_)
-            | Fault::Relocate(_) => {}
+            | Fault::Relocate(_)
+            | Fault::Buggify(_) => {}
         }
         // Notify the environment, except for a crash. `crash` sends that notification itself,
         // because it is also called for crashes in the middle of a step.

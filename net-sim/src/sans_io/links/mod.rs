@@ -315,7 +315,8 @@ impl<P> Links<P> {
             | Fault::FillDisk(_)
             | Fault::FreeDisk(_)
             | Fault::ForgetMappings(_)
-            | Fault::Relocate(_) => {}
+            | Fault::Relocate(_)
+            | Fault::Buggify(_) => {}
         }
     }
 
